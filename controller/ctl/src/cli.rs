@@ -1,10 +1,12 @@
 //! The command line, as clap reads it.
 
 mod fleet;
+mod restore;
 mod snapshots;
 mod watch;
 
 pub(crate) use fleet::{AddressCommand, DeleteKind};
+pub(crate) use restore::{Action, RecoverArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline};
 pub(crate) use snapshots::{RetentionCommand, SnapshotCommand};
 pub(crate) use watch::{NotifyCommand, StatusArgs};
 
@@ -20,7 +22,6 @@ use clap::{
 use clap_complete::Shell;
 use holdfast_core::{Name, SourceRef};
 use holdfast_net::Role;
-use holdfast_restore::postgres::TimelineId;
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 /// Operates a Holdfast cluster.
@@ -321,153 +322,6 @@ pub(crate) enum BackupCommand {
     },
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct RestoreArgs {
-    /// SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME (with a time zone).
-    pub(crate) source: String,
-    /// Directory to restore to.
-    #[arg(long)]
-    pub(crate) to: PathBuf,
-    /// Only this path within the snapshot, or what fits a pattern (*, ?, ** for any number of directories); may be
-    /// given several times.
-    #[arg(long = "path")]
-    pub(crate) paths: Vec<OsString>,
-    /// Of a PostgreSQL backup: where a tablespace goes, as OID=DIR, NAME=DIR or LOCATION=DIR; may be given several
-    /// times. Others go to their own place, which must be empty.
-    #[arg(long = "tablespace", value_name = "TABLESPACE=DIR", conflicts_with = "paths")]
-    pub(crate) tablespaces: Vec<OsString>,
-    /// How it is laid out: a PostgreSQL backup becomes a data directory that a server starts from, unless its files
-    /// are asked for.
-    #[arg(long, default_value = "auto")]
-    pub(crate) layout: RestoreLayout,
-    #[command(flatten)]
-    pub(crate) target: TargetArgs,
-    /// On this agent's host instead of this machine, by the agent, where its agent.toml allows it (`restore_targets`).
-    #[arg(long)]
-    pub(crate) agent: Option<Name>,
-    /// The directory may hold something already: only what differs is fetched and written. Completes a restore that
-    /// was interrupted.
-    #[arg(long)]
-    pub(crate) in_place: bool,
-    /// With --in-place: delete what is in the restored directories and not in the snapshot, save what the backup leaves out:
-    /// excludes, and other file systems. Look at it with --dry-run first.
-    #[arg(long, requires = "in_place")]
-    pub(crate) delete: bool,
-    /// Give things to the numbers of their owners, not to the accounts that have their names here.
-    #[arg(long)]
-    pub(crate) numeric_owner: bool,
-    /// Show what would be restored, and deleted.
-    #[arg(long)]
-    pub(crate) dry_run: bool,
-    #[command(flatten)]
-    pub(crate) output: OutputArgs,
-}
-
-/// Of a PostgreSQL backup with archived WAL: where the server recovers to when it starts. Without a target as far as there is
-/// WAL; of SOURCE@SNAPSHOT the end of that backup.
-#[derive(Debug, Default, Args)]
-pub(crate) struct TargetArgs {
-    /// To a time, with its zone: everything that was committed by then.
-    #[arg(long, value_name = "TIME", group = "target", help_heading = "PostgreSQL")]
-    pub(crate) at: Option<String>,
-    /// To the end of that transaction.
-    #[arg(long, value_name = "XID", group = "target", help_heading = "PostgreSQL")]
-    pub(crate) xid: Option<u64>,
-    /// To that position in the WAL.
-    #[arg(long, value_name = "X/X", group = "target", help_heading = "PostgreSQL")]
-    pub(crate) lsn: Option<String>,
-    /// To a named restore point (pg_create_restore_point).
-    #[arg(long, value_name = "NAME", group = "target", help_heading = "PostgreSQL")]
-    pub(crate) name: Option<String>,
-    /// To the end of the backup.
-    #[arg(long, group = "target", help_heading = "PostgreSQL")]
-    pub(crate) immediate: bool,
-    /// As far as there is WAL.
-    #[arg(long, group = "target", help_heading = "PostgreSQL")]
-    pub(crate) latest: bool,
-    /// Recover also without WAL that may still wait in the spool of an agent, or that the replaced cluster has behind a gap
-    /// or on a newer timeline, and which the archive lacks: it is lost to this copy.
-    #[arg(long, help_heading = "PostgreSQL")]
-    pub(crate) accept_loss: bool,
-    /// Restore a cluster also where there seems to be no room for it, as on a file system that compresses.
-    #[arg(long, help_heading = "PostgreSQL")]
-    pub(crate) no_space_check: bool,
-    /// Leave out what is exactly at the time, transaction or position.
-    #[arg(long, requires = "target", help_heading = "PostgreSQL")]
-    pub(crate) exclusive: bool,
-    /// What the server does at the target.
-    #[arg(long, default_value = "promote", help_heading = "PostgreSQL")]
-    pub(crate) action: Action,
-    /// Along which timeline: latest, current (the backup's), or its number.
-    #[arg(long, value_parser = timeline, help_heading = "PostgreSQL")]
-    pub(crate) timeline: Option<Timeline>,
-    /// As a standby: it goes on replaying what its primary sends, or what --restore-command brings.
-    #[arg(long, group = "target", help_heading = "PostgreSQL")]
-    pub(crate) standby: bool,
-    /// With --standby: how it reaches its primary (primary_conninfo); keep passwords in a passfile.
-    #[arg(
-        long,
-        value_name = "CONNINFO",
-        requires = "standby",
-        help_heading = "PostgreSQL"
-    )]
-    pub(crate) primary: Option<String>,
-    /// With --standby: what fetches archived WAL, as in "/usr/bin/holdfast-agent wal fetch --standby --source db1/main %f
-    /// %p".
-    #[arg(
-        long,
-        value_name = "COMMAND",
-        requires = "standby",
-        help_heading = "PostgreSQL"
-    )]
-    pub(crate) restore_command: Option<String>,
-    /// Start the server when all is in place, and follow it until it has recovered.
-    #[arg(long, help_heading = "PostgreSQL")]
-    pub(crate) start: bool,
-    /// With --start: options for the server, as in "-c port=5433".
-    #[arg(
-        long,
-        value_name = "OPTIONS",
-        requires = "start",
-        allow_hyphen_values = true,
-        help_heading = "PostgreSQL"
-    )]
-    pub(crate) server_options: Option<String>,
-}
-
-/// What a server does at its target.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Action {
-    /// Take writes, on a new timeline.
-    #[default]
-    Promote,
-    /// Wait and answer queries.
-    Pause,
-    /// Stop.
-    Shutdown,
-}
-
-/// Which timeline.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Timeline {
-    Latest,
-    Current,
-    Is(TimelineId),
-}
-
-fn timeline(text: &str) -> Result<Timeline, String> {
-    match text {
-        "latest" => Ok(Timeline::Latest),
-        "current" => Ok(Timeline::Current),
-        number => number
-            .parse()
-            .ok()
-            .and_then(TimelineId::new)
-            .map(Timeline::Is)
-            .ok_or_else(|| format!("{text:?} is neither latest, current nor a timeline's number")),
-    }
-}
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum JournalCommand {
     /// Say that a lost agent's spool will never be sent: nothing waits for it any more, unless it turns up again.
@@ -507,56 +361,6 @@ pub(crate) enum AdminCommand {
     /// Only the offline root in the kit makes them. What was copied from the admin's context before can no longer connect. A context
     /// that was lost is made anew: say where a controller is with --address.
     Renew(RenewArgs),
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct RecoverArgs {
-    /// Store: a directory or file:// URL.
-    #[arg(long)]
-    pub(crate) from: String,
-    /// The recovery kit.
-    #[arg(long)]
-    pub(crate) kit: PathBuf,
-    /// List the snapshots that the store holds.
-    #[arg(long, conflicts_with_all = ["snapshot", "to"])]
-    pub(crate) list: bool,
-    /// Snapshot to restore.
-    #[arg(required_unless_present = "list", requires = "to")]
-    pub(crate) snapshot: Option<String>,
-    /// Directory to restore to.
-    #[arg(long)]
-    pub(crate) to: Option<PathBuf>,
-    /// Only this path within the snapshot, or what fits a pattern (*, ?, ** for any number of directories); may be
-    /// given several times.
-    #[arg(long = "path")]
-    pub(crate) paths: Vec<OsString>,
-    /// Of a PostgreSQL backup: where a tablespace goes, as OID=DIR, NAME=DIR or LOCATION=DIR; may be given several
-    /// times. Others go to their own place, which must be empty.
-    #[arg(long = "tablespace", value_name = "TABLESPACE=DIR", conflicts_with = "paths")]
-    pub(crate) tablespaces: Vec<OsString>,
-    /// How it is laid out: a PostgreSQL backup becomes a data directory that a server starts from, unless its files
-    /// are asked for.
-    #[arg(long, default_value = "auto")]
-    pub(crate) layout: RestoreLayout,
-    /// The directory may hold something already.
-    #[arg(long)]
-    pub(crate) in_place: bool,
-    /// Give things to the numbers of their owners, not to the accounts that have their names here.
-    #[arg(long)]
-    pub(crate) numeric_owner: bool,
-    #[command(flatten)]
-    pub(crate) target: TargetArgs,
-    #[command(flatten)]
-    pub(crate) output: OutputArgs,
-}
-
-/// How what is restored is laid out.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum RestoreLayout {
-    /// As what it is a backup of needs it.
-    Auto,
-    /// As files below their paths in the snapshot.
-    Files,
 }
 
 fn joinable(text: &str) -> Result<Role, String> {
