@@ -237,8 +237,11 @@ impl Site {
             return Err(PostgresError::bad(why).into());
         }
         let mut settings = SettingsFile::parse(&found.unwrap_or_default()).map_err(in_settings)?;
-        for (name, value) in DETACHED {
-            settings.set(name, value).map_err(in_settings)?;
+        // A standby is there to take over: then it must archive.
+        if to.is_none_or(|to| to.mode != RecoveryMode::Standby) {
+            for (name, value) in DETACHED {
+                settings.set(name, value).map_err(in_settings)?;
+            }
         }
         let main = files::read(self.dir(), b"postgresql.conf", PG_SETTINGS_MAX)?.unwrap_or_default();
         // One that servers do not read either has nothing to say.

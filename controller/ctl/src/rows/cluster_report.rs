@@ -11,6 +11,9 @@ pub(crate) struct ClusterReportRow {
     pub(crate) dir: String,
     /// A server starts from it.
     pub(crate) complete: bool,
+    /// It follows its origin, and is not detached from it. Agents build no standbys.
+    #[serde(skip)]
+    pub(crate) is_standby: bool,
     system_id: String,
     version: String,
     tablespaces: Vec<TablespaceRow>,
@@ -88,6 +91,7 @@ impl From<v1::ClusterReport> for ClusterReportRow {
         Self {
             dir,
             complete,
+            is_standby: false,
             system_id: system_id.to_string(),
             version: server_version,
             tablespaces: tablespaces.into_iter().map(tablespace).collect(),

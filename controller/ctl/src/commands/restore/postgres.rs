@@ -10,7 +10,7 @@ use holdfast_core::{ErrorKind, message};
 use holdfast_proto::v1;
 use holdfast_restore::{
     RestoreError, RestoreOptions, RestoreReport, Snapshot,
-    postgres::{self, Backup, Network, PostgresError, Request, Start, Until},
+    postgres::{self, Backup, Network, PostgresError, RecoveryMode, Request, Start, Until},
 };
 use std::{
     ffi::OsString,
@@ -72,7 +72,10 @@ pub(super) async fn restore(
         .await
         .map_err(lift)?;
     tell_partial(snapshot, backup);
-    let cluster = done.told(backup).into();
+    let mut cluster = ClusterReportRow::from(done.told(backup));
+    cluster.is_standby = done
+        .way
+        .is_some_and(|way| way.recovery.mode == RecoveryMode::Standby);
     Ok((done.report, Some(cluster)))
 }
 

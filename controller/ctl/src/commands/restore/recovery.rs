@@ -209,7 +209,7 @@ pub(in super::super) fn recovery(target: RecoveryTarget, asked: &TargetArgs) -> 
             Action::Shutdown => TargetAction::Shutdown,
         },
         timeline,
-        keeps_archiving: false,
+        keeps_archiving: asked.standby,
     };
     // What contradicts itself is refused before anything is read.
     recovery.settings().map_err(|error| invalid(error.to_string()))?;

@@ -71,7 +71,13 @@ pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -
             recovery.wal_files
         );
     }
-    if cluster.complete {
+    if cluster.complete && cluster.is_standby {
+        message!(
+            "note: the standby keeps its origin's archive_command and subscriptions, and uses them once it is promoted: its host needs an \
+             agent that is a member of the source. Before you promote it only for a test, set archive_mode = off and \
+             max_logical_replication_workers = 0, and restart it"
+        );
+    } else if cluster.complete {
         message!(
             "note: the restored cluster archives no WAL and its subscriptions get nothing, so that it takes nothing from the one it came \
              from (postgresql.auto.conf); if it takes that one's place: ALTER SYSTEM SET archive_mode = on, ALTER SYSTEM RESET \
