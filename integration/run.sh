@@ -221,6 +221,9 @@ run_bench() {
 run_tests() {
     need_fuse
     need mount mount
+    # Targets that ignore case, and that refuse modes.
+    need lowntfs-3g ntfs-3g
+    need bindfs bindfs
     # Independent tools that restores of metadata are compared with.
     need rsync rsync
     need setfacl acl

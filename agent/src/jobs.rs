@@ -391,7 +391,11 @@ impl Jobs {
         }
         let is_restore = matches!(
             offer.work,
-            Some(job_offer::Work::Restore(_) | job_offer::Work::ClusterRestore(_))
+            Some(
+                job_offer::Work::Restore(_)
+                    | job_offer::Work::RestoreWithOptions(_)
+                    | job_offer::Work::ClusterRestore(_)
+            )
         );
         if is_restore && !self.state.begins_restore(context.job, context.attempt) {
             return failed(&AgentError::NotAllowed(
@@ -466,10 +470,12 @@ pub(crate) async fn execute(
             }
             (Err(error), _) | (_, Err(error)) => Err(error),
         },
-        Some(job_offer::Work::Restore(spec)) => match source_of(offer) {
-            Ok(source) => restore_job::run(context, &source, spec).await,
-            Err(error) => Err(error),
-        },
+        Some(job_offer::Work::Restore(spec) | job_offer::Work::RestoreWithOptions(spec)) => {
+            match source_of(offer) {
+                Ok(source) => restore_job::run(context, &source, spec).await,
+                Err(error) => Err(error),
+            }
+        }
         Some(job_offer::Work::ClusterRestore(spec)) => match source_of(offer) {
             Ok(source) => cluster::run(context, &source, spec).await,
             Err(error) => Err(error),

@@ -14,8 +14,8 @@ use holdfast_core::{ChunkId, ErrorKind, HasKind as _, PackId, SnapshotId, Source
 use holdfast_net::{Fault, client::Connection};
 use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec, RunStats};
 use holdfast_restore::{
-    AllowedTargets, BlobSource, Fetched, GrpcSource, Layout, OnRemoval, OwnerInDoubt, Owners, Progress,
-    RestoreError, RestoreOptions, RestoreReport, Snapshot, restore, shown,
+    AllowedTargets, BlobSource, Fetched, GrpcSource, Layout, OwnerInDoubt, Owners, Progress, RestoreError,
+    RestoreOptions, RestoreReport, Snapshot, plan::IfExists, restore, shown,
 };
 use std::{
     path::{Component, Path},
@@ -28,6 +28,8 @@ use std::{
 
 /// Entries that are named of those that came back without what gives rights.
 const PRIVILEGES_NAMED: usize = 10;
+/// Paths of each kind that the plan names where they need a look: controllers see them.
+const PLAN_NAMED: usize = 5;
 /// How often the job's counters follow the restore's.
 const PROGRESS_EVERY: Duration = Duration::from_millis(250);
 /// How long a wait for the limit goes on before it is seen that the job was cancelled.
@@ -44,7 +46,9 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &RestoreSpec) -
         paths,
         in_place,
         numeric_owner,
+        options: asked,
     } = spec;
+    let asked = asked.clone().unwrap_or_default();
     context.set_phase(Phase::Restore);
     let (target, allowed) = (Path::new(target), allowed(context));
     check_target(target, &allowed)?;
@@ -64,7 +68,15 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &RestoreSpec) -
         },
         allowed: Some(allowed),
         unprivileged: !(is_own(context, &opened) || context.config.restore_foreign_privileges),
-        ..options(context, &progress, false)
+        if_exists: IfExists::of(asked.keep_newer, asked.only_missing),
+        overwrite: asked.overwrite,
+        no_space_check: asked.no_space_check,
+        layout: if asked.strip_prefix.is_empty() {
+            Layout::Paths
+        } else {
+            Layout::Below(asked.strip_prefix.into_bytes())
+        },
+        ..options(context, &progress, asked.dry_run)
     };
     let report = tokio::select! {
         report = restore(&opened, target, options) => report.map_err(explained)?,
@@ -75,6 +87,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &RestoreSpec) -
         stats: Some(counts(&report)),
         findings: privileges_left(&report)
             .into_iter()
+            .chain(planned(&report))
             .chain(report.owners_in_doubt.iter().map(in_doubt))
             .collect(),
         ..ended(match report.problems.count {
@@ -115,6 +128,29 @@ pub(crate) fn privileges_left(report: &RestoreReport) -> Option<CheckFinding> {
             named.join(", ")
         ),
         fix: "if they are wanted: restore_foreign_privileges = true in agent.toml on that host, and restore again with --in-place".into(),
+    })
+}
+
+/// The plan, a finding for each kind of thing that happens, and what the target refused.
+fn planned(report: &RestoreReport) -> impl Iterator<Item = CheckFinding> {
+    let lines = report.plan.iter().flat_map(|plan| plan.sections(PLAN_NAMED, 0));
+    let lines = lines.map(|(head, paths)| {
+        if paths.is_empty() {
+            head
+        } else {
+            format!("{head}: {}", paths.join(", "))
+        }
+    });
+    let modes = (report.modes_left > 0).then(|| {
+        format!(
+            "without their mode or time, which the target refuses to set: {}",
+            report.modes_left
+        )
+    });
+    lines.chain(modes).map(|why| CheckFinding {
+        what: "plan".into(),
+        why,
+        fix: String::new(),
     })
 }
 
@@ -210,20 +246,12 @@ pub(crate) async fn open(context: &JobContext, id: SnapshotId) -> Result<Opened>
 /// What restores of jobs have in common.
 pub(crate) fn options(context: &JobContext, progress: &Arc<Progress>, dry_run: bool) -> RestoreOptions {
     RestoreOptions {
-        paths: Vec::new(),
-        except: Vec::new(),
-        layout: Layout::Paths,
-        in_place: false,
-        delete: false,
-        on_removal: OnRemoval::default(),
-        owners: Owners::default(),
         // Nothing of a cluster has any.
         unprivileged: true,
-        allowed: None,
         dry_run,
-        workers: None,
         progress: Arc::clone(progress),
         cancel: Arc::clone(&context.cancel),
+        ..RestoreOptions::default()
     }
 }
 
@@ -260,6 +288,10 @@ impl Paced {
 
 #[async_trait]
 impl BlobSource for Paced {
+    async fn missing(&self, ids: &[ChunkId]) -> Result<Vec<ChunkId>, RestoreError> {
+        self.unless_cancelled(self.source.missing(ids)).await
+    }
+
     async fn fetch(&self, ids: &[ChunkId]) -> Result<Vec<Option<Fetched>>, RestoreError> {
         let fetching = async {
             let blobs = self.source.fetch(ids).await?;

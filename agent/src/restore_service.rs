@@ -124,7 +124,9 @@ impl RestoreService {
 /// Where a restore writes; none for other jobs, and for those that are refused anyway.
 fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBuf> {
     match offer.work.as_ref()? {
-        job_offer::Work::Restore(spec) => Some(PathBuf::from(&spec.target)),
+        job_offer::Work::Restore(spec) | job_offer::Work::RestoreWithOptions(spec) => {
+            Some(PathBuf::from(&spec.target))
+        }
         job_offer::Work::ClusterRestore(spec) => Some(PathBuf::from(&spec.target)),
         job_offer::Work::TestRestore(_) => context.config.scratch.clone(),
         job_offer::Work::Backup(_) | job_offer::Work::Check(_) => None,

@@ -13,8 +13,8 @@ pub const BATCH_DIRS: usize = 64;
 /// Piece in which larger files are fetched and written, by several workers at once; with 8 MiB and as many
 /// workers a restore of an image took 25 MiB more memory and no less time.
 pub const REGION_BYTES: usize = 4 * MIB;
-/// Files up to this are always replaced as a whole, under another name first, so that nobody ever sees half
-/// of one. Larger ones that are there already are rewritten in place, where a copy would cost too much.
+/// Files up to this are always written anew as a whole. Of larger ones an interrupted restore keeps what it wrote, and they may be
+/// written over where they lie, where a copy would cost too much.
 pub const REWRITE_MIN: u64 = 8 * MIB as u64;
 /// Raw content that all workers together may have fetched and not yet written.
 pub const CONTENT_IN_FLIGHT: usize = 64 * MIB;

@@ -111,6 +111,15 @@ impl BlobOpener {
         Ok(found)
     }
 
+    /// Those of the ids that are not stored.
+    pub(crate) fn missing(&self, ids: &[ChunkId]) -> Result<HashSet<ChunkId>> {
+        Ok(self
+            .reader
+            .wait(self.reader.source.missing(ids))?
+            .into_iter()
+            .collect())
+    }
+
     /// One blob, however long.
     fn fetch_one(&self, id: ChunkId) -> Result<Option<Fetched>> {
         Ok(self.fetch_within([id], usize::MAX)?.remove(&id))

@@ -73,6 +73,15 @@ pub enum RestoreError {
         /// Why not.
         reason: &'static str,
     },
+    /// The result would not fit.
+    #[error("nothing was restored: {0}")]
+    NoRoom(crate::plan::Room),
+    /// Whoever saw the plan said no.
+    #[error("nothing was restored, and nothing changed")]
+    Declined,
+    /// The target's file system would let more people read a file than could before.
+    #[error("{0} was private, and the target's file system would let others read it")]
+    Exposed(String),
     /// This host's configuration does not allow it.
     #[error("{place} is not a restore target on this host")]
     NotAllowed {
@@ -148,7 +157,11 @@ impl RestoreError {
     pub(crate) fn is_local(&self) -> bool {
         use rustix::io::Errno;
         match self.cause() {
-            Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) | Self::Repo(_) => true,
+            Self::Missing { .. }
+            | Self::Damaged { .. }
+            | Self::BadTree(_)
+            | Self::Repo(_)
+            | Self::Exposed(_) => true,
             Self::Io { source, .. } => {
                 let fatal = [
                     Errno::NOSPC,
@@ -190,10 +203,11 @@ impl HasKind for RestoreError {
             Self::NoSuchPath(_) | Self::NoMatch(_) | Self::NoSuchSnapshot(_) => ErrorKind::NotFound,
             Self::WrongKind { .. } | Self::Invalid(_) => ErrorKind::Invalid,
             Self::Target { .. } => ErrorKind::Conflict,
-            Self::NotAllowed { .. } => ErrorKind::Denied,
+            Self::NotAllowed { .. } | Self::Exposed(_) => ErrorKind::Denied,
+            Self::NoRoom(_) => ErrorKind::NoSpace,
             Self::Io { source, .. } => ErrorKind::of_io(source),
             Self::Refused { kind, .. } => *kind,
-            Self::Interrupted => ErrorKind::Interrupted,
+            Self::Interrupted | Self::Declined => ErrorKind::Interrupted,
             Self::Protocol(_) | Self::Worker => ErrorKind::Internal,
         }
     }
@@ -212,6 +226,13 @@ impl HasKind for RestoreError {
                  not followed from there: write where it leads"
                     .into(),
             ),
+            Self::NoRoom(_) => Some(
+                "make room at the target, or restore less with --path; what --delete removes is free only afterwards; \
+                 --no-space-check tries anyway"
+                    .into(),
+            ),
+            Self::Declined => Some("--keep-newer or --only-missing keep what is there; --dry-run lists more of the plan".into()),
+            Self::Exposed(_) => Some("mount that disk for yourself alone (umask=077), or restore to another one".into()),
             Self::Interrupted => Some("the same command with --in-place goes on from here".into()),
             _ => None,
         }

@@ -96,7 +96,7 @@ impl Pattern {
 
 /// Whether a name fits: the usual walk that goes back to the last star only. It goes by whole characters of the
 /// name: from the middle of one, each of its bytes would pass for a character.
-fn fits(pattern: &[u8], name: &[u8]) -> bool {
+pub(crate) fn fits(pattern: &[u8], name: &[u8]) -> bool {
     let (mut p, mut n) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
     loop {

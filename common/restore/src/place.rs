@@ -6,33 +6,42 @@
 //!
 //! Everything is opened relative to handles of directories that this restore made or entered, by single
 //! names, and never through a link: neither a link that the snapshot itself made nor one that someone
-//! puts in the way meanwhile can lead out of the target. Content gets its final name only whole
-//! (`in_place`), or loses it again when it could not be completed.
+//! puts in the way meanwhile can lead out of the target.
+//!
+//! Nothing that is there gives way before what comes is safe: first the plan (`survey`), then each file beside its place and renamed when
+//! it is whole and on disk, and last the deleting, unless something failed.
 
 mod above;
 mod attributes;
 mod big_file;
+mod deferred;
 mod delete;
 mod dir;
 mod direct;
+mod dispatcher;
 mod existing;
 mod hard_links;
 mod kept;
+mod large;
 mod leftovers;
+mod listing;
+mod lookup;
 mod owners;
 mod parts;
-mod planner;
 mod privileges;
 mod rewrite;
 mod sparse;
+mod survey;
 mod target;
+mod twins;
+mod unlocked;
 mod worker;
 
 use crate::{
-    AllowedTargets, BlobOpener, ChunkReader, Problems, Progress, RestoreError, RestoreReport, Result,
-    Snapshot,
+    AllowedTargets, BlobOpener, ChunkReader, Progress, RestoreError, RestoreReport, Result, Snapshot,
     bounds::CONTENT_IN_FLIGHT,
-    path::{PathLink, names},
+    path::{PathLink, join_path, names, shown},
+    plan::{IfExists, Mapping, OnPlan, Paths, Plan, Rules},
     pool::{Pool, worker_count},
     verify::CancelOnDrop,
     walk::{self, Visitor},
@@ -41,20 +50,18 @@ use above::Above;
 pub use delete::OnRemoval;
 pub(crate) use delete::is_mount;
 use dir::Dir;
-use holdfast_core::ChunkId;
-use holdfast_repo::{Entry, EntryKind};
+
+use dispatcher::Dispatcher;
+use holdfast_repo::EntryKind;
 use owners::OwnerMap;
 pub use owners::{Owners, Renumbered};
 use parts::{Part, Place, choose};
-use planner::Planner;
 use std::{
     os::fd::AsFd as _,
     path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, atomic::AtomicBool},
 };
+use survey::{Site, Survey};
 pub(crate) use target::Destination;
 use target::Target;
 use worker::Worker;
@@ -67,8 +74,10 @@ pub enum Layout {
     Paths,
     /// The content of the only tree, straight in the target.
     Content,
-    /// One tree of several, alone. Who asks for this knows what the trees mean: what the snapshot lacks may be removed
-    /// even if the snapshot is partial.
+    /// What lies below this path of the snapshot, straight in the target; a file of that path under its name.
+    Below(Vec<u8>),
+    /// One tree of a database cluster, alone. Who asks for this has a plan of its own, and keeps the result from being used before it is
+    /// whole: what the snapshot lacks is removed first, even if the snapshot is partial, and large files are written over.
     Tree {
         /// The tree's path.
         path: Vec<u8>,
@@ -90,10 +99,17 @@ pub struct RestoreOptions {
     pub layout: Layout,
     /// The target may hold something: files, links and devices are replaced one by one, each at once;
     /// directories are merged; what the snapshot does not have stays. Content that is there already is
-    /// neither fetched nor written, and files beyond [`crate::bounds::REWRITE_MIN`] are rewritten where they
-    /// are: what was interrupted goes on where it was.
+    /// not fetched: what was interrupted goes on where it was.
     pub in_place: bool,
-    /// Before anything is placed, what is in the restored directories and not in the snapshot is removed, save what the
+    /// What becomes of what is there.
+    pub if_exists: IfExists,
+    /// Files beyond [`crate::bounds::REWRITE_MIN`] are written over where they lie, also where there is room for a copy.
+    pub overwrite: bool,
+    /// Begins also where the result seems not to fit.
+    pub no_space_check: bool,
+    /// Sees the plan, and may refuse it.
+    pub on_plan: OnPlan,
+    /// When everything is placed, what is in the restored directories and not in the snapshot is removed, save what the
     /// backup left out on purpose; in a dry run only told. Needs `in_place`.
     pub delete: bool,
     /// Is told of each removal.
@@ -104,7 +120,7 @@ pub struct RestoreOptions {
     pub unprivileged: bool,
     /// Where the target must lie, whatever its path leads to by then; none: wherever it is sent.
     pub allowed: Option<AllowedTargets>,
-    /// Only count: nothing is written, and no content is read.
+    /// Only plan: nothing is written, and no content is fetched.
     pub dry_run: bool,
     /// Threads; three times the number of cores unless set.
     pub workers: Option<usize>,
@@ -112,6 +128,19 @@ pub struct RestoreOptions {
     pub progress: Arc<Progress>,
     /// Set it to stop; dropping the future sets it too.
     pub cancel: Arc<AtomicBool>,
+}
+
+impl RestoreOptions {
+    fn rules(&self) -> Rules {
+        Rules {
+            if_exists: self.if_exists,
+            delete: self.delete,
+        }
+    }
+
+    fn is_cluster(&self) -> bool {
+        matches!(self.layout, Layout::Tree { .. })
+    }
 }
 
 /// Restores a snapshot into the directory `target`, which must be empty or absent unless `in_place`.
@@ -140,7 +169,7 @@ pub(crate) fn run(
     options: &RestoreOptions,
 ) -> Result<RestoreReport> {
     let trees = &snapshot.root().sealed.trees;
-    let parts = choose(opener, snapshot, options)?;
+    let (mut parts, totals) = choose(opener, snapshot, options)?;
     // Trees that contain each other meet in the target; the later one replaces the same by the same.
     let overlap = trees.iter().enumerate().any(|(at, tree)| {
         let path = names(&tree.path);
@@ -152,29 +181,129 @@ pub(crate) fn run(
     if options.delete {
         check_delete(snapshot, &parts, options, overlap)?;
     }
+    let there = target.look(options.allowed.as_ref())?;
+    let is_empty = there
+        .as_ref()
+        .map_or(Ok(true), |there| target.is_empty(there, options.in_place))?;
+    if !is_empty && matches!(options.layout, Layout::Below(_)) {
+        // A directory that is in use keeps its owner and mode.
+        parts
+            .iter_mut()
+            .filter(|part| part.place == Place::Target)
+            .for_each(|part| part.place = Place::Within);
+    }
+    let owners = |opener: &mut BlobOpener| {
+        OwnerMap::find(
+            opener,
+            snapshot,
+            &parts,
+            there.as_ref().map(|there| there.as_fd()),
+            options,
+        )
+    };
+    let site = target.site(there.as_ref(), !options.is_cluster())?;
+    let mut room = survey::room_of(site.nearest.as_fd(), site.path);
+    room.written = totals.1;
+    // With nothing in the way and room for everything, a walk would only cost time.
+    let is_plain = is_empty && room.is_enough();
+    let mut found = if options.dry_run || !(is_plain || options.is_cluster()) {
+        let owners = owners(opener);
+        survey::survey(opener, &parts, &site, &owners, options)?
+    } else {
+        Survey::default()
+    };
+    let deletes = options.delete && (options.is_cluster() || found.report.problems.count == 0);
+    let deleted_in = there.as_ref().filter(|_| deletes);
+    if !options.is_cluster() {
+        let mut plan = std::mem::take(&mut found.plan);
+        if is_plain {
+            let new = Paths {
+                count: totals.0,
+                bytes: totals.1,
+                listed: Vec::new(),
+            };
+            plan = Plan {
+                is_target_empty: true,
+                new,
+                room: vec![room],
+                ..Plan::default()
+            };
+        }
+        plan.trees = parts.iter().map(|part| mapping(part, &site)).collect();
+        if let Some(there) = deleted_in {
+            let silent = RestoreOptions {
+                on_removal: OnRemoval::default(),
+                ..options.clone()
+            };
+            plan.delete = delete::preview(opener, &parts, there, &silent)?.removed;
+        }
+        approve(&plan, options)?;
+        found.report.plan = Some(plan);
+    }
     if options.dry_run {
-        let there = target.look(options.allowed.as_ref())?;
-        let system = there.as_ref().map(|there| there.as_fd());
-        let owners = OwnerMap::find(opener, snapshot, &parts, system, options);
-        let counted = count(opener, &parts, &owners, &options.cancel)?;
-        return match there {
-            Some(there) if options.delete => delete::preview(opener, &parts, there, options, counted),
-            _ => Ok(counted),
-        };
+        found.report.is_delete_withheld = options.delete && !deletes;
+        if let Some(there) = deleted_in {
+            found.report.add(delete::preview(opener, &parts, there, options)?);
+        }
+        return Ok(found.report);
     }
     let root = target.make(options.allowed.as_ref())?;
-    let owners = OwnerMap::find(opener, snapshot, &parts, Some(root.as_fd()), options);
-    let target = Target::new(target, root, options, overlap, owners)?;
-    if options.delete {
-        delete::remove(opener, &parts, &target, options)?;
+    let target = Target::new(target, root, options, overlap, owners(opener), found.large)?;
+    let has_deleted = write(opener, snapshot, &parts, &target, deletes, options)?;
+    Ok(RestoreReport {
+        plan: found.report.plan,
+        is_delete_withheld: options.delete && !has_deleted,
+        ..target.report()
+    })
+}
+
+fn mapping(part: &Part<'_>, site: &Site<'_>) -> Mapping {
+    let way = part
+        .way
+        .iter()
+        .chain((part.place == Place::Under).then_some(&part.entry.name));
+    Mapping {
+        from: shown(&part.path),
+        to: shown(&way.fold(site.path.to_vec(), |path, name| join_path(&path, name))),
     }
-    let mut above = Above::new(trees, &options.layout);
-    let placed = place(opener, snapshot.reader(), &parts, &mut above, &target, options);
-    target.links.finish(&target);
-    above.finish(&target);
-    placed?;
-    target.sync()?;
-    Ok(target.report())
+}
+
+fn approve(plan: &Plan, options: &RestoreOptions) -> Result<()> {
+    let lacking = plan.room.iter().find(|room| room.is_exact && !room.is_enough());
+    match lacking.filter(|_| !options.no_space_check) {
+        Some(room) => Err(RestoreError::NoRoom(room.clone())),
+        None if options.on_plan.approves(plan) => Ok(()),
+        None => Err(RestoreError::Declined),
+    }
+}
+
+/// Carries the plan out; says whether it came to deleting.
+fn write(
+    opener: &mut BlobOpener,
+    snapshot: &Snapshot,
+    parts: &[Part<'_>],
+    target: &Arc<Target>,
+    deletes: bool,
+    options: &RestoreOptions,
+) -> Result<bool> {
+    if deletes && target.is_cluster {
+        delete::remove(opener, parts, target, options)?;
+    }
+    let mut above = Above::new(&snapshot.root().sealed.trees, &options.layout);
+    let placed = place(opener, snapshot.reader(), parts, &mut above, target, options);
+    target.links.finish(target);
+    above.finish(target);
+    let mut outcome = placed.and_then(|()| target.sync());
+    if target.is_cluster {
+        return outcome.map(|()| deletes);
+    }
+    let is_whole = outcome.is_ok() && target.problems.is_empty();
+    target.deferred.drop_displaced(target, is_whole);
+    if deletes && is_whole {
+        outcome = delete::remove(opener, parts, target, options).and_then(|()| target.sync());
+    }
+    target.deferred.finish(target);
+    outcome.map(|()| deletes && is_whole)
 }
 
 /// Removing needs to be meant, and a snapshot that knows everything.
@@ -195,10 +324,15 @@ fn check_delete(
             "trees of this snapshot contain each other, so what is in none of them is not known well enough to delete",
         ));
     }
-    if snapshot.root().clear.partial && !matches!(options.layout, Layout::Tree { .. }) {
+    if snapshot.root().clear.partial && !options.is_cluster() {
         return Err(RestoreError::Invalid(
             "this snapshot is partial: what could not be read when it was made would be deleted; choose a \
              complete one, or leave --delete out",
+        ));
+    }
+    if parts.iter().any(|part| part.entry.left_out().is_some()) {
+        return Err(RestoreError::Invalid(
+            "the backup left this directory out: all that is there now would be deleted; leave --delete out",
         ));
     }
     if parts
@@ -232,15 +366,15 @@ fn place(
         || Worker::new(reader, &cache),
         |worker, task, pool| worker.work(task, pool),
         |pool| {
-            let mut planner = Planner::new(pool, target, threads + room);
+            let mut dispatcher = Dispatcher::new(pool, target, threads + room);
             for part in parts {
-                let path = &part.tree.path;
-                match place_tree(opener, part, above, target, &mut planner) {
+                let path = &part.path;
+                match place_tree(opener, part, above, target, &mut dispatcher) {
                     Err(error) if error.is_local() => target.problems.add(path.clone(), &error),
                     outcome => outcome?,
                 }
             }
-            planner.finish(opener)
+            dispatcher.finish(opener)
         },
     )
 }
@@ -250,109 +384,20 @@ fn place_tree(
     part: &Part<'_>,
     above: &mut Above<'_>,
     target: &Arc<Target>,
-    planner: &mut Planner<'_>,
+    dispatcher: &mut Dispatcher<'_>,
 ) -> Result<()> {
-    let tree = part.tree;
-    let is_target = part.place == Place::Target;
-    let is_whole = part.wanted.is_whole();
-    let dir = Dir::of_target(target, is_target.then_some((&tree.path, &tree.entry)), is_whole)?;
-    let mut dir = above.go(dir, &part.way)?;
-    let mut entry = tree.entry.clone();
-    if let Place::Under(name) = &part.place {
-        entry.name.clone_from(name);
-    }
-    let EntryKind::Dir { node, .. } = entry.kind else {
-        return planner.entry(opener, &dir, entry);
+    let Some(mut dir) = above.go(Dir::of_target(target, part)?, &part.way)? else {
+        return Ok(());
     };
-    if matches!(part.place, Place::Under(_)) {
+    let EntryKind::Dir { node, .. } = part.entry.kind else {
+        return dispatcher.entry(opener, &dir, part.entry.clone());
+    };
+    if part.place == Place::Under {
+        if !dispatcher.wants(&dir, &part.entry)? {
+            return Ok(());
+        }
         // Its path is known from the tree, whatever lies between the target and it.
-        dir = dir.enter(&entry, PathLink::root(&tree.path), is_whole)?;
+        dir = dir.enter(&part.entry, PathLink::root(&part.path), part.wanted.is_whole())?;
     }
-    walk::walk(opener, dir, node, part.wanted.clone(), planner)
-}
-
-/// A dry run.
-fn count(
-    opener: &mut BlobOpener,
-    parts: &[Part<'_>],
-    owners: &OwnerMap,
-    cancel: &AtomicBool,
-) -> Result<RestoreReport> {
-    let mut counter = Counter {
-        owners: rustix::process::geteuid().is_root().then_some(owners),
-        report: RestoreReport::default(),
-        problems: Default::default(),
-        cancel,
-    };
-    for part in parts {
-        let path = PathLink::root(&part.tree.path);
-        if let EntryKind::Dir { node, .. } = part.tree.entry.kind {
-            counter.dir(&part.tree.entry);
-            walk::walk(opener, path, node, part.wanted.clone(), &mut counter)?;
-        } else {
-            counter.entry(opener, &path, part.tree.entry.clone())?;
-        }
-    }
-    let problems: Problems = counter.problems.take();
-    Ok(RestoreReport {
-        problems,
-        owners_in_doubt: owners.in_doubt(),
-        ..counter.report
-    })
-}
-
-struct Counter<'c> {
-    /// Only root gives anything to them.
-    owners: Option<&'c OwnerMap>,
-    report: RestoreReport,
-    problems: crate::report::ProblemList,
-    cancel: &'c AtomicBool,
-}
-
-impl Counter<'_> {
-    fn dir(&mut self, entry: &Entry) {
-        self.report.dirs += 1;
-        self.owner(entry);
-    }
-
-    fn owner(&self, entry: &Entry) {
-        if let Some(owners) = self.owners {
-            owners.count(entry.uid, entry.gid);
-        }
-    }
-}
-
-impl Visitor for Counter<'_> {
-    type Dir = PathLink;
-
-    fn enter(&mut self, above: &PathLink, entry: &Entry, _is_whole: bool) -> Result<Option<PathLink>> {
-        self.dir(entry);
-        Ok(Some(above.below(&entry.name)))
-    }
-
-    fn entry(&mut self, _opener: &mut BlobOpener, _dir: &PathLink, entry: Entry) -> Result<()> {
-        self.owner(&entry);
-        match entry.kind {
-            EntryKind::File { size, .. } => {
-                self.report.files += 1;
-                self.report.bytes += size;
-            }
-            EntryKind::Symlink { .. } => self.report.symlinks += 1,
-            _ => self.report.others += 1,
-        }
-        Ok(())
-    }
-
-    fn damaged(&mut self, dir: &PathLink, _node: ChunkId, error: RestoreError) -> Result<()> {
-        self.problems.add(dir.path(), &error);
-        Ok(())
-    }
-
-    fn check(&self) -> Result<()> {
-        if self.cancel.load(Relaxed) {
-            Err(RestoreError::Interrupted)
-        } else {
-            Ok(())
-        }
-    }
+    walk::walk(opener, dir, node, part.wanted.clone(), dispatcher)
 }

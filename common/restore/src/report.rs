@@ -1,6 +1,6 @@
 //! What a restore did, and what it could not do.
 
-use crate::{RestoreError, path::shown};
+use crate::{RestoreError, path::shown, plan::Plan};
 use holdfast_core::{ErrorKind, HasKind, limits::LISTED_PROBLEMS_MAX};
 use holdfast_proto::v1;
 use parking_lot::Mutex;
@@ -41,7 +41,7 @@ pub struct Problems {
 }
 
 impl Problems {
-    fn add(&mut self, other: Self) {
+    pub(crate) fn add(&mut self, other: Self) {
         self.count += other.count;
         self.listed.extend(other.listed);
         self.listed.truncate(LISTED_PROBLEMS_MAX);
@@ -130,6 +130,12 @@ pub struct RestoreReport {
     /// Entries without some of their extended attributes or flags, because only root may set them or the file
     /// system of the target has none; no problems otherwise.
     pub attributes_left: u64,
+    /// Entries without their mode or time, because the file system of the target refuses to set them; no problems otherwise.
+    pub modes_left: u64,
+    /// Deleting was asked for, and did not happen since something could not be restored.
+    pub is_delete_withheld: bool,
+    /// What was planned; none of a cluster.
+    pub plan: Option<Plan>,
     /// What was left out since it gives rights on this host; no problems otherwise.
     pub privileges_left: Problems,
     /// What could not be restored. Nothing is left under the name of a file that is listed here
@@ -154,6 +160,9 @@ impl RestoreReport {
             owners_kept,
             owners_in_doubt,
             attributes_left,
+            modes_left,
+            is_delete_withheld,
+            plan: _,
             privileges_left,
             problems,
         } = other;
@@ -169,6 +178,8 @@ impl RestoreReport {
         self.owners_kept += owners_kept;
         self.owners_in_doubt.extend(owners_in_doubt);
         self.attributes_left += attributes_left;
+        self.modes_left += modes_left;
+        self.is_delete_withheld |= is_delete_withheld;
         self.privileges_left.add(privileges_left);
         self.problems.add(problems);
     }
@@ -205,7 +216,11 @@ impl ProblemList {
         });
     }
 
-    fn push(&self, problem: Problem) {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().count == 0
+    }
+
+    pub(crate) fn push(&self, problem: Problem) {
         let mut problems = self.0.lock();
         problems.count += 1;
         if problems.listed.len() < LISTED_PROBLEMS_MAX {
@@ -235,6 +250,7 @@ pub(crate) struct Counts {
     pub(crate) mounts_kept: AtomicU64,
     pub(crate) left_out_kept: AtomicU64,
     pub(crate) attributes_left: AtomicU64,
+    pub(crate) modes_left: AtomicU64,
 }
 
 impl Counts {
@@ -253,6 +269,9 @@ impl Counts {
             mounts_kept: self.mounts_kept.load(Relaxed),
             left_out_kept: self.left_out_kept.load(Relaxed),
             attributes_left: self.attributes_left.load(Relaxed),
+            modes_left: self.modes_left.load(Relaxed),
+            is_delete_withheld: false,
+            plan: None,
             problems: problems.take(),
         }
     }

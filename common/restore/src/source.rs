@@ -24,6 +24,9 @@ pub trait BlobSource: Send + Sync {
     /// References do not tell how long the blobs behind them are, so this is what bounds the memory.
     async fn fetch_within(&self, ids: &[ChunkId], bytes: usize) -> Result<Vec<Option<Fetched>>>;
 
+    /// Those of the ids that are not stored, found without reading content: what is stored may still turn out to be damaged.
+    async fn missing(&self, ids: &[ChunkId]) -> Result<Vec<ChunkId>>;
+
     /// Another copy of a blob whose copies in these packs are bad; `None` when there is none.
     async fn fetch_avoiding(&self, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>>;
 }

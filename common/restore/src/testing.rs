@@ -388,6 +388,10 @@ impl Counted {
 
 #[async_trait::async_trait]
 impl BlobSource for Counted {
+    async fn missing(&self, ids: &[ChunkId]) -> crate::Result<Vec<ChunkId>> {
+        self.inner.missing(ids).await
+    }
+
     async fn fetch(&self, ids: &[ChunkId]) -> crate::Result<Vec<Option<Fetched>>> {
         self.fetch_within(ids, usize::MAX).await
     }

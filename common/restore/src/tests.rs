@@ -3,6 +3,7 @@
 mod comparing;
 mod damage;
 mod deletion;
+mod finding;
 mod hostile;
 mod hostile_generated;
 mod in_place;
@@ -10,6 +11,7 @@ mod metadata;
 mod owners;
 mod patterns;
 mod place;
+mod planning;
 mod postgres;
 mod privileges;
 mod reading;

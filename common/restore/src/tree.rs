@@ -6,6 +6,8 @@ mod resolve;
 mod search;
 
 pub use compare::{Change, Difference, compare};
+pub(crate) use ordered::entries;
+pub(crate) use resolve::descend;
 pub(crate) use search::Search;
 
 use crate::{

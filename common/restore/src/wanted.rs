@@ -126,6 +126,11 @@ impl Wanted {
         }
     }
 
+    /// What is wanted below that name, where nothing beside it is.
+    pub(crate) fn only(&self, name: &[u8]) -> Option<Self> {
+        matches!(self, Self::Some(below) if below.len() == 1).then(|| self.below(name))?
+    }
+
     /// Those children of an index node that can hold what is wanted.
     pub(crate) fn children(&self, children: Vec<IndexChild>) -> Vec<ChunkId> {
         match self {

@@ -6,7 +6,9 @@ mod snapshots;
 mod watch;
 
 pub(crate) use fleet::{AddressCommand, DeleteKind};
-pub(crate) use restore::{Action, RecoverArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline};
+pub(crate) use restore::{
+    Action, FilesArgs, FindArgs, RecoverArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline,
+};
 pub(crate) use snapshots::{RetentionCommand, SnapshotCommand};
 pub(crate) use watch::{NotifyCommand, StatusArgs};
 
@@ -83,6 +85,8 @@ pub(crate) enum Command {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Find files in all snapshots, and list their versions.
+    Find(FindArgs),
     /// Write a file of a snapshot to standard output.
     Cat {
         /// SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME.

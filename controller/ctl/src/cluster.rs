@@ -192,7 +192,7 @@ impl Cluster {
     }
 
     /// Whether a source is one of files.
-    async fn has_files(&self, source: &SourceRef) -> Result<bool> {
+    pub(crate) async fn has_files(&self, source: &SourceRef) -> Result<bool> {
         let wanted = Some(wire_source(source));
         let sources = pages(|after| async {
             let request = v1::ListRequest { after, limit: 0 };

@@ -11,6 +11,7 @@ mod check;
 mod compare;
 mod data;
 mod doctor;
+mod find;
 mod gather;
 mod gc;
 mod get;
@@ -93,7 +94,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         // What is written wrong is said before anyone is asked.
         Command::Restore(args) => {
             let address: Address = args.source.parse()?;
-            restore::run(&connect(config_dir).await?, &address, &args).await
+            restore::run(&connect(config_dir).await?, address, args).await
         }
         Command::Ls {
             source,
@@ -111,6 +112,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             )
             .await
         }
+        Command::Find(args) => find::run(&connect(config_dir).await?, &args).await,
         Command::Cat { source, path } => {
             let address: Address = source.parse()?;
             browse::cat(&connect(config_dir).await?, &address, &path).await

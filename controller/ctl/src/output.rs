@@ -2,7 +2,7 @@
 
 use crate::error::{Result, io, lift_display};
 use clap::ValueEnum;
-pub(crate) use holdfast_core::report;
+pub(crate) use holdfast_core::{format_size as bytes, report};
 use holdfast_restore::shown;
 use serde::Serialize;
 use std::io::Write as _;
@@ -131,22 +131,6 @@ pub(crate) fn count_of(count: u64, what: &str) -> String {
 /// A path's bytes, for programs, where its text is not exactly them: it is not UTF-8, or control characters are escaped in it.
 pub(crate) fn path_hex(path: &[u8]) -> Option<String> {
     (shown(path).as_bytes() != path).then(|| hex::encode(path))
-}
-
-/// Bytes as people read them, in binary units.
-pub(crate) fn bytes(count: u64) -> String {
-    const UNITS: &[&str] = &["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut value = count as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 {
-        format!("{count} B")
-    } else {
-        format!("{value:.1} {}", UNITS[unit])
-    }
 }
 
 /// A catalog time as text, `None` for never.

@@ -55,6 +55,12 @@ impl Ticker {
             }
         }))
     }
+
+    /// Ends, and waits until the line is free for something else.
+    pub(crate) async fn stop(mut self) {
+        self.0.abort();
+        let _ = (&mut self.0).await;
+    }
 }
 
 impl Drop for Ticker {

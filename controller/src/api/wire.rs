@@ -1,9 +1,11 @@
 //! Catalog records to wire messages and back; nothing else knows both.
 
 mod cluster_restore;
+mod restore;
 mod test_restore;
 
 pub use cluster_restore::{cluster_report, cluster_restore_spec, wire_cluster_report, wire_cluster_restore};
+pub use restore::{restore_spec, wire_restore};
 pub use test_restore::{
     test_report, test_restore_spec, wire_test_report, wire_test_restore, wire_test_summary,
 };
@@ -11,7 +13,7 @@ pub use test_restore::{
 use crate::{
     catalog::model::{
         Agent, Audit, CheckFinding, FilesSpec, Job, JobOutcome, JobWork, LimitsInForce, PostgresSpec,
-        Problem, RestoreSpec, RunStats, Snapshot, SnapshotState, Source,
+        Problem, RunStats, Snapshot, SnapshotState, Source,
     },
     data::journal::journal_to_wire,
     error::{Error, Result},
@@ -146,49 +148,6 @@ pub fn wire_postgres(spec: &PostgresSpec) -> v1::PostgresSpec {
         cluster: cluster.to_string(),
         fast_checkpoint: *fast_checkpoint,
         members: members.iter().map(ToString::to_string).collect(),
-    }
-}
-
-/// What to restore, out of a request.
-///
-/// # Errors
-/// `Invalid` when the target is relative or the snapshot's id malformed.
-pub fn restore_spec(wire: Option<v1::RestoreSpec>) -> Result<RestoreSpec> {
-    let v1::RestoreSpec {
-        snapshot,
-        target,
-        paths,
-        in_place,
-        numeric_owner,
-    } = wire.ok_or_else(|| invalid("the request says nothing to restore"))?;
-    if !target.starts_with('/') {
-        return Err(invalid(format!("the target {target:?} is not an absolute path")));
-    }
-    Ok(RestoreSpec {
-        snapshot: id(&snapshot)?,
-        target,
-        paths,
-        in_place,
-        numeric_owner,
-    })
-}
-
-/// What to restore, for the wire.
-#[must_use]
-pub fn wire_restore(spec: &RestoreSpec) -> v1::RestoreSpec {
-    let RestoreSpec {
-        snapshot,
-        target,
-        paths,
-        in_place,
-        numeric_owner,
-    } = spec.clone();
-    v1::RestoreSpec {
-        snapshot: snapshot.as_bytes().to_vec().into(),
-        target,
-        paths,
-        in_place,
-        numeric_owner,
     }
 }
 

@@ -6,6 +6,7 @@ mod cluster_restore;
 mod journal;
 mod packs;
 mod plans;
+mod restore;
 mod snapshot;
 mod test_restore;
 
@@ -15,6 +16,7 @@ pub use cluster_restore::{
 pub use journal::{Divergent, Journal, JournalFile, JournalOutcome, JournalPage, Tail, segment_of};
 pub use packs::{ClockLeap, GcRun, Pack, Store};
 pub use plans::{PolicyChange, PolicyRecord, Room, Scrub, SourcePlan, Told};
+pub use restore::{RestoreOptions, RestoreSpec};
 pub use snapshot::{Now, Snapshot, SnapshotState, WalRange};
 pub use test_restore::{
     Recovered, RecoverySpec, TableRows, TestCheck, TestReport, TestRestoreSpec, TestSummary, Verdict,
@@ -283,22 +285,6 @@ pub struct Problem {
     pub path: Vec<u8>,
     /// Why.
     pub reason: String,
-}
-
-/// What to restore where.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreSpec {
-    /// Which snapshot.
-    pub snapshot: SnapshotId,
-    /// Absolute directory on the agent's host.
-    pub target: String,
-    /// Only these paths; empty: everything.
-    pub paths: Vec<String>,
-    /// A target that is not empty is allowed.
-    pub in_place: bool,
-    /// Owners by their numbers.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub numeric_owner: bool,
 }
 
 /// What a job does.

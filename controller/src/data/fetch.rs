@@ -12,8 +12,11 @@ use holdfast_core::{ChunkId, ErrorKind, PackId, VaultId, limits};
 use holdfast_net::status::to_status;
 use holdfast_proto::v1 as pb;
 use holdfast_repo::BlobHeader;
-use holdfast_store::{Store, read_places};
-use std::{collections::HashSet, sync::Arc};
+use holdfast_store::{ObjectName, Store, read_places};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -64,6 +67,7 @@ impl Data {
             ids: wire::chunk_ids(&request.ids)?,
             avoid,
             only_headers: request.nodes_only_header,
+            only_stored: request.only_stored,
             only_places: request.read_here[..] == self.parts.store.id().as_bytes()[..],
         };
         let (sender, receiver) = mpsc::channel(MESSAGES_READY);
@@ -108,6 +112,8 @@ struct Fetch {
     only_headers: bool,
     /// The caller reads the store itself.
     only_places: bool,
+    /// The caller asks only whether they are there.
+    only_stored: bool,
 }
 
 impl Fetch {
@@ -121,7 +127,10 @@ impl Fetch {
             places.retain(|place| !self.avoid.contains(&(*id, place.pack)));
         }
         let mut message = Message::default();
-        if self.only_places {
+        if self.only_stored {
+            self.drop_absent(&mut located).await?;
+        }
+        if self.only_places || self.only_stored {
             for places in located {
                 let place = places.first().map(place);
                 if !message.push(place.unwrap_or_default(), sender).await {
@@ -147,6 +156,18 @@ impl Fetch {
             from = to;
         }
         message.flush(sender).await;
+        Ok(())
+    }
+
+    /// Leaves the places that the store has: the index does not know of a pack that was lost or cut short.
+    async fn drop_absent(&self, located: &mut [Vec<Location>]) -> Result<()> {
+        let mut lens: HashMap<PackId, u64> = located.iter().flatten().map(|place| (place.pack, 0)).collect();
+        for (pack, len) in &mut lens {
+            *len = self.store.head(&ObjectName::pack(pack)).await?.unwrap_or(0);
+        }
+        for places in located {
+            places.retain(|place| lens[&place.pack] >= u64::from(place.offset) + u64::from(place.len));
+        }
         Ok(())
     }
 

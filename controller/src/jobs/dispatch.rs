@@ -95,6 +95,9 @@ fn offer_of(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
             }),
             None => return Ok(None),
         },
+        JobWork::Restore(spec) if spec.options.is_some() => {
+            job_offer::Work::RestoreWithOptions(wire_restore(spec))
+        }
         JobWork::Restore(spec) => job_offer::Work::Restore(wire_restore(spec)),
         JobWork::RestoreCluster(spec) => job_offer::Work::ClusterRestore(wire_cluster_restore(spec)),
         JobWork::TestRestore(spec) => job_offer::Work::TestRestore(wire_test_restore(spec)),

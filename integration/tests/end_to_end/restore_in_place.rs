@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-/// Length of the large file: it is rewritten in place, not replaced.
+/// Length of the large file: an interrupted restore keeps what it wrote of it.
 const LARGE: usize = 96 << 20;
 /// Longest wait before a kill; a whole restore takes about as long.
 const KILL_WITHIN_MILLIS: u64 = 250;

@@ -20,7 +20,7 @@ pub struct SmallDisk {
     at: PathBuf,
 }
 
-fn as_root(program: &str) -> Command {
+pub fn as_root(program: &str) -> Command {
     if rustix::process::geteuid().is_root() {
         Command::new(program)
     } else {
@@ -43,10 +43,15 @@ impl SmallDisk {
             .args(["-t", "tmpfs", "-o", &owner, "holdfast-test"])
             .arg(at);
         let _ = Output::of(command).ok();
+        Self::mounted(at)
+    }
+
+    /// Any file system that was mounted there.
+    pub fn mounted(at: &Path) -> Self {
         Self { at: at.to_path_buf() }
     }
 
-    fn resize(&self, mib: u32) {
+    pub fn resize(&self, mib: u32) {
         let mut command = as_root("mount");
         command
             .args(["-o", &format!("remount,size={mib}m")])
@@ -63,7 +68,7 @@ impl Drop for SmallDisk {
     }
 }
 
-fn write_incompressible(path: &Path, mib: usize, seed: u64) {
+pub fn write_incompressible(path: &Path, mib: usize, seed: u64) {
     let mut bytes = vec![0; mib << 20];
     Rng::new(seed).fill(&mut bytes);
     fs::write(path, bytes).unwrap();

@@ -15,5 +15,6 @@
 mod agent_socket;
 mod full_disk;
 mod left_out;
+mod odd_targets;
 mod power_cut;
 mod units;

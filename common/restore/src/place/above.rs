@@ -5,6 +5,7 @@ use super::{
     Layout,
     attributes::Attributes,
     dir::{Dir, open_dir},
+    lookup,
     target::Target,
 };
 use crate::{
@@ -49,9 +50,13 @@ impl<'s> Above<'s> {
         })
     }
 
-    /// Goes the way from `dir` to a tree, and makes what is missing of it.
-    pub(super) fn go(&mut self, mut dir: Arc<Dir>, way: &[Vec<u8>]) -> Result<Arc<Dir>> {
+    /// Goes the way from `dir` to a tree, and makes what is missing of it; none where something is in the way.
+    pub(super) fn go(&mut self, mut dir: Arc<Dir>, way: &[Vec<u8>]) -> Result<Option<Arc<Dir>>> {
         for (at, name) in way.iter().enumerate() {
+            if let Some(conflict) = lookup::in_the_way(dir.fd(), name) {
+                dir.refuse(name, &conflict);
+                return Ok(None);
+            }
             let (next, is_new) = dir.passage(name)?;
             let way = &way[..=at];
             if let Some(had) = self.find(way).filter(|_| is_new) {
@@ -61,7 +66,7 @@ impl<'s> Above<'s> {
             }
             dir = next;
         }
-        Ok(dir)
+        Ok(Some(dir))
     }
 
     /// Sets what was made as it was, when nothing is put into it any more: deepest first, since a mode may bar the way.

@@ -24,6 +24,9 @@ const ACL_ACCESS: &[u8] = b"system.posix_acl_access";
 /// Most bytes of names that Linux lists for one file (XATTR_LIST_MAX).
 const XATTR_LIST_MAX: usize = 64 * 1024;
 
+/// Setting attributes ends with this where the mode cannot be set and the one that stays lets more people read.
+pub(super) const EXPOSED: Errno = Errno::KEYREJECTED;
+
 /// Flags that are set; whatever else a snapshot names is how its file system stored the file.
 const FLAGS_SET: [IFlags; 8] = [
     IFlags::NODUMP,
@@ -57,10 +60,7 @@ impl From<&Entry> for Attributes {
             uid: entry.uid,
             gid: entry.gid,
             mtime: entry.mtime,
-            flags: match (&entry.kind, &entry.attributes) {
-                (EntryKind::File { .. } | EntryKind::Dir { .. }, Some(more)) => more.flags,
-                _ => 0,
-            },
+            flags: Self::flags_of(entry),
             more: entry.attributes.clone(),
             link: LinkKey::of(entry),
         }
@@ -126,6 +126,13 @@ impl Handle<'_> {
         }
     }
 
+    fn stat(self) -> rustix::io::Result<Stat> {
+        match self {
+            Self::Open(file) => rustix::fs::fstat(file),
+            Self::Way(way) => rustix::fs::stat(way),
+        }
+    }
+
     fn set_mode(self, mode: u32) -> rustix::io::Result<()> {
         match self {
             Self::Open(file) => rustix::fs::fchmod(file, Mode::from_raw_mode(mode)),
@@ -139,6 +146,8 @@ impl Handle<'_> {
 struct Left {
     /// Not allowed to this user, or not known to the file system.
     some: bool,
+    /// The same of its mode or its time.
+    mode: bool,
     /// Anything else: reported.
     problem: Option<String>,
 }
@@ -146,7 +155,7 @@ struct Left {
 impl Left {
     fn note(&mut self, name: &[u8], errno: Errno) {
         match errno {
-            Errno::PERM | Errno::ACCESS | Errno::OPNOTSUPP | Errno::NOSYS => self.some = true,
+            _ if is_refusal(errno) => self.some = true,
             _ => {
                 let name = name.escape_ascii();
                 let problem = || format!("its extended attribute {name} cannot be set: {errno}");
@@ -155,7 +164,21 @@ impl Left {
         }
     }
 
+    /// Whether a mode or a time was set; a file system that has none is no error.
+    fn unless_refused(&mut self, outcome: rustix::io::Result<()>) -> rustix::io::Result<bool> {
+        let is_refused = outcome.is_err_and(is_refusal);
+        self.mode |= is_refused;
+        if is_refused {
+            Ok(false)
+        } else {
+            outcome.map(|()| true)
+        }
+    }
+
     fn count(self, target: &Target) -> Option<String> {
+        if self.mode {
+            target.counts.modes_left.fetch_add(1, Relaxed);
+        }
         if self.some {
             target.counts.attributes_left.fetch_add(1, Relaxed);
         }
@@ -164,6 +187,20 @@ impl Left {
 }
 
 impl Attributes {
+    pub(super) fn flags_of(entry: &Entry) -> u32 {
+        match (&entry.kind, &entry.attributes) {
+            (EntryKind::File { .. } | EntryKind::Dir { .. }, Some(more)) => more.flags,
+            _ => 0,
+        }
+    }
+
+    /// Last of all: an immutable file takes neither a name nor anything else.
+    pub(super) fn set_flags(&self, file: BorrowedFd<'_>, target: &Target) {
+        if !set_flags(file, self.flags) {
+            target.counts.attributes_left.fetch_add(1, Relaxed);
+        }
+    }
+
     /// Before there is content: what a file system takes only then.
     pub(super) fn prepare(&self, file: BorrowedFd<'_>) {
         let no_cow = IFlags::from_bits_retain(self.flags).intersection(IFlags::NOCOW);
@@ -191,17 +228,13 @@ impl Attributes {
         let _ = given.and_then(|()| rustix::fs::fchmod(dir, Mode::from_raw_mode(mode)));
     }
 
-    /// Sets them on an open file or directory. Says what could not be set and is worth a word, although
+    /// Sets all but the flags on an open file or directory. Says what could not be set and is worth a word, although
     /// the entry is usable without it.
     pub(super) fn set(&self, file: BorrowedFd<'_>, target: &Target) -> rustix::io::Result<Option<String>> {
         let owned = self.give(target, |uid, gid| rustix::fs::fchown(file, uid, gid))?;
         let mut left = Left::default();
         self.set_mode(Handle::Open(file), owned, target, &mut left)?;
-        rustix::fs::futimens(file, &self.times())?;
-        // Nothing can be linked to an immutable file: those of several names get their flags behind the last.
-        if self.link.is_none() && !set_flags(file, self.flags) {
-            left.some = true;
-        }
+        left.unless_refused(rustix::fs::futimens(file, &self.times()))?;
         Ok(left.count(target))
     }
 
@@ -235,7 +268,12 @@ impl Attributes {
             // Nobody else's it can be; only counted.
             self.give(target, |_, _| Ok(()))?;
         }
-        rustix::fs::utimensat(dir, name, &self.times(), AtFlags::SYMLINK_NOFOLLOW)?;
+        left.unless_refused(rustix::fs::utimensat(
+            dir,
+            name,
+            &self.times(),
+            AtFlags::SYMLINK_NOFOLLOW,
+        ))?;
         Ok(left.count(target))
     }
 
@@ -258,7 +296,14 @@ impl Attributes {
         } else {
             self.mode & !SET_ID_BITS
         };
-        handle.set_mode(mode)?;
+        if !left.unless_refused(handle.set_mode(mode))? {
+            let readers = self
+                .group_bits()
+                .map_or(mode, |bits| mode & !0o070 | bits << 3 & mode);
+            let is_exposed = readers & 0o004 == 0 && handle.stat()?.st_mode & 0o044 & !readers != 0;
+            left.some |= self.group_bits().is_some();
+            return if is_exposed { Err(EXPOSED) } else { Ok(()) };
+        }
         let lists_left = !self.set_xattrs(handle, owned, target, left, |name| name.starts_with(ACL_PREFIX));
         if lists_left && let Some(bits) = self.group_bits() {
             // Where there is a list, the mode shows as the group's what is the most for anyone named in it.
@@ -322,21 +367,29 @@ impl Attributes {
     }
 
     /// Whether a file already has them, as far as this user could set them.
-    #[allow(clippy::unnecessary_cast, reason = "times have other types on other machines")]
     pub(super) fn are_set(&self, file: BorrowedFd<'_>, stat: &Stat, target: &Target) -> bool {
-        // Extended attributes and flags are not compared: where there are or were any, they are set again.
-        let has_more = self.flags != 0 || self.more.as_ref().is_some_and(|more| !more.xattrs.is_empty());
-        let names = Handle::Open(file).names();
-        if has_more || names.split(|byte| *byte == 0).any(is_restored) {
+        let has = |(name, value): (&[u8], &[u8])| {
+            let wanted = if name.starts_with(ACL_PREFIX) {
+                target.owners.list(value)
+            } else {
+                value.to_vec()
+            };
+            let mut now = vec![0; wanted.len()];
+            rustix::fs::fgetxattr(file, name, &mut now[..]) == Ok(wanted.len()) && now == wanted
+        };
+        let xattrs = self.more.as_ref().map(|more| &more.xattrs);
+        let is_extra =
+            |name: &[u8]| is_restored(name) && xattrs.is_none_or(|xattrs| xattrs.get(name).is_none());
+        let flags = IFlags::from_bits_retain(self.flags) & IFlags::from_iter(FLAGS_SET);
+        if !xattrs.is_none_or(|xattrs| xattrs.iter().all(has))
+            || Handle::Open(file).names().split(|byte| *byte == 0).any(is_extra)
+            || !(flags.is_empty() || rustix::fs::ioctl_getflags(file).is_ok_and(|now| now.contains(flags)))
+        {
             return false;
         }
         let (owned, mode) = self.as_settable(target);
         let same_owner = owned.is_none_or(|owner| owner == (stat.st_uid, stat.st_gid));
-        let time = Timestamp {
-            secs: stat.st_mtime as i64,
-            nanos: stat.st_mtime_nsec as u32,
-        };
-        same_owner && stat.st_mode & 0o7777 == mode && time == self.mtime
+        same_owner && stat.st_mode & 0o7777 == mode && super::lookup::times(stat).0 == self.mtime
     }
 
     /// Whether nobody can read or write a file who may not do so once they are set. One that an earlier
@@ -379,8 +432,8 @@ impl Attributes {
                     target.owners.count(self.uid, self.gid);
                     return Ok(true);
                 }
-                // Root of a user namespace that does not have this id.
-                Err(Errno::PERM | Errno::INVAL) => {}
+                // Root of a user namespace that does not have this id, or a file system without owners.
+                Err(errno) if errno == Errno::INVAL || is_refusal(errno) => {}
                 Err(errno) => return Err(errno),
             }
         }
@@ -403,6 +456,14 @@ impl Attributes {
             },
         }
     }
+}
+
+/// Not allowed to this user, or not known to the file system.
+fn is_refusal(errno: Errno) -> bool {
+    matches!(
+        errno,
+        Errno::PERM | Errno::ACCESS | Errno::OPNOTSUPP | Errno::NOSYS
+    )
 }
 
 /// Sets a file's flags; says whether it has all of them now.

@@ -1,10 +1,8 @@
 //! A file that several workers fill.
 
-use super::{
-    attributes::Attributes, dir::Dir, direct::Writing, hard_links::LinkKey, rewrite::Earlier,
-    sparse::data_ranges,
-};
+use super::{attributes::Attributes, dir::Dir, direct::Writing, rewrite::Earlier, sparse::data_ranges};
 use crate::{RestoreError, Result, bounds::REWRITE_MIN, path::shown};
+use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_repo::Entry;
 use parking_lot::Mutex;
 use std::{
@@ -15,8 +13,8 @@ use std::{
     },
 };
 
-/// The last one to let go of it completes it, or removes it unless every byte was written. One that is
-/// rewritten in place stays as far as it came.
+/// The last one to let go of it completes it, or removes it unless every byte was written. A large one that
+/// was interrupted stays as far as it came, and so does one that is written over.
 pub(super) struct BigFile {
     pub(super) file: OwnedFd,
     pub(super) dir: Arc<Dir>,
@@ -35,15 +33,6 @@ pub(super) struct BigFile {
 }
 
 impl BigFile {
-    pub(super) fn create(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
-        // One of several names is made anew with the others.
-        if dir.target.rewrite && entry.size() > REWRITE_MIN && LinkKey::of(entry).is_none() {
-            Self::create_or_rewrite(dir, entry)
-        } else {
-            Self::replace(dir, entry, Earlier::None)
-        }
-    }
-
     pub(super) fn new(
         dir: &Arc<Dir>,
         entry: &Entry,
@@ -53,7 +42,7 @@ impl BigFile {
     ) -> Self {
         let attributes = Attributes::from(entry);
         attributes.prepare(file.as_fd());
-        let is_fresh = !matches!(earlier, Earlier::Itself(_));
+        let is_fresh = earlier.itself.is_none();
         let leaves_zeros_out = entry.is_sparse && is_fresh;
         Self {
             writing: Writing::new(file.as_fd(), is_fresh && !leaves_zeros_out, entry.size()),
@@ -78,6 +67,11 @@ impl BigFile {
             return Err(self.dir.failed("size", &self.name, errno));
         }
         Ok(Arc::new(self))
+    }
+
+    /// Whether it has another name until it is whole.
+    pub(super) fn is_beside(&self) -> bool {
+        self.temporary.is_some()
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -133,6 +127,10 @@ impl BigFile {
 
     /// Notes why it cannot be completed, once; gives the error back when the restore cannot go on.
     pub(super) fn fail(&self, error: RestoreError) -> Result<()> {
+        if self.is_beside() && error.kind() == ErrorKind::NoSpace {
+            // No hidden file keeps the disk full.
+            self.failed.store(true, Relaxed);
+        }
         // What ends the whole restore says nothing against this file: it may go on another time.
         if error.is_local() && self.failed.swap(true, AcqRel) {
             return Ok(());
@@ -141,7 +139,7 @@ impl BigFile {
     }
 
     fn complete(&self) -> Result<()> {
-        if let Earlier::Itself(existing) = &self.earlier {
+        if let Some(existing) = self.earlier.itself.as_ref().filter(|_| !self.is_beside()) {
             let begun = *self.begun.lock();
             if !begun && existing.has(&self.attributes, &self.dir.target) {
                 return Ok(());
@@ -154,15 +152,23 @@ impl BigFile {
         }
         self.dir
             .set_attributes(self.file.as_fd(), &self.name, &self.attributes)?;
-        self.dir.settle(self.temporary.as_deref(), &self.name)
+        if self.is_beside() && self.dir.replaces(&self.name) {
+            rustix::fs::fsync(&self.file).map_err(|errno| self.dir.failed("sync", &self.name, errno))?;
+        }
+        self.dir.commit(
+            self.file.as_fd(),
+            self.temporary.as_deref(),
+            &self.name,
+            &self.attributes,
+        )
     }
 
     /// What becomes of a file that is not whole.
     fn give_up(&self) {
         let shown = shown(&self.dir.path.path_of(&self.name));
         // With what was there before, or resumable: another restore in place finds what is right in it.
-        let resumable = self.dir.target.rewrite && self.temporary.is_none() && !self.has_failed();
-        if self.is_rewritten() || (resumable && self.size > REWRITE_MIN) {
+        let resumable = !(self.has_failed() || self.dir.target.is_cluster && self.is_beside());
+        if (self.is_rewritten() && !self.is_beside()) || (resumable && self.size > REWRITE_MIN) {
             tracing::debug!(path = %shown, "an incomplete file stays, to be completed by the next restore in place");
             if !self.is_rewritten() || *self.begun.lock() {
                 let _ = self.unfinished();
@@ -183,10 +189,6 @@ impl Drop for BigFile {
                 Ok(()) => {
                     target.counts.files.fetch_add(1, Relaxed);
                     target.progress.add_files(1);
-                    if self.attributes.link.is_some() {
-                        let stat = rustix::fs::fstat(&self.file);
-                        target.links.made(&self.dir, &self.name, &self.attributes, stat);
-                    }
                     return;
                 }
                 Err(error) => {

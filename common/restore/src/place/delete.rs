@@ -8,21 +8,27 @@
 
 use super::{
     RestoreOptions,
+    attributes::Attributes,
     dir::open_dir,
     kept::Kept,
+    leftovers::is_temporary,
+    listing::{DirEntry, Lister, Listing},
+    lookup::is_own,
     parts::{Part, Place},
     target::Target,
+    twins::{Twins, ignores_case},
+    unlocked::{Unlocked, quietly},
 };
 use crate::{
     BlobOpener, RestoreError, RestoreReport, Result,
     path::{PathLink, shown},
     report::ProblemList,
-    tree::Search,
+    tree::{Search, child, entries},
     wanted::Wanted,
 };
-use holdfast_core::{ChunkId, Names, limits::DIR_DEPTH_MAX};
+use holdfast_core::{ChunkId, limits::DIR_DEPTH_MAX};
 use holdfast_fs::open_dir_of_same_mount;
-use holdfast_repo::EntryKind;
+use holdfast_repo::{Entry, EntryKind};
 use holdfast_store::is_foreign;
 use rustix::{
     fs::{self, AtFlags, FileType, StatxAttributes, StatxFlags},
@@ -42,15 +48,8 @@ use std::{
     },
 };
 
-/// Bytes of names in directories of the target that are held together. A directory takes at most half of what is
-/// left of it, and reads further names once those are through.
-const NAMES_HELD_MAX: usize = 32 * 1024 * 1024;
-/// What each may take in any case, to get on.
-const NAMES_MIN: usize = 128 * 1024;
 /// Subdirectories that are noted before they are entered.
 const BELOW_MAX: usize = 1024;
-/// Tag of the name of a directory.
-const IS_DIR: u8 = 1;
 
 type Tell = dyn Fn(&[u8], bool) + Send + Sync;
 
@@ -91,7 +90,7 @@ pub(super) fn remove(
     target: &Target,
     options: &RestoreOptions,
 ) -> Result<()> {
-    let mut cleaner = Cleaner::new(opener, &target.problems, options, true);
+    let mut cleaner = Cleaner::new(opener, &target.problems, options, Some(target));
     cleaner.clean(parts, &target.handle()?)?;
     target.counts.removed.store(cleaner.removed, Relaxed);
     target.counts.mounts_kept.store(cleaner.mounts, Relaxed);
@@ -103,20 +102,19 @@ pub(super) fn remove(
 pub(super) fn preview(
     opener: &mut BlobOpener,
     parts: &[Part<'_>],
-    target: OwnedFd,
+    target: &OwnedFd,
     options: &RestoreOptions,
-    mut counted: RestoreReport,
 ) -> Result<RestoreReport> {
     let problems = ProblemList::default();
-    let mut cleaner = Cleaner::new(opener, &problems, options, false);
-    cleaner.clean(parts, &target)?;
-    counted.removed = cleaner.removed;
-    counted.mounts_kept = cleaner.mounts;
-    counted.left_out_kept = cleaner.left_out;
-    let found = problems.take();
-    counted.problems.count += found.count;
-    counted.problems.listed.extend(found.listed);
-    Ok(counted)
+    let mut cleaner = Cleaner::new(opener, &problems, options, None);
+    cleaner.clean(parts, target)?;
+    Ok(RestoreReport {
+        removed: cleaner.removed,
+        mounts_kept: cleaner.mounts,
+        left_out_kept: cleaner.left_out,
+        problems: problems.take(),
+        ..RestoreReport::default()
+    })
 }
 
 struct Cleaner<'c> {
@@ -124,14 +122,14 @@ struct Cleaner<'c> {
     problems: &'c ProblemList,
     tell: &'c OnRemoval,
     cancel: &'c AtomicBool,
-    act: bool,
+    /// None in a preview.
+    target: Option<&'c Target>,
     removed: u64,
     mounts: u64,
     /// Things that stay since the backup left them out.
     left_out: u64,
     kept: Kept,
-    /// Bytes of names.
-    held: usize,
+    lister: Lister,
 }
 
 /// A directory that is both in the snapshot and in the target, while it is looked through.
@@ -140,8 +138,12 @@ struct Both {
     path: PathLink,
     node: ChunkId,
     wanted: Wanted,
+    /// Its flags in the snapshot.
+    flags: u32,
+    /// Its names in the snapshot, once they were needed, if the target may take others for them.
+    twins: Option<Option<Twins>>,
     depth: usize,
-    there: There,
+    there: Listing,
     /// Directories in both that are yet to be entered, the first one last.
     below: Vec<Below>,
     is_over: bool,
@@ -153,31 +155,19 @@ struct Below {
     node: ChunkId,
     /// The snapshot has no file in it.
     is_empty: bool,
+    flags: u32,
     wanted: Wanted,
-}
-
-/// What is in a directory of the target, in the order of names: of very wide ones a part at a time.
-struct There {
-    names: Names,
-    at: usize,
-    /// Bytes counted for the names.
-    held: usize,
-}
-
-/// Something in a directory of the target.
-struct Found {
-    name: Vec<u8>,
-    is_dir: bool,
 }
 
 /// A directory that is being emptied.
 struct Emptied {
     handle: OwnedFd,
-    there: There,
+    there: Listing,
     name: Vec<u8>,
     path: PathLink,
     /// Something in it stays.
     kept: bool,
+    unlocked: Unlocked,
 }
 
 /// What became of something that is to be removed.
@@ -193,27 +183,27 @@ impl<'c> Cleaner<'c> {
         opener: &'c mut BlobOpener,
         problems: &'c ProblemList,
         options: &'c RestoreOptions,
-        act: bool,
+        target: Option<&'c Target>,
     ) -> Self {
         Self {
             opener,
             problems,
             tell: &options.on_removal,
             cancel: &options.cancel,
-            act,
+            target,
             removed: 0,
             mounts: 0,
             left_out: 0,
             kept: Kept::default(),
-            held: 0,
+            lister: Lister::default(),
         }
     }
 
     fn clean(&mut self, parts: &[Part<'_>], target: &OwnedFd) -> Result<()> {
         for part in parts {
-            let is_dir = matches!(part.tree.entry.kind, EntryKind::Dir { .. });
+            let is_dir = matches!(part.entry.kind, EntryKind::Dir { .. });
             let last = match &part.place {
-                Place::Under(name) => Some(name),
+                Place::Under => Some(&part.entry.name),
                 Place::Target | Place::Within => None,
             };
             // The way to a tree is the operator's, and may lead over mounts; where it ends there is nothing.
@@ -228,10 +218,19 @@ impl<'c> Cleaner<'c> {
                     }
                 }
             }
-            self.kept = Kept::of(&part.tree.entry, &path, self.problems);
-            match (&part.tree.entry.kind, last) {
+            self.kept = Kept::of(part, &path, self.problems);
+            match (&part.entry.kind, last) {
                 _ if !is_there => {}
-                (EntryKind::Dir { node, .. }, _) => self.tree(dir, path, *node, part.wanted.clone())?,
+                (EntryKind::Dir { node, .. }, _) => {
+                    let top = Below {
+                        name: Vec::new(),
+                        node: *node,
+                        is_empty: false,
+                        flags: Attributes::flags_of(&part.entry),
+                        wanted: part.wanted.clone(),
+                    };
+                    self.tree(dir, path, top)?;
+                }
                 (_, Some(name)) => self.make_way(dir.as_fd(), name, &path)?,
                 _ => {}
             }
@@ -239,14 +238,14 @@ impl<'c> Cleaner<'c> {
         Ok(())
     }
 
-    fn tree(&mut self, dir: OwnedFd, path: PathLink, node: ChunkId, wanted: Wanted) -> Result<()> {
+    fn tree(&mut self, dir: OwnedFd, path: PathLink, top: Below) -> Result<()> {
         let mut stack = Vec::new();
-        self.begin(dir, path, node, wanted, 1, &mut stack);
+        self.begin(dir, path, top, 1, &mut stack);
         while let Some(both) = stack.last_mut() {
             self.check()?;
             let Some(below) = both.below.pop() else {
                 if both.is_over {
-                    self.end(stack.pop().map(|both| both.there));
+                    self.lister.end(stack.pop().map(|both| both.there));
                 } else {
                     self.look(both)?;
                 }
@@ -256,10 +255,10 @@ impl<'c> Cleaner<'c> {
             let entered = self.kept.enter(both.handle.as_fd(), &below.name, below.is_empty);
             if both.is_over && both.below.is_empty() {
                 // Not held any longer than needed: directories may be nested deeper than files may be open.
-                self.end(stack.pop().map(|both| both.there));
+                self.lister.end(stack.pop().map(|both| both.there));
             }
             match entered {
-                Ok(dir) => self.begin(dir, path, below.node, below.wanted, depth, &mut stack),
+                Ok(dir) => self.begin(dir, path, below, depth, &mut stack),
                 Err(Errno::XDEV) => self.mounts += 1,
                 // A link or a file is in its place: that one is replaced, and what is behind it is not ours.
                 Err(Errno::LOOP | Errno::NOTDIR | Errno::NOENT) => {}
@@ -274,20 +273,27 @@ impl<'c> Cleaner<'c> {
         &mut self,
         handle: OwnedFd,
         path: PathLink,
-        node: ChunkId,
-        wanted: Wanted,
+        Below {
+            node, flags, wanted, ..
+        }: Below,
         depth: usize,
         stack: &mut Vec<Both>,
     ) {
         if depth > DIR_DEPTH_MAX {
             return;
         }
-        match self.list(handle.as_fd()) {
+        if is_own(handle.as_fd(), b".") {
+            self.left_out += 1;
+            return;
+        }
+        match self.lister.list(handle.as_fd()) {
             Ok(there) => stack.push(Both {
                 handle,
                 path,
                 node,
                 wanted,
+                flags,
+                twins: None,
                 depth,
                 there,
                 below: Vec::new(),
@@ -303,7 +309,7 @@ impl<'c> Cleaner<'c> {
         let mut known = Search::new(both.node);
         while both.below.len() < BELOW_MAX {
             self.check()?;
-            let found = match self.next(&mut both.there, both.handle.as_fd()) {
+            let found = match self.lister.next(&mut both.there, both.handle.as_fd()) {
                 Ok(Some(found)) => found,
                 Ok(None) => {
                     both.is_over = true;
@@ -315,7 +321,14 @@ impl<'c> Cleaner<'c> {
                     break;
                 }
             };
-            let entry = match known.take(self.opener, &found.name) {
+            // Restores tidy these up themselves, and one may wait for its name.
+            if !found.is_dir && is_temporary(&found.name) {
+                continue;
+            }
+            let entry = known.take(self.opener, &found.name).and_then(|entry| {
+                entry.map_or_else(|| self.twin(both, &found.name), |entry| Ok(Some(entry)))
+            });
+            let entry = match entry {
                 Ok(entry) => entry,
                 // What else is there stays: the snapshot may have it.
                 Err(error) if error.is_local() => {
@@ -325,26 +338,35 @@ impl<'c> Cleaner<'c> {
                 }
                 Err(error) => return Err(error),
             };
-            let wanted = both.wanted.below(&found.name);
+            let wanted = both
+                .wanted
+                .below(entry.as_ref().map_or(&found.name, |entry| &entry.name));
+            let flags = entry.as_ref().map_or(0, Attributes::flags_of);
             let is_left_out = entry.as_ref().is_some_and(|entry| entry.left_out().is_some());
             if is_left_out && wanted.is_some() {
-                self.left_out += 1;
+                // An empty one may have been made just now.
+                self.left_out += u64::from(!is_empty_dir(both.handle.as_fd(), &found.name));
                 continue;
             }
             let dir = both.handle.as_fd();
             match (entry.map(|entry| entry.kind), wanted) {
-                (None, Some(Wanted::All)) if both.wanted.is_whole() => self.remove(dir, found, &both.path)?,
+                (None, Some(Wanted::All)) if both.wanted.is_whole() => {
+                    self.remove(dir, both.flags, found, &both.path)?
+                }
                 (None, _) => {}
                 (Some(EntryKind::Dir { node, files, .. }), Some(wanted)) if found.is_dir => {
                     both.below.push(Below {
                         name: found.name,
                         node,
                         is_empty: files == 0,
+                        flags,
                         wanted,
                     });
                 }
                 // The snapshot has something else there, which finds no place while there is a directory.
-                (Some(_), Some(Wanted::All)) if found.is_dir => self.remove(dir, found, &both.path)?,
+                (Some(_), Some(Wanted::All)) if found.is_dir => {
+                    self.remove(dir, both.flags, found, &both.path)?
+                }
                 _ => {}
             }
         }
@@ -358,13 +380,48 @@ impl<'c> Cleaner<'c> {
         let is_dir = stat.is_ok_and(|s| FileType::from_raw_mode(s.st_mode) == FileType::Directory);
         let name = name.to_vec();
         if is_dir {
-            self.remove(dir, Found { name, is_dir }, path)?;
+            self.remove(dir, 0, DirEntry { name, is_dir }, path)?;
         }
         Ok(())
     }
 
+    /// The snapshot's entry that a name of the target stands for although it is spelled otherwise, as where case is ignored.
+    fn twin(&mut self, both: &mut Both, name: &[u8]) -> Result<Option<Entry>> {
+        let dir = both.handle.as_fd();
+        if both.twins.is_none() {
+            let mut twins = Twins::of(dir);
+            if let Some(twins) = &mut twins {
+                entries(self.opener, both.node, 1, &mut |entry| twins.add(&entry.name))?;
+                if twins.is_full() && ignores_case(dir) != Some(false) {
+                    return Err(RestoreError::io(
+                        "tell apart the names in",
+                        shown(&both.path.path()),
+                        Errno::FBIG,
+                    ));
+                }
+            }
+            both.twins = Some(twins);
+        }
+        let twins = both.twins.as_mut().and_then(Option::as_mut);
+        let twin = twins.and_then(|twins| twins.find(Some(dir), name, || ignores_case(dir).unwrap_or(true)));
+        twin.map_or(Ok(None), |twin| child(self.opener, both.node, &twin))
+    }
+
+    /// Removes something from a restored directory that has these flags, and gives its name to what waits for it.
+    fn remove(&mut self, dir: BorrowedFd<'_>, flags: u32, found: DirEntry, path: &PathLink) -> Result<()> {
+        let Some(target) = self.target else {
+            return self.remove_all(dir, found, path);
+        };
+        quietly(dir, target.trusted(flags), || {
+            let name = found.name.clone();
+            let outcome = self.remove_all(dir, found, path);
+            target.deferred.vacated(dir, &path.path_of(&name)[1..], &name);
+            outcome
+        })
+    }
+
     /// Removes one thing with everything in it, deepest first, but nothing that is mounted in it.
-    fn remove(&mut self, dir: BorrowedFd<'_>, found: Found, path: &PathLink) -> Result<()> {
+    fn remove_all(&mut self, dir: BorrowedFd<'_>, found: DirEntry, path: &PathLink) -> Result<()> {
         let mut stack: Vec<Emptied> = Vec::new();
         if let Taken::Entered(entered) = self.take(dir, found, path) {
             stack.push(entered);
@@ -373,14 +430,14 @@ impl<'c> Cleaner<'c> {
             self.check()?;
             let is_deep = stack.len() >= DIR_DEPTH_MAX;
             let Some(top) = stack.last_mut() else { break };
-            match self.next(&mut top.there, top.handle.as_fd()) {
+            match self.lister.next(&mut top.there, top.handle.as_fd()) {
                 Ok(Some(found)) => {
                     match self.take(top.handle.as_fd(), found, &top.path) {
                         Taken::Gone => {}
                         Taken::Kept => top.kept = true,
                         Taken::Entered(entered) if is_deep => {
                             top.kept = true;
-                            self.end(Some(entered.there));
+                            self.lister.end(Some(entered.there));
                         }
                         Taken::Entered(entered) => stack.push(entered),
                     }
@@ -399,9 +456,11 @@ impl<'c> Cleaner<'c> {
                 name,
                 path,
                 kept,
+                unlocked,
             } = done;
+            unlocked.lock(handle.as_fd());
             drop(handle);
-            self.end(Some(there));
+            self.lister.end(Some(there));
             let above = stack.last().map_or(dir, |above| above.handle.as_fd());
             let removed = !kept && self.unlink(above, &name, &path, true);
             if !removed && let Some(above) = stack.last_mut() {
@@ -412,16 +471,16 @@ impl<'c> Cleaner<'c> {
     }
 
     /// Removes something that is no directory, or enters one to be emptied.
-    fn take(&mut self, dir: BorrowedFd<'_>, found: Found, above: &PathLink) -> Taken {
-        let Found { name, is_dir } = found;
+    fn take(&mut self, dir: BorrowedFd<'_>, found: DirEntry, above: &PathLink) -> Taken {
+        let DirEntry { name, is_dir } = found;
         let path = above.below(&name);
         if is_mount(dir, &name) {
             self.mounts += 1;
             return Taken::Kept;
         }
-        // Sockets are in no snapshot, and what file systems and NAS keep for themselves is not missed by one.
+        // Sockets are in no snapshot, and what file systems, NAS and Holdfast keep for themselves is not missed by one.
         let is_nobodys = if is_dir {
-            is_foreign(OsStr::from_bytes(&name))
+            is_foreign(OsStr::from_bytes(&name)) || is_own(dir, &name)
         } else {
             is_socket(dir, &name)
         };
@@ -438,10 +497,14 @@ impl<'c> Cleaner<'c> {
             if fs::fstat(&handle)?.st_dev != fs::fstat(dir)?.st_dev {
                 return Err(Errno::XDEV);
             }
-            Ok((self.list(handle.as_fd())?, handle))
+            Ok((self.lister.list(handle.as_fd())?, handle))
         });
         match entered {
             Ok((there, handle)) => Taken::Entered(Emptied {
+                unlocked: self
+                    .target
+                    .map(|_| Unlocked::dir(handle.as_fd(), 0))
+                    .unwrap_or_default(),
                 handle,
                 there,
                 name,
@@ -459,58 +522,9 @@ impl<'c> Cleaner<'c> {
         }
     }
 
-    /// Reads what is in a directory, or begins to.
-    fn list(&mut self, dir: BorrowedFd<'_>) -> rustix::io::Result<There> {
-        let mut there = There {
-            names: Names::default(),
-            at: 0,
-            held: 0,
-        };
-        self.read(&mut there, dir, None)?;
-        Ok(there)
-    }
-
-    /// What comes next in a directory.
-    fn next(&mut self, there: &mut There, dir: BorrowedFd<'_>) -> rustix::io::Result<Option<Found>> {
-        if there.at >= there.names.len() && there.names.is_cut() {
-            let after = there.names.last().unwrap_or_default().to_vec();
-            self.read(there, dir, Some(&after))?;
-        }
-        let Some((name, tag)) = there.names.get(there.at) else {
-            return Ok(None);
-        };
-        there.at += 1;
-        Ok(Some(Found {
-            name: name.to_vec(),
-            is_dir: tag == IS_DIR,
-        }))
-    }
-
-    fn read(
-        &mut self,
-        there: &mut There,
-        dir: BorrowedFd<'_>,
-        after: Option<&[u8]>,
-    ) -> rustix::io::Result<()> {
-        self.held -= std::mem::take(&mut there.held);
-        let left = NAMES_HELD_MAX.saturating_sub(self.held);
-        there.at = 0;
-        there.names.begin((left / 2).max(NAMES_MIN));
-        read_names(dir, after, &mut there.names)?;
-        there.names.shrink();
-        there.held = there.names.capacity();
-        self.held += there.held;
-        Ok(())
-    }
-
-    /// The names of a directory are not needed any more.
-    fn end(&mut self, there: Option<There>) {
-        self.held -= there.map_or(0, |there| there.held);
-    }
-
     /// Whether it is gone, or would be.
     fn unlink(&mut self, dir: BorrowedFd<'_>, name: &[u8], path: &PathLink, is_dir: bool) -> bool {
-        if self.act {
+        if self.target.is_some() {
             let flags = if is_dir {
                 AtFlags::REMOVEDIR
             } else {
@@ -562,32 +576,15 @@ pub(crate) fn is_mount(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
         .is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
+/// A mount is not asked: it may hang.
+fn is_empty_dir(above: BorrowedFd<'_>, name: &[u8]) -> bool {
+    let entries = open_dir_of_same_mount(above, name).and_then(fs::Dir::new);
+    entries.is_ok_and(|mut entries| {
+        entries.all(|entry| entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")))
+    })
+}
+
 fn is_socket(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
     fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
         .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Socket)
-}
-
-/// Reads the names behind `after`, each with whether it is a directory.
-fn read_names(dir: BorrowedFd<'_>, after: Option<&[u8]>, names: &mut Names) -> rustix::io::Result<()> {
-    for entry in fs::Dir::read_from(dir)? {
-        let entry = entry?;
-        let name = entry.file_name().to_bytes();
-        if matches!(name, b"." | b"..") || after.is_some_and(|after| name <= after) {
-            continue;
-        }
-        let kind = match entry.file_type() {
-            FileType::Unknown => match fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
-                Ok(stat) => FileType::from_raw_mode(stat.st_mode),
-                Err(Errno::NOENT) => continue,
-                Err(errno) => return Err(errno),
-            },
-            kind => kind,
-        };
-        let tag = if kind == FileType::Directory { IS_DIR } else { 0 };
-        if !names.push(name, tag) {
-            return Err(Errno::NAMETOOLONG);
-        }
-    }
-    names.finish();
-    Ok(())
 }

@@ -4,7 +4,10 @@
 //! Only where that is known to be as good as the usual way, in large aligned pieces. Everything else, and what a file
 //! system refuses, goes through the cache as ever; the kernel keeps the two ways coherent.
 
-use super::big_file::BigFile;
+use super::{
+    big_file::BigFile,
+    lookup::{file_system, magic},
+};
 use crate::Result;
 use parking_lot::RwLock;
 use rustix::{
@@ -22,10 +25,6 @@ const ALIGNMENT: usize = 4096;
 const PIECE: usize = 1024 * 1024;
 /// Smaller files do not pay for waiting for the disk.
 const DIRECT_MIN: u64 = 8 * 1024 * 1024;
-/// `f_type` of ext2, ext3 and ext4.
-const EXT_MAGIC: u64 = 0xef53;
-/// `f_type` of XFS.
-const XFS_MAGIC: u64 = 0x5846_5342;
 
 /// How a file is written.
 pub(super) struct Writing {
@@ -37,13 +36,7 @@ pub(super) struct Writing {
 impl Writing {
     /// Of an open file; `is_dense` says that all of it will be written, once.
     pub(super) fn new(file: BorrowedFd<'_>, is_dense: bool, size: u64) -> Self {
-        let is_good = || {
-            fs::fstatfs(file).is_ok_and(|found| {
-                // The field's type is another on each architecture; these values fit all.
-                let kind = found.f_type as u64 & 0xffff_ffff;
-                kind == EXT_MAGIC || kind == XFS_MAGIC
-            })
-        };
+        let is_good = || matches!(file_system(file), Some(magic::EXT | magic::XFS));
         Self {
             wanted: AtomicBool::new(is_dense && size >= DIRECT_MIN && is_good()),
             direct: RwLock::new(false),

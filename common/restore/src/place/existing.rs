@@ -1,14 +1,17 @@
 //! What lies at a file's place already: compared with the snapshot by hashing, so that nothing that is
 //! equal is fetched or written.
 
-use super::{attributes::Attributes, dir::Dir, target::Target};
+use super::{attributes::Attributes, dir::Dir, target::Target, unlocked::Unlocked};
 use holdfast_fs::open_below;
-use holdfast_repo::{Segment, VaultKeys};
+use holdfast_repo::{Entry, Segment, VaultKeys};
 use rustix::{
     fs::{self, AtFlags, FileType, Mode, OFlags, SeekFrom, Stat},
     io::Errno,
 };
-use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::{
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    sync::atomic::Ordering::Relaxed,
+};
 
 /// Piece in which places that should hold zeros are read.
 const ZERO_PIECE: usize = 1024 * 1024;
@@ -21,27 +24,32 @@ pub(super) struct Existing {
 
 impl Existing {
     /// Opens it for reading; `None` for whatever is no regular file or cannot be read.
-    pub(super) fn open(dir: &Dir, name: &[u8]) -> Option<Self> {
+    pub(super) fn open(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Self> {
         Self::open_for(dir, name, OFlags::RDONLY)
     }
 
     /// Opens it for being rewritten: only if nothing else shares it, and if nobody can read or write it
     /// who may not do that with the restored file.
     pub(super) fn open_to_rewrite(dir: &Dir, name: &[u8], attributes: &Attributes) -> Option<Self> {
-        let found = Self::open_for(dir, name, OFlags::RDWR)?;
+        let found = Self::open_for(dir.fd(), name, OFlags::RDWR)?;
         found.is_ours(attributes, &dir.target).then_some(found)
     }
 
-    fn open_for(dir: &Dir, name: &[u8], flags: OFlags) -> Option<Self> {
+    fn open_for(dir: BorrowedFd<'_>, name: &[u8], flags: OFlags) -> Option<Self> {
         // Looked at first: opening a device or a pipe has effects. NONBLOCK, should it become one meanwhile.
-        let before = fs::statat(dir.fd(), name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+        let before = fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
         if !is_regular(&before) {
             return None;
         }
-        let file = open_below(dir.fd(), name, flags | OFlags::NONBLOCK, Mode::empty()).ok()?;
+        let file = open_below(dir, name, flags | OFlags::NONBLOCK, Mode::empty()).ok()?;
         let stat = fs::fstat(&file).ok()?;
         let same = (stat.st_dev, stat.st_ino) == (before.st_dev, before.st_ino);
         (same && is_regular(&stat)).then_some(Self { file, stat })
+    }
+
+    /// As it was when it was opened.
+    pub(super) fn stat(&self) -> &Stat {
+        &self.stat
     }
 
     /// Bytes when it was opened.
@@ -55,9 +63,28 @@ impl Existing {
     }
 
     /// Gives it the attributes that it should have, if it may stay as it is otherwise.
-    pub(super) fn settle(&self, attributes: &Attributes, target: &Target) -> bool {
-        self.is_ours(attributes, target)
-            && (self.has(attributes, target) || matches!(attributes.set(self.file.as_fd(), target), Ok(None)))
+    fn settle(&self, attributes: &Attributes, target: &Target) -> bool {
+        if !self.is_ours(attributes, target) {
+            return false;
+        }
+        if self.has(attributes, target) {
+            return true;
+        }
+        let file = self.file.as_fd();
+        Unlocked::flags(file, target.trusted(attributes.flags));
+        let is_set = matches!(attributes.set(file, target), Ok(None));
+        attributes.set_flags(file, target);
+        is_set
+    }
+
+    /// Counts it as the restored file, whose content it has, if it may stay.
+    pub(super) fn adopt(&self, entry: &Entry, target: &Target) -> bool {
+        let stays = self.settle(&entry.into(), target);
+        if stays {
+            target.count_file(entry.size());
+            target.counts.bytes_kept.fetch_add(entry.size(), Relaxed);
+        }
+        stays
     }
 
     /// Whether its attributes were right when it was opened.

@@ -29,7 +29,7 @@ use std::{
 const GROUPS_MAX: usize = 256 * 1024;
 /// Names that wait for the first one of their file, at most: each holds its directory open.
 const WAITING_MAX: usize = 128;
-/// How often a waiting planner looks whether the restore was stopped.
+/// How often a waiting dispatcher looks whether the restore was stopped.
 const LOOK_UP: Duration = Duration::from_millis(50);
 
 /// Tells one file of a snapshot from others.
@@ -327,19 +327,16 @@ impl Made {
             fs::linkat(CWD, way, dir.fd(), now, AtFlags::SYMLINK_FOLLOW)
         })?;
         if let Some(temporary) = &temporary {
-            let renamed = fs::renameat(dir.fd(), &temporary[..], dir.fd(), &entry.name[..]);
+            let renamed = dir.settle(Some(temporary), &entry.name, self.flags);
             // Renaming to another name of the same file succeeds and does nothing.
-            let _ = fs::unlinkat(dir.fd(), &temporary[..], AtFlags::empty());
+            if renamed != Ok(&temporary[..]) {
+                let _ = fs::unlinkat(dir.fd(), &temporary[..], AtFlags::empty());
+            }
             renamed?;
         }
         let counts = &target.counts;
         match entry.kind {
-            EntryKind::File { size, .. } => {
-                counts.files.fetch_add(1, Relaxed);
-                counts.bytes.fetch_add(size, Relaxed);
-                target.progress.add_files(1);
-                target.progress.add_bytes(size);
-            }
+            EntryKind::File { size, .. } => target.count_file(size),
             EntryKind::Symlink { .. } => {
                 counts.symlinks.fetch_add(1, Relaxed);
             }

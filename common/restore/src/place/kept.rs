@@ -1,9 +1,14 @@
 //! What a backup left out on purpose, while `--delete` looks through a tree: the snapshot does not know it, so that it stays.
 
-use crate::{ExcludeRules, path::PathLink, report::ProblemList};
+use super::parts::Part;
+use crate::{
+    ExcludeRules,
+    path::{PathLink, names},
+    report::ProblemList,
+};
 use holdfast_core::ErrorKind;
 use holdfast_fs::open_dir_of_same_mount;
-use holdfast_repo::Entry;
+
 use rustix::{fs::fstat, io::Errno};
 use std::{
     ffi::OsStr,
@@ -20,14 +25,21 @@ pub(super) struct Kept {
     rules: Option<ExcludeRules>,
     /// Length of the path that the tree has below the target.
     top: usize,
+    /// The way from the root, which excludes speak of, to what lies at that path.
+    above: Vec<u8>,
     /// Left-out directories are not marked: agents of before took another device number for another file system.
     by_device: bool,
 }
 
 impl Kept {
     /// Of a tree that lies at that path below the target.
-    pub(super) fn of(tree: &Entry, top: &PathLink, problems: &ProblemList) -> Self {
-        let recorded = tree.attributes.as_ref().and_then(|more| more.excludes.as_ref());
+    pub(super) fn of(part: &Part<'_>, top: &PathLink, problems: &ProblemList) -> Self {
+        let recorded = part
+            .tree
+            .entry
+            .attributes
+            .as_ref()
+            .and_then(|more| more.excludes.as_ref());
         let rules = recorded.map(|lines| ExcludeRules::new(lines.iter().map(String::as_str)));
         let rules = match rules.transpose() {
             Ok(rules) => rules,
@@ -41,6 +53,9 @@ impl Kept {
         Self {
             rules: rules.filter(|rules| !rules.is_empty()),
             top: top.path().len(),
+            above: names(&part.path)
+                .split_off(names(&part.tree.path).len())
+                .join(&b'/'),
             by_device: recorded.is_none(),
         }
     }
@@ -53,7 +68,11 @@ impl Kept {
         let path = path.path();
         let below = path.get(self.top..).unwrap_or_default();
         let below = below.strip_prefix(b"/").unwrap_or(below);
-        !below.is_empty() && rules.leave_out(Path::new(OsStr::from_bytes(below)), is_dir)
+        !below.is_empty()
+            && rules.leave_out(
+                Path::new(OsStr::from_bytes(&PathLink::root(&self.above).path_of(below))),
+                is_dir,
+            )
     }
 
     /// Enters a directory that is in the snapshot as well; `XDEV` for one that was left out of it, or may have been.

@@ -1,4 +1,6 @@
-//! Large files that are there already: segments that are equal stay, the others are written over.
+//! Large files of which something is there already. As a rule a new file is put together beside the old one, from its equal segments and
+//! the store's. Written over, segment by segment, are the part that an interrupted restore left, the files of a cluster, and what the plan
+//! says has no room for a copy.
 //!
 //! While that goes on the file is private and its time is that of 1970 or of the last write, never that of
 //! the snapshot: it does not look finished. Nothing else keeps track of how far it came, because a restore
@@ -8,8 +10,9 @@ use super::{
     big_file::BigFile,
     dir::Dir,
     existing::{Existing, next_data},
+    leftovers,
 };
-use crate::Result;
+use crate::{Result, bounds::REWRITE_MIN};
 use holdfast_repo::{Entry, Segment, VaultKeys};
 use rustix::{
     fs::{self, FallocateFlags, Mode, Timespec, Timestamps, UTIME_OMIT},
@@ -25,55 +28,83 @@ const ZEROS: &[u8] = &[0; 64 * 1024];
 
 /// What of an earlier version can be kept.
 #[derive(Default)]
-pub(super) enum Earlier {
-    /// Nothing is there, or nothing that may be looked at.
-    #[default]
-    None,
-    /// Another file will be replaced; its content is copied where it is right.
-    Other(Existing),
-    /// The file itself is rewritten.
-    Itself(Existing),
-}
-
-impl Earlier {
-    pub(super) fn file(&self) -> Option<&Existing> {
-        match self {
-            Self::None => None,
-            Self::Other(existing) | Self::Itself(existing) => Some(existing),
-        }
-    }
+pub(super) struct Earlier {
+    /// The file that is written, where that is not new.
+    pub(super) itself: Option<Existing>,
+    /// Another file, which will be replaced; its content is copied where it is right.
+    pub(super) other: Option<Existing>,
 }
 
 impl BigFile {
-    /// A file beyond `bounds::REWRITE_MIN` in a target that may hold something.
-    pub(super) fn create_or_rewrite(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
-        if let Some(existing) = Existing::open_to_rewrite(dir, &entry.name, &entry.into())
-            && let Ok(file) = existing.file.try_clone()
-        {
-            let resized = existing.len() != entry.size();
-            let rewritten = Self::new(dir, entry, file, None, Earlier::Itself(existing));
-            if resized {
-                rewritten.begin()?;
-                fs::ftruncate(&rewritten.file, entry.size())
-                    .map_err(|errno| dir.failed("size", &entry.name, errno))?;
-            }
-            return Ok(Arc::new(rewritten));
+    /// A file that is written under its own name, over what is there if that is safe from others.
+    pub(super) fn over(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
+        if let Some(existing) = Existing::open_to_rewrite(dir, &entry.name, &entry.into()) {
+            return Self::rewrite(dir, entry, existing, None, None);
         }
         // Where there is nothing yet it gets its name at once, so that the next restore goes on with it.
         match dir.create_new(&entry.name) {
-            Ok(file) => Self::sized(Self::new(dir, entry, file, None, Earlier::None)),
-            Err(Errno::EXIST) => {
-                let earlier = Existing::open(dir, &entry.name).map_or(Earlier::None, Earlier::Other);
-                Self::replace(dir, entry, earlier)
-            }
+            Ok(file) => Self::sized(Self::new(dir, entry, file, None, Earlier::default())),
+            Err(Errno::EXIST) => Self::beside(dir, entry),
             Err(errno) => Err(dir.failed("make", &entry.name, errno)),
         }
     }
 
     /// A file that gets its name once it is whole.
-    pub(super) fn replace(dir: &Arc<Dir>, entry: &Entry, earlier: Earlier) -> Result<Arc<Self>> {
-        let (file, temporary) = dir.create_file(&entry.name)?;
-        Self::sized(Self::new(dir, entry, file, temporary, earlier))
+    pub(super) fn beside(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
+        let other = dir
+            .target
+            .rewrite
+            .then(|| Existing::open(dir.fd(), &entry.name))
+            .flatten();
+        let mut temporary = dir.target.temporary_name();
+        if entry.size() > REWRITE_MIN && !dir.target.is_cluster {
+            temporary.extend(leftovers::suffix(&entry.name));
+            if let Some(partial) = leftovers::partial_of(&dir.partials, &entry.name)
+                && fs::renameat(dir.fd(), partial, dir.fd(), &temporary[..]).is_ok()
+            {
+                match Existing::open_to_rewrite(dir, &temporary, &entry.into()) {
+                    Some(begun) => return Self::rewrite(dir, entry, begun, Some(temporary), other),
+                    None => dir.remove(&temporary),
+                }
+            }
+        }
+        let file = dir
+            .create_new(&temporary)
+            .map_err(|errno| dir.failed("make", &entry.name, errno))?;
+        Self::sized(Self::new(
+            dir,
+            entry,
+            file,
+            Some(temporary),
+            Earlier { itself: None, other },
+        ))
+    }
+
+    fn rewrite(
+        dir: &Arc<Dir>,
+        entry: &Entry,
+        itself: Existing,
+        temporary: Option<Vec<u8>>,
+        other: Option<Existing>,
+    ) -> Result<Arc<Self>> {
+        let failed = |doing, errno| dir.failed(doing, &entry.name, errno);
+        let file = rustix::io::fcntl_dupfd_cloexec(&itself.file, 0).map_err(|errno| failed("open", errno))?;
+        let resized = itself.len() != entry.size();
+        let rewritten = Self::new(
+            dir,
+            entry,
+            file,
+            temporary,
+            Earlier {
+                itself: Some(itself),
+                other,
+            },
+        );
+        if resized {
+            rewritten.begin()?;
+            fs::ftruncate(&rewritten.file, entry.size()).map_err(|errno| failed("size", errno))?;
+        }
+        Ok(Arc::new(rewritten))
     }
 
     /// Whether the content of that segment needed nothing but what was there. `raw` is a buffer.
@@ -84,15 +115,18 @@ impl BigFile {
         keys: &VaultKeys,
         raw: &mut Vec<u8>,
     ) -> Result<bool> {
-        let Some(existing) = self.earlier.file() else {
-            return Ok(false);
+        let mut holds = |file: &Option<Existing>| {
+            file.as_ref()
+                .is_some_and(|file| file.holds(offset, segment, keys, raw))
         };
-        if !existing.holds(offset, segment, keys, raw) {
+        if holds(&self.earlier.itself) {
+            self.skip(segment.len());
+        } else if !holds(&self.earlier.other) {
             return Ok(false);
-        }
-        match (&self.earlier, segment) {
-            (Earlier::Itself(_), _) | (_, Segment::Hole(_)) => self.skip(segment.len()),
-            _ => self.write(offset, raw)?,
+        } else if let Segment::Hole(len) = segment {
+            self.clear(offset, *len)?;
+        } else {
+            self.overwrite(offset, raw)?;
         }
         self.dir
             .target
@@ -114,7 +148,7 @@ impl BigFile {
         let failed = |errno| self.dir.failed("make a hole in", &self.name, errno);
         let end = offset
             .saturating_add(len)
-            .min(self.earlier.file().map_or(0, Existing::len));
+            .min(self.earlier.itself.as_ref().map_or(0, Existing::len));
         let mut at = offset;
         while let Some((start, stop)) = next_data(self.file.as_fd(), at, end) {
             let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -145,7 +179,7 @@ impl BigFile {
     /// nobody else's to read.
     fn begin(&self) -> Result<()> {
         let mut begun = self.begun.lock();
-        if *begun || !self.is_rewritten() {
+        if *begun || !self.is_rewritten() || self.is_beside() {
             return Ok(());
         }
         // The mode also keeps a half-written program from being run.
@@ -171,7 +205,7 @@ impl BigFile {
 
     /// After a piece of it was written.
     pub(super) fn end_region(&self) -> Result<()> {
-        if self.is_rewritten() && !*self.begun.lock() {
+        if self.is_beside() || (self.is_rewritten() && !*self.begun.lock()) {
             return Ok(());
         }
         self.unfinished()
@@ -180,6 +214,6 @@ impl BigFile {
 
     /// Whether the file was there before and is written over.
     pub(super) fn is_rewritten(&self) -> bool {
-        matches!(self.earlier, Earlier::Itself(_))
+        self.earlier.itself.is_some()
     }
 }

@@ -1,8 +1,12 @@
 //! The target of one restore: its handle, who we are, and what was done so far.
 
-use super::{hard_links::HardLinks, leftovers::PREFIX, owners::OwnerMap};
+use super::{
+    deferred::Deferred, hard_links::HardLinks, large::LargeFiles, leftovers::PREFIX, owners::OwnerMap,
+    survey::Site,
+};
 use crate::{
     AllowedTargets, Progress, RestoreError, RestoreOptions, RestoreReport, Result,
+    plan::Rules,
     report::{Counts, ProblemList},
     target_dir,
 };
@@ -15,7 +19,10 @@ use rustix::{
 };
 use std::{
     io,
-    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    os::{
+        fd::{AsFd as _, BorrowedFd, OwnedFd},
+        unix::ffi::OsStrExt as _,
+    },
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -54,8 +61,11 @@ impl Destination {
         if let Some(handle) = &self.handle {
             return self.again(handle);
         }
-        let made = target_dir::make(&self.path, target_dir::PRIVATE, allowed);
-        made.map_err(|error| match error {
+        target_dir::make(&self.path, target_dir::PRIVATE, allowed).map_err(|error| self.explained(error))
+    }
+
+    fn explained(&self, error: RestoreError) -> RestoreError {
+        match error {
             RestoreError::Io { source, .. } if source.kind() == io::ErrorKind::NotADirectory => {
                 RestoreError::Target {
                     target: self.path.display().to_string(),
@@ -63,15 +73,54 @@ impl Destination {
                 }
             }
             error => error,
-        })
+        }
     }
 
     /// Opens the directory if it is there, for a look at it alone.
     pub(super) fn look(&self, allowed: Option<&AllowedTargets>) -> Result<Option<OwnedFd>> {
         match &self.handle {
             Some(handle) => self.again(handle).map(Some),
-            None => target_dir::look(&self.path, allowed),
+            None => target_dir::look(&self.path, allowed).map_err(|error| self.explained(error)),
         }
+    }
+
+    /// Whether nothing is in it; an error where something is and may not be.
+    pub(super) fn is_empty(&self, there: &OwnedFd, in_place: bool) -> Result<bool> {
+        let target = self.path.display().to_string();
+        let failed = |errno| RestoreError::io("list the target", &target, errno);
+        for entry in fs::Dir::read_from(there).map_err(failed)? {
+            match entry.map_err(failed)?.file_name().to_bytes() {
+                b"." | b".." => {}
+                _ if in_place => return Ok(false),
+                _ => {
+                    return Err(RestoreError::Target {
+                        target,
+                        reason: "it is not empty; give another directory, or --in-place to restore over what is there, which also \
+                                 completes a restore that was interrupted",
+                    });
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// The directory for a plan, which looks at what is in it if it `is_compared`.
+    pub(super) fn site(&self, there: Option<&OwnedFd>, is_compared: bool) -> Result<Site<'_>> {
+        let above = || {
+            let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
+            let open = |path| {
+                fs::open(path, flags, Mode::empty())
+                    .or_else(|_| fs::open(path, flags | OFlags::PATH, Mode::empty()))
+                    .ok()
+            };
+            let nearest = self.path.ancestors().chain([Path::new(".")]).find_map(open);
+            nearest.ok_or_else(|| RestoreError::io("open", self.path.display().to_string(), Errno::NOENT))
+        };
+        Ok(Site {
+            path: self.path.as_os_str().as_bytes(),
+            nearest: there.map_or_else(above, |there| self.again(there))?,
+            is_there: there.is_some() && is_compared,
+        })
     }
 
     /// A handle of our own, with its own place in the directory and its own lock.
@@ -84,12 +133,17 @@ impl Destination {
 
 pub(super) struct Target {
     root: OwnedFd,
-    shown: String,
+    pub(super) shown: String,
+    /// See [`super::Layout::Tree`].
+    pub(super) is_cluster: bool,
+    pub(super) rules: Rules,
+    pub(super) large: LargeFiles,
+    pub(super) deferred: Deferred,
     /// What exists is replaced, under a temporary name first.
     pub(super) replace: bool,
     /// There may be what an earlier restore left.
     pub(super) in_place: bool,
-    /// What exists is compared first, and large files are rewritten where they are. Not where two trees of
+    /// What exists is compared first. Not where two trees of
     /// one snapshot meet: they may be written at the same time.
     pub(super) rewrite: bool,
     /// The target gives what is made in it access control lists of its own.
@@ -124,6 +178,7 @@ impl Target {
         options: &RestoreOptions,
         overlap: bool,
         owners: OwnerMap,
+        large: LargeFiles,
     ) -> Result<Arc<Self>> {
         let in_place = options.in_place;
         let shown = destination.path.display().to_string();
@@ -143,17 +198,7 @@ impl Target {
                 });
             }
         } else {
-            let entries = fs::Dir::read_from(&root).map_err(|e| failed("list the target", e.into()))?;
-            for entry in entries {
-                let entry = entry.map_err(|e| failed("list the target", e.into()))?;
-                if !matches!(entry.file_name().to_bytes(), b"." | b"..") {
-                    return Err(RestoreError::Target {
-                        target: shown,
-                        reason: "it is not empty; give another directory, or --in-place to restore over what is there, which also \
-                                 completes a restore that was interrupted",
-                    });
-                }
-            }
+            destination.is_empty(&root, false)?;
         }
         let (uid, gid) = (rustix::process::geteuid(), rustix::process::getegid());
         let device = fs::fstat(&root)
@@ -164,6 +209,10 @@ impl Target {
         Ok(Arc::new(Self {
             root,
             shown,
+            is_cluster: options.is_cluster(),
+            rules: options.rules(),
+            large,
+            deferred: Deferred::default(),
             replace: in_place || overlap,
             in_place,
             rewrite: in_place && !overlap,
@@ -179,7 +228,7 @@ impl Target {
             counts: Counts::default(),
             progress: Arc::clone(&options.progress),
             open_dirs: AtomicUsize::new(0),
-            open_dirs_max: crate::bounds::OPEN_DIRS.min(raise_file_limit() / 4),
+            open_dirs_max: open_dirs_max(),
             // Unlike any name that a snapshot has: nothing of ours is taken for something restored.
             temporary: (format!("{PREFIX}{}", SnapshotId::generate()), AtomicU64::new(0)),
             file_systems: Mutex::new(vec![(device, synced)]),
@@ -196,6 +245,11 @@ impl Target {
             what: self.shown.clone(),
             source,
         })
+    }
+
+    /// Flags of the snapshot by which the protection of what is there may be lifted: none of another host's.
+    pub(super) fn trusted(&self, flags: u32) -> u32 {
+        if self.unprivileged { 0 } else { flags }
     }
 
     /// How the temporary names of this restore begin.
@@ -244,9 +298,22 @@ impl Target {
         }
     }
 
+    /// A file of that size is restored.
+    pub(super) fn count_file(&self, size: u64) {
+        self.counts.files.fetch_add(1, Relaxed);
+        self.counts.bytes.fetch_add(size, Relaxed);
+        self.progress.add_files(1);
+        self.progress.add_bytes(size);
+    }
+
     pub(super) fn add_problem(&self, path: Vec<u8>, kind: ErrorKind, reason: impl Into<String>) {
         self.problems.add_text(path, kind, reason.into());
     }
+}
+
+/// Directories that may be open before a walk narrows.
+pub(super) fn open_dirs_max() -> usize {
+    crate::bounds::OPEN_DIRS.min(raise_file_limit() / 4)
 }
 
 /// Lets this process open as many files as it may: every directory in work is held open.

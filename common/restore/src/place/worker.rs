@@ -2,10 +2,10 @@
 
 use super::{
     attributes::Attributes, big_file::BigFile, dir::Dir, direct::Staging, existing::Existing,
-    hard_links::LinkKey, rewrite::Earlier, sparse::data_ranges,
+    hard_links::LinkKey, sparse::data_ranges,
 };
 use crate::{
-    ChunkReader, Fetched, RestoreError, Result,
+    ChunkReader, Fetched, Result,
     bounds::CONTENT_IN_FLIGHT,
     content::{PartsCache, SegmentReader},
     pool::Pool,
@@ -14,9 +14,56 @@ use holdfast_core::ChunkId;
 use holdfast_repo::{ChunkRef, Content, Entry, EntryKind, Segment};
 use std::{
     collections::HashMap,
-    os::fd::{AsFd as _, BorrowedFd},
-    sync::{Arc, atomic::Ordering::Relaxed},
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    sync::Arc,
 };
+
+/// Small files that one worker writes before it waits for the disk to have them; one wait then does for most of them.
+const SYNCED_TOGETHER: usize = 16;
+
+/// A small file that is whole and has yet to get its name.
+struct Written {
+    dir: Arc<Dir>,
+    entry: Entry,
+    file: OwnedFd,
+    temporary: Option<Vec<u8>>,
+}
+
+impl Written {
+    /// `replaces`: something gives way to it.
+    fn commit(self, replaces: bool) -> Result<()> {
+        let Self {
+            dir,
+            entry,
+            file,
+            temporary,
+        } = self;
+        let synced = if replaces {
+            rustix::fs::fsync(&file)
+        } else {
+            Ok(())
+        };
+        synced
+            .map_err(|errno| dir.failed("sync", &entry.name, errno))
+            .and_then(|()| {
+                dir.commit(
+                    file.as_fd(),
+                    temporary.as_deref(),
+                    &entry.name,
+                    &Attributes::from(&entry),
+                )
+            })
+            .map(|()| dir.target.count_file(entry.size()))
+            .inspect_err(|_| dir.remove(temporary.as_deref().unwrap_or(&entry.name)))
+            .or_else(|error| dir.give_up(&entry, error))
+    }
+
+    /// All of them, also after an error.
+    fn commit_all(waiting: &mut Vec<Self>) -> Result<()> {
+        let outcomes: Vec<_> = waiting.drain(..).map(|written| written.commit(true)).collect();
+        outcomes.into_iter().collect()
+    }
+}
 
 /// A piece of work.
 pub(super) enum Task {
@@ -67,16 +114,33 @@ impl Worker {
                 let _held = pool.hold(bytes, CONTENT_IN_FLIGHT);
                 let segments: Vec<Segment> = files.iter().flat_map(|(_, entry)| whole(entry)).collect();
                 let fetched = self.reader.fetch(&segments)?;
-                for (dir, entry) in files {
+                let mut waiting = Vec::new();
+                let outcome = files.into_iter().try_for_each(|(dir, entry)| {
                     pool.check()?;
-                    if let Err(error) = self.small_file(&dir, &entry, &fetched) {
-                        if let Some(key) = LinkKey::of(&entry) {
-                            dir.target.links.failed(key);
-                        }
-                        dir.problem(&entry.name, error)?;
+                    let (file, temporary) = match self.small_file(&dir, &entry, &fetched) {
+                        Ok(made) => made,
+                        Err(error) => return dir.give_up(&entry, error),
+                    };
+                    let written = Written {
+                        dir,
+                        entry,
+                        file,
+                        temporary,
+                    };
+                    if !written.dir.replaces(&written.entry.name) {
+                        return written.commit(false);
                     }
-                }
-                Ok(())
+                    // Starts the writing, and does not wait for it.
+                    let _ = rustix::fs::fadvise(&written.file, 0, None, rustix::fs::Advice::DontNeed);
+                    let most = SYNCED_TOGETHER.min(written.dir.target.open_dirs_max / SYNCED_TOGETHER);
+                    waiting.push(written);
+                    if waiting.len() < most {
+                        Ok(())
+                    } else {
+                        Written::commit_all(&mut waiting)
+                    }
+                });
+                outcome.and(Written::commit_all(&mut waiting))
             }
             Task::Replace {
                 dir,
@@ -88,8 +152,7 @@ impl Worker {
                     return Ok(());
                 }
                 let _held = pool.hold(bytes, CONTENT_IN_FLIGHT);
-                let earlier = Existing::open(&dir, &entry.name).map_or(Earlier::None, Earlier::Other);
-                match BigFile::replace(&dir, &entry, earlier) {
+                match BigFile::beside(&dir, &entry) {
                     Ok(file) => {
                         let outcome = self.region(&file, 0, &segments);
                         outcome.or_else(|error| file.fail(error))
@@ -118,7 +181,7 @@ impl Worker {
         if !target.rewrite || LinkKey::of(entry).is_some() {
             return false;
         }
-        let Some(existing) = Existing::open(dir, &entry.name).filter(|file| file.len() == entry.size())
+        let Some(existing) = Existing::open(dir.fd(), &entry.name).filter(|file| file.len() == entry.size())
         else {
             return false;
         };
@@ -130,15 +193,7 @@ impl Worker {
             }
             offset += segment.len();
         }
-        if offset != entry.size() || !existing.settle(&entry.into(), target) {
-            return false;
-        }
-        target.counts.files.fetch_add(1, Relaxed);
-        target.counts.bytes.fetch_add(entry.size(), Relaxed);
-        target.counts.bytes_kept.fetch_add(entry.size(), Relaxed);
-        target.progress.add_files(1);
-        target.progress.add_bytes(entry.size());
-        true
+        offset == entry.size() && existing.adopt(entry, target)
     }
 
     fn region(&mut self, file: &BigFile, offset: u64, segments: &[Segment]) -> Result<()> {
@@ -183,12 +238,13 @@ impl Worker {
         Ok(())
     }
 
+    /// Writes a file with its attributes, and returns it with its temporary name.
     fn small_file(
         &mut self,
         dir: &Arc<Dir>,
         entry: &Entry,
         fetched: &HashMap<ChunkId, Fetched>,
-    ) -> Result<()> {
+    ) -> Result<(OwnedFd, Option<Vec<u8>>)> {
         let chunks = inline(entry);
         // Before the file is made: one whose only chunk is damaged leaves no trace.
         if let [first, ..] = chunks {
@@ -215,20 +271,10 @@ impl Worker {
                     .map_err(|errno| dir.failed("write", &entry.name, errno))?;
                 offset += self.raw.len() as u64;
             }
-            dir.set_attributes(file.as_fd(), &entry.name, &attributes)?;
-            dir.settle(temporary.as_deref(), &entry.name)
+            dir.set_attributes(file.as_fd(), &entry.name, &attributes)
         };
-        let filled: Result<(), RestoreError> = fill();
-        filled.inspect_err(|_| dir.remove(temporary.as_deref().unwrap_or(&entry.name)))?;
-        dir.target.counts.files.fetch_add(1, Relaxed);
-        dir.target.counts.bytes.fetch_add(entry.size(), Relaxed);
-        dir.target.progress.add_files(1);
-        dir.target.progress.add_bytes(entry.size());
-        if attributes.link.is_some() {
-            let stat = rustix::fs::fstat(&file);
-            dir.target.links.made(dir, &entry.name, &attributes, stat);
-        }
-        Ok(())
+        fill().inspect_err(|_| dir.remove(temporary.as_deref().unwrap_or(&entry.name)))?;
+        Ok((file, temporary))
     }
 }
 
@@ -238,7 +284,7 @@ fn whole(entry: &Entry) -> Vec<Segment> {
 }
 
 /// The chunks of a file that stand in its entry.
-fn inline(entry: &Entry) -> &[ChunkRef] {
+pub(super) fn inline(entry: &Entry) -> &[ChunkRef] {
     match &entry.kind {
         EntryKind::File {
             content: Content::Inline(chunks),

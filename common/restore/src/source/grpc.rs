@@ -113,11 +113,15 @@ impl GrpcSource {
         self.clients[turn % self.clients.len()].clone()
     }
 
-    /// One call, tried again for a while when controllers are away.
     async fn call(&self, ids: &[ChunkId], avoid: &Bytes, most: usize) -> Result<Vec<Option<Fetched>>> {
+        self.retry(|| self.call_once(ids, avoid, most)).await
+    }
+
+    /// One call, tried again for a while when controllers are away.
+    async fn retry<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
         let mut backoff = Backoff::within(self.interruption).at_most(LONGEST_PAUSE);
         loop {
-            match self.call_once(ids, avoid, most).await {
+            match call().await {
                 Err(RestoreError::Fetch(fault)) => {
                     if !backoff.retry_after(&fault).await {
                         return Err(RestoreError::Fetch(fault));
@@ -152,18 +156,27 @@ impl GrpcSource {
             ids: concat(ids),
             avoid: avoid.clone(),
             nodes_only_header: false,
+            only_stored: false,
             read_here: here.map_or_else(Bytes::new, |store| Bytes::copy_from_slice(store.id().as_bytes())),
         };
+        self.answers(request, most).await
+    }
+
+    async fn answers(&self, request: v1::FetchRequest, most: usize) -> Result<Vec<Answer>> {
+        let (count, are_places) = (
+            request.ids.len() / ChunkId::LEN,
+            request.only_stored || !request.read_here.is_empty(),
+        );
         let fetch = |status: tonic::Status| RestoreError::Fetch(Fault::from(status));
         let mut stream = self.client().fetch(request).await.map_err(fetch)?.into_inner();
-        let mut answers = Vec::with_capacity(ids.len());
+        let mut answers = Vec::with_capacity(count);
         let mut left = most;
         while let Some(message) = stream.message().await.map_err(fetch)? {
-            if message.blobs.len() > ids.len() - answers.len() {
+            if message.blobs.len() > count - answers.len() {
                 return Err(RestoreError::Protocol("more blobs than ids"));
             }
             for fetched in message.blobs {
-                let (answer, len) = Answer::of(fetched, here.is_some());
+                let (answer, len) = Answer::of(fetched, are_places);
                 if len > BLOB_MAX {
                     return Err(RestoreError::Protocol("a blob is longer than any can be"));
                 }
@@ -172,7 +185,7 @@ impl GrpcSource {
                 answers.push(if rest.is_some() { answer } else { Answer::Nothing });
             }
         }
-        if answers.len() == ids.len() {
+        if answers.len() == count {
             Ok(answers)
         } else {
             // The stream ended early, as when a controller stops: another one may answer in full.
@@ -299,6 +312,27 @@ fn is_of(id: ChunkId, blob: &Bytes) -> bool {
 
 #[async_trait]
 impl BlobSource for GrpcSource {
+    async fn missing(&self, ids: &[ChunkId]) -> Result<Vec<ChunkId>> {
+        let mut missing = Vec::new();
+        for piece in ids.chunks(IDS_PER_QUERY) {
+            let request = v1::FetchRequest {
+                vault: Bytes::copy_from_slice(self.vault.as_bytes()),
+                ids: concat(piece),
+                only_stored: true,
+                // For controllers that do not know the other.
+                nodes_only_header: true,
+                ..v1::FetchRequest::default()
+            };
+            let answers = self.retry(|| self.answers(request.clone(), usize::MAX)).await?;
+            let absent = piece
+                .iter()
+                .zip(answers)
+                .filter(|(_, answer)| matches!(answer, Answer::Nothing));
+            missing.extend(absent.map(|(id, _)| *id));
+        }
+        Ok(missing)
+    }
+
     async fn fetch(&self, ids: &[ChunkId]) -> Result<Vec<Option<Fetched>>> {
         if ids.len() <= IDS_PER_QUERY {
             return self.call(ids, &Bytes::new(), usize::MAX).await;

@@ -180,6 +180,16 @@ type Run = Vec<(usize, Location)>;
 
 #[async_trait]
 impl BlobSource for StoreSource {
+    async fn missing(&self, ids: &[ChunkId]) -> Result<Vec<ChunkId>> {
+        let mut missing = Vec::new();
+        for id in ids {
+            if !self.index.first.contains_key(id) && self.fetch_one(*id, &[]).await?.is_none() {
+                missing.push(*id);
+            }
+        }
+        Ok(missing)
+    }
+
     async fn fetch(&self, ids: &[ChunkId]) -> Result<Vec<Option<Fetched>>> {
         self.fetch_within(ids, usize::MAX).await
     }

@@ -80,7 +80,7 @@ fn litter(to: &Path, outside: &Path) {
     symlink(outside, root.join("link-out")).unwrap();
     symlink(outside, root.join("a/b/extra/link-out")).unwrap();
     // Where the snapshot has a directory.
-    symlink(outside, root.join("a/empty")).unwrap();
+    symlink(outside.join("gone"), root.join("a/empty")).unwrap();
 }
 
 #[tokio::test]
@@ -149,7 +149,7 @@ async fn what_is_not_known_is_not_deleted() {
     }
     let (report, told) = run(&found, to.path(), &[], false).await;
     assert!(report.problems.count > 0);
-    assert_eq!(told, Told::from([(b"/t/good/extra".to_vec(), false)]));
+    assert!(told.is_empty() && report.is_delete_withheld);
     assert!(to.path().join("t/unreadable/mine").exists());
 
     // A partial snapshot does not know what it lacks, and without --in-place nothing is there to delete.

@@ -71,7 +71,7 @@ async fn a_tree_does_not_go_through_another_trees_link() {
 }
 
 #[tokio::test]
-async fn links_in_the_way_are_replaced_and_never_followed() {
+async fn links_in_the_way_are_never_followed() {
     let outside = tempfile::tempdir().unwrap();
     fs::create_dir(outside.path().join("inner")).unwrap();
     fs::write(outside.path().join("precious"), "precious").unwrap();
@@ -93,8 +93,9 @@ async fn links_in_the_way_are_replaced_and_never_followed() {
         ..Default::default()
     };
     let report = restore(&snapshot, to.path(), options.clone()).await.unwrap();
-    assert_eq!(report.problems.listed, []);
-    assert_same(&to.path().join("a/t"), &tree);
+    assert_eq!(report.problems.count, 1);
+    assert!(to.path().join("a/t/dir").is_symlink());
+    assert_same(&to.path().join("a/t/plain"), &file("new"));
     assert_eq!(fs::read(outside.path().join("precious")).unwrap(), b"precious");
     assert_eq!(fs::read_dir(outside.path().join("inner")).unwrap().count(), 0);
 

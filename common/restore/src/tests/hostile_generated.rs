@@ -273,6 +273,7 @@ async fn nothing_outside_changes_whatever_a_snapshot_holds() {
         let swapper = (in_place && rng.below(3) == 0).then(|| swap(&to.join("t"), &outside, &stop));
         for _ in 0..if in_place { 2 } else { 1 } {
             let options = RestoreOptions {
+                no_space_check: true,
                 in_place,
                 delete: in_place && rng.below(2) == 0,
                 ..Default::default()

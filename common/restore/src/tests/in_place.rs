@@ -12,7 +12,12 @@ use std::{
 const MIB: usize = 1 << 20;
 
 async fn in_place(snapshot: &Snapshot, to: &Path) -> RestoreReport {
+    run(snapshot, to, false).await
+}
+
+async fn run(snapshot: &Snapshot, to: &Path, overwrite: bool) -> RestoreReport {
     let options = RestoreOptions {
+        overwrite,
         in_place: true,
         ..Default::default()
     };
@@ -52,8 +57,9 @@ async fn only_segments_that_differ_are_fetched_and_written() {
     poke(&large, 3 * MIB as u64 + 17, b"changed");
     poke(&large, 20 * MIB as u64, &[0; 5]);
     poke(&large, 24 * MIB as u64, b"more than there should be");
-    let report = in_place(&counted, to.path()).await;
-    assert_eq!(data(), 2);
+    let report = run(&counted, to.path(), true).await;
+    // Each is checked once before the file is written over.
+    assert_eq!(data(), 2 * 2);
     assert_eq!(report.bytes - report.bytes_kept, 2 * MIB as u64);
     assert_eq!(fs::metadata(&large).unwrap().ino(), inode);
     assert_same(&to.path().join("t"), &tree);
@@ -102,14 +108,14 @@ async fn what_is_shared_or_open_to_others_is_never_written_through() {
     fs::write(root.join("open"), &old).unwrap();
     fs::set_permissions(root.join("open"), fs::Permissions::from_mode(0o666)).unwrap();
     let inode = fs::metadata(root.join("open")).unwrap().ino();
-    in_place(&snapshot, to.path()).await;
+    run(&snapshot, to.path(), true).await;
     assert_same(&root, &tree);
     for name in ["linked", "symlinked", "small-linked"] {
         assert!(fs::read(outside.path().join(name)).unwrap() == old, "{name}");
     }
     assert_ne!(fs::metadata(root.join("open")).unwrap().ino(), inode);
     // What could be copied was: 1 segment of each of the two that can be looked at, all 9 of the link's.
-    assert!(counts.data.load(Ordering::Relaxed) <= 1 + 9 + 1 + 1);
+    assert!(counts.data.load(Ordering::Relaxed) <= 1 + 9 + 2 + 1);
 }
 
 /// A file with parts of chunks and holes, and its content.
@@ -170,7 +176,7 @@ async fn parts_and_holes_are_compared_too() {
     assert_eq!(counts.data.load(Ordering::Relaxed), 0);
     // Something where the hole is, and in the part.
     poke(&path, 7 * MIB as u64 + 3, b"not a hole");
-    in_place(&snapshot, to.path()).await;
+    run(&snapshot, to.path(), true).await;
     assert_eq!(counts.data.load(Ordering::Relaxed), 0);
     assert!(fs::read(&path).unwrap() == bytes);
     assert!(
@@ -204,8 +210,7 @@ async fn a_stopped_restore_does_not_look_finished_and_goes_on() {
     let outcome = restore(&snapshot, to.path(), options).await;
     watcher.join().unwrap();
     if outcome.is_err() {
-        let stat = fs::metadata(&large).unwrap();
-        assert_eq!((stat.mtime(), stat.mode() & 0o777), (0, 0o600));
+        assert!(!large.exists());
         counts.data.store(0, Ordering::Relaxed);
         let report = in_place(&snapshot, to.path()).await;
         assert!(report.bytes_kept > 0, "it began anew");

@@ -90,7 +90,8 @@ async fn a_dry_run_counts_the_same_and_writes_nothing() {
         .await
         .unwrap();
     assert!(!to.path().join("absent").exists());
-    assert_eq!(dry, whole(&snapshot, to.path()).await);
+    let counts = |report| crate::RestoreReport { plan: None, ..report };
+    assert_eq!(counts(dry), counts(whole(&snapshot, to.path()).await));
 }
 
 #[tokio::test]

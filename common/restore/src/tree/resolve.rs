@@ -91,7 +91,8 @@ impl Snapshot {
     }
 }
 
-fn descend(opener: &mut BlobOpener, start: Entry, below: &[Vec<u8>]) -> Result<Option<Entry>> {
+/// The entry that names lead to from a directory.
+pub(crate) fn descend(opener: &mut BlobOpener, start: Entry, below: &[Vec<u8>]) -> Result<Option<Entry>> {
     let mut entry = start;
     for name in below {
         let EntryKind::Dir { node, .. } = entry.kind else {

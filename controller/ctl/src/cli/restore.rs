@@ -1,4 +1,4 @@
-//! Arguments of `restore` and `recover`.
+//! Arguments of `restore`, `recover` and `find`.
 
 use super::OutputArgs;
 use clap::{Args, ValueEnum};
@@ -30,20 +30,54 @@ pub(crate) struct RestoreArgs {
     /// On this agent's host instead of this machine, by the agent, where its agent.toml allows it (`restore_targets`).
     #[arg(long)]
     pub(crate) agent: Option<Name>,
-    /// The directory may hold something already: only what differs is fetched and written. Completes a restore that
+    /// The directory may hold something already: only what differs is fetched. Completes a restore that
     /// was interrupted.
     #[arg(long)]
     pub(crate) in_place: bool,
     /// With --in-place: delete what is in the restored directories and not in the snapshot, save what the backup leaves out:
-    /// excludes, and other file systems. Look at it with --dry-run first.
-    #[arg(long, requires = "in_place")]
+    /// excludes, and other file systems. It comes last, and not at all when something could not be restored.
+    #[arg(long, requires = "in_place", conflicts_with_all = ["keep_newer", "only_missing"])]
     pub(crate) delete: bool,
     /// Give things to the numbers of their owners, not to the accounts that have their names here.
     #[arg(long)]
     pub(crate) numeric_owner: bool,
-    /// Show what would be restored, and deleted.
+    #[command(flatten)]
+    pub(crate) files: FilesArgs,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+/// Where files go, and what becomes of those that are there.
+#[derive(Debug, Args)]
+pub(crate) struct FilesArgs {
+    /// Restore what lies below this directory of the snapshot straight into --to, instead of below its whole path.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) strip_prefix: Option<PathBuf>,
+    /// With --in-place: keep what was changed since the snapshot.
+    #[arg(long, requires = "in_place", conflicts_with = "only_missing")]
+    pub(crate) keep_newer: bool,
+    /// With --in-place: keep everything that is there.
+    #[arg(long, requires = "in_place")]
+    pub(crate) only_missing: bool,
+    /// With --in-place: write large files over where they lie instead of beside. Writes less; after an interruption they are unusable
+    /// until the restore is run again.
+    #[arg(long, requires = "in_place")]
+    pub(crate) overwrite: bool,
+    /// Show the plan, and change nothing.
     #[arg(long)]
     pub(crate) dry_run: bool,
+    /// Ask nothing at a terminal.
+    #[arg(short, long)]
+    pub(crate) yes: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(allow_missing_positional = true)]
+pub(crate) struct FindArgs {
+    /// Only in this source [default: in all].
+    pub(crate) source: Option<holdfast_core::SourceRef>,
+    /// A part of a name or a pattern (*, ?, **), in any case and any directory; or an absolute path, for its versions.
+    pub(crate) name: OsString,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
@@ -52,8 +86,8 @@ pub(crate) struct RestoreArgs {
 /// WAL; of SOURCE@SNAPSHOT the end of that backup.
 #[derive(Debug, Default, Args)]
 pub(crate) struct TargetArgs {
-    /// To a time, with its zone: everything that was committed by then.
-    #[arg(long, value_name = "TIME", group = "target", help_heading = "PostgreSQL")]
+    /// To a time, with its zone: of files the newest snapshot by then, of PostgreSQL everything that was committed by then.
+    #[arg(long, value_name = "TIME", group = "target")]
     pub(crate) at: Option<String>,
     /// To the end of that transaction.
     #[arg(long, value_name = "XID", group = "target", help_heading = "PostgreSQL")]
@@ -74,8 +108,8 @@ pub(crate) struct TargetArgs {
     /// or on a newer timeline, and which the archive lacks: it is lost to this copy.
     #[arg(long, help_heading = "PostgreSQL")]
     pub(crate) accept_loss: bool,
-    /// Restore a cluster also where there seems to be no room for it, as on a file system that compresses.
-    #[arg(long, help_heading = "PostgreSQL")]
+    /// Restore also where there seems to be no room, as on a file system that compresses.
+    #[arg(long)]
     pub(crate) no_space_check: bool,
     /// Leave out what is exactly at the time, transaction or position.
     #[arg(long, requires = "target", help_heading = "PostgreSQL")]
@@ -188,6 +222,8 @@ pub(crate) struct RecoverArgs {
     /// Give things to the numbers of their owners, not to the accounts that have their names here.
     #[arg(long)]
     pub(crate) numeric_owner: bool,
+    #[command(flatten)]
+    pub(crate) files: FilesArgs,
     #[command(flatten)]
     pub(crate) target: TargetArgs,
     #[command(flatten)]

@@ -147,7 +147,7 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
                 in_place: args.in_place,
                 numeric_owner: args.numeric_owner,
                 delete: false,
-                dry_run: false,
+                files: &args.files,
                 layout: args.layout,
                 tablespaces: &args.tablespaces,
                 recover_to,

@@ -1,29 +1,32 @@
 //! `restore`: to this machine with the admin's keys, or on an agent's host by its agent.
 
+mod confirm;
 pub(super) mod on_agent;
 mod owners;
 mod postgres;
 pub(super) mod recovery;
+mod report;
 mod told;
 
+use super::data::Opener;
 use crate::{
-    address::Address,
-    cli::{RestoreArgs, RestoreLayout},
+    address::{Address, At, parse_at},
+    cli::{FilesArgs, RestoreArgs, RestoreLayout},
     cluster::Cluster,
-    error::{Result, fault, invalid, io, lift},
-    output::{self, Format, bytes, count_of},
+    error::{Result, invalid, io, lift},
+    output::Format,
     progress::Ticker,
-    rows::ClusterReportRow,
 };
-use holdfast_core::{ErrorKind, message};
+use confirm::Origin;
+use holdfast_core::ErrorKind;
 use holdfast_net::Fault;
 use holdfast_restore::{
-    Layout, OnRemoval, Owners, Problem, Progress, RestoreOptions, RestoreReport, Snapshot,
-    postgres::{RecoverTo, Until},
-    restore, shown,
+    Layout, Owners, Progress, RestoreOptions, Snapshot,
+    plan::IfExists,
+    postgres::{Backup, RecoverTo, Until},
+    restore,
 };
-use parking_lot::Mutex;
-use serde::Serialize;
+use report::{Removals, finish};
 use std::{
     ffi::OsString,
     os::unix::ffi::OsStrExt as _,
@@ -41,7 +44,7 @@ pub(super) struct Plan<'a> {
     pub(super) in_place: bool,
     pub(super) numeric_owner: bool,
     pub(super) delete: bool,
-    pub(super) dry_run: bool,
+    pub(super) files: &'a FilesArgs,
     pub(super) layout: RestoreLayout,
     pub(super) tablespaces: &'a [OsString],
     pub(super) recover_to: Option<RecoverTo>,
@@ -53,44 +56,20 @@ pub(super) struct Plan<'a> {
     pub(super) start: Option<Option<&'a str>>,
 }
 
-/// What was restored, in its stable JSON form.
-#[derive(Debug, Serialize)]
-struct Restored {
-    dry_run: bool,
-    target: String,
-    files: u64,
-    dirs: u64,
-    symlinks: u64,
-    others: u64,
-    bytes: u64,
-    bytes_kept: u64,
-    removed: u64,
-    removed_paths: Vec<String>,
-    mounts_kept: u64,
-    left_out_kept: u64,
-    owners_kept: u64,
-    owners_in_doubt: Vec<owners::OwnerRow>,
-    attributes_left: u64,
-    problems_count: u64,
-    problems: Vec<Failed>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    postgres: Option<ClusterReportRow>,
-}
-
-#[derive(Debug, Serialize)]
-struct Failed {
-    path: String,
-    /// The path's bytes where `path` is not exactly them.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    path_hex: Option<String>,
-    kind: ErrorKind,
-    reason: String,
-    /// What helps.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<String>,
-}
-
-pub(super) async fn run(cluster: &Cluster, address: &Address, args: &RestoreArgs) -> Result<()> {
+pub(super) async fn run(cluster: &Cluster, mut address: Address, mut args: RestoreArgs) -> Result<()> {
+    if let Some(at) = &args.target.at
+        && (!is_whole(&args) || is_of_files(cluster, &address).await?)
+    {
+        if address.at != At::Latest {
+            return Err(
+                invalid("--at and what stands behind the @ both choose the snapshot")
+                    .with_hint("leave one of them out"),
+            );
+        }
+        address.at = parse_at(at)?;
+        args.target.at = None;
+    }
+    let (address, args) = (&address, &args);
     if let Some(agent) = &args.agent {
         return on_agent::run(cluster, address, args, agent).await;
     }
@@ -105,7 +84,7 @@ pub(super) async fn run(cluster: &Cluster, address: &Address, args: &RestoreArgs
         in_place: args.in_place,
         numeric_owner: args.numeric_owner,
         delete: args.delete,
-        dry_run: args.dry_run,
+        files: &args.files,
         layout: args.layout,
         tablespaces: &args.tablespaces,
         recover_to,
@@ -115,6 +94,38 @@ pub(super) async fn run(cluster: &Cluster, address: &Address, args: &RestoreArgs
     };
     let restored = here(&snapshot, &plan, args.output.output).await;
     restored.map_err(|fault| beside_tail(fault, open_tail))
+}
+
+/// Whether a source is one of files. Of one that was deleted only its snapshots tell.
+async fn is_of_files(cluster: &Cluster, address: &Address) -> Result<bool> {
+    if cluster.has_files(&address.source).await? {
+        return Ok(true);
+    }
+    let Some(newest) = cluster.newest_snapshots(Some(&address.source), 1).await?.pop() else {
+        return Ok(false);
+    };
+    // What is wrong with the newest one keeps nobody from an older one.
+    let Ok(snapshot) = Opener::new(cluster).await?.open(&newest).await else {
+        return Ok(false);
+    };
+    Ok(matches!(Backup::find(&snapshot).await, Ok(None)))
+}
+
+/// Refuses options that make no sense as they are given.
+fn check_files_args(asked: &FilesArgs, is_cluster: bool) -> Result<()> {
+    if is_cluster && (asked.keep_newer || asked.only_missing || asked.strip_prefix.is_some()) {
+        return Err(invalid("--keep-newer, --only-missing and --strip-prefix are for files: a PostgreSQL cluster comes back whole")
+            .with_hint("leave them out, or add --layout files"));
+    }
+    if asked
+        .strip_prefix
+        .as_ref()
+        .is_some_and(|prefix| !prefix.is_absolute())
+    {
+        return Err(invalid("--strip-prefix takes an absolute path of the snapshot")
+            .with_hint("holdfastctl ls SOURCE shows them"));
+    }
+    Ok(())
 }
 
 /// Whether everything is wanted, in the form that is best for it.
@@ -145,12 +156,22 @@ pub(super) async fn here(snapshot: &Snapshot, plan: &Plan<'_>, format: Format) -
         return Err(invalid("--tablespace is for whole PostgreSQL backups")
             .with_hint("leave out --path and --layout files, or leave out --tablespace"));
     }
+    check_files_args(plan.files, backup.is_some())?;
+    let origin = Origin::of(snapshot, confirm::this_host());
+    origin.print(format);
+    let (on_plan, mut planned) = confirm::channel();
     let removals = Removals::default();
     let (progress, cancel) = (Arc::new(Progress::default()), Arc::new(AtomicBool::new(false)));
     let options = RestoreOptions {
         paths: plan.paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
         except: Vec::new(),
-        layout: Layout::Paths,
+        layout: plan.files.strip_prefix.as_ref().map_or(Layout::Paths, |prefix| {
+            Layout::Below(prefix.as_os_str().as_bytes().to_vec())
+        }),
+        if_exists: IfExists::of(plan.files.keep_newer, plan.files.only_missing),
+        overwrite: plan.files.overwrite,
+        no_space_check: !plan.checks_space,
+        on_plan,
         in_place: plan.in_place,
         delete: plan.delete,
         on_removal: removals.listener(format),
@@ -161,12 +182,15 @@ pub(super) async fn here(snapshot: &Snapshot, plan: &Plan<'_>, format: Format) -
         },
         unprivileged: false,
         allowed: None,
-        dry_run: plan.dry_run,
+        dry_run: plan.files.dry_run,
         workers: None,
         progress: Arc::clone(&progress),
         cancel: Arc::clone(&cancel),
     };
-    let ticker = Ticker::start("restore", progress);
+    let mut ticker = Ticker::start(
+        if backup.is_some() { "restore" } else { "plan" },
+        Arc::clone(&progress),
+    );
     let restoring = async {
         match &backup {
             Some(backup) => postgres::restore(snapshot, backup, plan, &target, options).await,
@@ -177,206 +201,31 @@ pub(super) async fn here(snapshot: &Snapshot, plan: &Plan<'_>, format: Format) -
         }
     };
     tokio::pin!(restoring);
-    let outcome = tokio::select! {
-        outcome = &mut restoring => outcome,
-        _ = tokio::signal::ctrl_c() => {
+    let outcome = loop {
+        tokio::select! {
+            outcome = &mut restoring => break outcome,
+            Some((planned, answer)) = planned.recv() => {
+                ticker.stop().await;
+                let _ = answer.send(confirm::approve(&planned, &origin, plan.files, format).await);
+                ticker = Ticker::start("restore", Arc::clone(&progress));
+            }
             // Workers finish what they hold; files are whole, or not there, or go on with the next --in-place.
-            cancel.store(true, Ordering::Relaxed);
-            restoring.await
+            _ = tokio::signal::ctrl_c() => cancel.store(true, Ordering::Relaxed),
         }
     };
-    drop(ticker);
+    ticker.stop().await;
     let (report, mut cluster) = outcome?;
     if let (Some(options), Some(cluster), Some(backup)) = (plan.start, &mut cluster, &backup) {
         let until = plan.recover_to.as_ref().map_or(Until::Ready, RecoverTo::until);
         postgres::start(cluster, backup, &target, options, until).await?;
     }
-    finish(report, &target, plan.dry_run, removals.take(), cluster, format)
-}
-
-/// What `--delete` removes, told line by line, or kept for the one value that JSON and YAML are.
-#[derive(Default)]
-struct Removals(Arc<Mutex<Vec<String>>>);
-
-impl Removals {
-    fn listener(&self, format: Format) -> OnRemoval {
-        let kept = Arc::clone(&self.0);
-        OnRemoval::new(move |path, is_dir| {
-            let mut text = shown(path);
-            if is_dir {
-                text.push('/');
-            }
-            match format {
-                Format::Table | Format::Wide | Format::Name => output::report(&format!("delete {text}\n")),
-                Format::Json | Format::Yaml => kept.lock().push(text),
-            }
-        })
-    }
-
-    fn take(&self) -> Vec<String> {
-        std::mem::take(&mut *self.0.lock())
-    }
-}
-
-fn finish(
-    report: RestoreReport,
-    target: &Path,
-    dry_run: bool,
-    removed_paths: Vec<String>,
-    cluster: Option<ClusterReportRow>,
-    format: Format,
-) -> Result<()> {
-    let RestoreReport {
-        files,
-        dirs,
-        symlinks,
-        others,
-        bytes: size,
-        bytes_kept,
-        removed,
-        mounts_kept,
-        left_out_kept,
-        owners_kept,
-        owners_in_doubt,
-        attributes_left,
-        privileges_left: _,
-        problems,
-    } = report;
-    let hint = problems.hint();
-    let restored = Restored {
-        dry_run,
-        target: target.display().to_string(),
-        files,
-        dirs,
-        symlinks,
-        others,
-        bytes: size,
-        bytes_kept,
-        removed,
-        removed_paths,
-        mounts_kept,
-        left_out_kept,
-        owners_kept,
-        owners_in_doubt: owners_in_doubt.iter().map(Into::into).collect(),
-        attributes_left,
-        problems_count: problems.count,
-        problems: problems
-            .listed
-            .into_iter()
-            .map(
-                |Problem {
-                     path,
-                     kind,
-                     reason,
-                     hint,
-                 }| Failed {
-                    path: shown(&path),
-                    path_hex: output::path_hex(&path),
-                    kind,
-                    reason,
-                    next: hint,
-                },
-            )
-            .collect(),
-        postgres: cluster,
-    };
-    match format {
-        Format::Json | Format::Yaml => output::report(&output::value(&restored, format)?),
-        Format::Table | Format::Wide | Format::Name => {
-            let verb = if dry_run { "would restore" } else { "restored" };
-            output::report(&format!(
-                "{verb} {files} files ({}), {dirs} directories, {symlinks} links, {others} others to {}\n",
-                bytes(size),
-                restored.target
-            ));
-            if bytes_kept > 0 {
-                output::report(&format!("{} of it were there already\n", bytes(bytes_kept)));
-            }
-            if removed > 0 {
-                let verb = if dry_run { "would delete" } else { "deleted" };
-                let removed = count_of(removed, "path");
-                output::report(&format!("{verb} {removed} that the snapshot does not have\n"));
-            }
-            for failed in &restored.problems {
-                message!("FAILED {}: {}", failed.path, failed.reason);
-            }
-        }
-    }
-    if mounts_kept > 0 {
-        message!(
-            "note: left alone: {}; --delete does not look into them",
-            count_of(mounts_kept, "mounted file system")
-        );
-    }
-    if left_out_kept > 0 {
-        message!(
-            "note: left alone: {} that the backup leaves out (excludes, other file systems)",
-            count_of(left_out_kept, "path")
-        );
-    }
-    if owners_kept > 0 {
-        message!(
-            "note: you own {} of others now, because only root can give files away",
-            count_of(owners_kept, "path")
-        );
-    }
-    owners::tell(&owners_in_doubt);
-    if attributes_left > 0 {
-        message!(
-            "note: without extended attributes or flags: {}, because only root can set them or the target's file system has none",
-            count_of(attributes_left, "path")
-        );
-    }
-    if let Some(cluster) = &restored.postgres {
-        return told::finish(cluster, restored.problems_count, dry_run);
-    }
-    match restored.problems_count {
-        0 => Ok(()),
-        count => Err(Fault {
-            hint,
-            ..fault(
-                ErrorKind::Partial,
-                format!("{} could not be restored", count_of(count, "path")),
-            )
-        }),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use holdfast_restore::Problems;
-
-    #[test]
-    fn a_restore_with_gaps_exits_with_3() {
-        assert!(
-            finish(
-                RestoreReport::default(),
-                Path::new("/x"),
-                false,
-                Vec::new(),
-                None,
-                Format::Json
-            )
-            .is_ok()
-        );
-        let problem = Problem {
-            path: b"/a".to_vec(),
-            kind: ErrorKind::Corrupt,
-            reason: "damaged".into(),
-            hint: Some("choose another".into()),
-        };
-        let problems = Problems {
-            listed: vec![problem],
-            count: 7,
-        };
-        let report = RestoreReport {
-            problems,
-            ..RestoreReport::default()
-        };
-        let fault = finish(report, Path::new("/x"), false, Vec::new(), None, Format::Table).unwrap_err();
-        assert_eq!(fault.kind.exit_code(), 3);
-        assert!(fault.message.starts_with('7'), "{fault}");
-        assert_eq!(fault.hint.as_deref(), Some("choose another"));
-    }
+    finish(
+        report,
+        origin,
+        &target,
+        plan.files.dry_run,
+        removals.take(),
+        cluster,
+        format,
+    )
 }

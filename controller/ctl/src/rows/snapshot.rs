@@ -3,7 +3,7 @@
 use super::{TestSummaryRow, id, optional_id, source, text};
 use crate::{
     error::Result,
-    output::{Row, bytes, path_hex, short_time, time},
+    output::{Row, bytes, path_hex, time},
 };
 use holdfast_core::{JobId, SnapshotId, SourceRef, VaultId};
 use holdfast_net::Fault;
@@ -211,7 +211,8 @@ impl Row for SnapshotRow {
         vec![
             self.id.to_string(),
             self.source.to_string(),
-            short_time(self.finished_millis),
+            // Exact, since people copy it into SOURCE@TIME.
+            time(self.finished_millis).unwrap_or_else(|| "-".into()),
             state,
             counted(|stats| bytes(stats.bytes)),
             counted(|stats| stats.files.to_string()),

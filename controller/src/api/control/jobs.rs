@@ -86,8 +86,9 @@ impl Control {
             request_id,
             agent,
             restore,
+            restore_with_options,
         } = request;
-        let spec = restore_spec(restore)?;
+        let spec = restore_spec(restore_with_options.or(restore))?;
         let agent = name_of(&agent)?;
         let snapshot = self.visible_snapshot(spec.snapshot).await?;
         self.require_keys(&agent, &snapshot, "restore to this machine instead")

@@ -148,7 +148,11 @@ fn describe(command: &Command) -> (&'static str, String) {
                 format!("{source}@{} by {agent} ({job})", spec.snapshot),
             ),
             crate::catalog::model::JobWork::Restore(spec) => (
-                "restore.run",
+                if spec.options.as_ref().is_some_and(|asked| asked.dry_run) {
+                    "restore.plan"
+                } else {
+                    "restore.run"
+                },
                 format!("{source}@{} to {agent}:{} ({job})", spec.snapshot, spec.target),
             ),
             crate::catalog::model::JobWork::RestoreCluster(spec) => (

@@ -505,6 +505,7 @@ fn what_the_catalog_holds_decides_how_a_backup_ended() {
         paths: Vec::new(),
         in_place: false,
         numeric_owner: false,
+        options: None,
     };
     let id = JobId([4; 16]);
     world.ok(Command::CreateJob {

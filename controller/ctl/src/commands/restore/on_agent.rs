@@ -1,6 +1,6 @@
 //! `restore --agent`: onto an agent's host, by its agent. No key leaves this machine.
 
-use super::{beside_tail, is_whole, owners, postgres, recovery, told};
+use super::{beside_tail, check_files_args, confirm::Origin, is_whole, owners, postgres, recovery, told};
 use crate::{
     address::Address,
     cli::{Action, RestoreArgs},
@@ -25,6 +25,15 @@ pub(super) async fn run(
     if is_whole(args) {
         let chosen = recovery::choose(cluster, address, true, false, &args.target).await?;
         if let Some(backup) = postgres::backup_in(&chosen.snapshot, &args.paths, args.layout).await? {
+            check_files_args(&args.files, true)?;
+            if args.files.dry_run {
+                return Err(fault(
+                    ErrorKind::Unsupported,
+                    "--dry-run of a cluster works for restores to this machine only",
+                )
+                .with_hint("leave --agent out to see what would be restored"));
+            }
+            Origin::of(&chosen.snapshot, agent.to_string()).print(args.output.output);
             postgres::tell_partial(&chosen.snapshot, &backup);
             let spec = cluster_spec(args, &chosen)?;
             let done = whole(cluster, spec, agent, args.output.output).await;
@@ -42,9 +51,6 @@ fn refuse_local(args: &RestoreArgs) -> Result<()> {
     };
     if args.delete {
         return only_here("--delete", "leave --delete out, or run holdfastctl on that host");
-    }
-    if args.dry_run {
-        return only_here("--dry-run", "leave --agent out to see what would be restored");
     }
     // Agents do not take commands, settings or other servers from anybody who can ask them for a restore.
     if args.target.standby {
@@ -168,7 +174,7 @@ pub(in super::super) fn finish(job: JobRow, format: Format) -> Result<()> {
 fn tell(job: &JobRow) {
     let (owners, others): (Vec<_>, Vec<_>) = job.findings.iter().partition(|finding| finding.what == "owner");
     owners::tell(&owners.iter().map(|finding| &finding.why).collect::<Vec<_>>());
-    for Finding { what: _, why, fix } in others {
+    for Finding { why, fix, .. } in others.into_iter().filter(|finding| finding.what != "plan") {
         message!("note: {why}");
         message!("note: {fix}");
     }
@@ -184,18 +190,32 @@ async fn files(cluster: &Cluster, address: &Address, args: &RestoreArgs, agent: 
     }
     let row = cluster.resolve(address).await?;
     // Only its root says whose it is.
-    Opener::new(cluster).await?.open(&row).await?;
+    let snapshot = Opener::new(cluster).await?.open(&row).await?;
+    let (asked, format) = (&args.files, args.output.output);
+    check_files_args(asked, false)?;
+    Origin::of(&snapshot, agent.to_string()).print(format);
+    let options = v1::RestoreOptions {
+        dry_run: asked.dry_run,
+        keep_newer: asked.keep_newer,
+        only_missing: asked.only_missing,
+        overwrite: asked.overwrite,
+        no_space_check: args.target.no_space_check,
+        strip_prefix: text(asked.strip_prefix.clone().unwrap_or_default().as_os_str())?,
+    };
+    let has_options = options != v1::RestoreOptions::default();
     let spec = v1::RestoreSpec {
         snapshot: bytes_of(row.id.as_bytes()),
         target: text(args.to.as_os_str())?,
         paths: args.paths.iter().map(|path| text(path)).collect::<Result<_>>()?,
         in_place: args.in_place,
         numeric_owner: args.numeric_owner,
+        options: has_options.then_some(options),
     };
     let request = v1::RunRestoreRequest {
         request_id: request_id(),
         agent: agent.to_string(),
-        restore: Some(spec),
+        restore: (!has_options).then(|| spec.clone()),
+        restore_with_options: has_options.then_some(spec),
     };
     let answer = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
@@ -205,11 +225,22 @@ async fn files(cluster: &Cluster, address: &Address, args: &RestoreArgs, agent: 
     .into_inner();
     let ended = job::follow(cluster, job_id(&answer.job)?).await?;
     let done = ended.state == "succeeded";
+    for finding in ended.findings.iter().filter(|finding| finding.what == "plan") {
+        super::confirm::print_line(
+            &format!("  {}", holdfast_restore::shown(finding.why.as_bytes())),
+            format,
+        );
+    }
     tell(&ended);
     job::finish(ended, args.output.output)?;
     if done {
         message!(
-            "restored {}@{} to {} on {agent}",
+            "{} {}@{} to {} on {agent}",
+            if asked.dry_run {
+                "would restore"
+            } else {
+                "restored"
+            },
             row.source,
             row.id,
             args.to.display()

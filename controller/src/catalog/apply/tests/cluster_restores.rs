@@ -188,6 +188,7 @@ fn jobs_of_an_earlier_version_are_read_and_written_as_they_were() {
         paths: vec!["/a".into()],
         in_place: true,
         numeric_owner: false,
+        options: None,
     };
     assert_eq!(now.work, JobWork::Restore(spec));
     assert_eq!(now.outcome.as_ref().unwrap().cluster, None);

@@ -14,6 +14,7 @@ fn paths_are_bounded_in_number_and_length() {
             paths: vec!["p".repeat(len); number],
             in_place: false,
             numeric_owner: false,
+            options: None,
         };
         Command::CreateJob {
             job: JobId([2; 16]),

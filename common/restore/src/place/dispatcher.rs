@@ -1,12 +1,16 @@
 //! From the walk over the trees to pieces of work: directories, links and devices are made at once, small
 //! files are gathered, large ones are cut.
 
-use super::{big_file::BigFile, dir::Dir, hard_links::LinkKey, privileges, target::Target, worker::Task};
+use super::{
+    big_file::BigFile, dir::Dir, existing::Existing, hard_links::LinkKey, privileges, target::Target,
+    worker::Task,
+};
 use crate::{
     BlobOpener, RestoreError, Result,
     bounds::{
         BATCH_BYTES, BATCH_DIRS, BATCH_FILES, PART_CHUNK, REGION_BYTES, REGION_PART_CHUNKS, REWRITE_MIN,
     },
+    content::SegmentReader,
     file_segments,
     pool::Pool,
     tree::in_memory,
@@ -19,7 +23,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-pub(super) struct Planner<'p> {
+pub(super) struct Dispatcher<'p> {
     pool: &'p Pool<'p, Task>,
     target: Arc<Target>,
     batch: Batch,
@@ -34,7 +38,7 @@ struct Batch {
     dirs: usize,
 }
 
-impl<'p> Planner<'p> {
+impl<'p> Dispatcher<'p> {
     /// `tasks` may be under way at once, each of which holds the directories of its files.
     pub(super) fn new(pool: &'p Pool<'p, Task>, target: &Arc<Target>, tasks: usize) -> Self {
         let dirs_max = (target.open_dirs_max / tasks.max(1)).clamp(1, BATCH_DIRS);
@@ -115,12 +119,56 @@ impl<'p> Planner<'p> {
         Ok(true)
     }
 
-    /// Notes that an entry could not even be begun.
-    fn failed(&self, dir: &Dir, entry: &Entry, error: RestoreError) -> Result<()> {
-        if let Some(key) = LinkKey::of(entry) {
-            self.target.links.failed(key);
+    /// Begins a file that is cut into regions; none where it is there already.
+    fn begin(
+        &self,
+        opener: &mut BlobOpener,
+        dir: &Arc<Dir>,
+        entry: &Entry,
+        content: &Content,
+    ) -> Result<Option<Arc<BigFile>>> {
+        let target = &self.target;
+        // One of several names is made anew with the others.
+        if target.rewrite && entry.size() > REWRITE_MIN && LinkKey::of(entry).is_none() {
+            if target.is_cluster {
+                return BigFile::over(dir, entry).map(Some);
+            }
+            match Existing::open(dir.fd(), &entry.name) {
+                Some(there) if target.large.is_same(there.stat(), entry) && there.adopt(entry, target) => {
+                    return Ok(None);
+                }
+                Some(there) if target.large.is_overwritten(there.stat()) => {
+                    self.prove(opener, &there, content, entry.size())?;
+                    return BigFile::over(dir, entry).map(Some);
+                }
+                _ => {}
+            }
         }
-        dir.problem(&entry.name, error)
+        BigFile::beside(dir, entry).map(Some)
+    }
+
+    /// Fetches and checks all that a file lacks, and keeps none of it: damage shows before the file is written over.
+    fn prove(&self, opener: &mut BlobOpener, there: &Existing, content: &Content, size: u64) -> Result<()> {
+        let keys = Arc::clone(opener.reader().keys());
+        let mut reader = SegmentReader::new(opener.reader(), Arc::default())?;
+        let (mut region, mut raw) = (Region::default(), Vec::new());
+        let mut read = |region: Region, raw: &mut Vec<u8>| {
+            let fetched = reader.fetch(&region.segments)?;
+            region
+                .segments
+                .iter()
+                .try_for_each(|segment| reader.read(segment, &fetched, raw))
+        };
+        file_segments::visit(opener, content, size, &mut |offset, segment: Segment| {
+            if !there.holds(offset, &segment, &keys, &mut raw) {
+                if !region.has_room(&segment) {
+                    read(std::mem::take(&mut region), &mut raw)?;
+                }
+                region.add(offset, segment);
+            }
+            self.pool.check()
+        })?;
+        read(region, &mut raw)
     }
 
     /// Ends: hands out what was gathered, and makes the names whose first one could not be made.
@@ -148,9 +196,10 @@ impl<'p> Planner<'p> {
         if self.compare(opener, dir, entry, content)? {
             return Ok(());
         }
-        let file = match BigFile::create(dir, entry) {
-            Ok(file) => file,
-            Err(error) => return self.failed(dir, entry, error),
+        let file = match self.begin(opener, dir, entry, content) {
+            Ok(Some(file)) => file,
+            Ok(None) => return Ok(()),
+            Err(error) => return dir.give_up(entry, error),
         };
         let mut region = Region::default();
         let pool = self.pool;
@@ -220,14 +269,15 @@ fn parts_of(segment: &Segment) -> impl Iterator<Item = ChunkId> {
     parts.into_iter()
 }
 
-impl Visitor for Planner<'_> {
+impl Visitor for Dispatcher<'_> {
     type Dir = Arc<Dir>;
 
+    fn wants(&mut self, above: &Arc<Dir>, entry: &Entry) -> Result<bool> {
+        // Whatever is there now of what was left out, the snapshot knows nothing better.
+        Ok(!(entry.left_out().is_some() && above.has(&entry.name)) && above.admits(entry))
+    }
+
     fn enter(&mut self, above: &Arc<Dir>, entry: &Entry, is_whole: bool) -> Result<Option<Arc<Dir>>> {
-        // Whatever is there now, the snapshot knows nothing better.
-        if entry.left_out().is_some() && above.has(&entry.name) {
-            return Ok(None);
-        }
         match above.enter(entry, above.path.below(&entry.name), is_whole) {
             Ok(dir) => Ok(Some(dir)),
             Err(error) => above.problem(&entry.name, error).map(|()| None),
@@ -235,6 +285,9 @@ impl Visitor for Planner<'_> {
     }
 
     fn entry(&mut self, opener: &mut BlobOpener, dir: &Arc<Dir>, entry: Entry) -> Result<()> {
+        if !dir.admits(&entry) {
+            return Ok(());
+        }
         let Some(entry) = privileges::admit(dir, entry) else {
             return Ok(());
         };
@@ -260,7 +313,7 @@ impl Visitor for Planner<'_> {
             }
             _ => match dir.make_special(&entry) {
                 Ok(()) => Ok(()),
-                Err(error) => self.failed(dir, &entry, error),
+                Err(error) => dir.give_up(&entry, error),
             },
         }
     }

@@ -1,0 +1,242 @@
+//! Names looked for in many snapshots at once. Snapshots share nearly all of their directory nodes: each is read once, and only what fits
+//! is kept of it, so that the time grows with what changed between them and not with their number.
+
+mod query;
+
+pub use query::Query;
+
+use crate::{
+    BlobOpener, Problems, RestoreError, Result, Snapshot, bounds::NODES_PER_FETCH, path::PathLink,
+    report::ProblemList,
+};
+use holdfast_core::{
+    ChunkId,
+    limits::{DIR_DEPTH_MAX, NODE_DEPTH_MAX},
+};
+use holdfast_repo::{DirNode, Entry, EntryKind, Node};
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+/// Entries whose name fits, and versions in the answer, at most.
+const MATCHES_MAX: usize = 500_000;
+/// Pairs of a snapshot and something in it that are looked at, at most.
+const VISITS_MAX: usize = 20_000_000;
+const TOO_MANY: RestoreError =
+    RestoreError::Invalid("too many names fit: give more of the name, or the whole path");
+
+/// One state of a path.
+#[derive(Debug, Clone)]
+pub struct Version {
+    /// Absolute path; bytes, not UTF-8.
+    pub path: Vec<u8>,
+    /// Its entry in the first of its snapshots.
+    pub entry: Entry,
+    /// The snapshots that have it, by their places among those that were given, in that order.
+    pub snapshots: Vec<usize>,
+}
+
+/// What was found.
+#[derive(Debug, Default)]
+pub struct Versions {
+    /// In the order of paths, and then of snapshots.
+    pub found: Vec<Version>,
+    /// Directories that could not be read.
+    pub problems: Problems,
+}
+
+/// What matters of one node.
+#[derive(Default)]
+struct Summary {
+    hits: Vec<Entry>,
+    /// Nodes below it: of a directory of that name, or without a name further ones of the same directory.
+    below: Vec<(Vec<u8>, ChunkId)>,
+    damage: Option<RestoreError>,
+}
+
+/// Nodes that were read together, and those below them that are yet to be.
+struct Level {
+    read: Vec<(ChunkId, Summary)>,
+    pending: Vec<ChunkId>,
+}
+
+/// By node; none where nothing in or below it fits.
+type Summaries = HashMap<ChunkId, Option<Box<Summary>>>;
+
+/// Looks through snapshots of one vault.
+///
+/// # Errors
+/// `Invalid` when too much fits; those of the source.
+pub async fn find(snapshots: Vec<Snapshot>, query: Query) -> Result<Versions> {
+    let Some(reader) = snapshots.first().map(|first| first.reader().clone()) else {
+        return Ok(Versions::default());
+    };
+    reader
+        .blocking(move |opener| {
+            let trees = snapshots
+                .iter()
+                .flat_map(|snapshot| &snapshot.root().sealed.trees);
+            let summaries = summarize(
+                opener,
+                trees.filter_map(|tree| node_of(&tree.entry)).collect(),
+                &query,
+            )?;
+            collect(&snapshots, &summaries, &query)
+        })
+        .await
+}
+
+fn node_of(entry: &Entry) -> Option<ChunkId> {
+    match entry.kind {
+        EntryKind::Dir { node, .. } => Some(node),
+        _ => None,
+    }
+}
+
+fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Result<Summaries> {
+    let (mut known, mut hits) = (Summaries::new(), 0);
+    let mut stack = vec![Level {
+        read: Vec::new(),
+        pending: tops,
+    }];
+    while let Some(mut level) = stack.pop() {
+        let mut batch = HashSet::new();
+        while batch.len() < NODES_PER_FETCH
+            && let Some(id) = level.pending.pop()
+        {
+            if !known.contains_key(&id) {
+                batch.insert(id);
+            }
+        }
+        if batch.is_empty() {
+            for (id, mut summary) in level.read {
+                summary
+                    .below
+                    .retain(|(_, id)| matches!(known.get(id), Some(Some(_))));
+                summary.below.shrink_to_fit();
+                let matters =
+                    !summary.hits.is_empty() || !summary.below.is_empty() || summary.damage.is_some();
+                known.insert(id, matters.then(|| Box::new(summary)));
+            }
+            continue;
+        }
+        if stack.len() > DIR_DEPTH_MAX * NODE_DEPTH_MAX {
+            return Err(RestoreError::BadTree("directories are nested too deeply"));
+        }
+        let fetched = opener.fetch(batch.iter().copied())?;
+        let mut next = Level {
+            read: Vec::new(),
+            pending: Vec::new(),
+        };
+        for id in batch {
+            let summary = summary_of(opener.open_node(id, fetched.get(&id)), query)?;
+            hits += summary.hits.len();
+            next.pending.extend(summary.below.iter().map(|(_, id)| *id));
+            next.read.push((id, summary));
+        }
+        if hits > MATCHES_MAX {
+            return Err(TOO_MANY);
+        }
+        stack.extend([level, next]);
+    }
+    Ok(known)
+}
+
+fn summary_of(node: Result<Node>, query: &Query) -> Result<Summary> {
+    let mut summary = Summary::default();
+    match node {
+        Ok(Node::Dir(DirNode::Leaf(entries))) => {
+            for entry in entries {
+                if let Some(node) = node_of(&entry).filter(|_| query.may_lie_in(&entry.name)) {
+                    summary.below.push((entry.name.clone(), node));
+                }
+                if query.fits_name(&entry.name) {
+                    summary.hits.push(entry);
+                }
+            }
+        }
+        Ok(Node::Dir(DirNode::Index(children))) => {
+            summary.below = children.into_iter().map(|child| (Vec::new(), child.id)).collect();
+        }
+        Ok(Node::File(_)) => {
+            summary.damage = Some(RestoreError::BadTree(
+                "a file's node stands where a directory belongs",
+            ))
+        }
+        Err(error) if error.is_local() => summary.damage = Some(error),
+        Err(error) => return Err(error),
+    }
+    Ok(summary)
+}
+
+fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Result<Versions> {
+    let mut found: BTreeMap<Vec<u8>, Vec<Version>> = BTreeMap::new();
+    let (problems, mut damaged) = (ProblemList::default(), HashSet::new());
+    let (mut visits, mut count) = (0, 0);
+    for (at, snapshot) in snapshots.iter().enumerate() {
+        let mut add = |path: Vec<u8>, entry: &Entry| {
+            if !found.contains_key(&path) && !query.fits_path(&path) {
+                return Ok(());
+            }
+            let versions = found.entry(path.clone()).or_default();
+            match versions
+                .iter_mut()
+                .rfind(|version| is_same(&version.entry, entry))
+            {
+                // Trees of one snapshot may contain each other.
+                Some(version) if version.snapshots.last() == Some(&at) => {}
+                Some(version) => version.snapshots.push(at),
+                None => {
+                    count += 1;
+                    versions.push(Version {
+                        path,
+                        entry: entry.clone(),
+                        snapshots: vec![at],
+                    });
+                }
+            }
+            if count > MATCHES_MAX {
+                Err(TOO_MANY)
+            } else {
+                Ok(())
+            }
+        };
+        let mut stack = Vec::new();
+        for tree in &snapshot.root().sealed.trees {
+            add(tree.path.clone(), &tree.entry)?;
+            stack.extend(node_of(&tree.entry).map(|node| (PathLink::root(&tree.path), node)));
+        }
+        while let Some((dir, node)) = stack.pop() {
+            let Some(Some(summary)) = summaries.get(&node) else {
+                continue;
+            };
+            visits += 1 + summary.hits.len();
+            if visits > VISITS_MAX {
+                return Err(TOO_MANY);
+            }
+            if let Some(error) = &summary.damage
+                && damaged.insert(node)
+            {
+                problems.add(dir.path(), error);
+            }
+            for entry in &summary.hits {
+                add(dir.path_of(&entry.name), entry)?;
+            }
+            let below = |name: &[u8]| {
+                if name.is_empty() {
+                    dir.clone()
+                } else {
+                    dir.below(name)
+                }
+            };
+            stack.extend(summary.below.iter().map(|(name, node)| (below(name), *node)));
+        }
+    }
+    Ok(Versions {
+        found: found.into_values().flatten().collect(),
+        problems: problems.take(),
+    })
+}
+
+/// A directory is one version, whatever is in it.
+fn is_same(a: &Entry, b: &Entry) -> bool {
+    (node_of(a).is_some() && node_of(b).is_some()) || (a.mtime == b.mtime && a.kind == b.kind)
+}

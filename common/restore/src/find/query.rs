@@ -1,0 +1,113 @@
+//! What `find` looks for, as people write it.
+
+use crate::{
+    path::names,
+    pattern::{Pattern, fits, is_pattern},
+};
+use std::borrow::Cow;
+use unicode_normalization::UnicodeNormalization as _;
+
+/// A part of a name, a pattern, or a whole path. What begins with a slash is meant exactly; all else in any directory and in any case.
+#[derive(Debug, Clone)]
+pub struct Query {
+    path: Pattern,
+    /// The pattern of the last name.
+    name: Vec<u8>,
+    /// Patterns of all directories on the way, where those are known.
+    dirs: Option<Vec<Vec<u8>>>,
+    is_exact: bool,
+}
+
+impl Query {
+    /// Reads one.
+    #[must_use]
+    pub fn new(text: &[u8]) -> Self {
+        let is_exact = text.starts_with(b"/");
+        let plain = names(text).join(&b'/');
+        let path = match (is_exact, is_pattern(text)) {
+            (true, _) => plain,
+            (false, true) => [b"**/", &folded(&plain)[..]].concat(),
+            (false, false) => [b"**/*", &folded(&plain)[..], b"*"].concat(),
+        };
+        let mut dirs = names(&path);
+        let is_any_depth = dirs.iter().any(|name| name == b"**");
+        Self {
+            path: Pattern::new(&path),
+            name: dirs.pop().unwrap_or_default(),
+            dirs: (!is_any_depth).then_some(dirs),
+            is_exact,
+        }
+    }
+
+    /// Whether a path through a directory of that name may fit.
+    pub(super) fn may_lie_in(&self, name: &[u8]) -> bool {
+        self.dirs
+            .as_ref()
+            .is_none_or(|dirs| dirs.iter().any(|dir| fits(dir, name)))
+    }
+
+    /// Whether a path that ends in that name may fit.
+    pub(super) fn fits_name(&self, name: &[u8]) -> bool {
+        let name = self.comparable(name);
+        match &self.name[..] {
+            // The usual case, asked millions of times.
+            [b'*', part @ .., b'*'] if !part.is_empty() && !is_pattern(part) => {
+                name.windows(part.len()).any(|window| window == part)
+            }
+            pattern => fits(pattern, &name),
+        }
+    }
+
+    pub(super) fn fits_path(&self, path: &[u8]) -> bool {
+        let step = |reached, name: &Vec<u8>| self.path.next(&reached, &self.comparable(name));
+        names(path).iter().fold(self.path.start(), step).is_match()
+    }
+
+    fn comparable<'n>(&self, name: &'n [u8]) -> Cow<'n, [u8]> {
+        if self.is_exact { name.into() } else { folded(name) }
+    }
+}
+
+/// In small letters, and with accents as keyboards give them.
+fn folded(name: &[u8]) -> Cow<'_, [u8]> {
+    match str::from_utf8(name) {
+        Ok(text) if !text.is_ascii() => text
+            .nfc()
+            .flat_map(char::to_lowercase)
+            .collect::<String>()
+            .into_bytes()
+            .into(),
+        _ if name.iter().any(u8::is_ascii_uppercase) => name.to_ascii_lowercase().into(),
+        _ => name.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_patterns_and_paths_fit() {
+        let path = "/srv/Tax/Erkla\u{308}rung 2025.ODS".as_bytes();
+        for (text, expected) in [
+            ("erklärung", true),
+            ("2025.ods", true),
+            ("*.ods", true),
+            ("tax/erk", true),
+            ("tax/*", true),
+            ("/srv/**", true),
+            ("/srv/*/Erk*", true),
+            ("*.od", false),
+            ("tax", false),
+            ("/srv/tax/*", false),
+            ("/srv/Tax/Erk", false),
+        ] {
+            let query = Query::new(text.as_bytes());
+            assert_eq!(query.fits_path(path), expected, "{text}");
+            let mut way = names(path);
+            let is_reached =
+                query.fits_name(&way.pop().unwrap()) && way.iter().all(|dir| query.may_lie_in(dir));
+            assert!(is_reached || !expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! The plan says what the run does, and nothing that is there gives way before what comes is safe.
+
+use crate::{
+    Layout, RestoreOptions, RestoreReport, Snapshot,
+    plan::{IfExists, OnPlan},
+    restore,
+    testing::*,
+};
+use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_repo::Attributes;
+use std::{
+    fs,
+    os::unix::fs::{MetadataExt as _, symlink},
+    path::Path,
+    time::SystemTime,
+};
+
+fn in_place() -> RestoreOptions {
+    RestoreOptions {
+        in_place: true,
+        ..Default::default()
+    }
+}
+
+fn deleting() -> RestoreOptions {
+    RestoreOptions {
+        delete: true,
+        ..in_place()
+    }
+}
+
+/// A dry run and the run, whose plans must be the same.
+async fn both(snapshot: &Snapshot, to: &Path, options: RestoreOptions) -> RestoreReport {
+    let dry = RestoreOptions {
+        dry_run: true,
+        ..options.clone()
+    };
+    let dry = restore(snapshot, to, dry).await.unwrap();
+    let run = restore(snapshot, to, options).await.unwrap();
+    assert_eq!(
+        serde_json::to_value(&dry.plan).unwrap(),
+        serde_json::to_value(&run.plan).unwrap()
+    );
+    assert_eq!(
+        (dry.kind(), dry.removed),
+        (run.kind(), run.removed),
+        "{dry:?} {run:?}"
+    );
+    run
+}
+
+fn write(to: &Path, path: &str, content: impl AsRef<[u8]>) {
+    let path = to.join(path);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, content).unwrap();
+}
+
+fn read(to: &Path, path: &str) -> String {
+    fs::read_to_string(to.join(path)).unwrap()
+}
+
+#[tokio::test]
+async fn newer_work_is_named_and_can_be_kept() {
+    let names = ["gone", "newer", "older", "same"];
+    let (snapshot, _) = snapshot(
+        &mut Repo::new(),
+        &[("/t", dir(names.map(|name| (name, file("saved")))))],
+    )
+    .await;
+    for (if_exists, expected) in [
+        (IfExists::Replace, ["saved", "saved", "saved", "saved"]),
+        (IfExists::KeepNewer, ["saved", "today", "saved", "saved"]),
+        (IfExists::Keep, ["saved", "today", "stale", "saved"]),
+    ] {
+        let to = tempfile::tempdir().unwrap();
+        let to = to.path();
+        write(to, "t/newer", "today");
+        write(to, "t/older", "stale");
+        write(to, "t/same", "saved");
+        fs::File::open(to.join("t/older"))
+            .unwrap()
+            .set_modified(SystemTime::UNIX_EPOCH)
+            .unwrap();
+        let declined = RestoreOptions {
+            on_plan: OnPlan::new(|_| false),
+            ..in_place()
+        };
+        assert!(restore(&snapshot, to, declined).await.is_err() && !to.join("t/gone").exists());
+        let plan = both(
+            &snapshot,
+            to,
+            RestoreOptions {
+                if_exists,
+                ..in_place()
+            },
+        )
+        .await
+        .plan
+        .unwrap();
+        assert_eq!(names.map(|name| read(&to.join("t"), name)), expected);
+        assert_eq!(plan.is_risky(), if_exists == IfExists::Replace);
+        if plan.is_risky() {
+            assert_eq!(
+                [plan.new.listed, plan.newer.listed, plan.older.listed],
+                [["/t/gone"], ["/t/newer"], ["/t/older"]]
+            );
+            assert_eq!(plan.same, 1);
+        }
+    }
+}
+
+#[tokio::test]
+async fn nothing_goes_while_something_is_missing() {
+    let tree = dir([
+        ("photos", dir([("1.jpg", missing_file())])),
+        ("notes", file("saved")),
+    ]);
+    let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
+    let to = tempfile::tempdir().unwrap();
+    let to = to.path();
+    write(to, "t/renamed/1.jpg", "the only copy");
+    write(to, "t/photos", "a file now");
+    write(to, "t/notes/inner", "a directory now");
+    let report = both(&snapshot, to, deleting()).await;
+    assert!(report.is_delete_withheld);
+    assert_eq!(report.plan.unwrap().missing.listed, ["/t/photos/1.jpg"]);
+    assert_eq!(read(to, "t/renamed/1.jpg"), "the only copy");
+    assert_eq!(read(to, "t/notes/inner"), "a directory now");
+    let files = fs::read_dir(to.join("t"))
+        .unwrap()
+        .filter_map(|entry| fs::read_to_string(entry.unwrap().path()).ok());
+    assert_eq!(files.collect::<Vec<_>>(), ["a file now"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_that_only_reading_shows_costs_no_large_file() {
+    let (mut repo, saved, today) = (Repo::new(), noise(1, 12 << 20), noise(2, 11 << 20));
+    let (snapshot, store) = snapshot(&mut repo, &[("/t", dir([("large", file(&saved))]))]).await;
+    let (pack, offset, len) = repo.find(repo.keys.data_id(&saved[11 << 20..]));
+    let (id, mut bytes) = repo.packs[pack].clone();
+    bytes[offset + len / 2] ^= 1;
+    damage(&store, &id, bytes);
+    for overwrite in [false, true] {
+        let to = tempfile::tempdir().unwrap();
+        write(to.path(), "t/large", &today);
+        write(to.path(), "t/extra", "extra");
+        let report = restore(
+            &snapshot,
+            to.path(),
+            RestoreOptions {
+                overwrite,
+                ..deleting()
+            },
+        )
+        .await
+        .unwrap();
+        assert!(
+            report.problems.count == 1 && report.is_delete_withheld,
+            "{report:?}"
+        );
+        assert!(fs::read(to.path().join("t/large")).unwrap() == today);
+        assert_eq!(fs::read_dir(to.path().join("t")).unwrap().count(), 2);
+    }
+}
+
+#[tokio::test]
+async fn a_linked_directory_stays_and_the_advice_works() {
+    let www = dir([("index", file("good")), ("cache", dir([]))]);
+    let attributes = Attributes {
+        excludes: Some(vec!["/www/cache/*".into()]),
+        ..Attributes::default()
+    };
+    let tree = Item::More(Box::new(dir([("www", www), ("other", file("x"))])), 1, attributes);
+    let (snapshot, _) = snapshot(&mut Repo::new(), &[("/srv/t", tree)]).await;
+    let to = tempfile::tempdir().unwrap();
+    let to = to.path();
+    for path in ["disk/index", "disk/extra", "disk/cache/page", "srv/t/other"] {
+        write(to, path, "today");
+    }
+    let link = to.join("srv/t/www");
+    symlink(to.join("disk"), &link).unwrap();
+    let report = both(&snapshot, to, deleting()).await;
+    assert!(
+        report
+            .problems
+            .hint()
+            .unwrap()
+            .contains(&format!("--strip-prefix /srv/t/www --to {}", link.display()))
+    );
+    let below = |prefix: &str| RestoreOptions {
+        layout: Layout::Below(prefix.into()),
+        ..deleting()
+    };
+    assert_eq!(both(&snapshot, &link, below("/srv/t/www")).await.removed, 1);
+    assert!(link.is_symlink());
+    assert_eq!(
+        [read(to, "disk/index"), read(to, "disk/cache/page")],
+        ["good", "today"]
+    );
+
+    for (at, (prefix, index)) in [
+        ("/srv", "t/www/index"),
+        ("/srv/t/", "www/index"),
+        ("/srv/t/www/index", "index"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let new = to.join(at.to_string());
+        both(&snapshot, &new, below(prefix)).await;
+        assert_eq!(read(&new, index), "good");
+    }
+    let outside = RestoreOptions {
+        paths: vec![b"/srv/t/other".to_vec()],
+        ..below("/srv/t/www")
+    };
+    assert_eq!(
+        restore(&snapshot, &link, outside).await.unwrap_err().kind(),
+        ErrorKind::Invalid
+    );
+}
+
+#[tokio::test]
+async fn stores_and_keys_are_neither_deleted_nor_set_back() {
+    let tree = dir([("admin", dir([("context.toml", file("old"))]))]);
+    let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
+    let to = tempfile::tempdir().unwrap();
+    let own = [
+        "t/admin/context.toml",
+        "t/admin/sealing-key.txt",
+        "t/new/store/holdfast-store.toml",
+        "t/state/identity/agent.json",
+    ];
+    own.iter().for_each(|path| write(to.path(), path, "now"));
+    let report = both(&snapshot, to.path(), deleting()).await;
+    assert_eq!(report.plan.unwrap().own.listed, ["/t/admin"]);
+    assert_eq!(own.map(|path| read(to.path(), path)), ["now"; 4]);
+    let named = RestoreOptions {
+        paths: vec![b"/t/admin".to_vec()],
+        ..in_place()
+    };
+    both(&snapshot, to.path(), named).await;
+    assert_eq!(read(to.path(), own[0]), "old");
+}
+
+#[tokio::test]
+async fn attributes_that_are_right_are_not_set_again() {
+    let attributes = Attributes {
+        xattrs: [(b"user.label".to_vec(), b"web".to_vec())].into_iter().collect(),
+        ..Attributes::default()
+    };
+    let tree = dir([("page", Item::More(Box::new(file("x")), 5, attributes))]);
+    let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
+    let to = tempfile::tempdir().unwrap();
+    let changed = || {
+        fs::metadata(to.path().join("t/page"))
+            .map(|stat| (stat.ctime(), stat.ctime_nsec()))
+            .unwrap()
+    };
+    both(&snapshot, to.path(), in_place()).await;
+    let before = changed();
+    both(&snapshot, to.path(), in_place()).await;
+    assert_eq!(before, changed());
+}

@@ -1,0 +1,165 @@
+//! `find`: which snapshots have a file, and in which versions. Names are sealed, so it runs here, where the keys are.
+
+use super::{
+    browse::{kind_and_size, modified_at},
+    data::Opener,
+};
+use crate::{
+    cli::FindArgs,
+    cluster::Cluster,
+    error::{Result, fault, lift},
+    output::{self, Format, Row, count_of},
+    rows::SnapshotRow,
+};
+use futures::{StreamExt as _, stream};
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef, message};
+use holdfast_restore::{
+    find::{Query, Version, find},
+    shown,
+};
+use serde::Serialize;
+use std::{collections::BTreeMap, os::unix::ffi::OsStrExt as _};
+
+/// Roots that are asked for at once.
+const ROOTS_IN_FLIGHT: usize = 16;
+
+/// One state of a path.
+#[derive(Debug, Serialize)]
+struct VersionRow {
+    source: SourceRef,
+    path: String,
+    /// The path's bytes where `path` is not exactly them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path_hex: Option<String>,
+    #[serde(rename = "type")]
+    kind: &'static str,
+    size: u64,
+    modified_at: String,
+    /// Those that have it, newest first.
+    snapshots: Vec<SnapshotId>,
+    first_saved_at: Option<String>,
+    last_saved_at: Option<String>,
+}
+
+impl VersionRow {
+    fn new(source: &SourceRef, version: &Version, newest_first: &[&SnapshotRow]) -> Self {
+        let (kind, size) = kind_and_size(&version.entry.kind);
+        let saved_at = |at: Option<&usize>| output::time(newest_first[*at?].finished_millis);
+        Self {
+            source: source.clone(),
+            path: shown(&version.path),
+            path_hex: output::path_hex(&version.path),
+            kind,
+            size,
+            modified_at: modified_at(&version.entry),
+            snapshots: version.snapshots.iter().map(|at| newest_first[*at].id).collect(),
+            first_saved_at: saved_at(version.snapshots.last()),
+            last_saved_at: saved_at(version.snapshots.first()),
+        }
+    }
+}
+
+impl Row for VersionRow {
+    const LIST: &'static str = "VersionList";
+    const COLUMNS: &'static [&'static str] = &[
+        "PATH",
+        "SIZE",
+        "MODIFIED",
+        "SNAPSHOTS",
+        "NEWEST OF THEM",
+        "FIRST SAVED",
+        "LAST SAVED",
+    ];
+    const NARROW: usize = 5;
+
+    fn name(&self) -> String {
+        self.snapshots
+            .first()
+            .map(|id| format!("{}@{id}", self.source))
+            .unwrap_or_default()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            format!("{}{}", self.path, if self.kind == "directory" { "/" } else { "" }),
+            output::bytes(self.size),
+            self.modified_at
+                .split_once('.')
+                .map_or_else(|| self.modified_at.clone(), |(seconds, _)| format!("{seconds}Z")),
+            self.snapshots.len().to_string(),
+            self.name(),
+            self.first_saved_at.clone().unwrap_or_default(),
+            self.last_saved_at.clone().unwrap_or_default(),
+        ]
+    }
+}
+
+pub(super) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
+    let mut all = cluster.snapshots(args.source.as_ref(), false).await?;
+    all.retain(|row| row.state == "visible");
+    let mut groups: BTreeMap<_, Vec<&SnapshotRow>> = BTreeMap::new();
+    for row in &all {
+        groups.entry((&row.source, row.vault)).or_default().push(row);
+    }
+    let (opener, query) = (&Opener::new(cluster).await?, Query::new(args.name.as_bytes()));
+    let (mut rows, mut unread) = (Vec::new(), 0);
+    for ((source, _), group) in groups {
+        let mut opening = stream::iter(group)
+            .map(|row| async move { (row, opener.open(row).await) })
+            .buffered(ROOTS_IN_FLIGHT);
+        let (mut opened, mut snapshots) = (Vec::new(), Vec::new());
+        while let Some((row, outcome)) = opening.next().await {
+            match outcome {
+                Ok(snapshot) => {
+                    opened.push(row);
+                    snapshots.push(snapshot);
+                }
+                Err(fault) if fault.kind.is_transient() => return Err(fault),
+                Err(fault) => {
+                    unread += 1;
+                    message!("warning: {source}@{} is not searched: {}", row.id, fault.message);
+                }
+            }
+        }
+        let versions = find(snapshots, query.clone()).await.map_err(lift)?;
+        unread += versions.problems.count;
+        for problem in versions.problems.listed {
+            message!(
+                "warning: a state of {} in {source} is not searched: {}",
+                shown(&problem.path),
+                problem.reason
+            );
+        }
+        rows.extend(
+            versions
+                .found
+                .iter()
+                .map(|version| VersionRow::new(source, version, &opened)),
+        );
+    }
+    let format = args.output.output;
+    if !rows.is_empty() || matches!(format, Format::Json | Format::Yaml) {
+        output::print(&output::rows(&rows, format)?)?;
+    }
+    if unread > 0 {
+        let text = format!(
+            "{} of the backups could not be searched",
+            count_of(unread, "part")
+        );
+        return Err(fault(ErrorKind::Partial, text).with_hint("holdfastctl verify"));
+    }
+    if rows.is_empty() {
+        let text = format!(
+            "nothing in {} fits {}",
+            count_of(all.len() as u64, "snapshot"),
+            shown(args.name.as_bytes())
+        );
+        let hint = if all.is_empty() {
+            "holdfastctl get snapshots"
+        } else {
+            "try a shorter part of the name, without a slash"
+        };
+        return Err(fault(ErrorKind::NotFound, text).with_hint(hint));
+    }
+    Ok(())
+}

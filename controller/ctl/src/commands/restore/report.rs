@@ -1,0 +1,273 @@
+//! What a restore to this machine did, for people and for programs.
+
+use super::{confirm::Origin, owners, told};
+use crate::{
+    error::{Result, fault},
+    output::{self, Format, bytes, count_of},
+    rows::ClusterReportRow,
+};
+use holdfast_core::{ErrorKind, message};
+use holdfast_net::Fault;
+use holdfast_restore::{OnRemoval, Problem, RestoreReport, plan::Plan, shown};
+use parking_lot::Mutex;
+use serde::Serialize;
+use std::{path::Path, sync::Arc};
+
+/// What was restored, in its stable JSON form.
+#[derive(Debug, Serialize)]
+struct Restored {
+    dry_run: bool,
+    #[serde(flatten)]
+    origin: Origin,
+    target: String,
+    files: u64,
+    dirs: u64,
+    symlinks: u64,
+    others: u64,
+    bytes: u64,
+    bytes_kept: u64,
+    removed: u64,
+    removed_paths: Vec<String>,
+    mounts_kept: u64,
+    left_out_kept: u64,
+    owners_kept: u64,
+    owners_in_doubt: Vec<owners::OwnerRow>,
+    attributes_left: u64,
+    modes_left: u64,
+    delete_withheld: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    plan: Option<Plan>,
+    problems_count: u64,
+    problems: Vec<Failed>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    postgres: Option<ClusterReportRow>,
+}
+
+#[derive(Debug, Serialize)]
+struct Failed {
+    path: String,
+    /// The path's bytes where `path` is not exactly them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path_hex: Option<String>,
+    kind: ErrorKind,
+    reason: String,
+    /// What helps.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<String>,
+}
+
+/// What `--delete` removes, told line by line, or kept for the one value that JSON and YAML are.
+#[derive(Default)]
+pub(super) struct Removals(Arc<Mutex<Vec<String>>>);
+
+impl Removals {
+    pub(super) fn listener(&self, format: Format) -> OnRemoval {
+        let kept = Arc::clone(&self.0);
+        OnRemoval::new(move |path, is_dir| {
+            let mut text = shown(path);
+            if is_dir {
+                text.push('/');
+            }
+            match format {
+                Format::Table | Format::Wide | Format::Name => output::report(&format!("delete {text}\n")),
+                Format::Json | Format::Yaml => kept.lock().push(text),
+            }
+        })
+    }
+
+    pub(super) fn take(&self) -> Vec<String> {
+        std::mem::take(&mut *self.0.lock())
+    }
+}
+
+pub(super) fn finish(
+    report: RestoreReport,
+    origin: Origin,
+    target: &Path,
+    dry_run: bool,
+    removed_paths: Vec<String>,
+    cluster: Option<ClusterReportRow>,
+    format: Format,
+) -> Result<()> {
+    let RestoreReport {
+        files,
+        dirs,
+        symlinks,
+        others,
+        bytes: size,
+        bytes_kept,
+        removed,
+        mounts_kept,
+        left_out_kept,
+        owners_kept,
+        owners_in_doubt,
+        attributes_left,
+        modes_left,
+        is_delete_withheld,
+        plan,
+        privileges_left: _,
+        problems,
+    } = report;
+    let hint = problems.hint();
+    let restored = Restored {
+        dry_run,
+        target: target.display().to_string(),
+        files,
+        dirs,
+        symlinks,
+        others,
+        bytes: size,
+        bytes_kept,
+        removed,
+        removed_paths,
+        mounts_kept,
+        left_out_kept,
+        owners_kept,
+        owners_in_doubt: owners_in_doubt.iter().map(Into::into).collect(),
+        attributes_left,
+        modes_left,
+        delete_withheld: is_delete_withheld,
+        plan,
+        origin,
+        problems_count: problems.count,
+        problems: problems
+            .listed
+            .into_iter()
+            .map(
+                |Problem {
+                     path,
+                     kind,
+                     reason,
+                     hint,
+                 }| Failed {
+                    path: shown(&path),
+                    path_hex: output::path_hex(&path),
+                    kind,
+                    reason,
+                    next: hint,
+                },
+            )
+            .collect(),
+        postgres: cluster,
+    };
+    match format {
+        Format::Json | Format::Yaml => output::report(&output::value(&restored, format)?),
+        Format::Table | Format::Wide | Format::Name => {
+            let verb = if dry_run { "would restore" } else { "restored" };
+            output::report(&format!(
+                "{verb} {files} files ({}), {dirs} directories, {symlinks} links, {others} others to {}\n",
+                bytes(size),
+                restored.target
+            ));
+            if bytes_kept > 0 {
+                output::report(&format!("{} of it were there already\n", bytes(bytes_kept)));
+            }
+            if removed > 0 {
+                let verb = if dry_run { "would delete" } else { "deleted" };
+                let removed = count_of(removed, "path");
+                output::report(&format!("{verb} {removed} that the snapshot does not have\n"));
+            }
+            for failed in &restored.problems {
+                message!("FAILED {}: {}", failed.path, failed.reason);
+            }
+        }
+    }
+    if mounts_kept > 0 {
+        message!(
+            "note: left alone: {}; --delete does not look into them",
+            count_of(mounts_kept, "mounted file system")
+        );
+    }
+    if left_out_kept > 0 {
+        message!(
+            "note: left alone: {} that the backup leaves out (excludes, other file systems, Holdfast's own)",
+            count_of(left_out_kept, "path")
+        );
+    }
+    if owners_kept > 0 {
+        message!(
+            "note: you own {} of others now, because only root can give files away",
+            count_of(owners_kept, "path")
+        );
+    }
+    owners::tell(&owners_in_doubt);
+    if attributes_left > 0 {
+        message!(
+            "note: without extended attributes or flags: {}, because only root can set them or the target's file system has none",
+            count_of(attributes_left, "path")
+        );
+    }
+    if modes_left > 0 {
+        message!(
+            "note: without their mode or time: {}, because the target refuses to set them",
+            count_of(modes_left, "path")
+        );
+    }
+    if is_delete_withheld {
+        message!(
+            "note: --delete removes nothing while something cannot be restored: what it would remove may be the only copy"
+        );
+    }
+    if let Some(cluster) = &restored.postgres {
+        return told::finish(cluster, restored.problems_count, dry_run);
+    }
+    match restored.problems_count {
+        0 => Ok(()),
+        count => Err(Fault {
+            hint,
+            ..fault(
+                ErrorKind::Partial,
+                format!("{} could not be restored", count_of(count, "path")),
+            )
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_restore::Problems;
+
+    #[test]
+    fn a_restore_with_gaps_exits_with_3() {
+        assert!(
+            finish(
+                RestoreReport::default(),
+                Origin::default(),
+                Path::new("/x"),
+                false,
+                Vec::new(),
+                None,
+                Format::Json
+            )
+            .is_ok()
+        );
+        let problem = Problem {
+            path: b"/a".to_vec(),
+            kind: ErrorKind::Corrupt,
+            reason: "damaged".into(),
+            hint: Some("choose another".into()),
+        };
+        let problems = Problems {
+            listed: vec![problem],
+            count: 7,
+        };
+        let report = RestoreReport {
+            problems,
+            ..RestoreReport::default()
+        };
+        let fault = finish(
+            report,
+            Origin::default(),
+            Path::new("/x"),
+            false,
+            Vec::new(),
+            None,
+            Format::Table,
+        )
+        .unwrap_err();
+        assert_eq!(fault.kind.exit_code(), 3);
+        assert!(fault.message.starts_with('7'), "{fault}");
+        assert_eq!(fault.hint.as_deref(), Some("choose another"));
+    }
+}

@@ -1,0 +1,193 @@
+//! Restores over trees that changed since, broken off at a random moment or with a pack lost: each path holds its old or its new content
+//! whole, nothing is deleted before everything is back, and a second run does what its plan says.
+
+use holdfast_integration::{
+    harness::{Cluster, Process},
+    seed::{self, Rng},
+    tree::{self, Kind, Tree},
+    wait,
+};
+use rustix::process::{Pid, Signal, kill_process};
+use std::{fs, path::Path, time::Instant};
+
+const SOURCE: &str = "web1/data";
+const RESTORE: [&str; 8] = [
+    "restore",
+    SOURCE,
+    "--to",
+    "/",
+    "--in-place",
+    "--delete",
+    "-o",
+    "json",
+];
+
+fn noise(path: &Path, len: usize, rng: &mut Rng) {
+    let mut bytes = vec![0; len];
+    rng.fill(&mut bytes);
+    fs::write(path, bytes).unwrap();
+}
+
+/// Renames, writes, removes, and puts other kinds in the place of things: what is in a directory before the directory.
+fn change(root: &Path, saved: &Tree, rng: &mut Rng) {
+    for (relative, entry) in saved.iter().skip(1).rev() {
+        let path = tree::join(root, relative);
+        let name = path.file_name().unwrap().to_str().unwrap();
+        match (rng.below(10), &entry.kind) {
+            (0, _) => fs::rename(&path, path.with_file_name(format!("{name} renamed"))).unwrap(),
+            (1, _) => fs::rename(&path, path.with_file_name(name.to_uppercase())).unwrap(),
+            (2, Kind::Dir) => {
+                fs::remove_dir_all(&path).unwrap();
+                noise(&path, 100, rng);
+            }
+            (2, _) => {
+                fs::remove_file(&path).unwrap();
+                fs::create_dir(&path).unwrap();
+                noise(&path.join("inner"), 100, rng);
+            }
+            (3, Kind::File(..)) => fs::remove_file(&path).unwrap(),
+            (4..7, Kind::File(len, _)) => noise(&path, *len as usize + rng.index(2), rng),
+            _ => {}
+        }
+    }
+}
+
+fn assert_old_or_new(saved: &Tree, before: &Tree, after: &Tree) {
+    let kind = |tree: &Tree, path: &[u8]| tree.get(path).map(|entry| entry.kind.clone());
+    // Under its own name, or beside the directory that is being deleted for it.
+    let is_all_back = saved.iter().all(|(path, entry)| {
+        kind(after, path).as_ref() == Some(&entry.kind)
+            || kind(before, path) == Some(Kind::Dir) && after.values().any(|other| other.kind == entry.kind)
+    });
+    for path in saved.keys().chain(before.keys()) {
+        let (old, new, now) = (kind(before, path), kind(saved, path), kind(after, path));
+        let is_beside = after.values().any(|other| Some(&other.kind) == old.as_ref());
+        let is_right = match (&old, &new) {
+            _ if now == old => true,
+            (Some(Kind::File(..)), Some(Kind::Dir)) => is_beside || is_all_back,
+            (Some(Kind::Dir), _) | (_, None) => is_all_back,
+            _ => now == new,
+        };
+        assert!(is_right, "{}: was {old:?}, is {now:?}", path.escape_ascii());
+    }
+}
+
+#[test]
+fn a_restore_that_breaks_off_costs_nothing() {
+    let mut rng = Rng::new(seed::of_run("old_or_new_is_whole"));
+    let mut cluster = Cluster::start();
+    let root = cluster.dir().join("tree");
+    fs::create_dir(&root).unwrap();
+    cluster.add_agent("web1", &[&root]);
+    cluster.apply_source(SOURCE, &root);
+    // A backup for each, so that they lie in different packs.
+    for (name, large) in [("a", 9 << 20), ("b", 10 << 20), ("c", 5 << 20)] {
+        let dir = root.join(name);
+        fs::create_dir_all(dir.join("sub")).unwrap();
+        noise(&dir.join("large"), large, &mut rng);
+        for n in 0..8 {
+            noise(&dir.join(format!("file{n}")), 100 + rng.index(50_000), &mut rng);
+            noise(&dir.join(format!("sub/file{n}")), 100, &mut rng);
+        }
+        let _ = cluster.backup(SOURCE).ok();
+    }
+    let saved = tree::read(&root);
+    let packs = cluster.store_dir().join("packs");
+    let packs: Vec<_> = tree::read(&packs)
+        .iter()
+        .filter(|(_, entry)| entry.kind != Kind::Dir)
+        .map(|(path, _)| tree::join(&packs, path))
+        .collect();
+    change(&root, &saved, &mut rng);
+    let began = Instant::now();
+    let _ = cluster.ctl(RESTORE).ok();
+    let duration = began.elapsed();
+    let (rounds, mut midway) = (seed::count(15, 300), 0);
+    for round in 0..rounds {
+        change(&root, &saved, &mut rng);
+        let before = tree::read(&root);
+        if round % 3 == 0 {
+            let (pack, aside) = (&packs[rng.index(packs.len())], cluster.dir().join("aside"));
+            fs::rename(pack, &aside).unwrap();
+            let code = cluster.ctl(RESTORE).code;
+            fs::rename(&aside, pack).unwrap();
+            assert!(
+                code == 3 || code == 0 && tree::read(&root) == saved,
+                "exit code {code}"
+            );
+        } else {
+            let mut command = cluster.command(&cluster.binaries().ctl());
+            command.args(RESTORE);
+            let process = Process::start("restore", command, None);
+            wait::pause_for(duration.mul_f64(rng.unit()));
+            let signal = if round % 3 == 1 { Signal::KILL } else { Signal::INT };
+            kill_process(Pid::from_raw(process.pid().cast_signed()).unwrap(), signal).unwrap();
+            wait::until("the restore to end", || process.exited());
+        }
+        let after = tree::read(&root);
+        assert_old_or_new(&saved, &before, &after);
+        midway += usize::from(after != before && after != saved);
+
+        let plan = cluster.ctl(RESTORE.iter().chain(&["--dry-run"])).ok().json()["plan"].take();
+        let done = cluster.ctl(RESTORE).ok().json();
+        assert_eq!((&plan, &plan["delete"]), (&done["plan"], &done["removed"]));
+        let same = saved.iter().filter(|(path, entry)| {
+            entry.kind != Kind::Dir && after.get(*path).is_some_and(|now| now.kind == entry.kind)
+        });
+        assert_eq!(plan["same"], same.count());
+        tree::assert_same("after the second run", &saved, &tree::read(&root));
+    }
+    eprintln!("{midway} of {rounds} restores ended between the two states");
+    assert!(midway > 0);
+}
+
+#[test]
+fn a_lost_file_is_found_and_an_agent_brings_it_back_beside_newer_work() {
+    let mut cluster = Cluster::start();
+    let root = cluster.dir().join("agent-restores/docs");
+    fs::create_dir_all(&root).unwrap();
+    cluster.add_agent("web1", &[&root]);
+    cluster.apply_source(SOURCE, &root);
+    fs::write(root.join("Letter"), "dear aunt").unwrap();
+    fs::write(root.join("work"), "draft").unwrap();
+    let _ = cluster.backup(SOURCE).ok();
+    fs::remove_file(root.join("Letter")).unwrap();
+    fs::write(root.join("work"), "today").unwrap();
+    let _ = cluster.backup(SOURCE).ok();
+
+    let _ = cluster.ctl(["find", SOURCE, "nothing"]).expect_code(10);
+    let found = cluster.ctl(["find", "lett", "-o", "json"]).ok().rows();
+    let at = found[0]["last_saved_at"].as_str().unwrap();
+    assert!(cluster.ctl(["get", "snapshots"]).text().contains(at));
+    let dir = root.to_str().unwrap();
+    let restore = |more| {
+        cluster
+            .ctl([
+                "restore",
+                SOURCE,
+                "--at",
+                at,
+                "--agent",
+                "web1",
+                "--strip-prefix",
+                dir,
+                "--to",
+                dir,
+                "--in-place",
+                more,
+            ])
+            .ok()
+            .text()
+    };
+    let plan = restore("--dry-run");
+    assert!(
+        plan.contains("docs/work") && plan.contains(found[0]["snapshots"][0].as_str().unwrap()),
+        "{plan}"
+    );
+    assert!(!root.join("Letter").exists());
+    restore("--keep-newer");
+    assert_eq!(
+        ["Letter", "work"].map(|name| fs::read_to_string(root.join(name)).unwrap()),
+        ["dear aunt", "today"]
+    );
+}
