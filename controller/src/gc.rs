@@ -8,7 +8,6 @@
 
 mod condemn;
 mod execute;
-mod ids;
 mod mark;
 mod pages;
 mod plan;

@@ -17,6 +17,7 @@ mod console;
 mod error;
 mod host_limits;
 mod id;
+mod id_set;
 pub mod limits;
 mod memory;
 mod modes;
@@ -35,6 +36,7 @@ pub use host_limits::{HostLimits, IoClass, nice_of_weight, weight_of_nice};
 pub use id::{
     ChunkId, ClusterId, IdError, JobId, PackId, RequestId, SessionId, SnapshotId, StoreId, VaultId,
 };
+pub use id_set::IdSet;
 pub use memory::{OWN_ENVIRONMENT, give_freed_buffers_back, keep_freed_buffers, share_heaps};
 pub use modes::{keep_files_private, make_shared_dir};
 pub use name::{Name, NameError, SourceRef};

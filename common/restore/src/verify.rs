@@ -11,16 +11,16 @@ use crate::{
     walk::{self, Visitor},
     wanted::Wanted,
 };
-use holdfast_core::{ChunkId, limits::IDS_PER_QUERY};
+use holdfast_core::{ChunkId, IdSet, limits::IDS_PER_QUERY};
 use holdfast_repo::{Entry, EntryKind, RootTree, Segment};
 use parking_lot::Mutex;
-use std::{
-    collections::HashSet,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
+
+/// Twelve bytes of each id seen: enough to tell honest ids apart.
+type Seen = IdSet<10>;
 
 /// What a verification saw.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -40,8 +40,7 @@ pub struct Verifier {
     read_data: bool,
     progress: Arc<Progress>,
     cancel: Arc<AtomicBool>,
-    /// First halves of the ids seen: enough to tell honest ids apart, and half of the memory.
-    seen: Arc<Mutex<HashSet<[u8; 16]>>>,
+    seen: Arc<Mutex<Seen>>,
 }
 
 impl Verifier {
@@ -110,7 +109,7 @@ fn verify(
     read_data: bool,
     progress: &Progress,
     cancel: &AtomicBool,
-    seen: &Mutex<HashSet<[u8; 16]>>,
+    seen: &Mutex<Seen>,
 ) -> Result<VerifyReport> {
     let tally = Tally::default();
     for tree in trees {
@@ -189,7 +188,7 @@ fn check(
 struct Scan<'s> {
     pool: &'s Pool<'s, Batch>,
     tally: &'s Tally,
-    seen: &'s Mutex<HashSet<[u8; 16]>>,
+    seen: &'s Mutex<Seen>,
     read_data: bool,
     batch: Batch,
     bytes: usize,
@@ -198,9 +197,7 @@ struct Scan<'s> {
 
 impl Scan<'_> {
     fn is_new(&self, id: &ChunkId) -> bool {
-        let mut half = [0; 16];
-        half.copy_from_slice(&id.as_bytes()[..16]);
-        self.seen.lock().insert(half)
+        self.seen.lock().insert(id)
     }
 
     fn file(&mut self, opener: &mut BlobOpener, entry: &Entry, path: &PathLink) -> Result<()> {
@@ -234,13 +231,16 @@ struct FileScan<'f, 's> {
 impl SegmentVisitor for FileScan<'_, '_> {
     fn segment(&mut self, _offset: u64, segment: Segment) -> Result<()> {
         let scan = &mut *self.scan;
+        if !scan.read_data {
+            return Ok(());
+        }
         let is_new = match &segment {
             Segment::Whole(chunk) => scan.is_new(&chunk.id),
             // What it is put together from vouches for nothing by itself, nor does an equal whole chunk.
             Segment::Parts(parts) => scan.is_new(&ChunkId(parts.hash.0.map(|byte| !byte))),
             Segment::Hole(_) => false,
         };
-        if !scan.read_data || !is_new {
+        if !is_new {
             return Ok(());
         }
         scan.bytes += segment.len() as usize;

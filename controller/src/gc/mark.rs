@@ -2,7 +2,6 @@
 
 use super::{
     Gc,
-    ids::Ids,
     unknown::{RootId, name},
 };
 use crate::{
@@ -17,7 +16,7 @@ use crate::{
     error::{Error, Result},
     index::Location,
 };
-use holdfast_core::{ChunkId, ErrorKind, HasKind, PackId, SnapshotId, UnixMillis, VaultId, limits};
+use holdfast_core::{ChunkId, ErrorKind, HasKind, IdSet, PackId, SnapshotId, UnixMillis, VaultId, limits};
 use holdfast_repo::{Link, RootClear};
 use holdfast_store::ObjectName;
 use std::{
@@ -27,6 +26,11 @@ use std::{
 
 /// Most live chunks of one vault that are marked: some 8 bytes each, so at most about 600 MiB while a collection runs.
 const LIVE_MAX: usize = 64 << 20;
+
+/// Most chunks with several places of which one run keeps a single place: about 15 MiB. Of further ones all places stay for now.
+const REPEATED_MAX: usize = 200_000;
+/// Nodes whose links are held at once: 4 MiB at worst.
+const NODES_MARKED: usize = NODES_AT_ONCE / 4;
 
 /// The first half of an id.
 type Half = [u8; 16];
@@ -41,9 +45,9 @@ fn half(id: &ChunkId) -> Half {
 #[derive(Default)]
 pub(super) struct Live {
     /// Nodes, whole: a node that counted for another one would take all below it along, and who makes an id chooses it.
-    nodes: Ids<30>,
+    nodes: IdSet<30>,
     /// All else by nine bytes: of ten million ids two share them in one of a hundred million collections.
-    leaves: Ids<7>,
+    leaves: IdSet<7>,
     /// Those with more than one place.
     repeated: HashSet<Half>,
     /// Damaged packs, each with packs that hold all that is live in it; none where there is no other place for some of that.
@@ -233,7 +237,7 @@ impl Gc {
         let root = root.map_err(|error| stop(whose, &format!("its root cannot be read ({error})")))?;
         let mut nodes = self.mark_links(reader, whose, &root.links.0, live).await?;
         while !nodes.is_empty() {
-            let batch = nodes.split_off(nodes.len().saturating_sub(NODES_AT_ONCE));
+            let batch = nodes.split_off(nodes.len().saturating_sub(NODES_MARKED));
             // Together: sorted look-ups find their neighbours in the cache.
             let mut below = Vec::new();
             for (id, links) in batch.iter().zip(reader.links(&batch).await?) {
@@ -263,7 +267,7 @@ impl Gc {
             })
             .copied()
             .collect();
-        if live.nodes.len() + live.leaves.len() > LIVE_MAX {
+        if live.nodes.count() + live.leaves.count() > LIVE_MAX {
             return Err(Error::refused(
                 ErrorKind::TooLarge,
                 format!(
@@ -284,6 +288,7 @@ impl Gc {
                 match places.len() {
                     0 => return Err(stop(whose, &format!("its chunk {} is in no pack", link.id))),
                     1 => {}
+                    _ if live.repeated.len() >= REPEATED_MAX => {}
                     _ => {
                         live.repeated.insert(half(&link.id));
                     }

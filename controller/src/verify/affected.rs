@@ -9,15 +9,17 @@ use crate::{
     },
     error::Result,
 };
-use holdfast_core::{ChunkId, PackId, SnapshotId, VaultId, limits};
+use holdfast_core::{ChunkId, IdSet, PackId, SnapshotId, VaultId, limits};
 use holdfast_repo::{Link, RootClear};
 use std::{
-    collections::{BTreeSet, HashMap, HashSet},
+    collections::{BTreeSet, HashMap},
     sync::Arc,
 };
 
 /// Damaged packs of one run whose snapshots are looked for; beyond, they are named without.
 const PACKS_TRACED: usize = 256;
+/// Lost blobs of one run that are told apart; beyond, a damaged pack counts as lost whole.
+const BLOBS_TRACED: usize = 100_000;
 /// Snapshots walked, newest first, to find affected ones.
 const SNAPSHOTS_WALKED: usize = 200;
 
@@ -26,6 +28,8 @@ pub(super) struct Damage<'a> {
     verify: &'a Verify,
     view: &'a CatalogView,
     packs: Vec<(DamagedPack, BTreeSet<SnapshotId>)>,
+    /// Lost blobs that they list.
+    blobs: usize,
 }
 
 /// What is lost in one vault: chunk → numbers of the packs that lost it; and packs that are lost as a whole.
@@ -41,10 +45,16 @@ impl<'a> Damage<'a> {
             verify,
             view,
             packs: Vec::new(),
+            blobs: 0,
         }
     }
 
-    pub fn add(&mut self, found: DamagedPack) {
+    pub fn add(&mut self, mut found: DamagedPack) {
+        found.lost.take_if(|lost| self.blobs + lost.len() > BLOBS_TRACED);
+        if let Some(lost) = &mut found.lost {
+            lost.shrink_to_fit();
+            self.blobs += lost.len();
+        }
         self.packs.push((found, BTreeSet::new()));
     }
 
@@ -112,12 +122,15 @@ impl<'a> Damage<'a> {
 
 /// Numbers of the damaged packs that something below these links needs.
 async fn walk(reader: &LinkReader, lost: &Lost, links: Vec<Link>) -> Result<BTreeSet<usize>> {
-    let mut seen: HashSet<ChunkId> = HashSet::new();
+    // Nodes alone: a chunk that is met twice is looked up twice.
+    let mut seen = IdSet::<14>::default();
     let mut hit = BTreeSet::new();
     let mut nodes: Vec<ChunkId> = Vec::new();
     let mut links = links;
     loop {
-        links.retain(|link| seen.insert(link.id));
+        links.retain(|link| !link.is_node || seen.insert(&link.id));
+        links.sort_unstable();
+        links.dedup();
         for part in links.chunks(limits::IDS_PER_QUERY) {
             let (vault, ids) = (reader.vault, part.iter().map(|link| link.id).collect::<Vec<_>>());
             let places = reader

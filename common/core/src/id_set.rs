@@ -1,6 +1,6 @@
 //! Sets of very many ids in little memory.
 
-use holdfast_core::ChunkId;
+use crate::ChunkId;
 
 /// Bytes of an id that choose its list.
 const PREFIX: usize = 2;
@@ -8,12 +8,12 @@ const PREFIX: usize = 2;
 const GROWTH: usize = 8;
 
 /// A set that keeps `REST` bytes of each id besides the first two, in sorted lists. With 30 it is exact.
-pub(super) struct Ids<const REST: usize> {
+pub struct IdSet<const REST: usize> {
     lists: Vec<Vec<[u8; REST]>>,
     len: usize,
 }
 
-impl<const REST: usize> Default for Ids<REST> {
+impl<const REST: usize> Default for IdSet<REST> {
     fn default() -> Self {
         Self {
             lists: vec![Vec::new(); 1 << (8 * PREFIX)],
@@ -22,7 +22,7 @@ impl<const REST: usize> Default for Ids<REST> {
     }
 }
 
-impl<const REST: usize> Ids<REST> {
+impl<const REST: usize> IdSet<REST> {
     fn split(id: &ChunkId) -> (usize, [u8; REST]) {
         let mut rest = [0; REST];
         rest.copy_from_slice(&id.0[PREFIX..PREFIX + REST]);
@@ -44,12 +44,16 @@ impl<const REST: usize> Ids<REST> {
         true
     }
 
+    /// Whether an id is there.
+    #[must_use]
     pub fn has(&self, id: &ChunkId) -> bool {
         let (list, rest) = Self::split(id);
         self.lists[list].binary_search(&rest).is_ok()
     }
 
-    pub fn len(&self) -> usize {
+    /// How many there are.
+    #[must_use]
+    pub fn count(&self) -> usize {
         self.len
     }
 }
@@ -63,7 +67,7 @@ mod tests {
     proptest! {
         #[test]
         fn it_holds_what_a_usual_set_holds(all in prop::collection::vec((0..3_u8, 0..4_u8, 0..4_u8), 0..200)) {
-            let (mut ids, mut usual) = (Ids::<30>::default(), HashSet::new());
+            let (mut ids, mut usual) = (IdSet::<30>::default(), HashSet::new());
             let id = |(first, third, last): (u8, u8, u8)| {
                 let mut id = [0; 32];
                 (id[1], id[2], id[31]) = (first, third, last);
@@ -72,7 +76,7 @@ mod tests {
             for one in &all {
                 prop_assert_eq!(ids.insert(&id(*one)), usual.insert(*one));
             }
-            prop_assert_eq!(ids.len(), usual.len());
+            prop_assert_eq!(ids.count(), usual.len());
             for one in (0..3).flat_map(|a| (0..4).flat_map(move |b| (0..4).map(move |c| (a, b, c)))) {
                 prop_assert_eq!(ids.has(&id(one)), usual.contains(&one));
             }
