@@ -52,7 +52,10 @@ pub fn unix_millis(time: SystemTime) -> UnixMillis {
     reason = "this is the clock that all others should ask"
 )]
 pub fn now() -> SystemTime {
-    SystemTime::now() + ahead()
+    #[cfg(debug_assertions)]
+    return moved::date(SystemTime::now());
+    #[cfg(not(debug_assertions))]
+    SystemTime::now()
 }
 
 /// By how much a test moved the clocks.

@@ -62,11 +62,14 @@ impl Health {
         }
         let offset = self.catalog.wall_offset_millis();
         if offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS {
+            let way = if offset > 0 { "ahead" } else { "back" };
             let text = format!(
-                "the clock of this node stepped by {} s since the controller started; check it, then restart the controller",
-                offset / 1000
+                "the controller's clock stepped {way} by {}: hosts and commands may not be able to connect. Schedules and retention go on by \
+                 the date of before",
+                words(offset.unsigned_abs())
             );
-            concerns.push(Concern::new("clock", "", text));
+            let remedy = "set its clock (timedatectl set-ntp true); if the new date is the right one, restart the controller";
+            concerns.push(Concern::new("clock", "", text).broken().helps(remedy));
         }
         for (name, state) in self.board.states() {
             if !state.error.is_empty() && name == MESSAGES {

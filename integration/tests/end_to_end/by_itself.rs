@@ -67,6 +67,18 @@ impl Nights {
         self.cluster.wait_connected("web1");
     }
 
+    /// Lets time pass while the controller's date alone is wrong by `step` seconds.
+    fn pass_with_step(&mut self, seconds: u64, step: i64) {
+        self.ahead += seconds;
+        let new = self.cluster.dir().join("clock.new");
+        fs::write(
+            &new,
+            format!("{} {} {step}", self.ahead, self.cluster.controller().pid()),
+        )
+        .unwrap();
+        rustix::fs::rename(&new, self.cluster.dir().join(CLOCK.1)).unwrap();
+    }
+
     fn json(&self, args: &[&str]) -> Value {
         self.cluster.ctl(args.iter().chain(&["-o", "json"])).ok().json()
     }
@@ -261,4 +273,53 @@ fn people_are_told_once_when_something_is_wrong_and_when_it_is_over() {
     wait::until("the good news", || {
         (receiver.news("/ops", "solved") == over).then_some(())
     });
+}
+
+#[test]
+fn a_clock_that_is_wrong_by_ten_years_deletes_nothing_and_is_told() {
+    const TEN_YEARS: i64 = 3653 * DAY as i64;
+    let receiver = Receiver::start();
+    let mut nights = Nights::begin(&format!("{NIGHTLY}keep: {{within: 30d, at_least: 1}}\n"));
+    nights.tell(&receiver);
+    for night in ["1", "2", "3"] {
+        nights.night(night);
+    }
+    let made = nights.cluster.snapshots(SOURCE);
+    let _ = nights.cluster.ctl(["snapshot", "delete", &made[1]]).ok();
+    let is_told = |kind, what: &str| {
+        receiver
+            .news("/ops", kind)
+            .iter()
+            .any(|news| news.1.contains(what))
+    };
+    for (step, what) in [
+        (TEN_YEARS, "clock stepped ahead"),
+        (-TEN_YEARS, "clock stepped back"),
+    ] {
+        // A night under that date, in which every duty is due.
+        nights.pass_with_step(DAY, step);
+        wait::until("the message about the clock", || {
+            nights.pass_with_step(5, step);
+            is_told("new", what).then_some(())
+        });
+        let status = nights.cluster.ctl(["status"]);
+        assert!(
+            status.code != 0 && status.stderr.contains("date -u"),
+            "{}",
+            status.stderr
+        );
+        wait::until("the message that it is over", || {
+            nights.pass_with_step(5, 0);
+            is_told("solved", what).then_some(())
+        });
+        nights.cluster.wait_ready();
+    }
+    nights.night("4");
+    wait::until("a collection", || {
+        (nights.cluster.ctl(["gc"]).code == 0).then_some(())
+    });
+    let _ = nights.cluster.ctl(["snapshot", "undelete", &made[1]]).ok();
+    for (id, night) in made.iter().zip(["3", "2", "1"]) {
+        assert_eq!(nights.restored(&format!("{SOURCE}@{id}")), night);
+    }
 }

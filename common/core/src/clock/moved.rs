@@ -1,15 +1,47 @@
 //! In builds for tests, a file moves the clocks of all processes that know of it: months pass in a moment.
 
-use std::{env, fs, path::PathBuf, sync::LazyLock, time::Duration};
+use std::{
+    env, fs,
+    path::PathBuf,
+    sync::LazyLock,
+    time::{Duration, SystemTime},
+};
 
-/// Names the file. It holds the seconds by which the clocks are ahead, and is replaced as a whole.
+/// Names the file, which is replaced as a whole. It holds the seconds by which all clocks are ahead; then, if wanted, the id of a
+/// process and the seconds by which the date alone of that process is wrong.
 const FILE: &str = "HOLDFAST_TEST_CLOCK";
 
 pub(super) fn ahead() -> Duration {
+    read().0
+}
+
+/// The date that this process sees.
+pub(super) fn date(real: SystemTime) -> SystemTime {
+    let (ahead, step) = read();
+    let by = Duration::from_secs(step.unsigned_abs());
+    if step < 0 {
+        real + ahead - by
+    } else {
+        real + ahead + by
+    }
+}
+
+fn read() -> (Duration, i64) {
     static PATH: LazyLock<Option<PathBuf>> = LazyLock::new(|| env::var_os(FILE).map(PathBuf::from));
     let Some(path) = PATH.as_deref() else {
-        return Duration::ZERO;
+        return (Duration::ZERO, 0);
     };
     let text = fs::read_to_string(path).unwrap_or_default();
-    Duration::from_secs(text.trim().parse().unwrap_or_default())
+    let mut words = text.split_whitespace();
+    let [ahead, process, step] = [(); 3].map(|()| {
+        words
+            .next()
+            .and_then(|word| word.parse::<i64>().ok())
+            .unwrap_or(0)
+    });
+    let is_meant = process == i64::from(std::process::id());
+    (
+        Duration::from_secs(ahead.unsigned_abs()),
+        if is_meant { step } else { 0 },
+    )
 }
