@@ -1,6 +1,7 @@
 //! What policies want of each source: the next run, and which snapshots stay. Read from the catalog whenever it is asked.
 
 mod retention;
+pub mod retired;
 mod wal;
 
 use retention::why_nothing_goes;

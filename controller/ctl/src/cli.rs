@@ -61,6 +61,10 @@ pub(crate) enum Command {
         kind: DeleteKind,
         /// Name, for example web1/uploads for a source, web1 for an agent.
         name: String,
+        /// Of an agent: when the snapshots that policies took of it go, or `forever` [default: as far ahead as its policies reach back, a
+        /// year at least].
+        #[arg(long, value_name = "TIME")]
+        keep_until: Option<String>,
         #[command(flatten)]
         output: OutputArgs,
     },

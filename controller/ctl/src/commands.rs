@@ -77,8 +77,20 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             apply::diff(&connect(config_dir).await?, &file, args.output.output).await
         }
         Command::Address(command) => address::run(&connect(config_dir).await?, command).await,
-        Command::Delete { kind, name, output } => {
-            apply::delete(&connect(config_dir).await?, kind, &name, output.output).await
+        Command::Delete {
+            kind,
+            name,
+            keep_until,
+            output,
+        } => {
+            apply::delete(
+                &connect(config_dir).await?,
+                kind,
+                &name,
+                keep_until.as_deref(),
+                output.output,
+            )
+            .await
         }
         Command::Get(args) => get::get(&connect(config_dir).await?, &args).await,
         Command::Describe(args) => get::describe(&connect(config_dir).await?, &args).await,

@@ -25,6 +25,7 @@ use crate::{
     duty::Board,
     error::{Error, Result},
     health::Health,
+    plans::retired,
     raft::Catalog,
 };
 use futures::{StreamExt as _, stream::BoxStream};
@@ -200,14 +201,28 @@ impl Control {
         actor: Actor,
         request: v1::DeleteAgentRequest,
     ) -> Result<v1::DeleteAgentResponse> {
-        let v1::DeleteAgentRequest { request_id, name } = request;
-        let command = Command::DeleteAgent {
-            agent: name_of(&name)?,
+        let v1::DeleteAgentRequest {
+            request_id,
+            name,
+            keep_until,
+            keep_forever,
+        } = request;
+        let (agent, view) = (name_of(&name)?, self.catalog.read().await?);
+        let keep_until = match retired::kept_for(&view, &agent)? {
+            None => 0,
+            Some(_) if keep_forever => 0,
+            Some(_) if keep_until > 0 => keep_until,
+            Some(length) if view.agent(&agent)?.is_some() => self.catalog.now().saturating_add(length),
+            // Deleted before: what was said then holds.
+            Some(_) => view.agent_retirement(&agent)?.map_or(0, |kept| kept.until),
         };
+        let command = Command::DeleteAgent { agent, keep_until };
         self.catalog
             .propose(actor, request_id_of(&request_id)?, command)
             .await?;
-        Ok(v1::DeleteAgentResponse {})
+        Ok(v1::DeleteAgentResponse {
+            kept_until: keep_until,
+        })
     }
 
     async fn delete_source(

@@ -395,6 +395,7 @@ pub fn wire_source(source: &Source, policy: Option<holdfast_core::Name>) -> v1::
         journal: source.journal.as_ref().map(journal_to_wire),
         last_test: source.last_test.as_ref().map(wire_test_summary),
         policy: policy.map(|name| name.to_string()).unwrap_or_default(),
+        kept_until: 0,
     }
 }
 

@@ -228,7 +228,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             policies::tick(cx, *free)
         }
         Command::PutAddress { address, remove } => identity::put_address(cx, address, *remove),
-        Command::DeleteAgent { agent } => deleted_agents::delete(cx, agent),
+        Command::DeleteAgent { agent, keep_until } => deleted_agents::delete(cx, agent, *keep_until),
         Command::DeleteSource { source } => sources::delete(cx, source),
         Command::CreateJob {
             job,

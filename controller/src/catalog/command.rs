@@ -183,7 +183,12 @@ pub enum Command {
     /// Tells hosts of an address at which a controller is or will be, or no longer does.
     PutAddress { address: String, remove: bool },
     /// Takes a host that is gone for good out of everything but its backups. Refused while something of it is under way.
-    DeleteAgent { agent: Name },
+    /// What policies took of it goes at `keep_until`; 0 = never. Of a host that is deleted already only that date changes.
+    DeleteAgent {
+        agent: Name,
+        #[serde(default, skip_serializing_if = "is_zero")]
+        keep_until: UnixMillis,
+    },
     /// Makes or changes a source, of files or of PostgreSQL: one of both is given.
     PutSource {
         source: SourceRef,
@@ -492,6 +497,8 @@ impl Command {
                 agent,
                 marks: Vec::new(),
             },
+            // A node works the date out from its own now.
+            Self::DeleteAgent { agent, .. } => Self::DeleteAgent { agent, keep_until: 0 },
             other => other,
         }
     }

@@ -33,6 +33,7 @@ pub const AGENT: Table = 0x30;
 pub const TOKEN: Table = 0x31;
 pub const AGENT_DELETED: Table = 0x32;
 pub const ADMIN: Table = 0x33;
+pub const RETIREMENT: Table = 0x34;
 pub const SOURCE: Table = 0x40;
 pub const POLICY: Table = 0x41;
 pub const SOURCE_PLAN: Table = 0x42;
@@ -100,6 +101,11 @@ pub fn agent(name: &Name) -> Vec<u8> {
 #[must_use]
 pub fn agent_deleted(name: &Name) -> Vec<u8> {
     key(AGENT_DELETED, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn retirement(name: &Name) -> Vec<u8> {
+    key(RETIREMENT, &[name.as_str().as_bytes()])
 }
 
 #[must_use]

@@ -15,7 +15,7 @@ pub use cluster_restore::{
 };
 pub use journal::{Divergent, Journal, JournalFile, JournalOutcome, JournalPage, Tail, segment_of};
 pub use packs::{ClockLeap, GcRun, Pack, Store};
-pub use plans::{PolicyChange, PolicyRecord, Room, Scrub, SourcePlan, Told};
+pub use plans::{PolicyChange, PolicyRecord, Retirement, Room, Scrub, SourcePlan, Told};
 pub use restore::{RestoreOptions, RestoreSpec};
 pub use snapshot::{Now, Snapshot, SnapshotState, WalRange};
 pub use test_restore::{

@@ -4,8 +4,9 @@ use super::{
     keys,
     kv::{Read, decode},
     model::{
-        Admin, Agent, Audit, ClockLeap, GcRun, Job, JournalFile, JournalPage, Meta, Pack, PolicyRecord, Room,
-        Scrub, Session, Snapshot, SnapshotState, Source, SourcePlan, Store, Token, Told, Vault, VaultUse,
+        Admin, Agent, Audit, ClockLeap, GcRun, Job, JournalFile, JournalPage, Meta, Pack, PolicyRecord,
+        Retirement, Room, Scrub, Session, Snapshot, SnapshotState, Source, SourcePlan, Store, Token, Told,
+        Vault, VaultUse,
     },
     store::CatalogStore,
 };
@@ -186,6 +187,24 @@ pub trait Queries: Read + Sized {
     /// An agent that was deleted: what it stored stays, and a host that joins under its name is its next incarnation.
     fn deleted_agent(&self, name: &Name) -> Result<Option<Agent>> {
         self.record(&keys::agent_deleted(name))
+    }
+
+    /// What was said of a host's snapshots when it was last deleted.
+    fn agent_retirement(&self, agent: &Name) -> Result<Option<Retirement>> {
+        self.record(&keys::retirement(agent))
+    }
+
+    /// How long a source is kept whose hosts are all deleted; none while one is there, and where it is kept for ever.
+    fn retirement(&self, source: &SourceRef) -> Result<Option<Retirement>> {
+        let Some(retirement) = self.agent_retirement(&source.agent)? else {
+            return Ok(None);
+        };
+        for agent in self.source(source)?.iter().flat_map(Source::agents) {
+            if self.agent(agent)?.is_some() {
+                return Ok(None);
+            }
+        }
+        Ok(Some(retirement))
     }
 
     /// Agents by name.

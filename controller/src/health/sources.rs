@@ -8,13 +8,15 @@ use crate::{
     },
     data::tails::queue_of,
     error::Result,
-    plans::{Outlook, Policies, outlook},
+    plans::{Outlook, Policies, outlook, retired},
 };
 use holdfast_core::{UnixMillis, limits};
 use holdfast_policy::words;
 
 /// A backup that takes longer is told although it goes on.
 const RUNS_MAX_MS: u64 = 7 * 24 * HOUR_MS;
+/// So long before the snapshots of a deleted host go, that is told.
+const EXPIRY_NOTICE_MS: u64 = 14 * 24 * HOUR_MS;
 /// A job that nobody has taken on for so long is told.
 const WAITING_MS: u64 = HOUR_MS;
 
@@ -34,6 +36,11 @@ impl Health {
                 count(view, source, outlook.as_ref(), now, &mut report.counts)?;
                 let first = report.concerns.len();
                 backups(view, source, outlook.as_ref(), now, &mut report.concerns)?;
+                report.concerns.extend(expires(
+                    source,
+                    retired::kept_until(view, policies, &source.source)?,
+                    now,
+                ));
                 if source.postgres.is_some() {
                     self.queues(source, &mut report.concerns);
                 }
@@ -222,6 +229,22 @@ fn backups(
         concerns.push(concern.helps(format!("see `get journal {name}`")));
     }
     Ok(())
+}
+
+/// The last snapshots of a deleted host are about to go.
+fn expires(source: &Source, kept_until: Option<UnixMillis>, now: UnixMillis) -> Option<Concern> {
+    let name = &source.source;
+    let is_near = |until: &u64| (now..now.saturating_add(EXPIRY_NOTICE_MS)).contains(until);
+    let until = kept_until.filter(|until| is_near(until) && source.snapshots > 0)?;
+    let text = format!(
+        "its host was deleted, and the snapshots that its policy took go on {}",
+        retired::day(until)
+    );
+    let concern = Concern::new(format!("expiry {name}"), name.to_string(), text);
+    Some(concern.helps(format!(
+        "to keep them: `holdfastctl delete agent {} --keep-until forever`",
+        name.agent
+    )))
 }
 
 /// Whether a backup of the source is under way, and has not been for longer than one takes.

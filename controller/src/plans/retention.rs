@@ -1,10 +1,10 @@
 //! The retention plan of a source: what goes, and why each other snapshot stays.
 
-use super::Compiled;
+use super::{Compiled, retired::day};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
-        model::{Now, RunStats, Snapshot, SnapshotState},
+        model::{Now, RunStats, Snapshot, SnapshotState, Source},
         query::PackDamage,
     },
     error::{Error, Result},
@@ -131,6 +131,12 @@ pub fn retention(
             history,
         });
     };
+    let is_retired = view
+        .source(source)?
+        .iter()
+        .flat_map(Source::agents)
+        .all(|agent| matches!(view.agent(agent), Ok(None)));
+    let retirement = view.retirement(source)?;
     let waits = why_nothing_goes(view, &visible)?;
     let takes_all = policy.policy.keep.as_ref().is_some_and(|keep| keep.manual);
     let is_ruled =
@@ -148,7 +154,13 @@ pub fn retention(
         .collect();
     let mut reasons = plan(&taken, &rules, policy.timetable.zone()).into_iter();
     let fates = visible.into_iter().map(|snapshot| {
-        let mut stays: Vec<String> = if is_ruled(&snapshot) {
+        let mut stays: Vec<String> = if is_retired && is_ruled(&snapshot) {
+            match retirement {
+                Some(kept) if kept.is_over(now) => Vec::new(),
+                Some(kept) => vec![format!("its host was deleted: kept until {}", day(kept.until))],
+                None => vec!["its host was deleted: kept until somebody deletes it".into()],
+            }
+        } else if is_ruled(&snapshot) {
             let reasons = reasons.next().unwrap_or_default();
             reasons
                 .into_iter()

@@ -74,12 +74,15 @@ pub fn wal(view: &CatalogView, source: &Source, policy: &Compiled, now: Now) -> 
         }
         true
     })?;
-    let Some(needed) = Needed::of(&snapshots, window.unwrap_or(u64::MAX), timelines) else {
+    let needed = Needed::of(&snapshots, window.unwrap_or(u64::MAX), timelines);
+    // The WAL of a deleted host follows its last snapshot.
+    let has_expired = snapshots.is_empty() && view.retirement(name)?.is_some_and(|kept| kept.is_over(now));
+    if needed.is_none() && !has_expired {
         return Ok(None);
-    };
+    }
     let mut files = Vec::new();
     each_file(view, name, |file| {
-        if !is_recent(file.at) && !needed.has(&file.name) {
+        if !is_recent(file.at) && !needed.as_ref().is_some_and(|needed| needed.has(&file.name)) {
             files.push(file.name);
         }
         files.len() < GC_BATCH

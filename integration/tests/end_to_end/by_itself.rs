@@ -323,3 +323,31 @@ fn a_clock_that_is_wrong_by_ten_years_deletes_nothing_and_is_told() {
         assert_eq!(nights.restored(&format!("{SOURCE}@{id}")), night);
     }
 }
+
+#[test]
+fn snapshots_of_a_deleted_host_stay_until_the_date_that_is_shown() {
+    let mut nights = Nights::begin(&format!("{NIGHTLY}keep: {{daily: 3}}\n"));
+    nights.night("1");
+    nights.night("2");
+    let soon = nights.schedule()["overdue_at"].as_str().unwrap().to_owned();
+    nights.cluster.kill_agent("web1");
+    let shown = |nights: &Nights| nights.json(&["get", "sources"])["items"][0]["kept_until"].clone();
+    let until = nights.json(&["delete", "agent", "web1"])["kept_until"].clone();
+    assert!(until.as_str().unwrap() > soon.as_str() && shown(&nights) == until);
+    assert_eq!(nights.json(&["status"])["warnings"], serde_json::json!([]));
+    nights.json(&["delete", "agent", "web1", "--keep-until", "forever"]);
+    nights.json(&["delete", "agent", "web1"]);
+    assert!(shown(&nights).is_null());
+    nights.json(&["delete", "agent", "web1", "--keep-until", &soon]);
+    let day = &soon[..10];
+    let plan = nights.json(&["retention", "plan", SOURCE]).to_string();
+    assert_eq!(plan.matches(&format!("kept until {day}")).count(), 2, "{plan}");
+    assert!(nights.json(&["status"])["warnings"].to_string().contains(day));
+    let newest = nights.cluster.snapshots(SOURCE).remove(0);
+    nights.pass_with_step(4 * DAY, 0);
+    wait::until("its snapshots to go", || {
+        nights.snapshots().is_empty().then_some(())
+    });
+    let _ = nights.cluster.ctl(["snapshot", "undelete", &newest]).ok();
+    assert_eq!(nights.restored(SOURCE), "2");
+}

@@ -211,10 +211,25 @@ struct Deleted {
     agent: Option<Name>,
     #[serde(skip_serializing_if = "Option::is_none")]
     policy: Option<Name>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kept_until: Option<String>,
     outcome: &'static str,
 }
 
-pub(super) async fn delete(cluster: &Cluster, kind: DeleteKind, name: &str, format: Format) -> Result<()> {
+pub(super) async fn delete(
+    cluster: &Cluster,
+    kind: DeleteKind,
+    name: &str,
+    keep_until: Option<&str>,
+    format: Format,
+) -> Result<()> {
+    if keep_until.is_some() && !matches!(kind, DeleteKind::Agent) {
+        return Err(fault(
+            ErrorKind::Invalid,
+            "--keep-until is only for `delete agent`",
+        ));
+    }
+    let mut kept_until = 0;
     let invalid = |error: holdfast_core::NameError| fault(ErrorKind::Invalid, format!("{name}: {error}"));
     let (mut source, mut agent, mut policy) = (None, None, None);
     match kind {
@@ -233,15 +248,23 @@ pub(super) async fn delete(cluster: &Cluster, kind: DeleteKind, name: &str, form
         }
         DeleteKind::Agent => {
             let known: Name = name.parse().map_err(invalid)?;
+            let date = keep_until.filter(|text| *text != "forever");
+            let date = date
+                .map(|text| super::snapshot::time_of("--keep-until", text))
+                .transpose()?;
             let request = v1::DeleteAgentRequest {
+                keep_until: date.unwrap_or(0),
+                keep_forever: keep_until == Some("forever"),
                 request_id: request_id(),
                 name: known.to_string(),
             };
-            retry(|| {
+            kept_until = retry(|| {
                 let (mut control, request) = (cluster.control(), request.clone());
                 async move { control.delete_agent(request).await }
             })
-            .await?;
+            .await?
+            .into_inner()
+            .kept_until;
             agent = Some(known);
         }
         DeleteKind::Policy => {
@@ -262,10 +285,16 @@ pub(super) async fn delete(cluster: &Cluster, kind: DeleteKind, name: &str, form
         source,
         agent,
         policy,
+        kept_until: output::time(kept_until),
         outcome: "deleted",
     };
     output::report_as(&deleted, format, || match kind {
         DeleteKind::Source => format!("source {name}: deleted; its snapshots stay\n"),
+        DeleteKind::Agent if kept_until > 0 => format!(
+            "agent {name}: deleted; the snapshots that policies took of it stay until {}, others until you delete them\n\
+             To change that: holdfastctl delete agent {name} --keep-until TIME (or: forever)\n",
+            output::short_time(kept_until)
+        ),
         DeleteKind::Agent => format!("agent {name}: deleted; its sources and snapshots stay\n"),
         DeleteKind::Policy => format!("policy {name}: deleted\n"),
     })

@@ -74,10 +74,15 @@ pub(super) struct Hold {
 
 /// Reads `--until`.
 pub(super) fn end_of_hold(text: &str) -> Result<u64> {
+    time_of("--until", text)
+}
+
+/// The time that an option names.
+pub(super) fn time_of(option: &str, text: &str) -> Result<u64> {
     match parse_at(text) {
         Ok(At::Time(millis)) => Ok(millis),
         Err(fault) if fault.message.contains("zone") => Err(fault),
-        _ => Err(invalid(format!("--until {text:?} is not a time"))
+        _ => Err(invalid(format!("{option} {text:?} is not a time"))
             .with_hint("write it like 2027-03-31T00:00:00Z or 2027-03-31T00:00:00+02:00")),
     }
 }

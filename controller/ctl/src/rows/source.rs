@@ -21,6 +21,9 @@ pub(crate) struct SourceRow {
     members: Vec<String>,
     /// By which it is backed up.
     policy: Option<String>,
+    /// Of a deleted host: when what its policy took goes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kept_until: Option<String>,
     snapshots: u64,
     pub(crate) latest_snapshot: Option<SnapshotId>,
     latest_at: Option<String>,
@@ -110,12 +113,14 @@ impl TryFrom<v1::Source> for SourceRow {
             journal,
             last_test,
             policy,
+            kept_until,
         } = wire;
         Ok(Self {
             name: source(r#ref)?,
             kind: if postgres.is_some() { "postgres" } else { "files" },
             members: postgres.map(|spec| spec.members).unwrap_or_default(),
             policy: text(policy),
+            kept_until: time(kept_until),
             snapshots,
             latest_snapshot: optional_id(&latest_snapshot)?,
             latest_at: time(latest_at),
@@ -157,7 +162,10 @@ impl Row for SourceRow {
             self.snapshots.to_string(),
             short_time(self.latest_millis),
             or_dash(&self.running_job),
-            or_dash(&self.policy),
+            match self.kept_until.as_ref().and_then(|until| until.split_once('T')) {
+                Some((day, _)) => format!("retired, kept until {day}"),
+                None => or_dash(&self.policy),
+            },
             or_dash(&self.latest_snapshot),
             self.last_test
                 .as_ref()

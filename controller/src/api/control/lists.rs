@@ -9,6 +9,7 @@ use crate::{
     },
     data::{journal::file_to_wire, tails},
     error::{Error, Result},
+    plans::{Policies, retired},
 };
 use holdfast_core::{ErrorKind, SnapshotId, limits};
 use holdfast_proto::v1;
@@ -85,10 +86,14 @@ impl Control {
         let view = self.catalog.read().await?;
         let after = after_of(&request.after)?;
         fitting(limit_of(request.limit), |limit| {
+            let policies = Policies::read(&view)?;
             let page = view.sources(after.as_deref(), limit)?;
             let sources = page.items.iter().map(|source| {
                 let plan = view.source_plan(&source.source)?;
-                Ok(wire_source(source, plan.map(|plan| plan.policy)))
+                Ok(v1::Source {
+                    kept_until: retired::kept_until(&view, &policies, &source.source)?.unwrap_or(0),
+                    ..wire_source(source, plan.map(|plan| plan.policy))
+                })
             });
             Ok(v1::ListSourcesResponse {
                 sources: sources.collect::<Result<_>>()?,

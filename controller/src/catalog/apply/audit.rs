@@ -99,7 +99,7 @@ fn describe(command: &Command) -> (&'static str, String) {
             if *remove { "address.remove" } else { "address.add" },
             address.clone(),
         ),
-        Command::DeleteAgent { agent } => ("agent.delete", agent.to_string()),
+        Command::DeleteAgent { agent, .. } => ("agent.delete", agent.to_string()),
         Command::PutSource { source, .. } => ("source.put", source.to_string()),
         Command::PutPolicy { name, .. } => ("policy.put", name.to_string()),
         Command::DeletePolicy { name } => ("policy.delete", name.to_string()),

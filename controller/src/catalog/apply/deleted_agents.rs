@@ -1,12 +1,21 @@
 //! Hosts that are gone for good: their backups stay, everything else of them ends.
 
-use super::{Context, Outcome, identity, refuse};
-use crate::catalog::{command::Reply, keys, kv::Read, model::Agent, query::Queries};
-use holdfast_core::{ErrorKind, Name, VaultId, limits};
+use super::{Context, Outcome, identity, refuse, snapshots};
+use crate::catalog::{
+    command::Reply,
+    keys,
+    kv::Read,
+    model::{Agent, Retirement},
+    query::Queries,
+};
+use holdfast_core::{ErrorKind, Name, UnixMillis, VaultId, limits};
 
 /// Refused while a job, a spool or another host's source still counts on it.
-pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
+pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, keep_until: UnixMillis) -> Outcome {
     let Some(agent) = cx.txn.agent(name)? else {
+        if cx.txn.deleted_agent(name)?.is_some() {
+            return keep(cx, name, keep_until);
+        }
         return refuse(ErrorKind::NotFound, format!("there is no agent {name}"));
     };
     if let Some(job) = cx.txn.active_jobs(Some(name))?.first() {
@@ -51,6 +60,21 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outco
     identity::end_sessions_of(cx, name, "its host was deleted")?;
     cx.txn.delete(keys::agent(name));
     cx.txn.put(keys::agent_deleted(name), &agent)?;
+    keep(cx, name, keep_until)
+}
+
+fn keep<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, until: UnixMillis) -> Outcome {
+    if until == 0 {
+        cx.txn.delete(keys::retirement(name));
+    } else if until <= cx.now {
+        return refuse(
+            ErrorKind::Invalid,
+            "--keep-until names a time that is over; choose a later one",
+        );
+    } else {
+        let at = snapshots::now(cx)?;
+        cx.txn.put(keys::retirement(name), &Retirement { at, until })?;
+    }
     Ok(Reply::Done)
 }
 

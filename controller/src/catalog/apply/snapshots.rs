@@ -199,7 +199,9 @@ pub(super) fn delete_by_policy<R: Read>(
         hide(cx, snapshot, undo_ms)?;
     }
     refresh_latest(cx, source)?;
-    if !ids.is_empty() && !has_left(cx, source, was_whole)? {
+    let now = now(cx)?;
+    let has_expired = cx.txn.retirement(source)?.is_some_and(|kept| kept.is_over(now));
+    if !ids.is_empty() && !has_expired && !has_left(cx, source, was_whole)? {
         return refuse(
             ErrorKind::Internal,
             format!("no rule deletes the last whole snapshot of {source}"),

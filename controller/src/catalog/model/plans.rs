@@ -1,5 +1,6 @@
 //! Policies, and what became of the runs that they plan.
 
+use super::Now;
 use holdfast_core::{Name, UnixMillis};
 use holdfast_policy::Usual;
 use serde::{Deserialize, Serialize};
@@ -78,6 +79,23 @@ impl PolicyChange {
     #[must_use]
     pub fn is_keep(&self) -> bool {
         *self == Self::Keep
+    }
+}
+
+/// How long what policies took of a deleted host is kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retirement {
+    /// When that was decided.
+    pub at: Now,
+    /// Until when.
+    pub until: UnixMillis,
+}
+
+impl Retirement {
+    /// Whether that time has passed, by the date and by the count.
+    #[must_use]
+    pub fn is_over(self, now: Now) -> bool {
+        now.since(self.at) >= self.until.saturating_sub(self.at.date)
     }
 }
 

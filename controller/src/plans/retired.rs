@@ -1,0 +1,99 @@
+//! How long the snapshots of a deleted host are kept.
+
+use super::Policies;
+use crate::{
+    catalog::{CatalogView, Queries as _},
+    error::Result,
+};
+use holdfast_core::{Name, SourceRef, UnixMillis, limits};
+use holdfast_policy::Rules;
+
+const HOUR_MS: u64 = 3600 * 1000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+const YEAR_MS: u64 = 366 * DAY_MS;
+
+/// For how many milliseconds the snapshots of a host stay if nobody names a date; none where no rule deletes any of them.
+///
+/// # Errors
+/// When the catalog cannot be read.
+pub fn kept_for(view: &CatalogView, agent: &Name) -> Result<Option<u64>> {
+    let policies = Policies::read(view)?;
+    let (mut longest, mut after) = (None, None);
+    loop {
+        let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
+        for source in page.items.iter().filter(|source| source.source.agent == *agent) {
+            longest = longest.max(rules(view, &policies, &source.source)?.as_ref().map(reach));
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(longest);
+        }
+    }
+}
+
+/// When what its policy took of a source goes, because its host was deleted.
+///
+/// # Errors
+/// When the catalog cannot be read.
+pub fn kept_until(view: &CatalogView, policies: &Policies, source: &SourceRef) -> Result<Option<UnixMillis>> {
+    let Some(retirement) = view.retirement(source)? else {
+        return Ok(None);
+    };
+    Ok(rules(view, policies, source)?.map(|_| retirement.until))
+}
+
+/// The day of a time, in UTC.
+#[must_use]
+pub fn day(at: UnixMillis) -> String {
+    let time = i64::try_from(at)
+        .ok()
+        .and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
+    time.unwrap_or(jiff::Timestamp::MAX).strftime("%F").to_string()
+}
+
+fn rules(view: &CatalogView, policies: &Policies, source: &SourceRef) -> Result<Option<Rules>> {
+    let plan = view.source_plan(source)?;
+    Ok(plan.and_then(|plan| policies.get(&plan.policy)?.policy.rules().ok()?))
+}
+
+/// How far back rules keep anything; a year at least.
+fn reach(rules: &Rules) -> u64 {
+    let periods = [
+        (rules.hourly, HOUR_MS),
+        (rules.daily, DAY_MS),
+        (rules.weekly, 7 * DAY_MS),
+        (rules.monthly, 31 * DAY_MS),
+        (rules.yearly, YEAR_MS),
+    ];
+    let within = u64::try_from(rules.within.as_millis()).unwrap_or(u64::MAX);
+    let lengths = periods.map(|(count, length)| u64::from(count).saturating_mul(length));
+    lengths.into_iter().fold(within.max(YEAR_MS), u64::max)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn the_longest_rule_counts_and_a_year_at_least() {
+        for (within, monthly, yearly, days) in [
+            (7, 0, 0, 366),
+            (0, 24, 1, 744),
+            (0, 12, 7, 2562),
+            (900, 12, 0, 900),
+        ] {
+            let rules = Rules {
+                last: 0,
+                within: Duration::from_millis(within * DAY_MS),
+                hourly: 0,
+                daily: 14,
+                weekly: 8,
+                monthly,
+                yearly,
+                at_least: 1,
+            };
+            assert_eq!(reach(&rules), days * DAY_MS);
+        }
+    }
+}
