@@ -1,5 +1,5 @@
 //! A test restore: a cluster brought back into a scratch directory, a server started on it, everything looked at, and all of it
-//! removed again.
+//! removed again. Snapshots of files are restored there and compared (`files`).
 //!
 //! The server is as alone as this machine allows: it listens at no address, in a network namespace of its own, with settings
 //! of our own; it archives nowhere, subscribes to nothing, loads no library by itself. `scratch` makes sure that nothing
@@ -7,6 +7,7 @@
 
 mod amcheck;
 mod collations;
+mod files;
 mod findings;
 mod made_elsewhere;
 mod processes;
@@ -58,24 +59,24 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWor
         return Err(AgentError::Invalid("the snapshot is of another source".into()));
     }
     let backup = Backup::find(&opened.snapshot).await.map_err(restore_job::lift)?;
-    let backup = backup.ok_or_else(|| {
-        AgentError::Invalid(format!(
-            "snapshot {id} is no PostgreSQL backup; only these are tried in a scratch server"
-        ))
-    })?;
     let scratch = blocking({
         let (root, job) = (root.clone(), context.job);
         move || Scratch::make(&root, job)
     })
     .await?;
-    let trial = Trial {
-        context,
-        source,
-        opened: &opened,
-        backup: &backup,
-        scratch: &scratch,
+    let outcome = match &backup {
+        Some(backup) => {
+            let trial = Trial {
+                context,
+                source,
+                opened: &opened,
+                backup,
+                scratch: &scratch,
+            };
+            trial.run(recovery).await
+        }
+        None => files::run(context, &opened.snapshot, &scratch).await,
     };
-    let outcome = trial.run(recovery).await;
     context.set_phase(Phase::Clean);
     tracing::debug!(target: "holdfast::phase", phase = "test-clean");
     let removed = blocking(move || scratch.remove()).await;

@@ -22,7 +22,7 @@ keep:
   at_least: 3    # never fewer whole ones than this
   recovery: 14d  # of PostgreSQL: every moment of this time; older archived WAL goes
 # Snapshots that somebody asked for (`backup run`) stay until somebody deletes them; with `manual: true` in `keep` they go by the rules.
-# Of PostgreSQL: the newest backup is restored as a test, in the `scratch` directory of agent.toml.
+# When the newest backup is restored as a test, in the `scratch` directory of agent.toml.
 # test_restore: "0 6 * * 0"
 # Who is told of trouble: sections [notify.NAME] of controller.toml. Without it all of them.
 # notify: [mail]

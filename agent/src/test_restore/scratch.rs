@@ -4,7 +4,7 @@
 //! mark is locked while a process works there, so that an agent that starts beside another one leaves that one's alone. It goes
 //! last: whatever ends the removal, the next start goes on with it.
 
-use super::processes;
+use super::{files, processes};
 use crate::error::{AgentError, Result};
 use holdfast_core::JobId;
 use holdfast_fs::{open_file, place_of};
@@ -134,6 +134,7 @@ impl Held {
                 Err(error) if left == 0 => return Err(error),
                 Err(_) => left -= 1,
             }
+            files::unlock(&self.dir);
             thread::park_timeout(PAUSE);
         }
     }

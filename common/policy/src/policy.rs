@@ -56,7 +56,7 @@ pub struct Policy {
     /// Which snapshots stay. Without it all do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<Keep>,
-    /// When the newest backup of a PostgreSQL source is restored as a test, in the scratch directory of its agent: a schedule as above.
+    /// When the newest backup of a source is restored as a test, in the scratch directory of its agent: a schedule as above.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub test_restore: Option<String>,
     /// Who is told of trouble: sections `[notify.NAME]` of controller.toml. Without it all of them.

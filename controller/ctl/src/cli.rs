@@ -105,8 +105,8 @@ pub(crate) enum Command {
         /// Read every byte, decrypt and compare.
         #[arg(long)]
         read_data: bool,
-        /// Of a PostgreSQL source: have an agent restore it into its scratch directory, with its WAL, start a server on it, look
-        /// through everything with pg_amcheck and queries, and remove it again.
+        /// Have an agent restore it into its scratch directory, and remove it again. Files are read back and compared; on a PostgreSQL
+        /// backup, with its WAL, a server is started and looked through with pg_amcheck and queries.
         #[arg(long, requires = "source", conflicts_with = "read_data")]
         test_restore: bool,
         /// With --test-restore: by this agent [default: the source's].

@@ -296,7 +296,7 @@ pub enum JobWork {
     Restore(RestoreSpec),
     /// Looks whether its source can be backed up as it should be.
     Check,
-    /// Tries a snapshot of a PostgreSQL cluster in its agent's scratch directory.
+    /// Tries a snapshot in its agent's scratch directory.
     TestRestore(TestRestoreSpec),
     /// Restores a whole PostgreSQL backup onto its agent's host. Another work than `Restore`, so that no earlier version takes it
     /// for one of files.

@@ -1,4 +1,4 @@
-//! Begins the test restores that policies plan, of the newest whole backup of each PostgreSQL source.
+//! Begins the test restores that policies plan, of the newest backup of each source; of PostgreSQL the newest whole one.
 
 use crate::{
     api::fleet::Fleet,
@@ -45,7 +45,7 @@ impl Duty for TestRestores {
         let mut after = None;
         loop {
             let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
-            for source in page.items.iter().filter(|source| source.postgres.is_some()) {
+            for source in &page.items {
                 let name = &source.source;
                 let Some(plan) = view.source_plan(name)? else {
                     continue;
@@ -62,7 +62,7 @@ impl Duty for TestRestores {
                 else {
                     continue;
                 };
-                let Some(snapshot) = newest_whole(&view, source)? else {
+                let Some(snapshot) = newest(&view, source)? else {
                     continue;
                 };
                 let command = Command::TestPlanned {
@@ -90,8 +90,10 @@ impl Duty for TestRestores {
     }
 }
 
-fn newest_whole(view: &CatalogView, source: &Source) -> Result<Option<Snapshot>> {
+fn newest(view: &CatalogView, source: &Source) -> Result<Option<Snapshot>> {
     let page = view.snapshots_of(&source.source, None, limits::LIST_PAGE)?;
-    let is_whole = |snapshot: &Snapshot| snapshot.state == SnapshotState::Visible && !snapshot.partial;
-    Ok(page.items.into_iter().find(is_whole))
+    let counts = |snapshot: &Snapshot| {
+        snapshot.state == SnapshotState::Visible && (!snapshot.partial || source.files.is_some())
+    };
+    Ok(page.items.into_iter().find(counts))
 }

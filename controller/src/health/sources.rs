@@ -4,7 +4,7 @@ use super::{Concern, Counts, HOUR_MS, Health, Report};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
-        model::{JobState, Snapshot, Source, Verdict},
+        model::{JobState, JobWork, Snapshot, Source, Verdict},
     },
     data::tails::queue_of,
     error::Result,
@@ -219,6 +219,24 @@ fn backups(
         let mut concern = Concern::new(format!("test {name}"), name.to_string(), text).broken();
         concern.since = test.at;
         concerns.push(concern.helps(format!("see `describe jobs {}`", test.job)));
+    }
+    // Without a scratch directory, or room in it, a planned test comes to no verdict.
+    let planned = outlook.filter(|outlook| outlook.policy.policy.test_restore.is_some());
+    if planned
+        .is_some_and(|outlook| outlook.plan.tested > source.last_test.as_ref().map_or(0, |test| test.at))
+        && !view
+            .active_jobs(Some(&name.agent))?
+            .iter()
+            .any(|job| job.source == *name && matches!(job.work, JobWork::TestRestore(_)))
+    {
+        let concern = Concern::new(
+            format!("untested {name}"),
+            name.to_string(),
+            "its planned test restore could not be run",
+        );
+        concerns.push(concern.helps(format!(
+            "`holdfastctl verify {name} --test-restore --wait` says why"
+        )));
     }
     let divergent = source.journal.as_ref().map_or(0, |journal| journal.divergent);
     if divergent > 0 {

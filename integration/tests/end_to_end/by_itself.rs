@@ -351,3 +351,56 @@ fn snapshots_of_a_deleted_host_stay_until_the_date_that_is_shown() {
     let _ = nights.cluster.ctl(["snapshot", "undelete", &newest]).ok();
     assert_eq!(nights.restored(SOURCE), "2");
 }
+
+#[test]
+fn files_are_restored_as_a_test_and_the_verdict_is_kept() {
+    let mut nights = Nights::begin(&format!("{NIGHTLY}test_restore: '0 6 * * *'\n"));
+    let (root, scratch) = (nights.root(), nights.cluster.dir().join("scratch"));
+    fs::create_dir(root.join("dir")).unwrap();
+    std::os::unix::fs::symlink("nowhere", root.join("dir/link")).unwrap();
+    fs::File::create(root.join("sparse"))
+        .unwrap()
+        .set_len(20 << 20)
+        .unwrap();
+    nights.night("1");
+    let warnings = |nights: &Nights| nights.json(&["status"])["warnings"].to_string();
+    wait::until("the test without a scratch directory to be told", || {
+        warnings(&nights).contains("could not be run").then_some(())
+    });
+    let config = nights.cluster.agent("web1").config.clone();
+    fs::write(
+        &config,
+        format!("scratch = {scratch:?}\n{}", fs::read_to_string(&config).unwrap()),
+    )
+    .unwrap();
+    nights.cluster.start_agent("web1", None);
+    // Where this test may make a file immutable, the restored one is so too, and has to go all the same.
+    let locked = fs::File::create(root.join("dir/locked")).unwrap();
+    let flags = rustix::fs::ioctl_getflags(&locked).unwrap_or(rustix::fs::IFlags::empty());
+    let _ = rustix::fs::ioctl_setflags(&locked, flags | rustix::fs::IFlags::IMMUTABLE);
+    nights.night("2");
+    let _ = rustix::fs::ioctl_setflags(&locked, flags);
+    let verdict =
+        |nights: &Nights| nights.json(&["get", "sources"])["items"][0]["last_test"]["verdict"].clone();
+    assert_eq!(
+        wait::until("the planned test", || Some(verdict(&nights))
+            .filter(|verdict| !verdict.is_null())),
+        "ok"
+    );
+    let test = ["verify", SOURCE, "--test-restore", "--wait"];
+    let text = nights.cluster.ctl(test).ok().text();
+    assert!(text.contains("3 files"), "{text}");
+    assert_eq!(warnings(&nights), "[]");
+    assert_eq!(fs::read_dir(&scratch).unwrap().count(), 0);
+
+    for dir in fs::read_dir(nights.cluster.store_dir().join("packs")).unwrap() {
+        for pack in fs::read_dir(dir.unwrap().path()).unwrap() {
+            let pack = pack.unwrap();
+            fs::write(pack.path(), vec![0; pack.metadata().unwrap().len() as usize]).unwrap();
+        }
+    }
+    let failed = nights.cluster.ctl(test).expect_code(1);
+    assert_eq!(verdict(&nights), "failed", "{}", failed.stderr);
+    assert!(warnings(&nights).contains("test restore"));
+    assert_eq!(fs::read_dir(&scratch).unwrap().count(), 0);
+}

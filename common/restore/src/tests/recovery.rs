@@ -168,3 +168,35 @@ async fn forged_keys_are_refused_and_the_newest_genuine_one_is_used() {
     );
     assert_eq!(recovery(&store, &forger.kit).await.snapshots(), []);
 }
+
+#[tokio::test]
+async fn what_differs_after_a_restore_is_found_by_reading_it_back() {
+    let cluster = Cluster::new();
+    let (_, store, _) = stored(&cluster).await;
+    let snapshot = recovery(&store, &cluster.kit).await.snapshot(ID).await.unwrap();
+    let to = tempfile::tempdir().unwrap();
+    restore(&snapshot, to.path(), RestoreOptions::default())
+        .await
+        .unwrap();
+    let path = to.path().join("t/f");
+    for (content, word) in [
+        (Some("content"), None),
+        (Some("contenT"), Some("content")),
+        (Some("more content"), Some("length")),
+        (None, Some("cannot be read")),
+    ] {
+        content
+            .map_or_else(
+                || std::fs::remove_file(&path),
+                |content| std::fs::write(&path, content),
+            )
+            .unwrap();
+        let target = std::fs::File::open(to.path()).unwrap();
+        let found = crate::read_back(&snapshot, target, Arc::default()).await.unwrap();
+        assert_eq!(found.count, u64::from(word.is_some()), "{found:?}");
+        assert!(
+            word.is_none_or(|word| found.listed[0].reason.contains(word)),
+            "{found:?}"
+        );
+    }
+}

@@ -214,15 +214,25 @@ impl TestReportRow {
     pub(crate) fn text(&self) -> String {
         let mut text = String::new();
         let seconds = |millis: u64| format!("{}.{} s", millis / 1000, millis % 1000 / 100);
-        let _ = writeln!(
-            text,
-            "restored {} in {}, recovered in {}, looked through in {}; PostgreSQL {}",
-            bytes(self.bytes),
-            seconds(self.restore_ms),
-            seconds(self.recover_ms),
-            seconds(self.check_ms),
-            self.server_version
-        );
+        if self.server_version.is_empty() {
+            let _ = writeln!(
+                text,
+                "restored {} in {}, compared in {}",
+                bytes(self.bytes),
+                seconds(self.restore_ms),
+                seconds(self.check_ms)
+            );
+        } else {
+            let _ = writeln!(
+                text,
+                "restored {} in {}, recovered in {}, looked through in {}; PostgreSQL {}",
+                bytes(self.bytes),
+                seconds(self.restore_ms),
+                seconds(self.recover_ms),
+                seconds(self.check_ms),
+                self.server_version
+            );
+        }
         if let Some(RecoveredRow {
             lsn,
             timeline,

@@ -37,12 +37,11 @@ pub(super) fn check<R: Read>(
     Ok(())
 }
 
-/// Refuses snapshots that are no cluster's, and aims beyond their bounds.
-pub(super) fn check_backup<R: Read>(
+/// Refuses snapshots that cannot be restored.
+pub(super) fn check_visible<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source_name: &SourceRef,
     id: SnapshotId,
-    recovery: Option<&RecoverySpec>,
 ) -> Outcome<()> {
     let snapshot = cx.txn.snapshot(id)?;
     let is_visible = snapshot
@@ -54,6 +53,17 @@ pub(super) fn check_backup<R: Read>(
             format!("there is no snapshot {id} of {source_name} to restore"),
         );
     }
+    Ok(())
+}
+
+/// Refuses snapshots that are no cluster's, and aims beyond their bounds.
+pub(super) fn check_backup<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    source_name: &SourceRef,
+    id: SnapshotId,
+    recovery: Option<&RecoverySpec>,
+) -> Outcome<()> {
+    check_visible(cx, source_name, id)?;
     let is_postgres = cx
         .txn
         .source(source_name)?

@@ -75,6 +75,9 @@ pub(super) fn create<R: Read>(
             }
             sessions::check_serves(&source, agent)?;
         }
+        JobWork::TestRestore(spec) if spec.recovery.is_none() => {
+            cluster_restores::check_visible(cx, source_name, spec.snapshot)?;
+        }
         JobWork::TestRestore(spec) => {
             cluster_restores::check_backup(cx, source_name, spec.snapshot, spec.recovery.as_ref())?;
         }

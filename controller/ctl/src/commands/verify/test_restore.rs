@@ -1,5 +1,5 @@
 //! `verify --test-restore`: an agent brings a PostgreSQL cluster back in a scratch directory, starts a server on it and looks
-//! through it.
+//! through it; or restores files there and compares them.
 
 use super::super::{job, restore::recovery};
 use crate::{
