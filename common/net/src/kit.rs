@@ -1,7 +1,10 @@
 //! The recovery kit: what brings everything back when every controller is gone. Printed once by `init`.
 //!
 //! A text of `key: value` lines; a line that is indented or has no key goes on with the value above it; `#` begins a
-//! comment. The last line is a checksum over all others, so that a copy typed from paper is known to be right.
+//! comment. The last line is a checksum over all others, so that a copy typed from paper is known to be right. A comment
+//! after it has a short check for each line, which only serves to find a mistake.
+
+mod typed;
 
 use crate::{
     durable,
@@ -10,19 +13,16 @@ use crate::{
     pki::{Fingerprint, RootCa},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use holdfast_core::{ClusterId, Name, text::is_blank};
+use holdfast_core::{ClusterId, Name};
 use rustls_pki_types::CertificateDer;
 use std::{fmt, path::Path};
+use typed::Typed;
 use zeroize::Zeroizing;
 
 const VERSION: &str = "1";
 const KIT_MAX: usize = 64 * 1024;
 /// Width of wrapped values: fits a page and a terminal.
 const LINE_LEN: usize = 64;
-/// Longer than the longest value, the root's certificate.
-const VALUE_LEN: usize = 1024;
-/// Bytes of the checksum that are shown.
-const CHECK_LEN: usize = 8;
 
 /// Everything that recovery needs.
 #[derive(Clone)]
@@ -102,8 +102,10 @@ impl RecoveryKit {
             "root-key",
             &Zeroizing::new(STANDARD.encode(self.root.key().pkcs8())),
         );
-        let check = checksum(&parse_lines(&text));
+        let check = Typed::read(&text).checksum();
         push(&mut text, "check", &check);
+        let line_checks = Typed::read(&text).line_checks();
+        text.push_str(&line_checks);
         text
     }
 
@@ -116,27 +118,28 @@ impl RecoveryKit {
         if text.len() > KIT_MAX {
             return Err(broken("it is too long"));
         }
-        let mut lines = parse_lines(text);
+        let typed = Typed::read(text);
+        let lines = typed.fields();
         match lines.first() {
-            Some((key, value)) if key == "holdfast-recovery-kit" && value.as_str() == VERSION => {}
-            Some((key, value)) if key == "holdfast-recovery-kit" => {
+            None => {
+                return Err(NetError::Invalid(
+                    "this file is not a recovery kit: it has no line `holdfast-recovery-kit: 1`".into(),
+                ));
+            }
+            Some((_, version)) if version.parse::<u8>().is_ok() && version.as_str() != VERSION => {
                 return Err(NetError::Unsupported(format!(
                     "a recovery kit of version {}, which this version does not know",
-                    value.as_str()
+                    version.as_str()
                 ))
                 .with_hint("use the newest Holdfast"));
             }
-            _ => return Err(NetError::Invalid("this file is not a recovery kit".into())),
+            Some(_) => {}
         }
-        let found = match lines.pop() {
-            Some((key, value)) if key == "check" => value,
-            _ => return Err(broken("it does not end with its checksum")),
-        };
-        if checksum(&lines) != *found {
-            return Err(broken("the checksum is wrong; compare it with another copy"));
+        if let Some(mistake) = typed.mistake() {
+            return Err(NetError::Corrupt(format!("the recovery kit is mistyped or incomplete: {mistake}")).with_hint("compare it with the paper or with another copy; in root-certificate and root-key, upper and lower case differ"));
         }
         let one = |key: &str| {
-            let mut values = lines.iter().filter(|(k, _)| k == key).map(|(_, v)| v.as_str());
+            let mut values = lines.iter().filter(|(k, _)| *k == key).map(|(_, v)| v.as_str());
             match (values.next(), values.next()) {
                 (Some(value), None) => Ok(value),
                 _ => Err(broken(&format!("{key} must be there once"))),
@@ -154,7 +157,7 @@ impl RecoveryKit {
         )?;
         let admin_keys = lines
             .iter()
-            .filter(|(k, _)| k == "admin-public-key")
+            .filter(|(k, _)| *k == "admin-public-key")
             .map(|(_, v)| v.parse())
             .collect::<Result<Vec<_>>>()?;
         let kit = Self {
@@ -207,8 +210,6 @@ impl fmt::Debug for RecoveryKit {
     }
 }
 
-type Lines = Vec<(String, Zeroizing<String>)>;
-
 fn push(text: &mut String, key: &str, value: &str) {
     text.push_str(key);
     text.push(':');
@@ -221,49 +222,6 @@ fn push(text: &mut String, key: &str, value: &str) {
         rest = tail;
     }
     text.push('\n');
-}
-
-/// Keys and values in order, continuation lines joined. Mail and web pages take the blanks at the beginning of lines away, so that a
-/// line without a key goes on, too.
-fn parse_lines(text: &str) -> Lines {
-    let mut lines: Lines = Vec::new();
-    for line in text.lines() {
-        let goes_on = line.starts_with(is_blank);
-        let line = line.trim_matches(is_blank);
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-        match (goes_on, lines.last_mut(), line.split_once(':')) {
-            (true, Some((_, value)), _) | (false, Some((_, value)), None) => add(value, line),
-            (_, _, Some((key, value))) => lines.push(field(key, value)),
-            // No key: kept, so that the checksum fails.
-            (_, None, None) => lines.push(field(line, "")),
-        }
-    }
-    lines
-}
-
-fn field(key: &str, value: &str) -> (String, Zeroizing<String>) {
-    // Room for a whole key: what a text leaves behind while it grows is not wiped.
-    let mut kept = Zeroizing::new(String::with_capacity(VALUE_LEN));
-    add(&mut kept, value);
-    (key.trim_matches(is_blank).to_owned(), kept)
-}
-
-/// White space carries no meaning within a value.
-fn add(value: &mut String, more: &str) {
-    value.extend(more.chars().filter(|char| !is_blank(*char)));
-}
-
-fn checksum(lines: &Lines) -> String {
-    let mut hasher = blake3::Hasher::new();
-    for (key, value) in lines {
-        for part in [key.as_bytes(), value.as_bytes()] {
-            hasher.update(&(part.len() as u64).to_le_bytes());
-            hasher.update(part);
-        }
-    }
-    hex::encode(&hasher.finalize().as_bytes()[..CHECK_LEN])
 }
 
 #[cfg(test)]
@@ -302,6 +260,15 @@ mod tests {
             text.replace("\n  ", "\n"),
             text.replace(' ', "\u{a0}"),
             text.replace('\n', "\n\n"),
+            text.replace('\n', "\n> "),
+            text.replace('\n', "\n    "),
+            text.replace("\nr", "\nR").replace("\nc", "\nC"),
+            text.replace(
+                &*kit.recovery_key.to_text(),
+                &kit.recovery_key.to_text().to_lowercase(),
+            ),
+            text.replace("kit: 1", "kit: l"),
+            format!("Subject: the kit\n{}\nSecond copy: safe 3\n", *text),
         ] {
             check(RecoveryKit::from_text(&roughly).unwrap());
         }
@@ -317,6 +284,30 @@ mod tests {
     }
 
     #[test]
+    fn mistakes_are_located_without_showing_a_key() {
+        let (new, old) = (
+            kit().to_text(),
+            include_str!("../../restore/tests/released/kit.txt"),
+        );
+        // What takes the place of which characters of a line.
+        for (text, range, with) in [
+            (&**new, 20..23, "?"),
+            (old, 20..21, "?"),
+            (old, 20..21, ""),
+            (old, 20..20, "Q"),
+        ] {
+            for entry in ["recovery-key", "root-key"] {
+                let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+                let at = lines.iter().position(|line| line.starts_with(entry)).unwrap() + 1;
+                lines[at].replace_range(range.clone(), with);
+                let error = RecoveryKit::from_text(&lines.join("\n")).unwrap_err().to_string();
+                assert!(error.contains(&format!("line {} ({entry})", at + 1)), "{error}");
+                assert!(!error.contains(&lines[at][24..32]), "{error}");
+            }
+        }
+    }
+
+    #[test]
     fn any_changed_character_is_found() {
         let text = kit().to_text();
         for (index, byte) in text.bytes().enumerate() {
@@ -325,7 +316,11 @@ mod tests {
                 continue;
             }
             let mut changed = text.as_bytes().to_vec();
-            changed[index] = if byte == b'x' { b'y' } else { b'x' };
+            changed[index] = if byte.eq_ignore_ascii_case(&b'x') {
+                b'y'
+            } else {
+                b'x'
+            };
             assert!(
                 RecoveryKit::from_text(std::str::from_utf8(&changed).unwrap()).is_err(),
                 "byte {index}"

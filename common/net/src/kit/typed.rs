@@ -1,0 +1,230 @@
+//! A recovery kit as people type, mail or scan it: what carries no meaning is forgiven, and a mistake is located.
+
+use holdfast_core::text::is_blank;
+use zeroize::Zeroizing;
+
+const FIRST: &str = "holdfast-recovery-kit";
+const CHECK: &str = "check";
+const KEYS: [&str; 9] = [
+    FIRST,
+    "cluster",
+    "cluster-name",
+    "recovery-key",
+    "admin-public-key",
+    "ca-fingerprint",
+    "root-certificate",
+    "root-key",
+    CHECK,
+];
+/// Begins the comment with a check for each line.
+const LINE_CHECKS: &str = "line-checks:";
+/// Digits of the checksum, and of one line's check.
+const CHECK_LEN: usize = 16;
+const LINE_CHECK_LEN: usize = 4;
+/// Longer than the longest value, the root's certificate.
+const VALUE_LEN: usize = 1024;
+/// Most characters among which a wrong one is searched for; a kit has a quarter of that.
+const SEARCHED_MAX: usize = 4096;
+/// What values are written with.
+const ALPHABET: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/=-_.";
+
+/// Keys and values in order, without the checksum.
+type Fields = Vec<(&'static str, Zeroizing<String>)>;
+
+/// The lines of a kit from its first entry to its checksum.
+#[derive(Default)]
+pub(super) struct Typed {
+    lines: Vec<Line>,
+    check: String,
+    line_checks: Vec<String>,
+    /// The first line whose key is none of a kit.
+    unknown: Option<usize>,
+}
+
+struct Line {
+    /// In the text, from 1.
+    number: usize,
+    key: &'static str,
+    /// It goes on with the value above it.
+    is_continuation: bool,
+    value: Zeroizing<String>,
+}
+
+impl Typed {
+    pub(super) fn read(text: &str) -> Self {
+        let mut typed = Self::default();
+        let mut current = None;
+        for (number, line) in (1..).zip(text.lines()) {
+            let line = line.trim_matches(|char| is_blank(char) || char == '>');
+            if let Some((_, checks)) = line.split_once(LINE_CHECKS) {
+                typed.line_checks.extend(
+                    checks
+                        .split_whitespace()
+                        .map(|check| canonical(CHECK, check).to_string()),
+                );
+                continue;
+            }
+            if line.is_empty() || line.starts_with('#') || !typed.check.is_empty() {
+                continue;
+            }
+            let entry = line.split_once(':');
+            if let Some((key, _)) = entry {
+                let key = key.trim_matches(is_blank);
+                match KEYS.into_iter().find(|known| known.eq_ignore_ascii_case(key)) {
+                    known if current.is_none() => current = known.filter(|known| *known == FIRST),
+                    None => typed.unknown = typed.unknown.or(Some(number)),
+                    known => current = known,
+                }
+            }
+            let Some(key) = current else { continue };
+            let value = canonical(key, entry.map_or(line, |(_, value)| value));
+            if key == CHECK {
+                typed.check.push_str(&value);
+            } else {
+                typed.lines.push(Line {
+                    number,
+                    key,
+                    is_continuation: entry.is_none(),
+                    value,
+                });
+            }
+        }
+        typed
+    }
+
+    pub(super) fn fields(&self) -> Fields {
+        let mut fields = Fields::new();
+        for line in &self.lines {
+            if !line.is_continuation {
+                // Room for a whole key: what a text leaves behind while it grows is not wiped.
+                fields.push((line.key, Zeroizing::new(String::with_capacity(VALUE_LEN))));
+            }
+            if let Some((_, value)) = fields.last_mut() {
+                value.push_str(&line.value);
+            }
+        }
+        fields
+    }
+
+    pub(super) fn checksum(&self) -> String {
+        checksum(&self.fields())
+    }
+
+    /// The comment that follows the checksum.
+    pub(super) fn line_checks(&self) -> String {
+        let checks: Vec<String> = self.with_values().map(Line::check).collect();
+        let rows = checks
+            .chunks(10)
+            .map(|row| format!("# {LINE_CHECKS} {}\n", row.join(" ")));
+        let head =
+            "# Lines that begin with # need not be typed. With those below, every mistyped line is named.\n";
+        std::iter::once(head.to_owned()).chain(rows).collect()
+    }
+
+    /// Where the text differs from the kit that was printed; none when it does not.
+    pub(super) fn mistake(&self) -> Option<String> {
+        if let Some(number) = self.unknown {
+            return Some(format!("in line {number}, the word before the colon is wrong"));
+        }
+        if self.check.is_empty() {
+            return Some("it ends before its line `check:`".into());
+        }
+        let checksum = self.checksum();
+        if checksum == self.check {
+            return None;
+        }
+        let equal = checksum.chars().zip(self.check.chars()).filter(|(a, b)| a == b);
+        if self.check.len() != CHECK_LEN || equal.count() > CHECK_LEN / 2 {
+            return Some("its line `check:` is wrong".into());
+        }
+        let wrong: Vec<&Line> = if self.line_checks.is_empty() {
+            self.search().into_iter().collect()
+        } else {
+            self.with_values()
+                .filter(|line| !self.line_checks.contains(&line.check()))
+                .collect()
+        };
+        let wrong: Vec<String> = wrong
+            .iter()
+            .map(|line| format!("line {} ({})", line.number, line.key))
+            .collect();
+        Some(if wrong.is_empty() {
+            "a line is missing or out of order, or several characters are wrong".into()
+        } else {
+            format!("there is a mistake in {}", wrong.join(", "))
+        })
+    }
+
+    fn with_values(&self) -> impl Iterator<Item = &Line> {
+        self.lines.iter().filter(|line| !line.value.is_empty())
+    }
+
+    /// Without checks of lines: the line in which one character more, less or replaced gives the checksum.
+    fn search(&self) -> Option<&Line> {
+        if self.lines.iter().map(|line| line.value.len() + 1).sum::<usize>() > SEARCHED_MAX {
+            return None;
+        }
+        let mut fields = self.fields();
+        let (mut begun, mut offset) = (0, 0);
+        for line in &self.lines {
+            if !line.is_continuation {
+                (begun, offset) = (begun + 1, 0);
+            }
+            let places = line.value.char_indices().map(|(at, char)| (at, char.len_utf8()));
+            let places = places
+                .flat_map(|(at, len)| [(at, len), (at, 0)])
+                .chain([(line.value.len(), 0)]);
+            for (at, len) in places {
+                let from = offset + at;
+                for with in ALPHABET.split("") {
+                    fields[begun - 1].1.replace_range(from..from + len, with);
+                    if checksum(&fields) == self.check {
+                        return Some(line);
+                    }
+                    fields[begun - 1]
+                        .1
+                        .replace_range(from..from + with.len(), &line.value[at..at + len]);
+                }
+            }
+            offset += line.value.len();
+        }
+        None
+    }
+}
+
+impl Line {
+    fn check(&self) -> String {
+        blake3::hash(self.value.as_bytes()).to_hex()[..LINE_CHECK_LEN].to_owned()
+    }
+}
+
+/// A value as it was printed: without blanks, and, where its alphabet leaves no doubt, in its own case and with digits for the
+/// letters that look like them.
+fn canonical(key: &str, value: &str) -> Zeroizing<String> {
+    let mut kept = Zeroizing::new(String::with_capacity(value.len()));
+    kept.extend(
+        value
+            .chars()
+            .filter(|char| !is_blank(*char))
+            .map(|char| match (key, char) {
+                ("cluster-name" | "root-certificate" | "root-key", _) => char,
+                (_, 'o' | 'O') => '0',
+                ("recovery-key", _) => char.to_ascii_uppercase(),
+                (_, 'i' | 'I' | 'l' | 'L') => '1',
+                ("cluster", _) => char.to_ascii_uppercase(),
+                _ => char.to_ascii_lowercase(),
+            }),
+    );
+    kept
+}
+
+fn checksum(fields: &Fields) -> String {
+    let mut hasher = blake3::Hasher::new();
+    for (key, value) in fields {
+        for part in [key.as_bytes(), value.as_bytes()] {
+            hasher.update(&(part.len() as u64).to_le_bytes());
+            hasher.update(part);
+        }
+    }
+    hex::encode(&hasher.finalize().as_bytes()[..CHECK_LEN / 2])
+}
