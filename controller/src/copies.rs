@@ -1,132 +1,222 @@
-//! Sealed copies of the catalog at the stores: a convenience for recovery, never an authority.
+//! Keeps in the store what recovery needs beside packs and roots: the vaults' key objects, and a copy of the catalog, which holds
+//! them once more. The copy lies there twice. What is lost or damaged of either is put back.
+
+mod keys;
+mod presence;
+mod records;
+
+pub(crate) use keys::{key_objects_in, repair_keys};
+pub use records::CatalogCopy;
 
 use crate::{
-    catalog::{
-        CatalogView, Queries as _,
-        model::{Agent, Meta, Snapshot, Source, Vault},
-    },
+    catalog::{Queries as _, model::Meta},
     error::{Error, Result},
     raft::Catalog,
 };
-use holdfast_core::{HasKind as _, limits};
-use holdfast_net::{keys::SealingRecipient, sealed::age_seal};
-use holdfast_store::{Area, ObjectName, Store};
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use bytes::Bytes;
+use holdfast_core::limits;
+use holdfast_net::catalog_copy::{self, COPY_MAX};
+use holdfast_proto::v1;
+use holdfast_store::{Area, ObjectKind, ObjectName, Store};
+use records::Fingerprint;
+use std::{sync::Arc, time::Duration};
+use tokio::{sync::Mutex, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-/// First bytes of a copy.
-pub const MAGIC: [u8; 8] = *b"HFCAT\0\0\x01";
-/// Bytes of the hash behind a copy.
-pub const TRAILER_LEN: usize = 32;
-/// Copies that are kept.
-const KEPT: usize = 3;
+/// Files of one copy.
+const TWICE: usize = 2;
+/// Files that are kept: the newest copy, and the one before for whoever copies the store just now.
+const KEPT: usize = 2 * TWICE;
+/// How often everything is read again.
+const CHECK_EVERY: Duration = Duration::from_secs(3600);
+/// Backoff after a failure.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// How much longer the task rests than it worked.
+const REST: u32 = 10;
 
-/// What a copy holds: enough to find one's way, nothing that could not be rebuilt from roots.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct CatalogCopy {
-    /// Version of this form.
-    pub version: u32,
-    /// Index of the last entry applied.
-    pub applied_index: u64,
-    /// The cluster.
-    pub meta: Option<Meta>,
-    /// All vaults.
-    pub vaults: Vec<Vault>,
-    /// All agents.
-    pub agents: Vec<Agent>,
-    /// All sources.
-    pub sources: Vec<Source>,
-    /// All snapshots.
-    pub snapshots: Vec<Snapshot>,
+/// The keeper of one store's key objects and copies.
+pub struct Copies {
+    catalog: Catalog,
+    store: Arc<dyn Store>,
+    written: Mutex<Written>,
+    error: parking_lot::Mutex<Option<String>>,
 }
 
-/// Checks a copy's frame: magic and hash. Needs no key.
-#[must_use]
-pub fn is_whole(bytes: &[u8]) -> bool {
-    match bytes.split_last_chunk::<TRAILER_LEN>() {
-        Some((body, trailer)) => body.starts_with(&MAGIC) && blake3::hash(body).as_bytes() == trailer,
-        None => false,
+/// The last copy of this process.
+#[derive(Default)]
+struct Written {
+    of: Fingerprint,
+    names: Vec<ObjectName>,
+}
+
+impl Copies {
+    /// The keeper of a store.
+    #[must_use]
+    pub fn new(catalog: Catalog, store: Arc<dyn Store>) -> Arc<Self> {
+        Arc::new(Self {
+            catalog,
+            store,
+            written: Mutex::default(),
+            error: parking_lot::Mutex::default(),
+        })
     }
-}
 
-/// Writes a copy whenever a snapshot became visible, coalesced, until told to stop. A copy that
-/// cannot be written is told in the log and tried again with the next change.
-pub async fn keep_copies(catalog: Catalog, store: Arc<dyn Store>, stop: CancellationToken) {
-    let mut applied = catalog.subscribe();
-    let mut written = None;
-    loop {
-        applied.borrow_and_update();
-        let newest = catalog
-            .view()
-            .snapshots(None, 1)
-            .ok()
-            .and_then(|page| page.items.first().map(|s| s.id));
-        if newest != written && newest.is_some() {
-            match write_copy(&catalog, store.as_ref()).await {
-                Ok(()) => written = newest,
-                Err(error) => tracing::warn!(%error, "the catalog's copy could not be written"),
+    /// Why the last attempt failed, if it did.
+    #[must_use]
+    pub fn error(&self) -> Option<String> {
+        self.error.lock().clone()
+    }
+
+    /// Follows the catalog until told to stop.
+    pub async fn keep(self: Arc<Self>, stop: CancellationToken) {
+        let mut applied = self.catalog.subscribe();
+        let mut check_at = Instant::now();
+        let work = async {
+            loop {
+                applied.borrow_and_update();
+                let began = Instant::now();
+                if self.update(began >= check_at).await.is_err() {
+                    tokio::time::sleep(RETRY_AFTER).await;
+                    continue;
+                }
+                if began >= check_at {
+                    check_at = began + CHECK_EVERY;
+                }
+                tokio::time::sleep(began.elapsed() * REST).await;
+                if let Ok(Err(_)) = tokio::time::timeout_at(check_at, applied.changed()).await {
+                    return;
+                }
+            }
+        };
+        stop.run_until_cancelled(work).await;
+    }
+
+    /// Puts back now what the catalog has, and looks whether all else is there.
+    ///
+    /// # Errors
+    /// Those of the catalog and the store.
+    pub async fn check(&self) -> Result<v1::CheckRecoveryResponse> {
+        let repaired = self.update(true).await?;
+        let view = self.catalog.view();
+        Ok(v1::CheckRecoveryResponse {
+            repaired: repaired.iter().map(ToString::to_string).collect(),
+            roots_missing: presence::roots_missing(&view, &*self.store).await?,
+            packs_missing: presence::packs_missing(&view, &*self.store).await?,
+        })
+    }
+
+    /// Writes a copy if the catalog changed; with `reads_back` also if the last one is not whole. Returns what was lost or damaged.
+    pub(crate) async fn update(&self, reads_back: bool) -> Result<Vec<ObjectName>> {
+        let outcome = self
+            .update_from(&mut *self.written.lock().await, reads_back)
+            .await;
+        if let Err(error) = &outcome {
+            tracing::warn!(%error, "the keys and the catalog's copy could not be written to the store");
+        }
+        *self.error.lock() = outcome.as_ref().err().map(ToString::to_string);
+        outcome
+    }
+
+    async fn update_from(&self, written: &mut Written, reads_back: bool) -> Result<Vec<ObjectName>> {
+        let view = self.catalog.view();
+        let now = Fingerprint::of(&view, &written.of)?;
+        let mut is_due = now.urgent != written.of.urgent;
+        let mut repaired = Vec::new();
+        if reads_back {
+            for name in &written.names {
+                if !self.is_whole(name).await {
+                    tracing::warn!(%name, "a copy of the catalog is lost or damaged; writing a new one");
+                    repaired.push(name.clone());
+                }
+            }
+            is_due |= now != written.of || !repaired.is_empty();
+            repaired.extend(repair_keys(&view, &*self.store).await?);
+        }
+        // A catalog that knows nothing must not hide the copy of one that did.
+        let (Some(meta), false) = (view.meta()?, view.vaults()?.is_empty()) else {
+            return Ok(repaired);
+        };
+        if is_due {
+            *written = Written {
+                names: self.write(tag(&meta)).await?,
+                of: now,
+            };
+        }
+        if is_due || reads_back {
+            self.remove_old(tag(&meta), reads_back).await?;
+        }
+        Ok(repaired)
+    }
+
+    async fn write(&self, tag: u32) -> Result<Vec<ObjectName>> {
+        let (view, now) = (self.catalog.view(), self.catalog.now());
+        let sealed = tokio::task::spawn_blocking(move || CatalogCopy::of(&view, now)?.seal());
+        let bytes = Bytes::from(
+            sealed
+                .await
+                .map_err(|error| Error::Internal(error.to_string()))??,
+        );
+        let mut number = self.list().await?.last().map_or(0, |(number, _)| *number);
+        let mut names = Vec::new();
+        for _ in 0..TWICE {
+            number = next_number(number, now, tag);
+            let name = ObjectName::catalog(number.to_be_bytes());
+            self.store.put(&name, bytes.clone()).await?;
+            if self.store.get(&name, COPY_MAX).await? != bytes {
+                self.store.delete(&name).await?;
+                return Err(Error::corrupt(
+                    name.as_str(),
+                    "it does not read back as it was written",
+                ));
+            }
+            names.push(name);
+        }
+        Ok(names)
+    }
+
+    /// Removes this catalog's older copies. Those of another one stay: they may be all that is left of it.
+    async fn remove_old(&self, tag: u32, also_damaged: bool) -> Result<()> {
+        let mut own = 0;
+        for (number, name) in self.list().await?.iter().rev() {
+            let is_own = *number as u32 == tag;
+            own += usize::from(is_own);
+            let is_damaged = |bytes: Bytes| !catalog_copy::is_whole(&bytes);
+            if (is_own && own > KEPT)
+                || (also_damaged && self.store.get(name, COPY_MAX).await.is_ok_and(is_damaged))
+            {
+                self.store.delete(name).await?;
             }
         }
-        tokio::select! {
-            () = stop.cancelled() => return,
-            changed = applied.changed() => if changed.is_err() { return },
-        }
+        Ok(())
+    }
+
+    async fn is_whole(&self, name: &ObjectName) -> bool {
+        self.store
+            .get(name, COPY_MAX)
+            .await
+            .is_ok_and(|bytes| catalog_copy::is_whole(&bytes))
+    }
+
+    /// The copies, oldest first.
+    async fn list(&self) -> Result<Vec<(u128, ObjectName)>> {
+        let listed = self.store.list(Area::Catalog, None, limits::LIST_PAGE).await?;
+        let numbered = listed.into_iter().filter_map(|listed| match listed.name.kind()? {
+            ObjectKind::Catalog(ulid) => Some((u128::from_be_bytes(ulid), listed.name)),
+            _ => None,
+        });
+        Ok(numbered.collect())
     }
 }
 
-async fn write_copy(catalog: &Catalog, store: &dyn Store) -> Result<()> {
-    let view = catalog.view();
-    let bytes = tokio::task::spawn_blocking(move || encode(&view))
-        .await
-        .map_err(|error| Error::Internal(error.to_string()))??;
-    let name = ObjectName::catalog(*holdfast_core::RequestId::generate().as_bytes());
-    store.put(&name, bytes.into()).await?;
-    let there = store.list(Area::Catalog, None, limits::LIST_PAGE).await?;
-    // Names sort by time.
-    for old in there.iter().rev().skip(KEPT) {
-        store.delete(&old.name).await?;
-    }
-    Ok(())
+/// Ends the names of one catalog's copies.
+fn tag(meta: &Meta) -> u32 {
+    (u128::from_be_bytes(*meta.cluster.as_bytes()) as u32) ^ (meta.founded_at as u32)
 }
 
-fn encode(view: &CatalogView) -> Result<Vec<u8>> {
-    let Some(meta) = view.meta()? else {
-        return Err(Error::Unavailable("the cluster is not founded".into()));
-    };
-    let recipient: SealingRecipient = meta
-        .recovery_recipient
-        .parse()
-        .map_err(|error: holdfast_net::NetError| Error::refused(error.kind(), error.to_string()))?;
-    let copy = CatalogCopy {
-        version: 1,
-        applied_index: view.applied_index(),
-        meta: Some(meta),
-        vaults: view.vaults()?,
-        agents: collect(|after| view.agents(after, limits::LIST_PAGE))?,
-        sources: collect(|after| view.sources(after, limits::LIST_PAGE))?,
-        snapshots: collect(|after| view.snapshots(after, limits::LIST_PAGE))?,
-    };
-    let plain = rmp_serde::to_vec_named(&copy).map_err(|error| Error::Internal(error.to_string()))?;
-    let sealed =
-        age_seal(&plain, &[recipient]).map_err(|error| Error::refused(error.kind(), error.to_string()))?;
-    let mut out = MAGIC.to_vec();
-    out.extend_from_slice(&sealed);
-    let hash = blake3::hash(&out);
-    out.extend_from_slice(hash.as_bytes());
-    Ok(out)
-}
-
-fn collect<T>(page: impl Fn(Option<&[u8]>) -> Result<crate::catalog::Page<T>>) -> Result<Vec<T>> {
-    let (mut all, mut after) = (Vec::new(), None);
-    loop {
-        let next = page(after.as_deref())?;
-        all.extend(next.items);
-        after = next.next;
-        if after.is_none() {
-            return Ok(all);
-        }
-    }
+/// The ULID of the next copy: of that time, and after the last one whatever the clock said then.
+fn next_number(last: u128, now: u64, tag: u32) -> u128 {
+    let after = (last | u128::from(u32::MAX)).saturating_add(1);
+    after.max(u128::from(now) << 80) | u128::from(tag)
 }
 
 #[cfg(test)]
@@ -134,17 +224,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copys_frame_shows_every_flip_and_cut() {
-        let mut copy = MAGIC.to_vec();
-        copy.extend_from_slice(b"sealed part");
-        let hash = blake3::hash(&copy);
-        copy.extend_from_slice(hash.as_bytes());
-        assert!(is_whole(&copy));
-        for at in 0..copy.len() {
-            assert!(!is_whole(&copy[..at]));
-            let mut flipped = copy.clone();
-            flipped[at] ^= 1;
-            assert!(!is_whole(&flipped));
+    fn a_new_copy_is_the_last_by_name_also_after_a_clock_that_was_ahead() {
+        let mut last = 0;
+        for (now, tag) in [(5, 7), (5, 7), (9000, 7), (6, 7), (6, 1)] {
+            let next = next_number(last, now, tag);
+            assert!(next > last && next as u32 == tag);
+            last = next;
         }
     }
 }

@@ -12,11 +12,13 @@ mod mark;
 mod pages;
 mod plan;
 mod take_back;
+mod takeover;
 mod tidy;
 mod unknown;
 
 pub use plan::{PackPlan, Plan};
 pub use take_back::UnknownRoots;
+pub use takeover::{GenuineRoot, OldVault, TAKEOVER, Takeover};
 
 use crate::{
     catalog::{

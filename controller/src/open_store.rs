@@ -3,11 +3,12 @@
 use crate::{
     catalog::{Actor, CatalogView, Command, Queries as _, model},
     config::Store as StoreConfig,
+    copies::repair_keys,
     error::{Error, Result},
     raft::Catalog,
 };
-use holdfast_core::{ErrorKind, StoreId, VaultId};
-use holdfast_store::{Area, DirStore, MARKER, ObjectName, Store};
+use holdfast_core::{ErrorKind, StoreId};
+use holdfast_store::{Area, DirStore, MARKER, Store};
 use std::{path::Path, sync::Arc};
 
 /// Opens the configured store. It is made where nothing lies yet, unless the catalog counts on packs: then an empty directory is a disk
@@ -58,7 +59,10 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
         path,
     };
     catalog.propose(Actor::System, None, command).await?;
-    complete_keys(&view, &store).await?;
+    // A store that takes nothing still serves restores; `status` tells of it.
+    if let Err(error) = repair_keys(&view, &store).await {
+        tracing::warn!(%error, "key objects could not be put back");
+    }
     Ok(Arc::new(store))
 }
 
@@ -86,20 +90,6 @@ fn offline(path: &Path, stores: &[model::Store]) -> Error {
         path = path.display(),
     );
     Error::refused(ErrorKind::Unavailable, text)
-}
-
-/// Gives a store without any key object those that the catalog holds: with the recovery kit it must be enough to restore from.
-async fn complete_keys(view: &CatalogView, store: &DirStore) -> Result<()> {
-    if !store.list(Area::Keys, None, 1).await?.is_empty() {
-        return Ok(());
-    }
-    let vaults: Vec<VaultId> = view.vaults()?.into_iter().map(|vault| vault.id).collect();
-    for vault in vaults {
-        for (number, object) in (0..).zip(view.key_objects(vault)?) {
-            store.put(&ObjectName::key(&vault, number), object.into()).await?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::{
     certificate::Certificates,
     check::{identity, lift},
     config::Config,
-    copies::keep_copies,
+    copies::Copies,
     data::{Data, DataParts},
     duties::{Channels, Collect, Retention, Schedules, Scrub, Tell, TestRestores, Tick},
     duty::{Board, Duty, carry_out},
@@ -195,7 +195,9 @@ async fn assemble(
     };
     let collect = Collect::new(gc.clone());
     let scrub = Scrub::new(verify.clone());
+    let copies = Copies::new(catalog.clone(), Arc::clone(&store));
     let upkeep = Upkeep {
+        copies: Arc::clone(&copies),
         catalog: catalog.clone(),
         store: Arc::clone(&store),
         index,
@@ -243,7 +245,7 @@ async fn assemble(
         tokio::spawn(lose_jobs_without_agent(catalog.clone(), hub, stop.clone())),
         tokio::spawn(expire_leases(catalog.clone(), leases, stop.clone())),
         tokio::spawn(ingest.give_up_broken(stop.clone())),
-        tokio::spawn(keep_copies(catalog.clone(), store, stop.clone())),
+        tokio::spawn(copies.keep(stop.clone())),
         tokio::spawn(verify.examine_suspected(stop.clone())),
     ];
     for duty in duties {

@@ -3,8 +3,9 @@
 use crate::{
     api::maintenance::Maintenance,
     catalog::{Actor, Queries as _},
+    copies::{Copies, key_objects_in},
     error::{Error, Result},
-    gc::{Gc, GcOptions, UnknownRoots},
+    gc::{Gc, GcOptions, TAKEOVER, Takeover, UnknownRoots},
     index::ChunkIndex,
     ingest::Ingest,
     raft::Catalog,
@@ -12,7 +13,8 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use holdfast_core::{ErrorKind, RequestId, VaultId, limits};
+use holdfast_core::{ErrorKind, Name, RequestId, VaultId, limits};
+use holdfast_net::sealed;
 use holdfast_proto::v1;
 use holdfast_store::{Finished, ObjectName, Store, StoreError};
 use std::sync::Arc;
@@ -30,6 +32,8 @@ pub struct Upkeep {
     pub index: Arc<ChunkIndex>,
     /// Collects garbage.
     pub gc: Gc,
+    /// Keeps keys and copies of the catalog in the store.
+    pub copies: Arc<Copies>,
     /// Knows the reserve.
     pub ingest: Arc<Ingest>,
 }
@@ -81,6 +85,42 @@ impl Maintenance for Upkeep {
             ErrorKind::Conflict,
             format!("vault {vault} has key objects at the store that the catalog does not know"),
         ))
+    }
+
+    async fn check_vault_name(&self, vault: VaultId, name: &Name) -> Result<()> {
+        let waiting = self.gc.unknown().vaults;
+        if waiting.is_empty() || waiting.contains(&vault) || self.catalog.view().vault(vault)?.is_some() {
+            return Ok(());
+        }
+        for (other, objects) in key_objects_in(&*self.store).await? {
+            let name_in =
+                |object: &Bytes| sealed::newest_keys(&[object], &[sealed::signer(object, other)?], other)?.1;
+            if waiting.contains(&other) && objects.values().filter_map(name_in).any(|signed| signed == *name)
+            {
+                return Err(Error::refused(
+                    ErrorKind::Conflict,
+                    format!(
+                        "the store holds backups of an earlier controller in a vault {name}; {TAKEOVER}. To do without them, name another \
+                         vault: --vault NAME"
+                    ),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn copies_error(&self) -> Option<String> {
+        self.copies.error()
+    }
+
+    async fn check_recovery(&self) -> Result<v1::CheckRecoveryResponse> {
+        self.copies.check().await
+    }
+
+    async fn take_over(&self, actor: Actor, takeover: Takeover) -> Result<v1::TakeOverResponse> {
+        let taken = self.gc.take_over(actor, takeover).await?;
+        self.copies.update(true).await?;
+        Ok(taken)
     }
 
     /// A retry runs once more, which finds nothing left to do: the request's id is not needed.

@@ -17,10 +17,10 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream::BoxStream};
-use holdfast_core::SnapshotId;
+use holdfast_core::{SnapshotId, VaultId};
 use holdfast_proto::v1 as pb;
 use holdfast_store::Store;
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -51,6 +51,7 @@ impl Verify {
             let mut report = Report {
                 sender: sender.clone(),
                 summary: pb::VerifySummary::default(),
+                foreign: HashSet::new(),
             };
             let last = match self.check(read_data, &mut report).await {
                 Ok(()) => Ok(pb::VerifyStoresResponse {
@@ -78,6 +79,8 @@ impl Verify {
 struct Report {
     sender: mpsc::Sender<Result<pb::VerifyStoresResponse>>,
     summary: pb::VerifySummary,
+    /// Vaults that only the store knows, and that were named.
+    foreign: HashSet<VaultId>,
 }
 
 impl Report {

@@ -13,6 +13,7 @@ use holdfast_core::{
 use holdfast_repo::{
     ChunkRef, Entry, EntryKind, FileBuilder, PackWriter, RootTree, Sealer, Strategy, Timestamp, VaultKeys,
 };
+use holdfast_restore::journal_content;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -64,7 +65,7 @@ impl SealedFile {
         let (content, _) = builder.finish(keys)?;
         Ok(Self {
             tree: tree(name, len, about, content),
-            content: content_of(keys, len, &ids),
+            content: journal_content(keys, len, &ids),
             len,
             ids,
             about,
@@ -138,13 +139,6 @@ fn pieces_of(file: usize, len: u64) -> impl Iterator<Item = Piece> {
     })
 }
 
-/// The hash by which contents are compared, without reading anything.
-fn content_of(keys: &VaultKeys, len: u64, ids: &[ChunkId]) -> [u8; 32] {
-    let mut all = len.to_le_bytes().to_vec();
-    ids.iter().for_each(|id| all.extend_from_slice(id.as_bytes()));
-    *keys.data_id(&all).as_bytes()
-}
-
 impl Sealing {
     /// The hash by which the content of a file is compared.
     ///
@@ -157,7 +151,7 @@ impl Sealing {
             read(file, piece, &mut raw)?;
             ids.push(self.keys.data_id(&raw));
         }
-        Ok(content_of(&self.keys, file.len, &ids))
+        Ok(journal_content(&self.keys, file.len, &ids))
     }
 
     /// Seals the files and sends them; every pack is acknowledged when it returns. Blocks.
@@ -295,7 +289,7 @@ impl Run<'_> {
             let (ids, about) = (ids[from..at].to_vec(), About::of(file)?);
             sealed.push(SealedFile {
                 tree: tree(&file.name.to_string(), file.len, about, content),
-                content: content_of(keys, file.len, &ids),
+                content: journal_content(keys, file.len, &ids),
                 len: file.len,
                 ids,
                 about,
@@ -367,10 +361,10 @@ mod tests {
     fn contents_are_told_apart_by_length_and_pieces() {
         let keys = VaultKeys::from_secrets(holdfast_core::VaultId([1; 16]), [2; 32], [3; 32]);
         let ids = [ChunkId([1; 32]), ChunkId([2; 32])];
-        let one = content_of(&keys, 10, &ids);
-        assert_eq!(one, content_of(&keys, 10, &ids));
-        assert_ne!(one, content_of(&keys, 11, &ids));
-        assert_ne!(one, content_of(&keys, 10, &ids[..1]));
-        assert_ne!(one, content_of(&keys, 10, &[ids[1], ids[0]]));
+        let one = journal_content(&keys, 10, &ids);
+        assert_eq!(one, journal_content(&keys, 10, &ids));
+        assert_ne!(one, journal_content(&keys, 11, &ids));
+        assert_ne!(one, journal_content(&keys, 10, &ids[..1]));
+        assert_ne!(one, journal_content(&keys, 10, &[ids[1], ids[0]]));
     }
 }

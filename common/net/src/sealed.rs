@@ -109,6 +109,15 @@ pub fn verify_signature_only(bytes: &[u8], trusted: &[PublicKey], vault: VaultId
     parse(bytes, trusted, vault).map(|(header, _)| header)
 }
 
+/// Who signed an object of that vault, trusted or not; none when it is damaged.
+#[must_use]
+pub fn signer(bytes: &[u8], vault: VaultId) -> Option<PublicKey> {
+    let signer = PublicKey(*bytes.get(..HEADER_LEN - 4)?.last_chunk()?);
+    parse(bytes, std::slice::from_ref(&signer), vault)
+        .is_ok()
+        .then_some(signer)
+}
+
 /// The vault's keys with the highest number among some objects, and the name that was signed with them; none where no trusted
 /// admin signed any.
 #[must_use]

@@ -216,6 +216,7 @@ impl HasKind for RestoreError {
         match self {
             Self::At { source, .. } => source.hint(),
             Self::Fetch(fault) => fault.hint.clone(),
+Self::Store(error) if error.is_denied() => Some(crate::Cause::Unreadable.hint().into()),
             Self::Postgres(error) => error.hint().map(str::to_owned),
             Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) => Some(
                 "holdfastctl verify --read-data shows what else is damaged; another snapshot may have it whole".into(),

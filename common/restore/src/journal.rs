@@ -2,12 +2,20 @@
 
 use crate::{BlobOpener, ChunkReader, RestoreError, Result, Snapshot};
 use async_trait::async_trait;
-use holdfast_core::{SnapshotId, SourceRef, UnixMillis};
-use holdfast_repo::Root;
+use holdfast_core::{ChunkId, SnapshotId, SourceRef, UnixMillis};
+use holdfast_repo::{Root, VaultKeys};
 use std::{collections::BTreeMap, io::Write, sync::Arc};
 
 /// Pages opened at a time: files come in the order of their names, and so mostly page by page.
 const PAGES_HELD: usize = 64;
+
+/// The hash by which the contents of a journal's files are compared, from a file's length and its chunks.
+#[must_use]
+pub fn journal_content(keys: &VaultKeys, len: u64, ids: &[ChunkId]) -> [u8; 32] {
+    let mut all = len.to_le_bytes().to_vec();
+    ids.iter().for_each(|id| all.extend_from_slice(id.as_bytes()));
+    *keys.data_id(&all).as_bytes()
+}
 
 /// Gives the roots of pages, opened with the vault's keys.
 #[async_trait]

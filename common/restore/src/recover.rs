@@ -3,10 +3,18 @@
 //! The store is not trusted: keys count only with the signature of an admin whom the kit names, roots
 //! only with the MAC of their vault, blobs only by their ids. What fails is refused and reported.
 
+mod gaps;
+mod inventory;
+mod refused;
+mod takeover;
+
+pub use gaps::Gaps;
+pub use refused::{Cause, Refused};
+
 use crate::{ChunkReader, Journal, JournalFile, JournalRoots, RestoreError, Result, Snapshot, StoreSource};
 use async_trait::async_trait;
 use holdfast_core::{
-    ErrorKind, HasKind, SnapshotId, SourceRef, UnixMillis, VaultId,
+    Name, SnapshotId, SourceRef, UnixMillis, VaultId,
     limits::{KEY_OBJECT_MAX, LIST_PAGE, ROOT_MAX},
 };
 use holdfast_net::{
@@ -15,20 +23,22 @@ use holdfast_net::{
 };
 use holdfast_repo::{EntryKind, Root, VaultKeys};
 use holdfast_store::{Area, Listed, ObjectKind, ObjectName, Store};
+use inventory::Inventory;
 use std::{
     collections::{BTreeMap, HashMap},
     sync::Arc,
 };
 
-/// An object of the store that is not believed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refused {
-    /// Its name in the store.
-    pub object: String,
-    /// The kind of the reason.
-    pub kind: ErrorKind,
-    /// Why.
-    pub reason: String,
+/// A vault whose keys the kit opened.
+pub struct RecoveredVault {
+    /// Its newest keys.
+    pub keys: Arc<VaultKeys>,
+    /// Their number.
+    pub number: u32,
+    /// Its name as an admin signed it; of keys without one, as the copy of the catalog has it.
+    pub name: Option<Name>,
+    /// Its key objects.
+    pub objects: Vec<Vec<u8>>,
 }
 
 /// A snapshot whose root is genuine.
@@ -61,7 +71,11 @@ pub struct RecoveredSnapshot {
 /// What a store and a recovery kit give.
 pub struct Recovery {
     store: Arc<dyn Store>,
-    keys: HashMap<VaultId, (u32, Arc<VaultKeys>)>,
+    vaults: BTreeMap<VaultId, RecoveredVault>,
+    /// What the newest copy of the catalog says should be there.
+    inventory: Option<Inventory>,
+    /// Of all genuine root objects.
+    hashes: HashMap<SnapshotId, [u8; 32]>,
     roots: BTreeMap<SnapshotId, Root>,
     /// Pages of journals.
     pages: BTreeMap<SnapshotId, Root>,
@@ -76,21 +90,31 @@ impl Recovery {
     pub async fn open(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Self> {
         let mut this = Self {
             store,
-            keys: HashMap::new(),
+            vaults: BTreeMap::new(),
+            inventory: None,
+            hashes: HashMap::new(),
             roots: BTreeMap::new(),
             pages: BTreeMap::new(),
             refused: Vec::new(),
         };
-        for listed in this.list(Area::Keys).await? {
-            if let Some(ObjectKind::Key(vault, _)) = listed.name.kind() {
-                let outcome = this.key(&listed.name, vault, kit).await;
-                this.note(&listed.name, outcome);
-            }
-        }
+        this.inventory = this.newest_inventory(kit).await?;
+        let causes = this.read_keys(kit).await?;
         for listed in this.list(Area::Roots).await? {
-            if let Some(ObjectKind::Root(vault, snapshot)) = listed.name.kind() {
-                let outcome = this.root(&listed.name, vault, snapshot).await;
-                this.note(&listed.name, outcome);
+            let Some(ObjectKind::Root(vault, snapshot)) = listed.name.kind() else {
+                continue;
+            };
+            let Some(keys) = this.vaults.get(&vault).map(|vault| Arc::clone(&vault.keys)) else {
+                let cause = causes.get(&vault).copied().unwrap_or(Cause::Incomplete);
+                this.refused.push(Refused::without_key(&listed.name, cause));
+                continue;
+            };
+            if let Err(error) = this.root(&listed.name, &keys, snapshot).await {
+                let len = this
+                    .inventory
+                    .as_ref()
+                    .and_then(|inventory| inventory.root_len(snapshot));
+                let cause = Cause::of(&error, listed.len < len.unwrap_or(1));
+                this.refused.push(Refused::new(&listed.name, cause, &error));
             }
         }
         Ok(this)
@@ -132,8 +156,8 @@ impl Recovery {
                 },
             );
         };
-        let (_, keys) = self
-            .keys
+        let RecoveredVault { keys, .. } = self
+            .vaults
             .get(&root.clear.vault)
             .ok_or(RestoreError::NoSuchSnapshot(id))?;
         let source = StoreSource::open(Arc::clone(&self.store), root.clear.vault).await?;
@@ -184,61 +208,85 @@ impl Recovery {
         }
     }
 
+    /// Takes the keys of all vaults from the copy of the catalog and from their own objects; says why some of those were refused.
+    async fn read_keys(&mut self, kit: &RecoveryKit) -> Result<HashMap<VaultId, Cause>> {
+        let copied = self.inventory.iter().flat_map(|inventory| &inventory.contents);
+        let copied: HashMap<_, _> = copied
+            .map(|content| (content.vault, content.key_objects.clone()))
+            .collect();
+        for (vault, objects) in &copied {
+            for object in objects {
+                // Those from before a takeover are for another kit.
+                let _ = self.key(object, *vault, kit);
+            }
+        }
+        let mut causes = HashMap::new();
+        for listed in self.list(Area::Keys).await? {
+            let Some(ObjectKind::Key(vault, _)) = listed.name.kind() else {
+                continue;
+            };
+            let (bytes, outcome) = match self.store.get(&listed.name, KEY_OBJECT_MAX).await {
+                Ok(bytes) => (bytes.to_vec(), self.key(&bytes, vault, kit)),
+                Err(error) => (Vec::new(), Err(error.into())),
+            };
+            let Err(error) = outcome else { continue };
+            let known = copied.get(&vault).map_or(&[][..], Vec::as_slice);
+            if let Some(opened) = self.vaults.get_mut(&vault).filter(|_| known.contains(&bytes)) {
+                opened.objects.push(bytes);
+                continue;
+            }
+            let cause = match sealed::signer(&bytes, vault) {
+                Some(_) => Cause::OtherKit,
+                None => Cause::of(
+                    &error,
+                    bytes.is_empty() || known.iter().any(|object| object.starts_with(&bytes)),
+                ),
+            };
+            causes.insert(vault, cause);
+            self.refused.push(Refused::new(&listed.name, cause, &error));
+        }
+        Ok(causes)
+    }
+
     /// Takes a vault's keys from one object, if it is newer than what we have.
-    async fn key(&mut self, name: &ObjectName, vault: VaultId, kit: &RecoveryKit) -> Result<()> {
-        let bytes = self.store.get(name, KEY_OBJECT_MAX).await?;
-        let (header, plain) = sealed::open(
-            &bytes,
-            &kit.recovery_key,
-            &kit.trusted_signers()?,
-            vault,
-            SealedKind::VaultKeys,
-        )?;
+    fn key(&mut self, bytes: &[u8], vault: VaultId, kit: &RecoveryKit) -> Result<()> {
+        let trusted = kit.trusted_signers()?;
+        let (header, plain) = sealed::open(bytes, &kit.recovery_key, &trusted, vault, SealedKind::VaultKeys)?;
         let keys = VaultKeys::decode(&plain)?;
         if keys.vault() != vault {
             return Err(RestoreError::Invalid("it holds the keys of another vault"));
         }
-        if self
-            .keys
-            .get(&vault)
-            .is_none_or(|(number, _)| *number < header.number)
-        {
-            self.keys.insert(vault, (header.number, Arc::new(keys)));
+        let signed = sealed::newest_keys(&[bytes], &trusted, vault).and_then(|(_, name, _)| name);
+        let name = signed.or_else(|| self.inventory.as_ref()?.vault_name(vault));
+        let keys = Arc::new(keys);
+        let known = self.vaults.entry(vault).or_insert_with(|| RecoveredVault {
+            keys: Arc::clone(&keys),
+            number: 0,
+            name: None,
+            objects: Vec::new(),
+        });
+        if known.number <= header.number {
+            (known.keys, known.number, known.name) = (keys, header.number, name);
+        }
+        if !known.objects.iter().any(|object| object == bytes) {
+            known.objects.push(bytes.to_vec());
         }
         Ok(())
     }
 
-    async fn root(&mut self, name: &ObjectName, vault: VaultId, snapshot: SnapshotId) -> Result<()> {
-        let (_, keys) = self.keys.get(&vault).cloned().ok_or(RestoreError::Invalid(
-            "the store holds no genuine key of its vault",
-        ))?;
+    async fn root(&mut self, name: &ObjectName, keys: &VaultKeys, snapshot: SnapshotId) -> Result<()> {
         let bytes = self.store.get(name, ROOT_MAX).await?;
-        let root = Root::open(&bytes, &keys)?;
+        let root = Root::open(&bytes, keys)?;
         if root.clear.snapshot != snapshot {
             return Err(RestoreError::Invalid("it is the root of another snapshot"));
         }
+        self.hashes.insert(snapshot, Root::hash(&bytes));
         if root.clear.is_journal {
             self.pages.insert(snapshot, root);
         } else {
             self.roots.insert(snapshot, root);
         }
         Ok(())
-    }
-
-    fn note(&mut self, name: &ObjectName, outcome: Result<()>) {
-        if let Err(error) = outcome {
-            tracing::warn!(object = %name, %error, "an object of the store is refused");
-            // Whatever it is, the object is not what its name says.
-            let kind = match error.kind() {
-                ErrorKind::Invalid | ErrorKind::NotFound => ErrorKind::Denied,
-                kind => kind,
-            };
-            self.refused.push(Refused {
-                object: name.to_string(),
-                kind,
-                reason: error.to_string(),
-            });
-        }
     }
 }
 

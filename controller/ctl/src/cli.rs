@@ -1,10 +1,12 @@
 //! The command line, as clap reads it.
 
+mod disaster;
 mod fleet;
 mod restore;
 mod snapshots;
 mod watch;
 
+pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
 pub(crate) use fleet::{AddressCommand, DeleteKind};
 pub(crate) use restore::{
     Action, FilesArgs, FindArgs, RecoverArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline,
@@ -141,7 +143,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Notify(NotifyCommand),
     /// Look for problems here and in the cluster; exits with 4 when there are any.
-    Doctor(OutputArgs),
+    Doctor(DoctorArgs),
     /// Free the space of what no snapshot needs any more.
     Gc(GcArgs),
     /// Follow or stop jobs.
@@ -157,6 +159,8 @@ pub(crate) enum Command {
     Admin(AdminCommand),
     /// Restore without any controller, from a store and the recovery kit.
     Recover(RecoverArgs),
+    /// Take over the backups that an earlier controller left in this one's store, with the old recovery kit.
+    Takeover(TakeoverArgs),
     /// Write what makes a shell complete commands and options: `source <(holdfastctl completion bash)`.
     Completion {
         /// The shell.

@@ -26,6 +26,7 @@ mod retention;
 mod run_notes;
 mod snapshot;
 mod status;
+mod takeover;
 mod token;
 mod verify;
 
@@ -54,7 +55,14 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Admin(AdminCommand::Renew(args)) => {
             admin::renew(context::directory(config_dir)?, &args).await
         }
-        Command::Doctor(args) => doctor::run(context::directory(config_dir)?, args.output).await,
+        Command::Doctor(args) => {
+            doctor::run(
+                context::directory(config_dir)?,
+                args.kit.as_deref(),
+                args.output.output,
+            )
+            .await
+        }
         Command::Recover(args) => recover::run(&args).await,
         Command::Completion { shell } => manual::completion(shell),
         Command::Man(args) => manual::man(&args),
@@ -197,6 +205,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Notify(NotifyCommand::Test { channel, output }) => {
             notify::test(&connect(config_dir).await?, channel.as_ref(), output.output).await
         }
+        Command::Takeover(args) => takeover::run(&connect(config_dir).await?, &args).await,
         Command::Gc(args) => gc::run(&connect(config_dir).await?, &args).await,
         Command::Job(JobCommand::Cancel { job, output }) => {
             job::cancel(&connect(config_dir).await?, &job, output.output).await

@@ -6,6 +6,7 @@ mod lists;
 mod policies;
 mod renewal;
 mod status;
+mod takeover;
 mod vaults;
 
 use super::{
@@ -79,6 +80,7 @@ impl Control {
         }
         let (vault, name) = (id(&vault)?, name_of(&name)?);
         vaults::check(&self.catalog.read().await?, vault, &name, &key_object)?;
+        self.maintenance.check_vault_name(vault, &name).await?;
         self.maintenance.keep_key_object(vault, &key_object).await?;
         let command = Command::PutVault {
             vault,
@@ -372,6 +374,15 @@ macro_rules! control_service {
                 answer.map(Response::new).map_err(|error| to_status(&error))
             }
 
+            async fn take_over(
+                &self,
+                request: Request<tonic::Streaming<v1::TakeOverRequest>>,
+            ) -> Result<Response<v1::TakeOverResponse>, Status> {
+                let actor = admin(&request)?;
+                let answer = Self::take_over(self, actor, request.into_inner()).await;
+                answer.map(Response::new).map_err(|error| to_status(&error))
+            }
+
             async fn watch_job(
                 &self,
                 request: Request<v1::WatchJobRequest>,
@@ -427,6 +438,7 @@ control_service! {
     accept_change: AcceptChangeRequest -> AcceptChangeResponse;
     test_channels: TestChannelsRequest -> TestChannelsResponse;
     list_tasks: ListTasksRequest -> ListTasksResponse;
+    check_recovery: CheckRecoveryRequest -> CheckRecoveryResponse;
     gc: GcRequest -> GcResponse;
     begin_renewal: BeginRenewalRequest -> BeginRenewalResponse;
 }

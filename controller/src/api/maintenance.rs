@@ -1,9 +1,13 @@
 //! What operators ask of the stores: their state, collection of garbage, verification.
 
-use crate::{catalog::Actor, error::Result, gc::UnknownRoots};
+use crate::{
+    catalog::Actor,
+    error::Result,
+    gc::{Takeover, UnknownRoots},
+};
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use holdfast_core::{RequestId, VaultId};
+use holdfast_core::{Name, RequestId, VaultId};
 use holdfast_proto::v1;
 
 /// The stores and what keeps them in order.
@@ -19,6 +23,23 @@ pub trait Maintenance: Send + Sync {
     /// # Errors
     /// Those of the stores.
     async fn keep_key_object(&self, vault: VaultId, object: &Bytes) -> Result<()>;
+    /// Refuses a new vault under the name of one that waits in the store to be taken over.
+    ///
+    /// # Errors
+    /// `Conflict`; those of the stores.
+    async fn check_vault_name(&self, vault: VaultId, name: &Name) -> Result<()>;
+    /// Why keys and copies of the catalog cannot be kept in the stores, if they cannot.
+    fn copies_error(&self) -> Option<String>;
+    /// Looks whether a store and the recovery kit would bring everything back, and puts back what the catalog has.
+    ///
+    /// # Errors
+    /// Those of the stores.
+    async fn check_recovery(&self) -> Result<v1::CheckRecoveryResponse>;
+    /// Takes backups into the catalog that an earlier controller left in the store.
+    ///
+    /// # Errors
+    /// `Conflict` while backups or a collection run.
+    async fn take_over(&self, actor: Actor, takeover: Takeover) -> Result<v1::TakeOverResponse>;
     /// Collects garbage, or says what it would do.
     ///
     /// # Errors

@@ -23,6 +23,7 @@ mod snapshots;
 mod sources;
 mod tails;
 mod taken_back;
+mod takeover;
 mod test_restores;
 mod tokens;
 
@@ -329,6 +330,18 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             }
         }
         Command::GiveUpTails { source, agent, marks } => tails::give_up(cx, source, agent, marks),
+        Command::TakeOverSource {
+            agent,
+            is_retired,
+            source,
+            policy,
+        } => takeover::source(cx, (agent, *is_retired), source, policy.as_ref()),
+        Command::TakeOverPage {
+            source,
+            vault,
+            at,
+            page,
+        } => takeover::page(cx, source, *vault, *at, page),
         Command::TakeBackPacks { packs } => taken_back::packs(cx, packs),
         Command::TakeBackSnapshot {
             as_of_index,

@@ -1,8 +1,9 @@
 //! What can be asked of the catalog, and what it answers. Each command is one Raft entry.
 
 use super::model::{
-    Admin, AdminKey, FilesSpec, Job, JobOutcome, JobWork, JournalOutcome, Meta, PolicyChange, PostgresSpec,
-    Problem, RunStats, Scrub, Session, Snapshot, Token, TokenRole, Told, WalRange, is_zero,
+    Admin, AdminKey, Agent, FilesSpec, Job, JobOutcome, JobWork, JournalOutcome, Meta, PolicyChange,
+    PostgresSpec, Problem, RunStats, Scrub, Session, Snapshot, Source, Token, TokenRole, Told, WalRange,
+    is_zero,
 };
 use holdfast_core::{
     ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
@@ -361,6 +362,21 @@ pub enum Command {
     TakeBackSnapshot {
         as_of_index: u64,
         snapshot: Box<Snapshot>,
+    },
+    /// Makes a source of an earlier controller known, and its host; what is known already stays as it is. Refused where a host of that
+    /// name has another vault.
+    TakeOverSource {
+        agent: Box<Agent>,
+        is_retired: bool,
+        source: Box<Source>,
+        policy: Option<Name>,
+    },
+    /// Keeps the files of a page that an earlier controller kept at that time.
+    TakeOverPage {
+        source: SourceRef,
+        vault: VaultId,
+        at: UnixMillis,
+        page: NewPage,
     },
     /// Hides a snapshot; its content stays until the undo period is over.
     DeleteSnapshot { snapshot: SnapshotId, undo_ms: u64 },

@@ -240,6 +240,30 @@ pub struct Source {
 }
 
 impl Source {
+    /// One without settings and without history.
+    #[must_use]
+    pub fn new(source: SourceRef, now: UnixMillis) -> Self {
+        Self {
+            source,
+            document: String::new(),
+            files: None,
+            postgres: None,
+            limits: HostLimits::default(),
+            created_at: now,
+            changed_at: now,
+            next_sequence: 1,
+            latest: None,
+            latest_at: 0,
+            snapshots: 0,
+            active_job: None,
+            open_session: None,
+            tried_at: 0,
+            journal: None,
+            system_id: None,
+            last_test: None,
+        }
+    }
+
     /// The agents that may write to it: its own, then its members.
     pub fn agents(&self) -> impl Iterator<Item = &Name> {
         let members = self.postgres.iter().flat_map(|spec| &spec.members);

@@ -17,7 +17,7 @@ use crate::{
     error::{Error, Result},
     index::sync,
 };
-use holdfast_core::{ErrorKind, HasKind, JobId, PackId, SourceRef, limits};
+use holdfast_core::{ErrorKind, HasKind, JobId, PackId, SourceRef, VaultId, limits};
 use holdfast_repo::{
     Links, Root, RootClear,
     pack::{HEADER_LEN, pack_vault},
@@ -35,13 +35,15 @@ pub struct UnknownRoots {
     pub count: u64,
     /// Of which sources, some of them.
     pub sources: Vec<SourceRef>,
+    /// Their vaults, where the catalog does not know those either.
+    pub vaults: BTreeSet<VaultId>,
 }
 
 /// A root as it lies in the store.
-struct Found {
-    root: RootClear,
-    hash: [u8; 32],
-    len: u64,
+pub(super) struct Found {
+    pub root: RootClear,
+    pub hash: [u8; 32],
+    pub len: u64,
 }
 
 impl Gc {
@@ -78,9 +80,24 @@ impl Gc {
                 left.insert(found.root.source.clone());
             }
         }
-        let count = self.count_unknown(&view, &unknown).await?;
+        self.note_unknown(&view, &unknown, left).await
+    }
+
+    /// Remembers for `status` what is still unknown of these roots.
+    pub(super) async fn note_unknown(
+        &self,
+        view: &CatalogView,
+        unknown: &[RootId],
+        left: BTreeSet<SourceRef>,
+    ) -> Result<()> {
+        let mut vaults: BTreeSet<VaultId> = unknown.iter().map(|root| root.0).collect();
+        for known in view.vaults()? {
+            vaults.remove(&known.id);
+        }
+        let count = self.count_unknown(view, unknown).await?;
         *self.unknown.lock() = UnknownRoots {
             count,
+            vaults,
             sources: left.into_iter().take(SOURCES_NAMED).collect(),
         };
         Ok(())
@@ -154,6 +171,10 @@ impl Gc {
     async fn read_roots(&self, view: &CatalogView, roots: &[RootId]) -> Result<Vec<Found>> {
         let mut found = Vec::new();
         for id in roots {
+            // Those wait for a takeover.
+            if view.vault(id.0)?.is_none() {
+                continue;
+            }
             let name = name(id);
             let bytes = match self.store.get(&name, limits::ROOT_MAX).await {
                 Ok(bytes) => bytes,
@@ -180,7 +201,7 @@ impl Gc {
         Ok(found)
     }
 
-    async fn is_whole(&self, root: &RootClear, parent: Option<&Links>) -> Result<bool> {
+    pub(super) async fn is_whole(&self, root: &RootClear, parent: Option<&Links>) -> Result<bool> {
         let reader = LinkReader {
             store: self.store.clone(),
             index: self.index.clone(),
@@ -190,7 +211,7 @@ impl Gc {
     }
 
     /// Registers the packs of known vaults that only the store knows; garbage among them goes with the next collection.
-    async fn register_found_packs(&self, view: &CatalogView) -> Result<()> {
+    pub(super) async fn register_found_packs(&self, view: &CatalogView) -> Result<()> {
         let mut found = Vec::new();
         let mut after = None;
         loop {
@@ -244,10 +265,10 @@ impl Gc {
         Ok(())
     }
 
-    /// Says whether the catalog took it.
-    async fn propose(&self, found: &Found) -> Result<bool> {
+    /// The record of a snapshot of which only the root is known.
+    pub(super) fn record_of(&self, found: &Found) -> Result<Snapshot> {
         let Found { root, hash, len } = found;
-        let snapshot = Snapshot {
+        Ok(Snapshot {
             id: root.snapshot,
             source: root.source.clone(),
             vault: root.vault,
@@ -281,7 +302,12 @@ impl Gc {
             unused_excludes: Vec::new(),
             wal: None,
             last_test: None,
-        };
+        })
+    }
+
+    /// Says whether the catalog took it.
+    async fn propose(&self, found: &Found) -> Result<bool> {
+        let (root, snapshot) = (&found.root, self.record_of(found)?);
         let command = Command::TakeBackSnapshot {
             as_of_index: self.catalog.view().applied_index(),
             snapshot: Box::new(snapshot),

@@ -5,6 +5,7 @@ use crate::{
     api::fleet::DOUBLE_HINT,
     catalog::{CatalogView, Queries as _},
     error::Result,
+    gc::TAKEOVER,
 };
 use holdfast_core::UnixMillis;
 use holdfast_policy::words;
@@ -32,7 +33,19 @@ impl Health {
         self.stores(view, now, report)?;
         let concerns = &mut report.concerns;
         let unknown = self.maintenance.unknown_roots();
-        if unknown.count > 0 {
+        if let Some(error) = self.maintenance.copies_error() {
+            let text = format!(
+                "the keys and the catalog's copy, which recovery without a controller needs, cannot be kept in the store: {error}"
+            );
+            concerns.push(Concern::new("copies", "", text).broken());
+        }
+        if !unknown.vaults.is_empty() {
+            let text = format!(
+                "the store holds {} snapshots or pages of archived WAL that an earlier controller left; they stay as they are",
+                unknown.count
+            );
+            concerns.push(Concern::new("unknown", "", text).helps(TAKEOVER));
+        } else if unknown.count > 0 {
             let sources: Vec<String> = unknown.sources.iter().map(ToString::to_string).collect();
             let of = if sources.is_empty() {
                 String::new()

@@ -6,17 +6,22 @@ use crate::{
         CatalogView, Queries,
         model::{JournalPage, Snapshot, SnapshotState},
     },
-    copies,
     data::{page_object, root_object},
     error::{Error, Result},
+    gc::TAKEOVER,
 };
 use holdfast_core::{ErrorKind, HasKind, VaultId, limits};
-use holdfast_net::{keys::PublicKey, sealed::verify_signature_only};
-use holdfast_repo::{RepoError, RootClear};
+use holdfast_net::{
+    catalog_copy::{self, COPY_MAX},
+    keys::PublicKey,
+    sealed::verify_signature_only,
+};
+use holdfast_repo::{
+    RepoError, RootClear,
+    pack::{HEADER_LEN, pack_vault},
+};
 use holdfast_store::{Area, ObjectKind, ObjectName};
 
-/// Longest catalog copy that is read.
-const COPY_MAX: usize = 1 << 30;
 /// How often, and at what pause, it is looked whether a page is appended that lies in the store already.
 const PENDING_LOOKS: usize = 20;
 const PENDING_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
@@ -139,7 +144,10 @@ impl Verify {
                         continue;
                     }
                 };
-                if let Err(error) = verify_signature_only(&bytes, &admins, vault.id) {
+                // The catalog also has those from before a takeover, which other admins signed.
+                if !wanted.iter().any(|object| *object == bytes)
+                    && let Err(error) = verify_signature_only(&bytes, &admins, vault.id)
+                {
                     report.finding(name.as_str(), &error.to_string(), &[]).await?;
                 }
                 if let Some(at) = wanted.iter().position(|object| *object == bytes) {
@@ -148,8 +156,8 @@ impl Verify {
             }
             for (number, _) in found.iter().enumerate().filter(|(_, found)| !**found) {
                 let name = format!("keys/{}/{number}", vault.id);
-                let text = "this key object of the catalog is not in the store: the vault could not be recovered \
-                            without controllers";
+                let text =
+                    "this key object of the catalog is not in the store: `holdfastctl doctor` puts it back";
                 report.finding(&name, text, &[]).await?;
             }
         }
@@ -191,9 +199,8 @@ impl Verify {
             for listed in page {
                 report.summary.objects += 1;
                 let text = match self.store.get(&listed.name, COPY_MAX).await {
-                    Ok(bytes) if copies::is_whole(&bytes) => continue,
-                    Ok(_) => "it is damaged: its hash is wrong; a new copy is written with the next snapshot"
-                        .to_owned(),
+                    Ok(bytes) if catalog_copy::is_whole(&bytes) => continue,
+                    Ok(_) => "it is damaged: its hash is wrong; `holdfastctl doctor` replaces it".to_owned(),
                     // Older copies are removed as new ones are written.
                     Err(error) if error.kind() == ErrorKind::NotFound => continue,
                     Err(error) => problem(error.into())?,
@@ -241,6 +248,23 @@ impl Verify {
         Ok(false)
     }
 
+    /// The vault of an object, if the catalog does not know it.
+    async fn foreign_vault(&self, name: &ObjectName) -> Result<Option<VaultId>> {
+        let view = self.catalog.view();
+        let vault = match name.kind() {
+            Some(ObjectKind::Root(vault, _) | ObjectKind::Key(vault, _)) => Some(vault),
+            Some(ObjectKind::Pack(id)) if !view.pack_exists(id)? => {
+                let header = self.store.get_range(name, 0, HEADER_LEN).await;
+                header.ok().and_then(|header| pack_vault(&header).ok())
+            }
+            _ => None,
+        };
+        Ok(match vault {
+            Some(vault) if view.vault(vault)?.is_none() => Some(vault),
+            _ => None,
+        })
+    }
+
     /// Names objects of an area that nothing refers to.
     pub(super) async fn unknown(
         &self,
@@ -254,7 +278,14 @@ impl Verify {
             let Some(last) = page.last() else { return Ok(()) };
             after = Some(last.name.clone());
             for listed in page {
-                if !self.is_known_soon(&listed.name, &is_known).await? {
+                if let Some(vault) = self.foreign_vault(&listed.name).await? {
+                    if report.foreign.insert(vault) {
+                        let text = format!(
+                            "it belongs to vault {vault}, which an earlier controller left here; {TAKEOVER}"
+                        );
+                        report.finding(listed.name.as_str(), &text, &[]).await?;
+                    }
+                } else if !self.is_known_soon(&listed.name, &is_known).await? {
                     let text = if area == Area::Roots {
                         "the catalog does not know it: an interrupted run left it, or it is a snapshot or WAL from before the controller \
                          was brought back in an older state; see `holdfastctl status`"

@@ -141,7 +141,7 @@ async fn damaged_and_lost_key_objects_are_found() {
 async fn damaged_catalog_copies_and_what_nobody_knows_are_found() {
     let (world, ..) = world().await;
     let copy = ObjectName::catalog([5; 16]);
-    let mut body = crate::copies::MAGIC.to_vec();
+    let mut body = holdfast_net::catalog_copy::MAGIC.to_vec();
     body.extend_from_slice(b"sealed");
     body.extend_from_slice(blake3::hash(&body).as_bytes());
     world.store.put(&copy, body.into()).await.unwrap();

@@ -93,6 +93,7 @@ async fn operators_calls(connection: Connection, codes: &[Code]) -> Vec<String> 
         delete_snapshot: DeleteSnapshotRequest,
         undelete_snapshot: UndeleteSnapshotRequest,
         gc: GcRequest,
+        check_recovery: CheckRecoveryRequest,
         verify_stores: VerifyStoresRequest,
     )
 }

@@ -94,6 +94,8 @@ fn every_flip_in_the_store_is_found_and_no_wrong_byte_comes_back() {
     scenario.change();
     let second = scenario.backup();
     let store = scenario.cluster.store_dir();
+    // By its end the copies of the catalog are written.
+    let _ = scenario.cluster.ctl(["doctor"]).ok();
     // One kind after the other: packs are many, and roots and keys matter as much.
     let mut kinds: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
     for path in files(&store) {

@@ -30,6 +30,7 @@ mod no_secret_leaks;
 mod nobody_else_reads;
 mod nothing_reachable_is_deleted;
 mod old_or_new_is_whole;
+mod one_store_and_the_kit;
 mod one_trace;
 mod postgres_agent_restore;
 mod postgres_backup;

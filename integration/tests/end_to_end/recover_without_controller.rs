@@ -127,7 +127,8 @@ fn roots_and_keys_of_another_cluster_are_refused() {
     try_it(&ids[1]);
     replace(&ours, &good);
 
-    // A key object that another cluster's admin signed.
+    // A key object that another cluster's admin signed, and no copy of ours.
+    fs::remove_dir_all(store.join("catalog")).unwrap();
     let our_keys = files(&store.join("keys"));
     let their_key = fs::read(&files(&other.cluster.store_dir().join("keys"))[0]).unwrap();
     let good_keys: Vec<_> = our_keys.iter().map(|path| fs::read(path).unwrap()).collect();

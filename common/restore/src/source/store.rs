@@ -26,6 +26,8 @@ pub struct StoreSource {
     /// pack's directory hides a blob that still lies there.
     salvaged: OnceCell<Index>,
     damaged: usize,
+    /// A pack that this user may not read.
+    denied: Option<PackId>,
 }
 
 /// Where one blob lies. Packs are numbered, so that a location takes 12 bytes instead of 40.
@@ -85,6 +87,16 @@ impl StoreSource {
                 _ => None,
             }));
         }
+        Self::of_packs(store, vault, packs).await
+    }
+
+    /// The same among these packs, each with its length.
+    pub(crate) async fn of_packs(
+        store: Arc<dyn Store>,
+        vault: VaultId,
+        packs: Vec<(PackId, u64)>,
+    ) -> Result<Self> {
+        let mut denied = None;
         let mut index = Index::default();
         let mut damaged = 0;
         let mut read = stream::iter(packs.iter().copied().enumerate())
@@ -102,6 +114,7 @@ impl StoreSource {
                     index.add(at, &directory.entries);
                 }
                 Contents::Foreign => {}
+                Contents::Denied => denied = Some(id),
             }
         }
         drop(read);
@@ -111,6 +124,7 @@ impl StoreSource {
             index,
             salvaged: OnceCell::new(),
             damaged,
+            denied,
         })
     }
 
@@ -124,6 +138,17 @@ impl StoreSource {
     #[must_use]
     pub fn blobs(&self) -> usize {
         self.index.first.len()
+    }
+
+    /// Whether a pack lists that blob. An error where one that may not be read could.
+    pub(crate) async fn has(&self, id: &ChunkId) -> Result<bool> {
+        let has = self.index.first.contains_key(id);
+        if let Some(pack) = self.denied.filter(|_| !has) {
+            self.store
+                .get_range(&ObjectName::pack(&pack), 0, HEADER_LEN)
+                .await?;
+        }
+        Ok(has)
     }
 
     async fn salvaged(&self) -> &Index {
@@ -152,6 +177,8 @@ impl StoreSource {
         if let Some(found) = self.read_from(&self.index, id, bad).await {
             return Ok(Some(found));
         }
+        // What may not be read is not missing.
+        self.has(&id).await?;
         Ok(self.read_from(self.salvaged().await, id, bad).await)
     }
 
@@ -286,6 +313,7 @@ enum Contents {
     Whole(PackDirectory),
     Salvaged(PackDirectory),
     Foreign,
+    Denied,
 }
 
 /// What a pack's directory lists, or what can be found without it.
@@ -293,6 +321,7 @@ async fn directory(store: &dyn Store, id: PackId, len: u64, vault: VaultId) -> R
     match listed(store, id, len, vault).await {
         Ok(Some(directory)) => Ok(Contents::Whole(directory)),
         Ok(None) => Ok(Contents::Foreign),
+        Err(RestoreError::Store(error)) if error.is_denied() => Ok(Contents::Denied),
         Err(RestoreError::Store(error @ StoreError::Offline { .. })) => Err(error.into()),
         Err(error) => {
             tracing::warn!(pack = %id, %error, "a pack's directory is damaged");

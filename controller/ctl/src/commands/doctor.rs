@@ -1,5 +1,7 @@
 //! `doctor`: looks for problems, first here, then in the cluster.
 
+mod recovery;
+
 use super::{
     certificates::{self, Certificate},
     get, status,
@@ -15,7 +17,10 @@ use crate::{
 use holdfast_core::{Clock as _, ErrorKind, SourceRef, SystemClock};
 use holdfast_net::{Fault, sealed};
 use serde::Serialize;
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 /// Clocks further apart than this make leases and times hard to understand.
 const SKEW_MAX_MILLIS: u64 = 10_000;
@@ -76,7 +81,7 @@ impl Checks {
     }
 }
 
-pub(super) async fn run(config_dir: PathBuf, format: Format) -> Result<()> {
+pub(super) async fn run(config_dir: PathBuf, kit: Option<&Path>, format: Format) -> Result<()> {
     let mut checks = Checks::default();
     if let Some(context) = local(config_dir, &mut checks) {
         match Cluster::connect(context).await {
@@ -84,6 +89,10 @@ pub(super) async fn run(config_dir: PathBuf, format: Format) -> Result<()> {
                 checks.good("connection", cluster.context.addresses.join(", "));
                 if let Err(fault) = remote(&cluster, &mut checks).await {
                     checks.fault("cluster", &fault, "look at the controller's log");
+                }
+                recovery::store(&cluster, &mut checks).await;
+                if let Some(kit) = kit {
+                    recovery::kit(&cluster, kit, &mut checks).await;
                 }
             }
             Err(fault) => checks.fault(
@@ -290,7 +299,9 @@ mod tests {
     #[tokio::test]
     async fn a_missing_context_is_a_finding() {
         let dir = tempfile::tempdir().unwrap();
-        let fault = run(dir.path().join("none"), Format::Json).await.unwrap_err();
+        let fault = run(dir.path().join("none"), None, Format::Json)
+            .await
+            .unwrap_err();
         assert_eq!(fault.kind, ErrorKind::Findings);
     }
 
@@ -299,7 +310,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let context = crate::context::tests::context(dir.path());
         context.save().unwrap();
-        let fault = run(context.dir, Format::Table).await.unwrap_err();
+        let fault = run(context.dir, None, Format::Table).await.unwrap_err();
         assert_eq!(fault.kind, ErrorKind::Findings);
     }
 

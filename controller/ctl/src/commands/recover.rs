@@ -1,19 +1,21 @@
 //! `recover`: everything back from one store and the recovery kit, with no controller.
 
+pub(super) mod findings;
+
 use super::restore;
 use crate::{
     cli::RecoverArgs,
     error::{Result, fault, invalid, lift},
-    output::{self, Format, Row, bytes, count_of, short_time, time},
+    output::{self, Format, Row, bytes, short_time, time},
 };
-use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, VaultId, message};
+use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, VaultId, message};
 use holdfast_net::{Fault, kit::RecoveryKit};
 use holdfast_restore::{
-    RecoveredSnapshot, Recovery,
+    Cause, RecoveredSnapshot, Recovery,
     postgres::{RecoverTo, RecoveryTarget},
     shown,
 };
-use holdfast_store::{DirStore, MARKER, StoreError};
+use holdfast_store::{DirStore, MARKER, Store as _, StoreError};
 use serde::Serialize;
 use std::{
     path::{Path, PathBuf},
@@ -30,6 +32,8 @@ struct RecoveredRow {
     source: SourceRef,
     sequence: u64,
     partial: bool,
+    /// The store lacks some of its content.
+    incomplete: bool,
     vault: VaultId,
     started_at: Option<String>,
     finished_at: Option<String>,
@@ -61,6 +65,7 @@ impl From<RecoveredSnapshot> for RecoveredRow {
             source,
             sequence,
             partial,
+            incomplete: false,
             vault,
             started_at: time(started_at),
             finished_at: time(finished_at),
@@ -86,11 +91,12 @@ impl Row for RecoveredRow {
 
     fn cells(&self) -> Vec<String> {
         let partial = if self.partial { ", partial" } else { "" };
+        let incomplete = if self.incomplete { ", incomplete" } else { "" };
         vec![
             self.id.to_string(),
             self.source.to_string(),
             self.sequence.to_string(),
-            format!("{}{partial}", short_time(self.finished_millis)),
+            format!("{}{partial}{incomplete}", short_time(self.finished_millis)),
             bytes(self.bytes),
             self.files.to_string(),
             self.paths.join(", "),
@@ -101,20 +107,18 @@ impl Row for RecoveredRow {
 }
 
 pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
-    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    let path = location(&args.from)?;
-    let store = DirStore::open_read_only(&path).map_err(|error| no_store(&path, error))?;
-    let recovery = Recovery::open(Arc::new(store), &kit).await.map_err(lift)?;
-    for refused in recovery.refused() {
-        message!("warning: {} is refused: {}", refused.object, refused.reason);
-    }
+    let (recovery, _) = open(&args.from, &args.kit).await?;
     match (&args.snapshot, &args.to) {
         (Some(snapshot), Some(to)) => {
             let wanted = snapshot.parse().map_err(|e| {
                 invalid(format!("{snapshot:?} is not a snapshot id ({e})"))
                     .with_hint("holdfastctl recover --from STORE --kit FILE --list")
             })?;
-            let found = recovery.snapshot(wanted).await.map_err(lift)?;
+            let found = recovery
+                .snapshot(wanted)
+                .await
+                .map_err(|error| findings::explain(&recovery, wanted, lift(error)))?;
+            findings::warn_gaps(&recovery.missing_roots(), Some(&found.root().clear.source));
             let asked = restore::recovery::asked(&args.target)?;
             let recover_to = match asked.or_else(|| restore::recovery::implied(&args.target)) {
                 Some(target) => Some(RecoverTo {
@@ -157,28 +161,42 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
             };
             restore::here(&found, &plan, args.output.output).await
         }
-        _ => list(&recovery, args.output.output),
+        _ => list(&recovery, args.output.output).await,
     }
 }
 
-fn list(recovery: &Recovery, format: Format) -> Result<()> {
-    let rows: Vec<RecoveredRow> = recovery.snapshots().into_iter().map(RecoveredRow::from).collect();
-    output::print(&output::rows(&rows, format)?)?;
-    match recovery.refused().len() {
-        0 => Ok(()),
-        count => Err(fault(
-            ErrorKind::Findings,
-            format!(
-                "{} of the store forged or damaged",
-                count_of(count as u64, "object")
-            ),
-        )
-        .with_hint("what is listed above is genuine; look for the rest at another site")),
+/// Opens a store with a kit, and warns of what cannot be used.
+pub(super) async fn open(from: &str, kit: &Path) -> Result<(Recovery, StoreId)> {
+    let kit = RecoveryKit::load(kit).map_err(lift)?;
+    let path = location(from)?;
+    let store = DirStore::open_read_only(&path).map_err(|error| no_store(&path, error))?;
+    let id = store.id();
+    let recovery = Recovery::open(Arc::new(store), &kit).await.map_err(lift)?;
+    findings::warn_refused(recovery.refused());
+    Ok((recovery, id))
+}
+
+async fn list(recovery: &Recovery, format: Format) -> Result<()> {
+    let gaps = recovery.gaps().await;
+    let mut rows: Vec<RecoveredRow> = recovery.snapshots().into_iter().map(RecoveredRow::from).collect();
+    for row in &mut rows {
+        row.incomplete = gaps.as_ref().is_ok_and(|gaps| gaps.incomplete.contains(&row.id));
     }
+    output::print(&output::rows(&rows, format)?)?;
+    if let Some(at) = recovery.catalog_time() {
+        message!(
+            "note: the newest copy of the catalog in this store is of {}",
+            short_time(at)
+        );
+    }
+    findings::verdict(recovery.refused(), &gaps.map_err(lift)?)
 }
 
 /// What there is in the place of a store: a disk that is not mounted, and a directory above or below the right one, look alike to it.
 fn no_store(path: &Path, error: StoreError) -> Fault {
+    if error.is_denied() {
+        return lift(error).with_hint(Cause::Unreadable.hint());
+    }
     let Ok(path) = std::path::absolute(path) else {
         return lift(error);
     };
@@ -201,6 +219,9 @@ fn no_store(path: &Path, error: StoreError) -> Fault {
             "there is a store in {}: give that as --from",
             store.display()
         )),
+None if path.join("packs").is_dir() => lift(error).with_hint(format!(
+"if this is a copy that ended early, or only that file is lost, write {MARKER} there with the two lines `version = 1` and \
+             `id = \"{}\"`", StoreId::generate())),
         None => lift(error),
     }
 }

@@ -174,6 +174,8 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::CloseSession { session, .. } => ("session.close", session.to_string()),
         Command::ExpireSession { session, .. } => ("session.expire", session.to_string()),
         Command::RegisterPacks { packs, .. } => ("pack.register", packs.len().to_string()),
+        Command::TakeOverSource { source, .. } => ("source.take-over", source.source.to_string()),
+        Command::TakeOverPage { page, .. } => ("journal.take-over", page.id.to_string()),
         Command::TakeBackPacks { packs } => ("pack.take-back", packs.len().to_string()),
         Command::TakeBackSnapshot { snapshot, .. } => (
             "snapshot.take-back",

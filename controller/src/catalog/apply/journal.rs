@@ -104,7 +104,8 @@ pub(super) fn bind(
     system_id: u64,
     may_rebind: bool,
 ) -> Outcome<()> {
-    if journal.next_page == 1 && may_rebind {
+    // 0: it was taken over without a copy of its catalog.
+    if (journal.next_page == 1 && may_rebind) || journal.system_id == 0 {
         journal.system_id = system_id;
     }
     if journal.system_id != system_id {
@@ -254,7 +255,7 @@ fn check<R: Read>(
 }
 
 /// What servers call files of their WAL, and nothing that could be a path.
-fn is_name(name: &str) -> bool {
+pub(super) fn is_name(name: &str) -> bool {
     (1..=limits::JOURNAL_NAME_MAX).contains(&name.len())
         && !name.starts_with('.')
         && name

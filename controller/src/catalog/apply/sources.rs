@@ -66,25 +66,7 @@ pub(super) fn put<R: Read>(
     }
     let before = cx.txn.source(name)?;
     let created = before.is_none();
-    let mut source = before.unwrap_or_else(|| Source {
-        source: name.clone(),
-        document: String::new(),
-        files: None,
-        postgres: None,
-        limits: HostLimits::default(),
-        created_at: cx.now,
-        changed_at: cx.now,
-        next_sequence: 1,
-        latest: None,
-        latest_at: 0,
-        snapshots: 0,
-        active_job: None,
-        open_session: None,
-        tried_at: 0,
-        journal: None,
-        system_id: None,
-        last_test: None,
-    });
+    let mut source = before.unwrap_or_else(|| Source::new(name.clone(), cx.now));
     let changed = created
         || source.document != document
         || source.files != *files

@@ -1,0 +1,99 @@
+//! What recovery reads of a copy of the catalog: what the store should hold, and the key objects once more.
+
+use super::{Cause, Recovery, Refused};
+use crate::{RestoreError, Result};
+use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis, VaultId};
+use holdfast_net::{
+    catalog_copy::{self, COPY_MAX},
+    kit::RecoveryKit,
+};
+use holdfast_store::Area;
+use serde::Deserialize;
+
+/// Some of the records that controllers write. Version 1 has no time, contents or pages.
+#[derive(Deserialize)]
+pub(super) struct Inventory {
+    #[serde(default)]
+    pub written_at: UnixMillis,
+    vaults: Vec<VaultRecord>,
+    pub snapshots: Vec<SnapshotRecord>,
+    #[serde(default)]
+    pub contents: Vec<VaultContent>,
+    /// Pages that hold the archived WAL of each source.
+    #[serde(default)]
+    pub pages: Vec<(SourceRef, Vec<SnapshotId>)>,
+    /// All records, as they were sealed.
+    #[serde(skip)]
+    pub records: Vec<u8>,
+}
+
+#[derive(Deserialize)]
+struct VaultRecord {
+    id: VaultId,
+    name: Name,
+}
+
+#[derive(Deserialize)]
+pub(super) struct SnapshotRecord {
+    pub id: SnapshotId,
+    pub source: SourceRef,
+    pub sequence: u64,
+    pub finished_at: UnixMillis,
+    pub deleted_at: UnixMillis,
+    root_len: u64,
+}
+
+#[derive(Deserialize)]
+pub(super) struct VaultContent {
+    pub vault: VaultId,
+    pub key_objects: Vec<Vec<u8>>,
+    /// By `catalog_copy::pack_mark`.
+    pub packs: Vec<u64>,
+}
+
+impl Inventory {
+    pub(super) fn root_len(&self, id: SnapshotId) -> Option<u64> {
+        self.snapshots
+            .iter()
+            .find(|record| record.id == id)
+            .map(|record| record.root_len)
+    }
+
+    pub(super) fn vault_name(&self, id: VaultId) -> Option<Name> {
+        self.vaults
+            .iter()
+            .find(|record| record.id == id)
+            .map(|record| record.name.clone())
+    }
+}
+
+impl Recovery {
+    /// The newest copy that the kit opens.
+    pub(super) async fn newest_inventory(&mut self, kit: &RecoveryKit) -> Result<Option<Inventory>> {
+        // No restore depends on a copy, so that it goes on where none can be listed.
+        let copies = match self.list(Area::Catalog).await {
+            Err(RestoreError::Store(error)) if error.is_denied() => return Err(error.into()),
+            copies => copies.unwrap_or_default(),
+        };
+        for listed in copies.iter().rev() {
+            let bytes = match self.store.get(&listed.name, COPY_MAX).await {
+                Ok(bytes) => bytes,
+                Err(error) if error.is_denied() => {
+                    self.refused
+                        .push(Refused::new(&listed.name, Cause::Unreadable, &error.into()));
+                    continue;
+                }
+                Err(_) => continue,
+            };
+            if let Ok(records) = catalog_copy::open(&bytes, &kit.recovery_key)
+                && let Ok(inventory) = rmp_serde::from_slice(&records)
+            {
+                return Ok(Some(Inventory {
+                    records: records.to_vec(),
+                    ..inventory
+                }));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,105 @@
+//! The promise that one store and the recovery kit bring everything back.
+
+use super::{Checks, get};
+use crate::{
+    cluster::Cluster,
+    error::{Result, fault, lift},
+    output::count_of,
+};
+use holdfast_core::ErrorKind;
+use holdfast_net::{
+    kit::RecoveryKit,
+    sealed::{self, SealedKind},
+};
+use holdfast_proto::v1;
+use std::path::Path;
+
+/// The store's half.
+pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
+    const CHECK: &str = "recovery";
+    let found = match cluster
+        .control()
+        .check_recovery(v1::CheckRecoveryRequest {})
+        .await
+    {
+        Ok(found) => found.into_inner(),
+        // An earlier version.
+        Err(status) if status.code() == tonic::Code::Unimplemented => return,
+        Err(status) => {
+            return checks.fault(
+                CHECK,
+                &status.into(),
+                "look at the store's directory and at the controller's log",
+            );
+        }
+    };
+    if !found.repaired.is_empty() {
+        checks.bad(
+            CHECK,
+            format!(
+                "lost or damaged in the store, and put back just now: {}",
+                found.repaired.join(", ")
+            ),
+            "the disk may have lost more: holdfastctl verify --read-data",
+        );
+    }
+    if found.roots_missing > 0 || found.packs_missing > 0 {
+        checks.bad(
+            CHECK,
+            format!(
+                "the store lacks {} and {}",
+                count_of(found.roots_missing, "root"),
+                count_of(found.packs_missing, "pack")
+            ),
+            "holdfastctl verify",
+        );
+    } else {
+        checks.good(
+            CHECK,
+            "the store has every root and pack that the catalog knows, and keys and catalog twice",
+        );
+    }
+}
+
+/// The kit's half.
+pub(super) async fn kit(cluster: &Cluster, path: &Path, checks: &mut Checks) {
+    match open_vaults(cluster, path).await {
+        Ok(count) => checks.good("recovery kit", format!("it opens every vault ({count})")),
+        Err(fault) => checks.fault(
+            "recovery kit",
+            &fault,
+            "look for the kit that `init` wrote for this cluster",
+        ),
+    }
+}
+
+async fn open_vaults(cluster: &Cluster, path: &Path) -> Result<usize> {
+    let kit = RecoveryKit::load(path).map_err(lift)?;
+    if kit.cluster != cluster.context.cluster {
+        return Err(fault(
+            ErrorKind::Denied,
+            format!(
+                "it is that of another cluster, {} ({})",
+                kit.cluster_name, kit.cluster
+            ),
+        ));
+    }
+    let trusted = kit.trusted_signers().map_err(lift)?;
+    let vaults = get::vaults(cluster).await?;
+    for vault in &vaults {
+        sealed::open(
+            &vault.key_object,
+            &kit.recovery_key,
+            &trusted,
+            vault.id,
+            SealedKind::VaultKeys,
+        )
+        .map_err(|error| {
+            fault(
+                ErrorKind::Denied,
+                format!("it does not open vault {}: {error}", vault.name),
+            )
+        })?;
+    }
+    Ok(vaults.len())
+}

@@ -1,0 +1,181 @@
+//! `takeover`: a new controller gets the backups that an earlier one left in its store.
+//!
+//! The old kit and the vaults' keys stay here. The controller gets the keys sealed anew, and what the old one knew.
+
+use super::{
+    get,
+    recover::{self, findings},
+};
+use crate::{
+    cli::TakeoverArgs,
+    cluster::{Cluster, bytes_of},
+    error::{Result, fault, invalid, lift, lift_display},
+    output::{self, count_of},
+};
+use holdfast_core::{ErrorKind, Name, StoreId, limits, message};
+use holdfast_proto::v1;
+use holdfast_restore::{Cause, RecoveredVault, Recovery};
+use serde::Serialize;
+
+/// Bytes of the old catalog in one message, and roots.
+const PART_BYTES: usize = limits::MESSAGE_MAX / 2;
+const PART_ROOTS: usize = PART_BYTES / limits::ROOT_MAX;
+
+#[derive(Serialize)]
+struct Report<'a> {
+    snapshots: u64,
+    journal_pages: u64,
+    left: u64,
+    agents_to_join: &'a [String],
+    sources_to_apply: &'a [String],
+}
+
+pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
+    let (recovery, store) = recover::open(&args.from, &args.kit).await?;
+    check_store(cluster, store).await?;
+    let gaps = recovery.missing_roots();
+    if recovery.vaults().next().is_none()
+        || recovery
+            .refused()
+            .iter()
+            .any(|refused| refused.cause == Cause::Unreadable)
+    {
+        findings::verdict(recovery.refused(), &gaps)?;
+        return Err(fault(
+            ErrorKind::NotFound,
+            "the store holds no keys, so that there is nothing to take over",
+        ));
+    }
+    let (parts, skipped) = parts(cluster, &recovery).await?;
+    let taken = cluster
+        .control()
+        .take_over(tonic::codegen::tokio_stream::iter(parts))
+        .await?
+        .into_inner();
+    for reason in &taken.reasons {
+        message!("warning: {reason}");
+    }
+    let report = Report {
+        snapshots: taken.snapshots,
+        journal_pages: taken.pages,
+        left: taken.left + skipped,
+        agents_to_join: &taken.agents,
+        sources_to_apply: &taken.bare_sources,
+    };
+    output::report_as(&report, args.output.output, || report.text())?;
+    // What this cluster wrote is not for the old kit.
+    let refused: Vec<_> = recovery
+        .refused()
+        .iter()
+        .filter(|refused| refused.cause != Cause::OtherKit)
+        .cloned()
+        .collect();
+    findings::verdict(&refused, &gaps)?;
+    match report.left {
+        0 => Ok(()),
+        left => Err(fault(ErrorKind::Findings, format!("{left} snapshots or pages of archived WAL were not taken over"))
+            .with_hint("they stay in the store: keep the old kit, with which `holdfastctl recover` restores what is there of them")),
+    }
+}
+
+async fn check_store(cluster: &Cluster, id: StoreId) -> Result<()> {
+    let stores = cluster
+        .control()
+        .status(v1::StatusRequest {})
+        .await?
+        .into_inner()
+        .stores;
+    if stores.iter().any(|store| store.id == id.as_bytes()[..]) {
+        return Ok(());
+    }
+    Err(invalid("the controller serves another store than this one").with_hint("write the old store's directory as `path` of [[store]] in controller.toml, and restart the controller"))
+}
+
+/// The messages for the controller, and how many roots are left out of them.
+async fn parts(cluster: &Cluster, recovery: &Recovery) -> Result<(Vec<v1::TakeOverRequest>, u64)> {
+    let context = &cluster.context;
+    let (known, agents) = (get::vaults(cluster).await?, get::agents(cluster).await?);
+    let empty = v1::TakeOverRequest::default;
+    let records = recovery.catalog_records().chunks(PART_BYTES);
+    let mut parts: Vec<_> = records
+        .map(|part| v1::TakeOverRequest {
+            catalog_part: bytes_of(part),
+            ..empty()
+        })
+        .collect();
+    let mut skipped = 0;
+    for vault in recovery.vaults() {
+        let (id, name) = (vault.keys.vault(), name_of(vault)?);
+        let roots = recovery.found_roots(&vault.keys).await.map_err(lift)?;
+        if known
+            .iter()
+            .any(|known| known.id != id && known.name == name.as_str())
+        {
+            message!(
+                "warning: the old vault {name} is left out: this cluster has made another one of that name"
+            );
+            skipped += roots.len() as u64;
+            continue;
+        }
+        let before = known
+            .iter()
+            .find(|known| known.id == id)
+            .and_then(|known| context.newest_keys(known));
+        let key_object = match before {
+            Some((.., object)) => object.to_vec(),
+            None => {
+                context.keep_keys(&vault.keys)?;
+                context.seal_keys(&vault.keys, &name, vault.number.saturating_add(1))?
+            }
+        };
+        for agent in recovery.agents(id) {
+            let is_new = agents.iter().all(|known| known.name != agent.as_str());
+            context.note_vault(id, &name, is_new.then_some(agent))?;
+        }
+        let vaults = vec![v1::Vault {
+            id: bytes_of(id.as_bytes()),
+            name: name.to_string(),
+            key_object: key_object.into(),
+            key_objects: vault.objects.iter().map(|object| bytes_of(object)).collect(),
+        }];
+        parts.push(v1::TakeOverRequest { vaults, ..empty() });
+        parts.extend(roots.chunks(PART_ROOTS).map(|roots| v1::TakeOverRequest {
+            roots: roots.to_vec(),
+            ..empty()
+        }));
+    }
+    Ok((parts, skipped))
+}
+
+/// A vault whose name is lost is called by its id.
+fn name_of(vault: &RecoveredVault) -> Result<Name> {
+    match &vault.name {
+        Some(name) => Ok(name.clone()),
+        None => format!("vault-{}", vault.keys.vault())
+            .to_lowercase()
+            .parse()
+            .map_err(lift_display),
+    }
+}
+
+impl Report<'_> {
+    fn text(&self) -> String {
+        let mut text = format!(
+            "took over {} and {} of archived WAL; this cluster's recovery kit opens them\n",
+            count_of(self.snapshots, "snapshot"),
+            count_of(self.journal_pages, "page")
+        );
+        if !self.agents_to_join.is_empty() {
+            text.push_str("Next: let each host join again, after moving its agent's state directory away:\n");
+        }
+        for agent in self.agents_to_join {
+            text.push_str(&format!(
+                "  holdfastctl token create {agent} --replace --out {agent}.token\n"
+            ));
+        }
+        if !self.sources_to_apply.is_empty() {
+            text.push_str(&format!("Then: apply the documents of these sources again, with their policies; the store has no copy of them: {}\n", self.sources_to_apply.join(", ")));
+        }
+        text
+    }
+}

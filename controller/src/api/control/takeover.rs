@@ -1,0 +1,87 @@
+//! Calls about disasters: whether the store is ready for one, and taking it over after one.
+
+use super::{Control, name_of, vaults};
+use crate::{
+    api::wire::{id, invalid},
+    catalog::{Actor, NewFile},
+    error::{Error, Result},
+    gc::{GenuineRoot, OldVault, Takeover},
+};
+use holdfast_core::{ErrorKind, limits};
+use holdfast_proto::v1;
+use prost::Message as _;
+
+/// Most bytes of one takeover: a copy of the catalog, and as much for roots.
+const TAKEOVER_MAX: usize = 2 * limits::SEALED_BLOB_MAX;
+
+impl Control {
+    pub(super) async fn check_recovery(
+        &self,
+        _: Actor,
+        _: v1::CheckRecoveryRequest,
+    ) -> Result<v1::CheckRecoveryResponse> {
+        self.maintenance.check_recovery().await
+    }
+
+    pub(super) async fn take_over(
+        &self,
+        actor: Actor,
+        mut parts: tonic::Streaming<v1::TakeOverRequest>,
+    ) -> Result<v1::TakeOverResponse> {
+        let view = self.catalog.read().await?;
+        let (mut takeover, mut records, mut len) = (Takeover::default(), Vec::new(), 0);
+        let broken = |status: tonic::Status| Error::Unavailable(status.message().into());
+        while let Some(part) = parts.message().await.map_err(broken)? {
+            len += part.encoded_len();
+            if len > TAKEOVER_MAX {
+                return Err(Error::refused(
+                    ErrorKind::TooLarge,
+                    format!("a takeover has at most {TAKEOVER_MAX} bytes"),
+                ));
+            }
+            records.extend_from_slice(&part.catalog_part);
+            for vault in part.vaults {
+                let (id, name) = (id(&vault.id)?, name_of(&vault.name)?);
+                vaults::check(&view, id, &name, &vault.key_object)?;
+                let key_objects = vault
+                    .key_objects
+                    .into_iter()
+                    .chain([vault.key_object])
+                    .map(Vec::from)
+                    .collect();
+                takeover.vaults.push(OldVault {
+                    id,
+                    name,
+                    key_objects,
+                });
+            }
+            for root in part.roots {
+                takeover.roots.push(genuine_root(root)?);
+            }
+        }
+        if !records.is_empty() {
+            takeover.copy = rmp_serde::from_slice(&records)
+                .map_err(|error| invalid(format!("the copy of the old catalog cannot be read: {error}")))?;
+        }
+        self.maintenance.take_over(actor, takeover).await
+    }
+}
+
+fn genuine_root(root: v1::FoundRoot) -> Result<GenuineRoot> {
+    let hash = |bytes: &[u8]| <[u8; 32]>::try_from(bytes).map_err(|_| invalid("a hash has 32 bytes"));
+    let files = root.files.into_iter().map(|file| {
+        Ok(NewFile {
+            content: hash(&file.content)?,
+            name: file.name,
+            len: file.len,
+        })
+    });
+    Ok(GenuineRoot {
+        vault: id(&root.vault)?,
+        id: id(&root.id)?,
+        hash: hash(&root.hash)?,
+        is_postgres: root.is_postgres,
+        paths: root.paths,
+        files: files.collect::<Result<_>>()?,
+    })
+}

@@ -1,0 +1,139 @@
+//! Sources, hosts and archived WAL of an earlier controller, whose store this one has taken over.
+
+use super::{Context, Outcome, journal::is_name, policies, refuse};
+use crate::catalog::{
+    command::{NewPage, Reply},
+    keys,
+    kv::Read,
+    model::{Agent, Divergent, Journal, JournalFile, JournalOutcome, JournalPage, PolicyChange, Source},
+    query::Queries,
+};
+use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId, limits};
+
+pub(super) fn source<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    (agent, is_retired): (&Agent, bool),
+    old: &Source,
+    policy: Option<&Name>,
+) -> Outcome {
+    let name = &old.source;
+    if cx.txn.vault(agent.vault)?.is_none() {
+        return refuse(
+            ErrorKind::NotFound,
+            format!("the vault of {name} was not taken over"),
+        );
+    }
+    match cx.txn.agent(&agent.name)?.or(cx.txn.deleted_agent(&agent.name)?) {
+        Some(known) if known.vault != agent.vault => {
+            return refuse(
+                ErrorKind::Conflict,
+                format!(
+                    "a host {} has joined this cluster with another vault than that of its old backups",
+                    agent.name
+                ),
+            );
+        }
+        Some(_) => {}
+        None if is_retired => cx.txn.put(keys::agent_deleted(&agent.name), agent)?,
+        None => cx.txn.put(keys::agent(&agent.name), agent)?,
+    }
+    if cx.txn.source(name)?.is_some() {
+        return Ok(Reply::Done);
+    }
+    // Snapshots and pages are counted as they come in. A spool still may hold WAL, and what was pruned is not the end of the archive.
+    let journal = old.journal.as_ref().map(|old| Journal {
+        tails: old.tails.clone(),
+        pruned: old.pruned.clone(),
+        ..Journal::new(old.system_id)
+    });
+    let source = Source {
+        latest: None,
+        latest_at: 0,
+        snapshots: 0,
+        active_job: None,
+        open_session: None,
+        journal,
+        ..old.clone()
+    };
+    cx.txn.put(keys::source(name), &source)?;
+    if let Some(policy) = policy {
+        policies::assign(cx, name, &PolicyChange::Is(policy.clone()), true)?;
+    }
+    Ok(Reply::Done)
+}
+
+/// Pages come in their order, but with gaps: policies have deleted some.
+pub(super) fn page<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    name: &SourceRef,
+    vault: VaultId,
+    at: UnixMillis,
+    new: &NewPage,
+) -> Outcome {
+    if cx.txn.journal_page(new.id)?.is_some() {
+        return Ok(Reply::Done);
+    }
+    let Some(mut source) = cx.txn.source(name)? else {
+        return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
+    };
+    if new.files.len() > limits::JOURNAL_PAGE_FILES || !new.files.iter().all(|file| is_name(&file.name)) {
+        return refuse(
+            ErrorKind::Invalid,
+            format!("page {} of {name} holds something else than WAL", new.id),
+        );
+    }
+    let system_id = source.system_id.unwrap_or(0);
+    let journal = source.journal.get_or_insert_with(|| Journal::new(system_id));
+    let is_newest = new.number >= journal.next_page;
+    let mut outcomes = Vec::with_capacity(new.files.len());
+    for file in &new.files {
+        let (record, outcome) = match cx.txn.journal_file(name, &file.name)? {
+            Some(known) if known.content == file.content => (known, JournalOutcome::There),
+            Some(mut known) => {
+                journal.divergent += 1;
+                known.divergent.push(Divergent {
+                    content: file.content,
+                    page: new.id,
+                });
+                known.divergent.truncate(limits::JOURNAL_DIVERGENT_LISTED);
+                (known, JournalOutcome::Divergent)
+            }
+            None => {
+                journal.files += 1;
+                journal.bytes = journal.bytes.saturating_add(file.len);
+                if is_newest {
+                    (journal.last_file, journal.last_at) = (file.name.clone(), at);
+                }
+                (
+                    JournalFile {
+                        name: file.name.clone(),
+                        len: file.len,
+                        content: file.content,
+                        page: new.id,
+                        at,
+                        divergent: Vec::new(),
+                    },
+                    JournalOutcome::Kept,
+                )
+            }
+        };
+        cx.txn.put(keys::journal_file(name, &file.name), &record)?;
+        outcomes.push(outcome);
+    }
+    if is_newest {
+        (journal.next_page, journal.last_root) = (new.number.saturating_add(1), new.root_hash);
+    }
+    let page = JournalPage {
+        id: new.id,
+        source: name.clone(),
+        vault,
+        number: new.number,
+        root_hash: new.root_hash,
+        root_len: new.root_len,
+        at,
+        outcomes,
+    };
+    cx.txn.put(keys::source(name), &source)?;
+    cx.txn.put(keys::journal_page(page.id), &page)?;
+    Ok(Reply::Done)
+}

@@ -1,0 +1,73 @@
+//! The key objects of a store, held against those of the catalog.
+
+use crate::{
+    catalog::{CatalogView, Queries as _},
+    error::Result,
+};
+use bytes::Bytes;
+use holdfast_core::{ErrorKind, HasKind as _, VaultId, limits};
+use holdfast_net::sealed;
+use holdfast_store::{Area, ObjectKind, ObjectName, Store};
+use std::collections::BTreeMap;
+
+/// All key objects by vault and number; empty where one cannot be read.
+pub(crate) async fn key_objects_in(store: &dyn Store) -> Result<BTreeMap<VaultId, BTreeMap<u32, Bytes>>> {
+    let mut all: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    let mut after = None;
+    loop {
+        let page = store.list(Area::Keys, after.as_ref(), limits::LIST_PAGE).await?;
+        let Some(last) = page.last() else { return Ok(all) };
+        after = Some(last.name.clone());
+        for listed in page {
+            let Some(ObjectKind::Key(vault, number)) = listed.name.kind() else {
+                continue;
+            };
+            let bytes = match store.get(&listed.name, limits::KEY_OBJECT_MAX).await {
+                Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
+                bytes => bytes.unwrap_or_default(),
+            };
+            all.entry(vault).or_default().insert(number, bytes);
+        }
+    }
+}
+
+/// Writes the catalog's key objects that the store lacks, and names them. A whole object is never replaced, whoever signed it.
+pub(crate) async fn repair_keys(view: &CatalogView, store: &dyn Store) -> Result<Vec<ObjectName>> {
+    // The catalog first: an object is in the store before it is there.
+    let wanted = view
+        .vaults()?
+        .into_iter()
+        .map(|vault| Ok((vault.id, view.key_objects(vault.id)?)));
+    let wanted = wanted.collect::<Result<Vec<_>>>()?;
+    let mut stored = key_objects_in(store).await?;
+    let mut repaired = Vec::new();
+    for (vault, objects) in wanted {
+        let stored = stored.entry(vault).or_default();
+        for object in objects.iter().map(|object| Bytes::copy_from_slice(object)) {
+            if stored.values().any(|bytes| *bytes == object) {
+                continue;
+            }
+            let is_damaged = |bytes: &Bytes| {
+                sealed::signer(bytes, vault).is_none() && !objects.iter().any(|object| object == bytes)
+            };
+            let damaged = stored
+                .iter()
+                .find(|(_, bytes)| is_damaged(bytes))
+                .map(|(number, _)| *number);
+            let free = (0..u32::MAX).find(|number| !stored.contains_key(number));
+            let number = damaged.or(free).unwrap_or(u32::MAX);
+            let name = ObjectName::key(&vault, number);
+            if damaged.is_some() {
+                let mut upload = store.begin_upload().await?;
+                upload.write(object.clone()).await?;
+                upload.replace(&name).await?;
+            } else {
+                store.put(&name, object.clone()).await?;
+            }
+            tracing::warn!(%name, "a key object was not in the store, or damaged, and was put back");
+            stored.insert(number, object);
+            repaired.push(name);
+        }
+    }
+    Ok(repaired)
+}

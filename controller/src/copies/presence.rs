@@ -1,0 +1,40 @@
+//! Whether the roots and packs that the catalog counts on are in the store, by their lengths alone.
+
+use super::records::collect;
+use crate::{
+    catalog::{CatalogView, Queries as _},
+    error::Result,
+};
+use holdfast_core::limits::LIST_PAGE;
+use holdfast_store::{ObjectName, Store};
+
+pub(super) async fn roots_missing(view: &CatalogView, store: &dyn Store) -> Result<u64> {
+    let mut roots = collect(
+        |after| view.snapshots(after, LIST_PAGE),
+        |root| (root.vault, root.id, root.root_len),
+    )?;
+    roots.extend(collect(
+        |after| view.journal_pages(after, LIST_PAGE),
+        |root| (root.vault, root.id, root.root_len),
+    )?);
+    let mut missing = 0;
+    for (vault, id, len) in roots {
+        // A collection may have taken it meanwhile.
+        if store.head(&ObjectName::root(&vault, &id)).await? != Some(len)
+            && (view.snapshot(id)?.is_some() || view.journal_page(id)?.is_some())
+        {
+            missing += 1;
+        }
+    }
+    Ok(missing)
+}
+
+pub(super) async fn packs_missing(view: &CatalogView, store: &dyn Store) -> Result<u64> {
+    let mut missing = 0;
+    for (id, len) in collect(|after| view.packs(after, LIST_PAGE), |pack| (pack.id, pack.len))? {
+        if store.head(&ObjectName::pack(&id)).await? != Some(len) && view.pack_exists(id)? {
+            missing += 1;
+        }
+    }
+    Ok(missing)
+}

@@ -1,0 +1,174 @@
+//! What a copy of the catalog holds, and when a new one is due.
+
+use crate::{
+    catalog::{
+        CatalogView, Page, Queries as _,
+        model::{Agent, Meta, PolicyRecord, Snapshot, Source, Vault},
+    },
+    check::lift,
+    error::{Error, Result},
+};
+use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis, VaultId, limits::LIST_PAGE};
+use holdfast_net::catalog_copy::{self, pack_mark};
+use serde::{Deserialize, Serialize};
+use std::{
+    convert::identity,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+};
+
+/// Audit records that are searched for a change of a snapshot.
+const AUDIT_SEARCHED: usize = 32;
+
+/// What a copy holds. Recovery reads some of the fields by their names (`common/restore/src/recover/inventory.rs`); version 1 ended
+/// with `snapshots`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CatalogCopy {
+    /// Version of this form.
+    pub version: u32,
+    /// Index of the last entry applied.
+    pub applied_index: u64,
+    /// The cluster.
+    pub meta: Option<Meta>,
+    /// All vaults.
+    pub vaults: Vec<Vault>,
+    /// All agents.
+    pub agents: Vec<Agent>,
+    /// All sources.
+    pub sources: Vec<Source>,
+    /// All snapshots.
+    pub snapshots: Vec<Snapshot>,
+    /// When it was made.
+    pub written_at: UnixMillis,
+    /// All policies.
+    pub policies: Vec<PolicyRecord>,
+    /// The policy of each source that has one.
+    pub plans: Vec<(SourceRef, Name)>,
+    /// Pages that hold the archived WAL of each source.
+    pages: Vec<(SourceRef, Vec<SnapshotId>)>,
+    contents: Vec<VaultContent>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct VaultContent {
+    vault: VaultId,
+    key_objects: Vec<Vec<u8>>,
+    packs: Vec<u64>,
+}
+
+impl CatalogCopy {
+    pub(super) fn of(view: &CatalogView, now: UnixMillis) -> Result<Self> {
+        let mut copy = Self {
+            version: 2,
+            applied_index: view.applied_index(),
+            meta: view.meta()?,
+            snapshots: collect(|after| view.snapshots(after, LIST_PAGE), identity)?,
+            sources: collect(|after| view.sources(after, LIST_PAGE), identity)?,
+            agents: collect(|after| view.agents(after, LIST_PAGE), identity)?,
+            vaults: view.vaults()?,
+            written_at: now,
+            policies: view.policies()?,
+            ..Self::default()
+        };
+        for Source { source, journal, .. } in &copy.sources {
+            copy.plans.extend(
+                view.source_plan(source)?
+                    .map(|plan| (source.clone(), plan.policy)),
+            );
+            if journal.is_some() {
+                let mut pages = collect(
+                    |after| view.journal_files(source, after, LIST_PAGE),
+                    |file| file.page,
+                )?;
+                pages.sort_unstable();
+                pages.dedup();
+                copy.pages.push((source.clone(), pages));
+            }
+        }
+        // Last: all that the roots above need was registered before them.
+        for vault in &copy.vaults {
+            copy.contents.push(VaultContent {
+                vault: vault.id,
+                key_objects: view.key_objects(vault.id)?,
+                packs: collect(
+                    |after| view.packs_of(vault.id, after, LIST_PAGE),
+                    |pack| pack_mark(&pack.id, pack.len),
+                )?,
+            });
+        }
+        Ok(copy)
+    }
+
+    pub(super) fn seal(self) -> Result<Vec<u8>> {
+        let Some(meta) = &self.meta else {
+            return Err(Error::Unavailable("the cluster is not founded".into()));
+        };
+        let recipient = meta.recovery_recipient.parse().map_err(lift)?;
+        let records = rmp_serde::to_vec_named(&self).map_err(|error| Error::Internal(error.to_string()))?;
+        drop(self);
+        catalog_copy::seal(&records, recipient).map_err(lift)
+    }
+}
+
+/// Differs when a copy would.
+#[derive(Default, PartialEq, Eq)]
+pub(super) struct Fingerprint {
+    /// Keys, settings and snapshots: copied at once.
+    pub urgent: u64,
+    /// Packs and WAL, which change all the time.
+    routine: u64,
+    /// The last audit record about snapshots or WAL, such as a hold or a deletion.
+    audited: u64,
+}
+
+impl Fingerprint {
+    pub(super) fn of(view: &CatalogView, before: &Self) -> Result<Self> {
+        let (mut urgent, mut routine) = (DefaultHasher::new(), DefaultHasher::new());
+        let audit = view.audit(None, AUDIT_SEARCHED)?.items;
+        let audited = audit.iter().find(|record| {
+            ["snapshot.", "retention.", "journal."]
+                .iter()
+                .any(|kind| record.action.starts_with(kind))
+        });
+        let audited = audited.map_or(before.audited, |record| record.sequence);
+        audited.hash(&mut urgent);
+        audit.first().map(|record| record.sequence).hash(&mut routine);
+        for vault in view.vaults()? {
+            vault.key_objects.hash(&mut urgent);
+            view.vault_use(vault.id)?.bytes.hash(&mut routine);
+        }
+        for policy in view.policies()? {
+            policy.changed_at.hash(&mut urgent);
+        }
+        collect(|after| view.agents(after, LIST_PAGE), |agent| agent.signing_key)?.hash(&mut urgent);
+        for source in collect(|after| view.sources(after, LIST_PAGE), identity)? {
+            let policy = view.source_plan(&source.source)?.map(|plan| plan.policy);
+            (source.changed_at, source.latest, source.snapshots, policy).hash(&mut urgent);
+            if let Some(journal) = source.journal {
+                (journal.system_id, journal.tails.len()).hash(&mut urgent);
+                (journal.next_page, journal.files).hash(&mut routine);
+            }
+        }
+        Ok(Self {
+            urgent: urgent.finish(),
+            routine: routine.finish(),
+            audited,
+        })
+    }
+}
+
+/// A part of each record of a list.
+pub(super) fn collect<T, U>(
+    page: impl Fn(Option<&[u8]>) -> Result<Page<T>>,
+    part: impl Fn(T) -> U,
+) -> Result<Vec<U>> {
+    let (mut all, mut after) = (Vec::new(), None);
+    loop {
+        let next = page(after.as_deref())?;
+        all.extend(next.items.into_iter().map(&part));
+        after = next.next;
+        if after.is_none() {
+            return Ok(all);
+        }
+    }
+}

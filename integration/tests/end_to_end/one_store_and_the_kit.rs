@@ -1,0 +1,262 @@
+//! One store and the recovery kit bring everything back: also when the store lost a file, and into a new controller. A copy of the
+//! store that cannot is told.
+
+use holdfast_integration::{
+    harness::{Archiving, Cluster, Options, Output, Server, archiving},
+    scenario::{AGENT, SOURCE, Scenario},
+    seed,
+};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let mut all: Vec<_> = paths
+        .flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] })
+        .collect();
+    all.sort();
+    all
+}
+
+/// A command that takes the cluster's store and a kit.
+fn with_kit(cluster: &Cluster, kit: &Path, args: &[&str]) -> Output {
+    let store = cluster.store_dir();
+    cluster.ctl(
+        args.iter()
+            .chain(&["--from", store.to_str().unwrap(), "--kit", kit.to_str().unwrap()]),
+    )
+}
+
+fn list(cluster: &Cluster) -> Output {
+    with_kit(cluster, &cluster.kit(), &["recover", "--list"])
+}
+
+/// Of the server only its store is left, and a new cluster is founded over that. Returns the old kit.
+fn found_anew(cluster: &mut Cluster) -> PathBuf {
+    cluster.kill_controller();
+    let (kit, old_kit, dir) = (
+        cluster.kit(),
+        cluster.dir().join("old-kit.txt"),
+        cluster.controller_dir(),
+    );
+    rustix::fs::rename(&kit, &old_kit).unwrap();
+    for dir in [cluster.data_dir(), dir.join("identity"), cluster.config_dir()] {
+        fs::remove_dir_all(dir).unwrap();
+    }
+    let _ = cluster
+        .ctl([
+            "init",
+            "--name",
+            "again",
+            "--address",
+            cluster.address(),
+            "--recovery-kit",
+            kit.to_str().unwrap(),
+            "--controller-dir",
+            dir.to_str().unwrap(),
+        ])
+        .ok();
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    old_kit
+}
+
+fn join_again(cluster: &mut Cluster, agent: &str, allow: &Path) {
+    cluster.kill_agent(agent);
+    fs::remove_dir_all(&cluster.agent(agent).state_dir).unwrap();
+    let token = cluster.dir().join("again.token");
+    let _ = cluster
+        .ctl([
+            "token",
+            "create",
+            agent,
+            "--replace",
+            "--out",
+            token.to_str().unwrap(),
+        ])
+        .ok();
+    cluster.rejoin_agent(agent, &token, &[allow]);
+    cluster.start_agent(agent, None);
+    cluster.wait_connected(agent);
+}
+
+#[test]
+fn keys_and_catalog_lie_there_twice_and_are_put_back() {
+    let mut scenario = Scenario::start(Options::default(), seed::of_run("put back"), 20);
+    let id = scenario.backup();
+    let (cluster, kit) = (&mut scenario.cluster, "kit.txt");
+    let _ = cluster.ctl(["doctor", "--kit", kit]).ok();
+    let store = cluster.store_dir();
+    let key = files(&store.join("keys")).remove(0);
+    let good = fs::read(&key).unwrap();
+    fs::remove_file(&key).unwrap();
+    fs::write(files(&store.join("catalog")).last().unwrap(), "rotten").unwrap();
+    assert!(list(cluster).ok().text().contains(&id));
+    let told = cluster.ctl(["doctor"]).expect_code(4).text();
+    assert!(told.contains("keys/") && told.contains("catalog/"), "{told}");
+    let _ = cluster.ctl(["verify"]).ok();
+
+    cluster.stop_controller();
+    fs::write(&key, "rotten").unwrap();
+    fs::remove_dir_all(store.join("catalog")).unwrap();
+    cluster.start_controller(None);
+    cluster.wait_connected(AGENT);
+    assert_eq!(fs::read(&key).unwrap(), good);
+    let _ = cluster.ctl(["doctor"]).ok();
+    let _ = list(cluster).ok();
+    fs::remove_file(&files(&store.join("packs"))[0]).unwrap();
+    assert!(cluster.ctl(["doctor"]).expect_code(4).text().contains("1 pack"));
+}
+
+#[test]
+fn a_copy_that_ended_early_says_what_it_lacks() {
+    let mut scenario = Scenario::start(Options::default(), seed::of_run("ended early"), 20);
+    let store = scenario.cluster.store_dir();
+    let first = scenario.backup();
+    let before = files(&store);
+    scenario.change();
+    scenario.backup();
+    let cluster = &mut scenario.cluster;
+    let _ = cluster.ctl(["doctor"]).ok();
+    cluster.stop_controller();
+    let new = ["roots", "packs"]
+        .into_iter()
+        .flat_map(|area| files(&store.join(area)));
+    for path in new.filter(|path| !before.contains(path)) {
+        let whole = fs::read(&path).unwrap();
+        fs::write(&path, &whole[..whole.len() / 3]).unwrap();
+        let cut = list(cluster).expect_code(4);
+        fs::remove_file(&path).unwrap();
+        for told in [cut, list(cluster).expect_code(4)] {
+            assert!(
+                told.stderr.contains("copy the store again") && !told.stderr.contains("forged"),
+                "{}",
+                told.stderr
+            );
+            assert!(
+                told.text()
+                    .lines()
+                    .any(|row| row.contains(&first) && !row.contains("incomplete"))
+            );
+        }
+        fs::write(&path, whole).unwrap();
+    }
+    let _ = list(cluster).ok();
+    fs::remove_dir_all(store.join("catalog")).unwrap();
+    assert!(
+        list(cluster)
+            .expect_code(4)
+            .stderr
+            .contains("copy of the catalog")
+    );
+}
+
+#[test]
+fn a_new_controller_takes_the_old_store_over() {
+    let mut scenario = Scenario::start(Options::default(), seed::of_run("takeover"), 40);
+    let root = scenario.root().to_owned();
+    let (held, deleted) = (scenario.backup(), scenario.backup());
+    scenario.forget(&deleted);
+    let cluster = &mut scenario.cluster;
+    let source = holdfast_integration::harness::source_document(SOURCE, &root, &[]);
+    cluster.apply(&format!(
+        "kind: Policy\nname: ours\nkeep: {{last: 9}}\n---\n{source}policy: ours\n"
+    ));
+    let _ = cluster.ctl(["snapshot", "hold", &held, "--reason", "audit"]).ok();
+    let _ = cluster.ctl(["snapshot", "delete", &deleted]).ok();
+    let _ = cluster.ctl(["doctor"]).ok();
+    let old_kit = found_anew(cluster);
+    // Nothing that one may try first does harm.
+    let _ = cluster.ctl(["gc", "--discard-unknown"]).ok();
+    for first in [&["status"][..], &["verify"], &["token", "create", AGENT]] {
+        let told = cluster.ctl(first);
+        assert!(
+            (told.text() + &told.stderr).contains("holdfastctl takeover"),
+            "{told:?}"
+        );
+    }
+    let wrong = with_kit(cluster, &cluster.kit(), &["takeover"]).expect_code(4);
+    assert!(wrong.stderr.contains("not for this kit"), "{}", wrong.stderr);
+    for _ in 0..2 {
+        assert_eq!(
+            with_kit(cluster, &old_kit, &["takeover", "-o", "json"])
+                .ok()
+                .json()["snapshots"],
+            2
+        );
+    }
+    assert_eq!(cluster.snapshots(SOURCE), [held.as_str()]);
+    assert!(
+        cluster
+            .ctl(["snapshot", "delete", &held])
+            .stderr
+            .contains("audit")
+    );
+    assert_eq!(
+        cluster.ctl(["get", "sources", "-o", "json"]).ok().rows()[0]["policy"],
+        "ours"
+    );
+    join_again(cluster, AGENT, &root);
+    scenario.change();
+    scenario.backup();
+    for command in [
+        &["gc"][..],
+        &["verify", "--read-data"],
+        &["doctor", "--kit", "kit.txt"],
+    ] {
+        let _ = scenario.cluster.ctl(command).ok();
+    }
+    let _ = scenario
+        .cluster
+        .ctl(["doctor", "--kit", "old-kit.txt"])
+        .expect_code(4);
+    let _ = list(&scenario.cluster).ok();
+    scenario.assert_all_restore();
+
+    // Once more, and no copy of any catalog is left.
+    scenario.cluster.kill_controller();
+    fs::remove_dir_all(scenario.cluster.store_dir().join("catalog")).unwrap();
+    let old_kit = found_anew(&mut scenario.cluster);
+    assert!(
+        with_kit(&scenario.cluster, &old_kit, &["takeover"])
+            .ok()
+            .text()
+            .contains("apply")
+    );
+    scenario.assert_all_restore();
+}
+
+#[test]
+fn archived_wal_is_taken_over_and_archiving_goes_on() {
+    let mut world = Archiving::start("");
+    world.server.execute("CREATE TABLE t (n int)");
+    let _ = world.cluster.backup(archiving::SOURCE).ok();
+    world.server.execute("INSERT INTO t VALUES (1)");
+    world.archive_all();
+    let kept = world.kept();
+    let old_kit = found_anew(&mut world.cluster);
+    let _ = with_kit(&world.cluster, &old_kit, &["takeover"]).ok();
+    assert_eq!(world.kept(), kept);
+    join_again(&mut world.cluster, archiving::AGENT, world.server.data());
+    // A file that is handed in again is known as the same.
+    let again = world
+        .server
+        .data()
+        .join("pg_wal")
+        .join(kept.iter().max().unwrap());
+    let _ = world.agent(&["wal", "push", again.to_str().unwrap()]).ok();
+    world.server.execute("INSERT INTO t VALUES (2)");
+    world.archive_all();
+    let _ = world.cluster.ctl(["gc"]).ok();
+    let to = world.path("restored");
+    let _ = world.cluster.restore(archiving::SOURCE, &to).ok();
+    let mut server = Server::at(&to, &world.path("restored.socket"));
+    server.start();
+    holdfast_integration::wait::until("the end of recovery", || {
+        (server.query("SELECT pg_is_in_recovery()") == "f").then_some(())
+    });
+    assert_eq!(server.number("SELECT count(*) FROM t"), 2);
+    let _ = world.cluster.ctl(["verify", "--read-data"]).ok();
+}
