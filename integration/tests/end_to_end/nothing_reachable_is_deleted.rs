@@ -2,12 +2,12 @@
 
 use holdfast_integration::{
     bench::measure::stored_bytes,
-    harness::{Options, Output},
+    harness::{Options, Output, Server, archiving, restored_root},
     scenario::{AGENT, SOURCE, Scenario},
     seed::{self, Rng},
-    wait,
+    tree, wait,
 };
-use std::{fs, thread, time::Duration};
+use std::{fs, io::Write as _, thread, time::Duration};
 
 #[test]
 fn gc_frees_what_deleted_snapshots_held_alone_and_nothing_else() {
@@ -34,7 +34,7 @@ fn gc_frees_what_deleted_snapshots_held_alone_and_nothing_else() {
         scenario.look();
         scenario.backup();
     }
-    let store = scenario.cluster.store_dir();
+    let store = scenario.cluster.store_dir().join("packs");
     let mut days = 0;
     while scenario.noted().len() > 1 {
         let noted = scenario.noted();
@@ -86,81 +86,224 @@ fn gc_frees_what_deleted_snapshots_held_alone_and_nothing_else() {
     scenario.assert_all_restore();
 }
 
-/// Collections run beside backups, snapshots go, a day passes, and the controller or the agent is killed at any moment.
-#[test]
-fn collections_beside_backups_and_kills_delete_only_garbage() {
-    let seed = seed::of_run("gc-beside");
-    let mut rng = Rng::new(seed);
-    let clock = tempfile::NamedTempFile::new().unwrap();
-    let path = clock.path().to_str().unwrap().to_owned();
-    let options = Options {
-        env: vec![("HOLDFAST_TEST_CLOCK".into(), path)],
-        ..Options::default()
-    };
-    let mut scenario = Scenario::start(options, seed, 150);
-    scenario.backup();
-    for round in 1..=seed::count(10, 100) as u64 {
-        scenario.change();
-        let mut bytes = vec![0; 1 << 20];
-        rng.fill(&mut bytes);
-        fs::write(scenario.root().join("changes-whole"), bytes).unwrap();
-        scenario.look();
-        let collect = {
-            let mut command = scenario.cluster.command(&scenario.cluster.binaries().ctl());
-            command.args(["gc", "--ignore-undo-period"]);
-            let delay = Duration::from_millis(rng.below(600));
-            thread::spawn(move || {
-                wait::pause_for(delay);
-                Output::of(command)
-            })
+/// Files and a PostgreSQL server that archives, under a clock that the test moves.
+struct Busy {
+    scenario: Scenario,
+    server: Server,
+    base: tempfile::TempDir,
+}
+
+const COLLECT: [&str; 4] = ["gc", "--ignore-undo-period", "-o", "json"];
+
+impl Busy {
+    fn start(seed: u64) -> Self {
+        let options = Options {
+            env: vec![("HOLDFAST_TEST_CLOCK".into(), "clock".into())],
+            ..Options::default()
         };
-        let mut command = scenario.cluster.command(&scenario.cluster.binaries().ctl());
-        command.args(["backup", "run", SOURCE, "--wait"]);
-        let backup = thread::spawn(move || Output::of(command));
-        wait::pause_for(Duration::from_millis(rng.below(1500)));
-        match rng.below(4) {
-            0 => {
-                scenario.cluster.kill_controller();
-                scenario.cluster.start_controller(None);
-                scenario.cluster.wait_ready();
-            }
-            1 => {
-                scenario.cluster.kill_agent(AGENT);
-                scenario.cluster.start_agent(AGENT, None);
-            }
-            _ => {}
+        let mut scenario = Scenario::start(options, seed, 150);
+        let base = Server::base();
+        let mut server = Server::init(base.path(), "main");
+        let command = archiving::attach(&mut scenario.cluster, &server, base.path());
+        fs::write(
+            server.data().join("postgresql.auto.conf"),
+            format!("archive_mode = on\narchive_command = '{command}'\n"),
+        )
+        .unwrap();
+        server.start();
+        server.execute("CREATE TABLE rounds (n int)");
+        scenario.cluster.apply(&format!(
+            "kind: Policy\nname: short\nkeep: {{last: 1, at_least: 1, manual: true, recovery: 1d}}\n---\n\
+             kind: Source\nname: {}\npostgres: {{fast_checkpoint: true}}\npolicy: short\n",
+            archiving::SOURCE
+        ));
+        scenario.backup();
+        let _ = scenario.cluster.backup(archiving::SOURCE).ok();
+        Self {
+            scenario,
+            server,
+            base,
         }
-        scenario.cluster.wait_connected(AGENT);
-        let _ = backup.join().unwrap();
-        // Refused while another collection runs, or cut off.
-        let _ = collect.join().unwrap();
-        wait::until("the backup to be over", || {
-            let sources = scenario.cluster.ctl(["get", "sources", "-o", "json"]).ok().json();
-            sources["items"][0]["running_job"].is_null().then_some(())
-        });
-        scenario.adopt();
-        let noted = scenario.noted();
-        scenario.assert_restores(&noted[rng.index(noted.len())]);
-        while scenario.noted().len() > 2 {
-            let victim = scenario.noted()[0].clone();
-            let _ = scenario
-                .cluster
-                .ctl(["snapshot", "delete", &format!("{SOURCE}@{victim}")])
-                .ok();
-            scenario.forget(&victim);
-        }
-        fs::write(clock.path(), (round * 25 * 3600).to_string()).unwrap();
     }
-    scenario.backup();
-    scenario.assert_all_restore();
-    let gc = ["gc", "--ignore-undo-period", "-o", "json"];
-    let _ = scenario.cluster.ctl(gc).ok();
-    let rest = scenario.cluster.ctl(gc).ok().json();
-    assert_eq!(
-        (&rest["packs_deleted"], &rest["packs_rewritten"]),
-        (&0.into(), &0.into()),
-        "{rest:#}"
-    );
-    let _ = scenario.cluster.ctl(["verify", "--read-data"]).ok();
-    scenario.assert_all_restore();
+
+    /// Runs a command beside the others, from some moment on.
+    fn spawn(&self, args: &[&str], rng: &mut Rng) -> thread::JoinHandle<Output> {
+        let cluster = &self.scenario.cluster;
+        let mut command = cluster.command(&cluster.binaries().ctl());
+        command.args(args);
+        let delay = Duration::from_millis(rng.below(400));
+        thread::spawn(move || {
+            wait::pause_for(delay);
+            Output::of(command)
+        })
+    }
+
+    /// Writes a row and ends its segment, whose name is returned.
+    fn write_wal(&self) -> String {
+        self.server.execute("INSERT INTO rounds VALUES (1)");
+        self.server.query("SELECT pg_walfile_name(pg_switch_wal())")
+    }
+
+    /// Kills one process or none, and starts it again; true when that was the controller.
+    fn kill_one(&mut self, rng: &mut Rng) -> bool {
+        let cluster = &mut self.scenario.cluster;
+        let who = rng.index(4);
+        if let Some(agent) = [AGENT, archiving::AGENT].get(who) {
+            cluster.kill_agent(agent);
+            cluster.start_agent(agent, None);
+        } else if who == 2 {
+            cluster.kill_controller();
+            cluster.start_controller(None);
+            cluster.wait_ready();
+        }
+        self.wait_connected();
+        who == 2
+    }
+
+    fn wait_connected(&self) {
+        for agent in [AGENT, archiving::AGENT] {
+            self.scenario.cluster.wait_connected(agent);
+        }
+    }
+
+    fn round(&mut self, rng: &mut Rng) {
+        self.scenario.change();
+        let mut bytes = vec![0; 1 << 20];
+        // Content comes back when its old packs are about to go.
+        Rng::new(rng.below(5)).fill(&mut bytes);
+        fs::write(self.scenario.root().join("changes-whole"), bytes).unwrap();
+        self.scenario.look();
+        let noted = self.scenario.noted();
+        let (id, to) = (
+            &noted[rng.index(noted.len())],
+            tempfile::tempdir_in(self.scenario.cluster.dir()).unwrap(),
+        );
+        let restore = self.spawn(
+            &[
+                "restore",
+                &format!("{SOURCE}@{id}"),
+                "--to",
+                to.path().to_str().unwrap(),
+            ],
+            rng,
+        );
+        let others = [
+            self.spawn(&COLLECT, rng),
+            self.spawn(&["backup", "run", SOURCE, "--wait"], rng),
+        ];
+        self.write_wal();
+        wait::pause_for(Duration::from_millis(rng.below(900)));
+        let was_controller = self.kill_one(rng);
+        // Refused while another collection runs, or cut off.
+        for other in others {
+            let _ = other.join().unwrap();
+        }
+        let restored = restore.join().unwrap();
+        if restored.code == 0 || !was_controller {
+            let _ = restored.ok();
+            tree::assert_same(
+                id,
+                self.scenario.expected(id),
+                &tree::read(&restored_root(to.path(), self.scenario.root())),
+            );
+        }
+        // A new segment also wakes an archiver that has given up for a minute.
+        let last = self.write_wal();
+        wait::until("the backup to be over, and the WAL archived", || {
+            let sources = self
+                .scenario
+                .cluster
+                .ctl(["get", "sources", "-o", "json"])
+                .ok()
+                .rows();
+            let archived = self
+                .server
+                .query("SELECT last_archived_wal FROM pg_stat_archiver");
+            (archived >= last && sources.iter().all(|source| source["running_job"].is_null())).then_some(())
+        });
+        for id in self.scenario.adopt() {
+            self.scenario.assert_restores(&id);
+        }
+        while self.scenario.noted().len() > 2 {
+            let victim = self.scenario.noted()[0].clone();
+            let _ = self.scenario.cluster.ctl(["snapshot", "delete", &victim]).ok();
+            self.scenario.forget(&victim);
+        }
+    }
+
+    /// The last backup and the WAL since then bring every row back, while a collection runs.
+    fn assert_recovers(&self, rng: &mut Rng) {
+        let collect = self.spawn(&COLLECT, rng);
+        let to = self.base.path().join("restored");
+        let _ = self.scenario.cluster.restore(archiving::SOURCE, &to).ok();
+        let _ = collect.join().unwrap();
+        fs::OpenOptions::new()
+            .append(true)
+            .open(to.join("postgresql.auto.conf"))
+            .and_then(|mut file| file.write_all(b"archive_mode = off\n"))
+            .unwrap();
+        let mut server = Server::at(&to, &self.base.path().join("restored.socket"));
+        server.start();
+        wait::until("the end of recovery", || {
+            (server.query("SELECT pg_is_in_recovery()") == "f").then_some(())
+        });
+        let rows = "SELECT count(*) FROM rounds";
+        assert_eq!(server.number(rows), self.server.number(rows));
+        drop(server);
+        fs::remove_dir_all(to).unwrap();
+    }
+
+    fn set_day(&self, day: usize) {
+        let dir = self.scenario.cluster.dir();
+        fs::write(dir.join("clock.new"), (day * 25 * 3600).to_string()).unwrap();
+        rustix::fs::rename(dir.join("clock.new"), dir.join("clock")).unwrap();
+        self.wait_connected();
+    }
+}
+
+/// Collections run beside backups, archiving and restores; snapshots and WAL are forgotten; a day passes; and the controller or an
+/// agent is killed at any moment.
+#[test]
+fn collections_beside_backups_wal_restores_and_kills_delete_only_garbage() {
+    let seed = seed::of_run("gc-beside");
+    let (mut rng, mut busy) = (Rng::new(seed), Busy::start(seed));
+    let rounds = seed::count(10, 100);
+    for round in 1..=rounds {
+        busy.round(&mut rng);
+        if round % 5 == 0 {
+            busy.assert_recovers(&mut rng);
+        }
+        if round % 2 == 1 {
+            let _ = busy.scenario.cluster.backup(archiving::SOURCE).ok();
+        }
+        busy.set_day(round);
+    }
+    busy.scenario.backup();
+    let cluster = &busy.scenario.cluster;
+    let mut day = rounds;
+    wait::until("the oldest WAL to be deleted, and all garbage to be gone", || {
+        let rest = cluster.ctl(COLLECT);
+        let journal = cluster
+            .ctl(["get", "journal", archiving::SOURCE, "-o", "name"])
+            .ok()
+            .text();
+        let all = cluster
+            .ctl(["get", "snapshots", SOURCE, "--include-deleted", "-o", "json"])
+            .ok()
+            .rows();
+        let is_forgotten =
+            all.len() == busy.scenario.noted().len() && !journal.contains("000000010000000000000003");
+        if !is_forgotten && day < rounds + 10 {
+            day += 1;
+            busy.set_day(day);
+        }
+        (is_forgotten
+            && rest.code == 0
+            && rest.json()["packs_deleted"] == 0
+            && rest.json()["packs_rewritten"] == 0)
+            .then_some(())
+    });
+    let _ = cluster.ctl(["verify", "--read-data"]).ok();
+    busy.scenario.assert_all_restore();
+    busy.assert_recovers(&mut rng);
 }
