@@ -277,7 +277,8 @@ fn runs(view: &CatalogView, source: &Source, now: UnixMillis) -> Result<bool> {
 fn not_in_time(source: &Source, outlook: &Outlook<'_>, is_running: bool, now: UnixMillis) -> Option<Concern> {
     let (name, plan) = (&source.source, &outlook.plan);
     let has_failed = plan.failures > 0 && !outlook.run.is_some_and(|run| run.is_retry);
-    if !has_failed && (!outlook.is_overdue(now) || is_running) {
+    // After a failure, another attempt is no news until it succeeds.
+    if !has_failed && (!outlook.is_overdue(now) || (is_running && plan.error.is_empty())) {
         return None;
     }
     let last = match plan.saved_at {

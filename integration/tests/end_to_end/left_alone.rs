@@ -1,12 +1,13 @@
 //! Files and a PostgreSQL server are left alone for weeks, or (HOLDFAST_LONG) for a year: each night is saved, exactly what the policy
-//! wants is left, with the WAL that recoveries need and no more, and the store stays as large as it was.
+//! wants is left, with the WAL that recoveries need and no more, and the store stays as large as it was. A source that fails for a
+//! week and a store without room are told once, and again when that is over.
 
 use holdfast_integration::{
     bench::measure::stored_bytes,
     harness::{
-        Archiving, Cluster, Options, Server,
+        Archiving, Cluster, Options, Receiver, Server,
         archiving::{AGENT, SOURCE as DATABASE},
-        source_document,
+        restored_root, source_document,
     },
     seed, wait,
 };
@@ -16,6 +17,8 @@ use std::{collections::BTreeSet, fs, path::PathBuf};
 /// Names the file, which the programs find in the cluster's directory.
 const CLOCK: (&str, &str) = ("HOLDFAST_TEST_CLOCK", "clock");
 const FILES: &str = "web1/data";
+/// Its directory is away for a week.
+const FAILING: &str = "web1/failing";
 const DAY: u64 = 24 * 3600;
 const POLICY: &str = "kind: Policy\nname: nightly\nschedule: '0 2 * * *'\ntime_zone: UTC\n\
                       keep: {daily: 4, weekly: 2, monthly: 12, at_least: 1, recovery: 3d}\n";
@@ -26,24 +29,88 @@ type Night = (u64, u64);
 struct Alone {
     archiving: Archiving,
     days: u64,
+    /// Seconds by which the clocks are ahead beside those days.
+    seconds: u64,
+    receiver: Receiver,
 }
 
 impl Alone {
     fn begin() -> Self {
-        let mut cluster = Cluster::start_with(Options {
+        let mut cluster = Cluster::init(Options {
             env: vec![(CLOCK.0.into(), CLOCK.1.into())],
             ..Options::default()
         });
+        let receiver = Receiver::start();
+        let config = fs::read_to_string(cluster.controller_config()).unwrap();
+        let channel = format!(
+            "\n[notify.ops]\nwebhook = {{ style = \"generic\", url = {:?} }}\n",
+            receiver.url("/ops")
+        );
+        fs::write(cluster.controller_config(), config + &channel).unwrap();
+        // From the next six o'clock on: the test's own hours then cross neither midnight nor the schedule.
+        let seconds = (DAY + DAY / 4 - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY;
+        fs::write(cluster.dir().join(CLOCK.1), seconds.to_string()).unwrap();
+        cluster.start_controller(None);
+        cluster.wait_ready();
+        let failing = cluster.dir().join("failing");
+        fs::create_dir(&failing).unwrap();
         let root = cluster.dir().join("data");
         fs::create_dir(&root).unwrap();
-        cluster.add_agent("web1", &[&root]);
+        cluster.add_agent("web1", &[&root, &failing]);
         let archiving = Archiving::start_in(cluster, "", "");
         archiving.server.execute("CREATE TABLE nights (n int)");
         let files = source_document(FILES, &root, &[]);
         let database = format!("kind: Source\nname: {DATABASE}\npostgres: {{fast_checkpoint: true}}\n");
         let documents = format!("{POLICY}---\n{files}policy: nightly\n---\n{database}policy: nightly\n");
         archiving.cluster.apply(&documents);
-        Self { archiving, days: 0 }
+        archiving
+            .cluster
+            .apply(&(source_document(FAILING, &failing, &[]) + "policy: nightly\n"));
+        Self {
+            archiving,
+            days: 0,
+            seconds,
+            receiver,
+        }
+    }
+
+    fn set_clock(&self) {
+        let new = self.cluster().dir().join("clock.new");
+        fs::write(&new, (self.days * DAY + self.seconds).to_string()).unwrap();
+        rustix::fs::rename(&new, self.cluster().dir().join(CLOCK.1)).unwrap();
+    }
+
+    /// How often something with that word was told, as `new` or as `solved`.
+    fn told(&self, kind: &str, word: &str) -> usize {
+        let news = self.receiver.news("/ops", kind).into_iter();
+        news.filter(|(subject, text)| subject.contains(word) || text.contains(word))
+            .count()
+    }
+
+    /// Lets minutes pass until it is.
+    fn wait_told(&mut self, kind: &str, word: &str) {
+        wait::until(&format!("{word} to be told as {kind}"), || {
+            self.seconds += 5;
+            self.set_clock();
+            (self.told(kind, word) > 0).then_some(())
+        });
+    }
+
+    /// The store has less free than its reserve, until people were told.
+    fn run_out_of_room(&mut self) {
+        let path = self.cluster().controller_config();
+        let config = fs::read_to_string(&path).unwrap();
+        for (config, kind) in [
+            (config.replace("\"1MiB\"", "\"1000000GiB\""), "new"),
+            (config, "solved"),
+        ] {
+            fs::write(&path, config).unwrap();
+            let cluster = &mut self.archiving.cluster;
+            cluster.stop_controller();
+            cluster.start_controller(None);
+            cluster.wait_ready();
+            self.wait_told(kind, "its reserve");
+        }
     }
 
     fn cluster(&self) -> &Cluster {
@@ -81,9 +148,7 @@ impl Alone {
             .server
             .execute(&format!("INSERT INTO nights VALUES ({})", self.days));
         self.archiving.archive_all();
-        let new = self.cluster().dir().join("clock.new");
-        fs::write(&new, (self.days * DAY).to_string()).unwrap();
-        rustix::fs::rename(&new, self.cluster().dir().join(CLOCK.1)).unwrap();
+        self.set_clock();
         for agent in ["web1", AGENT] {
             self.cluster().wait_connected(agent);
         }
@@ -146,7 +211,29 @@ fn weeks_without_anybody() {
         alone.day();
         made.push(alone.snapshots(FILES)[0].0);
         sizes.push(stored_bytes(&store));
+        let failing = alone.cluster().dir().join("failing");
+        match alone.days {
+            2 => fs::remove_dir(failing).unwrap(),
+            9 => {
+                alone.wait_told("new", FAILING);
+                assert_eq!(alone.told("solved", FAILING), 0);
+                fs::create_dir(failing).unwrap();
+            }
+            12 => {
+                alone.wait_told("solved", FAILING);
+                alone.run_out_of_room();
+            }
+            _ => {}
+        }
     }
+    for word in [FAILING, "its reserve"] {
+        assert_eq!(
+            ["new", "solved"].map(|kind| alone.told(kind, word)),
+            [1, 1],
+            "{word}"
+        );
+    }
+    assert_eq!(alone.told("new", FILES), 0);
     for source in [FILES, DATABASE] {
         let left = || {
             alone
@@ -164,13 +251,13 @@ fn weeks_without_anybody() {
     // Each one that is left has its day.
     let first = made[0].0;
     for ((day, _), id) in alone.snapshots(FILES) {
-        let file = alone.root().join("day");
-        let text = alone
-            .cluster()
-            .ctl(["cat", &format!("{FILES}@{id}"), file.to_str().unwrap()])
-            .ok()
-            .text();
-        assert_eq!(text, (day - first + 1).to_string());
+        let (to, day) = (alone.cluster().dir().join(&id), day - first + 1);
+        let _ = alone.cluster().restore(&format!("{FILES}@{id}"), &to).ok();
+        let read = |name: &str| fs::read(restored_root(&to, &alone.root()).join(name)).unwrap();
+        assert_eq!(read("day"), day.to_string().as_bytes());
+        for day in day.saturating_sub(2).max(1)..=day {
+            assert!(read(&format!("only-on-{}", day % 3)) == [day as u8; 100_000]);
+        }
     }
     // WAL of three days stays, and what each backup needs itself, also while it can be brought back.
     let files = wait::until("old WAL to go", || {
