@@ -15,4 +15,4 @@ pub(crate) use schedules::why_waits;
 pub use scrub::Scrub;
 pub use tell::{Channels, Tell};
 pub use test_restores::TestRestores;
-pub use tick::Tick;
+pub use tick::{Tick, log_clock_steps};

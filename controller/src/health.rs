@@ -3,7 +3,7 @@
 mod cluster;
 mod sources;
 
-pub(crate) use cluster::MESSAGES;
+pub(crate) use cluster::{CLOCK_OFFSET_MAX_MS, MESSAGES};
 
 use crate::{
     api::{fleet::Fleet, maintenance::Maintenance},

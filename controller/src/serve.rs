@@ -12,7 +12,7 @@ use crate::{
     config::Config,
     copies::Copies,
     data::{Data, DataParts},
-    duties::{Channels, Collect, Retention, Schedules, Scrub, Tell, TestRestores, Tick},
+    duties::{Channels, Collect, Retention, Schedules, Scrub, Tell, TestRestores, Tick, log_clock_steps},
     duty::{Board, Duty, carry_out},
     error::{Error, Result},
     gauges,
@@ -241,6 +241,7 @@ async fn assemble(
         .add_service(ControlServiceServer::new(control).max_decoding_message_size(limits::MESSAGE_MAX));
     let mut tasks = vec![
         tokio::spawn(gauges),
+        tokio::spawn(log_clock_steps(catalog.clone())),
         tokio::spawn(dispatch(catalog.clone(), Arc::clone(&hub), stop.clone())),
         tokio::spawn(lose_jobs_without_agent(catalog.clone(), hub, stop.clone())),
         tokio::spawn(expire_leases(catalog.clone(), leases, stop.clone())),

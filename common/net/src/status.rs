@@ -168,7 +168,10 @@ fn own_hint(status: &Status, message: &str) -> Option<String> {
             "another host joined under this name, or its agent was deleted; to let this host in again, move its state directory away and \
              join with a new token: holdfastctl token create NAME (with --replace if the name is in use)"
         }
-        _ => "is the controller running? on its host: systemctl status holdfast-controller",
+        // That text is lost where the connection ends first.
+        _ => {
+            "is the controller running? on its host: systemctl status holdfast-controller; if it is, compare `date -u` on both machines"
+        }
     }
     .into())
 }

@@ -4,7 +4,11 @@ use crate::{
     catalog::Command,
     duty::{Duty, Leading, Next},
     error::Result,
+    health::CLOCK_OFFSET_MAX_MS,
+    raft::Catalog,
 };
+use holdfast_core::limits;
+use holdfast_policy::words;
 use holdfast_store::Store;
 use std::{sync::Arc, time::Duration};
 
@@ -27,5 +31,23 @@ impl Duty for Tick {
         let free = self.store.space().await.ok().map(|space| space.free);
         leading.propose(Command::Tick { free }).await?;
         Ok(Next::idle(EVERY))
+    }
+}
+
+/// Says in the log when the date is far off: no certificate is good then, so that neither commands nor messages may get through.
+pub async fn log_clock_steps(catalog: Catalog) {
+    let mut was_wrong = false;
+    loop {
+        let offset = catalog.wall_offset_millis();
+        let is_wrong = offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS;
+        if is_wrong && !was_wrong {
+            tracing::error!(
+                "this machine's clock stepped {} by {}; set it, or restart the controller if the new date is right",
+                if offset > 0 { "ahead" } else { "back" },
+                words(offset.unsigned_abs())
+            );
+        }
+        was_wrong = is_wrong;
+        tokio::time::sleep(limits::DATE_CHECK).await;
     }
 }

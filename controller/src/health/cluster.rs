@@ -13,7 +13,7 @@ use holdfast_policy::words;
 /// The duty that tells people.
 pub(crate) const MESSAGES: &str = "messages";
 /// A wall clock that is further from catalog time than this was wrong, or is: smaller steps are followed.
-const CLOCK_OFFSET_MAX_MS: u64 = 24 * 3600 * 1000;
+pub(crate) const CLOCK_OFFSET_MAX_MS: u64 = 24 * 3600 * 1000;
 /// How long an admin's certificate lasts, and how long before its end that is told.
 const ADMIN_YEAR_MS: u64 = 365 * DAY_MS;
 const ADMIN_NOTICE_MS: u64 = 30 * DAY_MS;

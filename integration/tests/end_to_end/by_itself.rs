@@ -302,6 +302,15 @@ fn a_clock_that_is_wrong_by_ten_years_deletes_nothing_and_is_told() {
             nights.pass_with_step(5, step);
             is_told("new", what).then_some(())
         });
+        wait::until("the log to say it", || {
+            nights
+                .cluster
+                .controller()
+                .lines()
+                .iter()
+                .any(|line| line.contains(what))
+                .then_some(())
+        });
         let status = nights.cluster.ctl(["status"]);
         assert!(
             status.code != 0 && status.stderr.contains("date -u"),
