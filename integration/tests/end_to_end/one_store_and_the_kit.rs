@@ -260,3 +260,25 @@ fn archived_wal_is_taken_over_and_archiving_goes_on() {
     assert_eq!(server.number("SELECT count(*) FROM t"), 2);
     let _ = world.cluster.ctl(["verify", "--read-data"]).ok();
 }
+
+#[test]
+fn a_controller_that_lost_its_state_gets_it_back_with_the_same_kit() {
+    let mut scenario = Scenario::start(Options::default(), seed::of_run("state lost"), 20);
+    let id = scenario.backup();
+    let cluster = &mut scenario.cluster;
+    let _ = cluster.ctl(["snapshot", "hold", &id, "--reason", "audit"]).ok();
+    let _ = cluster.ctl(["doctor"]).ok();
+    cluster.kill_controller();
+    fs::remove_dir_all(cluster.data_dir()).unwrap();
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    // The empty catalog has a newer copy by then.
+    let _ = cluster.ctl(["token", "create", "other"]).ok();
+    let _ = cluster.ctl(["doctor"]).expect_code(4);
+    let _ = with_kit(cluster, &cluster.kit(), &["takeover"]).ok();
+    assert!(cluster.ctl(["snapshot", "delete", &id]).stderr.contains("audit"));
+    cluster.wait_connected(AGENT);
+    scenario.change();
+    scenario.backup();
+    scenario.assert_all_restore();
+}

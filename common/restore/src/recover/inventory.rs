@@ -7,8 +7,9 @@ use holdfast_net::{
     catalog_copy::{self, COPY_MAX},
     kit::RecoveryKit,
 };
-use holdfast_store::Area;
+use holdfast_store::{Area, ObjectKind};
 use serde::Deserialize;
+use std::collections::HashSet;
 
 /// Some of the records that controllers write. Version 1 has no time, contents or pages.
 #[derive(Deserialize)]
@@ -22,9 +23,6 @@ pub(super) struct Inventory {
     /// Pages that hold the archived WAL of each source.
     #[serde(default)]
     pub pages: Vec<(SourceRef, Vec<SnapshotId>)>,
-    /// All records, as they were sealed.
-    #[serde(skip)]
-    pub records: Vec<u8>,
 }
 
 #[derive(Deserialize)]
@@ -88,12 +86,40 @@ impl Recovery {
             if let Ok(records) = catalog_copy::open(&bytes, &kit.recovery_key)
                 && let Ok(inventory) = rmp_serde::from_slice(&records)
             {
-                return Ok(Some(Inventory {
-                    records: records.to_vec(),
-                    ..inventory
-                }));
+                return Ok(Some(inventory));
             }
         }
         Ok(None)
+    }
+
+    /// The records that a takeover goes by; empty without any. Of each catalog's newest copy it is the one that knows most snapshots:
+    /// a controller that lost its state writes newer copies for the same kit.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn catalog_records(&self, kit: &RecoveryKit) -> Result<Vec<u8>> {
+        let (mut best, mut most, mut catalogs) = (Vec::new(), None, HashSet::new());
+        for listed in self.list(Area::Catalog).await?.iter().rev() {
+            // The names of one catalog's copies end alike.
+            if let Some(ObjectKind::Catalog([.., a, b, c, d])) = listed.name.kind()
+                && !catalogs.contains(&[a, b, c, d])
+                && let Ok(bytes) = self.store.get(&listed.name, COPY_MAX).await
+                && let Ok(records) = catalog_copy::open(&bytes, &kit.recovery_key)
+                && let Ok(inventory) = rmp_serde::from_slice::<Inventory>(&records)
+            {
+                catalogs.insert([a, b, c, d]);
+                let known = Some(
+                    inventory
+                        .snapshots
+                        .iter()
+                        .filter(|record| self.roots.contains_key(&record.id))
+                        .count(),
+                );
+                if known > most {
+                    (best, most) = (records.to_vec(), known);
+                }
+            }
+        }
+        Ok(best)
     }
 }

@@ -13,14 +13,6 @@ impl Recovery {
         self.vaults.values()
     }
 
-    /// The records of the newest copy of the catalog; empty without one.
-    #[must_use]
-    pub fn catalog_records(&self) -> &[u8] {
-        self.inventory
-            .as_ref()
-            .map_or(&[], |inventory| &inventory.records)
-    }
-
     /// Agents whose sources have backups in a vault.
     #[must_use]
     pub fn agents(&self, vault: VaultId) -> BTreeSet<&Name> {

@@ -107,7 +107,8 @@ impl Row for RecoveredRow {
 }
 
 pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
-    let (recovery, _) = open(&args.from, &args.kit).await?;
+    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
+    let (recovery, _) = open(&args.from, &kit).await?;
     match (&args.snapshot, &args.to) {
         (Some(snapshot), Some(to)) => {
             let wanted = snapshot.parse().map_err(|e| {
@@ -166,12 +167,11 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
 }
 
 /// Opens a store with a kit, and warns of what cannot be used.
-pub(super) async fn open(from: &str, kit: &Path) -> Result<(Recovery, StoreId)> {
-    let kit = RecoveryKit::load(kit).map_err(lift)?;
+pub(super) async fn open(from: &str, kit: &RecoveryKit) -> Result<(Recovery, StoreId)> {
     let path = location(from)?;
     let store = DirStore::open_read_only(&path).map_err(|error| no_store(&path, error))?;
     let id = store.id();
-    let recovery = Recovery::open(Arc::new(store), &kit).await.map_err(lift)?;
+    let recovery = Recovery::open(Arc::new(store), kit).await.map_err(lift)?;
     findings::warn_refused(recovery.refused());
     Ok((recovery, id))
 }

@@ -13,6 +13,7 @@ use crate::{
     output::{self, count_of},
 };
 use holdfast_core::{ErrorKind, Name, StoreId, limits, message};
+use holdfast_net::kit::RecoveryKit;
 use holdfast_proto::v1;
 use holdfast_restore::{Cause, RecoveredVault, Recovery};
 use serde::Serialize;
@@ -31,7 +32,8 @@ struct Report<'a> {
 }
 
 pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
-    let (recovery, store) = recover::open(&args.from, &args.kit).await?;
+    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
+    let (recovery, store) = recover::open(&args.from, &kit).await?;
     check_store(cluster, store).await?;
     let gaps = recovery.missing_roots();
     if recovery.vaults().next().is_none()
@@ -46,7 +48,7 @@ pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
             "the store holds no keys, so that there is nothing to take over",
         ));
     }
-    let (parts, skipped) = parts(cluster, &recovery).await?;
+    let (parts, skipped) = parts(cluster, &recovery, &kit).await?;
     let taken = cluster
         .control()
         .take_over(tonic::codegen::tokio_stream::iter(parts))
@@ -59,7 +61,12 @@ pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         snapshots: taken.snapshots,
         journal_pages: taken.pages,
         left: taken.left + skipped,
-        agents_to_join: &taken.agents,
+        // Within one cluster their certificates are still good.
+        agents_to_join: if kit.cluster == cluster.context.cluster {
+            &[]
+        } else {
+            &taken.agents
+        },
         sources_to_apply: &taken.bare_sources,
     };
     output::report_as(&report, args.output.output, || report.text())?;
@@ -92,12 +99,17 @@ async fn check_store(cluster: &Cluster, id: StoreId) -> Result<()> {
 }
 
 /// The messages for the controller, and how many roots are left out of them.
-async fn parts(cluster: &Cluster, recovery: &Recovery) -> Result<(Vec<v1::TakeOverRequest>, u64)> {
+async fn parts(
+    cluster: &Cluster,
+    recovery: &Recovery,
+    kit: &RecoveryKit,
+) -> Result<(Vec<v1::TakeOverRequest>, u64)> {
     let context = &cluster.context;
     let (known, agents) = (get::vaults(cluster).await?, get::agents(cluster).await?);
     let empty = v1::TakeOverRequest::default;
-    let records = recovery.catalog_records().chunks(PART_BYTES);
+    let records = recovery.catalog_records(kit).await.map_err(lift)?;
     let mut parts: Vec<_> = records
+        .chunks(PART_BYTES)
         .map(|part| v1::TakeOverRequest {
             catalog_part: bytes_of(part),
             ..empty()
