@@ -210,15 +210,18 @@ impl Control {
             keep_forever,
         } = request;
         let (agent, view) = (name_of(&name)?, self.catalog.read().await?);
+        let is_chosen = keep_forever || keep_until > 0;
         let keep_until = match retired::kept_for(&view, &agent)? {
             None => 0,
             Some(_) if keep_forever => 0,
             Some(_) if keep_until > 0 => keep_until,
-            Some(length) if view.agent(&agent)?.is_some() => self.catalog.now().saturating_add(length),
-            // Deleted before: what was said then holds.
-            Some(_) => view.agent_retirement(&agent)?.map_or(0, |kept| kept.until),
+            Some(length) => self.catalog.now().saturating_add(length),
         };
-        let command = Command::DeleteAgent { agent, keep_until };
+        let command = Command::DeleteAgent {
+            agent,
+            keep_until,
+            is_chosen,
+        };
         self.catalog
             .propose(actor, request_id_of(&request_id)?, command)
             .await?;

@@ -229,7 +229,11 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             policies::tick(cx, *free)
         }
         Command::PutAddress { address, remove } => identity::put_address(cx, address, *remove),
-        Command::DeleteAgent { agent, keep_until } => deleted_agents::delete(cx, agent, *keep_until),
+        Command::DeleteAgent {
+            agent,
+            keep_until,
+            is_chosen,
+        } => deleted_agents::delete(cx, agent, *keep_until, *is_chosen),
         Command::DeleteSource { source } => sources::delete(cx, source),
         Command::CreateJob {
             job,

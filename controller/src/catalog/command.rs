@@ -184,11 +184,14 @@ pub enum Command {
     /// Tells hosts of an address at which a controller is or will be, or no longer does.
     PutAddress { address: String, remove: bool },
     /// Takes a host that is gone for good out of everything but its backups. Refused while something of it is under way.
-    /// What policies took of it goes at `keep_until`; 0 = never. Of a host that is deleted already only that date changes.
+    /// What policies took of it goes at `keep_until`; 0 = never.
     DeleteAgent {
         agent: Name,
         #[serde(default, skip_serializing_if = "is_zero")]
         keep_until: UnixMillis,
+        /// An operator named that date: it also changes that of a host which is deleted already.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_chosen: bool,
     },
     /// Makes or changes a source, of files or of PostgreSQL: one of both is given.
     PutSource {
@@ -514,7 +517,15 @@ impl Command {
                 marks: Vec::new(),
             },
             // A node works the date out from its own now.
-            Self::DeleteAgent { agent, .. } => Self::DeleteAgent { agent, keep_until: 0 },
+            Self::DeleteAgent {
+                agent,
+                is_chosen: false,
+                ..
+            } => Self::DeleteAgent {
+                agent,
+                keep_until: 0,
+                is_chosen: false,
+            },
             other => other,
         }
     }

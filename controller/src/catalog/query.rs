@@ -189,14 +189,9 @@ pub trait Queries: Read + Sized {
         self.record(&keys::agent_deleted(name))
     }
 
-    /// What was said of a host's snapshots when it was last deleted.
-    fn agent_retirement(&self, agent: &Name) -> Result<Option<Retirement>> {
-        self.record(&keys::retirement(agent))
-    }
-
     /// How long a source is kept whose hosts are all deleted; none while one is there, and where it is kept for ever.
     fn retirement(&self, source: &SourceRef) -> Result<Option<Retirement>> {
-        let Some(retirement) = self.agent_retirement(&source.agent)? else {
+        let Some(retirement) = self.record(&keys::retirement(&source.agent))? else {
             return Ok(None);
         };
         for agent in self.source(source)?.iter().flat_map(Source::agents) {

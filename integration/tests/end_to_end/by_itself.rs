@@ -345,7 +345,6 @@ fn snapshots_of_a_deleted_host_stay_until_the_date_that_is_shown() {
     assert!(until.as_str().unwrap() > soon.as_str() && shown(&nights) == until);
     assert_eq!(nights.json(&["status"])["warnings"], serde_json::json!([]));
     nights.json(&["delete", "agent", "web1", "--keep-until", "forever"]);
-    nights.json(&["delete", "agent", "web1"]);
     assert!(shown(&nights).is_null());
     nights.json(&["delete", "agent", "web1", "--keep-until", &soon]);
     let day = &soon[..10];

@@ -11,9 +11,14 @@ use crate::catalog::{
 use holdfast_core::{ErrorKind, Name, UnixMillis, VaultId, limits};
 
 /// Refused while a job, a spool or another host's source still counts on it.
-pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, keep_until: UnixMillis) -> Outcome {
+pub(super) fn delete<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    name: &Name,
+    keep_until: UnixMillis,
+    is_chosen: bool,
+) -> Outcome {
     let Some(agent) = cx.txn.agent(name)? else {
-        if cx.txn.deleted_agent(name)?.is_some() {
+        if is_chosen && cx.txn.deleted_agent(name)?.is_some() {
             return keep(cx, name, keep_until);
         }
         return refuse(ErrorKind::NotFound, format!("there is no agent {name}"));
