@@ -7,6 +7,7 @@
 mod backup_mode;
 mod check;
 mod cluster_config;
+mod configuration;
 mod control_file;
 mod manifest;
 mod pages;

@@ -3,7 +3,7 @@
 use super::{
     PageWatch, Staging,
     backup_mode::{self, Stopped},
-    control_file,
+    configuration, control_file,
     manifest::{self, Manifest, ManifestTablespace},
     selection::{self, Places},
     server::{Server, Tablespace},
@@ -210,7 +210,8 @@ async fn end(order: &Order, begun: &Begun, outcome: &mut Outcome) -> Result<(BTr
         first: size.segment_at(timeline, begun.start).to_string(),
         last: last.to_string(),
     });
-    let staging = stage(order, begun, &stopped, &control_bytes, outcome.left_out)?;
+    let config = configuration::save(&begun.session, &begun.server, &begun.places).await?;
+    let staging = stage(order, begun, &stopped, &control_bytes, &config, outcome.left_out)?;
     let needed = Needed {
         cluster: Cluster {
             system_id: begun.server.system_id,
@@ -326,6 +327,7 @@ fn stage(
     begun: &Begun,
     stopped: &Stopped,
     control: &[u8],
+    config: &configuration::Files,
     unreadable_count: u64,
 ) -> Result<Staging> {
     let (damaged, damaged_count) = begun.watch.damaged();
@@ -355,6 +357,7 @@ fn stage(
     if !stopped.tablespace_map.is_empty() {
         files.push(("tablespace_map", &stopped.tablespace_map));
     }
+    files.extend(config.iter().map(|(name, bytes)| (*name, &bytes[..])));
     Staging::of(&order.state_dir, &order.run, &files)
 }
 

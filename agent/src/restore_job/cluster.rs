@@ -13,10 +13,11 @@ use crate::{
     jobs::{JobContext, Phase},
 };
 use holdfast_core::{HasKind as _, SnapshotId, SourceRef, limits::LISTED_PROBLEMS_MAX};
-use holdfast_proto::v1::{ClusterReport, ClusterRestoreSpec, JobResult};
+use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
 use holdfast_restore::{
     Progress, RestoreError,
     postgres::{self, Backup, Network, PostgresReport, RecoverTo, Request, Start, Started, Until},
+    shown,
 };
 use std::{
     path::PathBuf,
@@ -65,11 +66,19 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
             }
         }
     }
+    let notes = restored.notes.iter().map(|note| CheckFinding {
+        what: "cluster".into(),
+        why: shown(note.text.as_bytes()),
+        fix: shown(note.next.as_bytes()),
+    });
     Ok(JobResult {
         snapshot: spec.snapshot.clone(),
         stats: Some(counts(&restored.report)),
         cluster: Some(report),
-        findings: privileges_left(&restored.report).into_iter().collect(),
+        findings: privileges_left(&restored.report)
+            .into_iter()
+            .chain(notes)
+            .collect(),
         ..result
     })
 }

@@ -27,12 +27,15 @@ mod error;
 mod fields;
 mod gaps;
 mod history;
+mod includes;
 mod last_part;
 mod layout;
+mod live_timeline;
 mod lsn;
 mod page;
 mod recovery;
 mod relation_file;
+mod restored_settings;
 mod segment;
 mod settings;
 mod standby_limits;
@@ -41,9 +44,10 @@ mod unlogged;
 mod version;
 mod wal;
 mod wal_file;
+mod wal_pages;
 mod wal_plan;
 mod wal_records;
-mod wal_tablespaces;
+mod wal_survey;
 mod wal_target;
 
 pub use archive_contents::{TimelineContents, contents};
@@ -55,8 +59,10 @@ pub use control_file::{
 pub use error::PgError;
 pub use gaps::{ArchivedSegments, Coverage, Need, Run, needed_segments};
 pub use history::{Branch, Leg, Switch, TimelineHistory};
+pub use includes::{ConfigFiles, ConfigSyntax, FlatConfig};
 pub use last_part::{LastPart, partial_end};
 pub use layout::{EntryKind, Layout, Place, Treatment};
+pub use live_timeline::{KnownTimeline, LiveTimeline, RivalTimelines, TimelineActivity, live_timeline};
 pub use lsn::{Lsn, SystemId, TimelineId};
 pub use page::{BadPage, PAGE_LEN, PageCheck, PageFault, page_checksum, page_lsn};
 pub use recovery::{
@@ -64,6 +70,7 @@ pub use recovery::{
     is_recovery_setting, recovery_settings_in,
 };
 pub use relation_file::{Fork, RelationFile};
+pub use restored_settings::{Adjustments, adjust_settings};
 pub use segment::{Segment, SegmentSize, Segments};
 pub use settings::{SettingsFile, quote_setting};
 pub use standby_limits::LimitTooLow;
@@ -73,5 +80,5 @@ pub use version::PgVersion;
 pub use wal::{Cluster, WAL_HEADER_LEN, WalHeader};
 pub use wal_file::WalFile;
 pub use wal_plan::{Archive, BackupRange, WalPlan, plan_wal};
-pub use wal_tablespaces::{MadeTablespace, TablespaceScan};
+pub use wal_survey::{Commit, MadeTablespace, WalSurvey};
 pub use wal_target::TargetScan;

@@ -118,7 +118,7 @@ const fn is_space(byte: u8) -> bool {
 }
 
 /// The name that a line sets, and what follows it; none for comments and empty lines.
-fn split_name(line: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn split_name(line: &[u8]) -> Option<(&[u8], &[u8])> {
     let begin = line.iter().position(|byte| !is_space(*byte))?;
     let line = line.get(begin..)?;
     let is_letter = |byte: u8| byte.is_ascii_alphabetic() || byte == b'_' || byte >= 0x80;
@@ -134,7 +134,7 @@ fn split_name(line: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// The value after a name.
-fn value(rest: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn value(rest: &[u8]) -> Option<Vec<u8>> {
     let skip = |bytes: &[u8]| bytes.iter().take_while(|byte| is_space(**byte)).count();
     let rest = rest.get(skip(rest)..)?;
     let rest = match rest.strip_prefix(b"=") {

@@ -30,6 +30,22 @@ impl fmt::Display for LimitTooLow {
 }
 
 impl StandbyLimits {
+    /// The higher of each.
+    #[must_use]
+    pub fn highest(self, other: Self) -> Self {
+        Self {
+            max_connections: self.max_connections.max(other.max_connections),
+            max_worker_processes: self.max_worker_processes.max(other.max_worker_processes),
+            max_wal_senders: self.max_wal_senders.max(other.max_wal_senders),
+            max_prepared_transactions: self
+                .max_prepared_transactions
+                .max(other.max_prepared_transactions),
+            max_locks_per_transaction: self
+                .max_locks_per_transaction
+                .max(other.max_locks_per_transaction),
+        }
+    }
+
     /// Each by its name.
     #[must_use]
     pub const fn by_name(&self) -> [(&'static str, u32); 5] {

@@ -20,6 +20,11 @@ const DATA_LONG: u8 = 254;
 const ORIGIN: u8 = 253;
 const TOP_XID: u8 = 252;
 
+/// Number of the resource manager of transactions.
+pub(crate) const TRANSACTIONS: u8 = 1;
+/// Servers count microseconds from the year 2000.
+pub(crate) const EPOCH_2000: i64 = 946_684_800_000_000;
+
 /// What a record is, by its header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordKind {
@@ -52,6 +57,17 @@ impl Record {
     /// The transaction that wrote it.
     pub(crate) fn xid(&self) -> Option<u32> {
         u32_at(&self.head, 4)
+    }
+
+    /// Where the record before it begins (`xl_prev`).
+    pub(crate) fn previous(&self) -> Option<u64> {
+        self.head.get(8..)?.first_chunk().copied().map(u64::from_le_bytes)
+    }
+
+    /// The time at that offset of its data, in microseconds since 1970.
+    pub(crate) fn time_at(&self, offset: usize) -> Option<i64> {
+        let bytes = self.data()?.get(offset..)?.first_chunk()?;
+        Some(i64::from_le_bytes(*bytes).saturating_add(EPOCH_2000))
     }
 
     /// Its own data, behind what says how long it is.

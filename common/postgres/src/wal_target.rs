@@ -8,15 +8,13 @@ use crate::{
     lsn::Lsn,
     recovery::RecoveryTarget,
     segment::Segment,
-    wal::{WAL_HEADER_LEN, WalHeader},
-    wal_records::{Record, RecordKind, Records},
+    wal_pages::Pages,
+    wal_records::{Record, RecordKind, Records, TRANSACTIONS},
 };
 use jiff::Timestamp;
 use std::io::{self, Write};
 
-/// Number of the resource manager of transactions.
-const TRANSACTIONS: u8 = 1;
-/// Its records that end one: commit and abort, and those of a prepared one. The highest bit means something else.
+/// Records that end a transaction: commit and abort, and those of a prepared one. The highest bit means something else.
 const ENDS: [u8; 4] = [0x00, 0x20, 0x30, 0x40];
 /// The records of a prepared one have its number in a place that varies.
 const PREPARED_ENDS: [u8; 2] = [0x30, 0x40];
@@ -27,10 +25,12 @@ const RESTORE_POINT: RecordKind = RecordKind {
 };
 /// Bytes of such records that are kept: the header, what stands before the data, a time, and a name of 64 bytes.
 const KEPT: usize = 128;
-/// Servers count microseconds from the year 2000.
-const EPOCH_2000: i64 = 946_684_800_000_000;
-/// Longest page that a server can be built with.
-const PAGE_MAX: u32 = 64 * 1024;
+/// The record that prepares a transaction, and where its data has the time.
+const PREPARE: RecordKind = RecordKind {
+    manager: TRANSACTIONS,
+    info: 0x10,
+};
+const PREPARED_AT: usize = 16;
 
 #[derive(Debug, Clone)]
 enum Wanted {
@@ -52,13 +52,8 @@ pub struct TargetScan {
     /// Records that begin before are not replayed.
     from: Lsn,
     records: Records,
-    segment: Segment,
-    /// The page that is being written, and how many of the segment came before.
-    page: Vec<u8>,
-    pages: u64,
-    page_len: usize,
-    /// Nothing more of the segment is WAL.
-    is_over: bool,
+    pages: Pages,
+    last_before: Option<Lsn>,
     reached: Option<Lsn>,
     is_sure: bool,
     newest: Option<i64>,
@@ -84,11 +79,8 @@ impl TargetScan {
             wanted,
             from,
             records: Records::default(),
-            segment,
-            page: Vec::new(),
-            pages: 0,
-            page_len: 0,
-            is_over: false,
+            pages: Pages::of(segment),
+            last_before: None,
             reached: None,
             is_sure: true,
             newest: None,
@@ -97,15 +89,22 @@ impl TargetScan {
 
     /// Goes on with another segment. A record goes on there if it is the next one.
     pub fn begin(&mut self, segment: Segment) {
-        self.segment = segment;
-        self.page.clear();
-        (self.pages, self.page_len, self.is_over) = (0, 0, false);
+        self.pages = Pages::of(segment);
     }
 
     /// Where the record begins at which a server that has all this ends its recovery.
     #[must_use]
     pub fn reached(&self) -> Option<Lsn> {
         self.reached
+    }
+
+    /// Where the last record before the target begins that ends or prepares a transaction.
+    ///
+    /// A server that is given a time replays all that precedes the first later commit, including what no rollback undoes, such as
+    /// the removal of a database's files. A server that is given this position does not.
+    #[must_use]
+    pub fn last_before(&self) -> Option<Lsn> {
+        self.last_before
     }
 
     /// Whether nothing was met of which it cannot be told.
@@ -117,62 +116,72 @@ impl TargetScan {
     /// When the last transaction ended.
     #[must_use]
     pub fn newest(&self) -> Option<Timestamp> {
-        let at = self.newest?.checked_add(EPOCH_2000)?;
-        Timestamp::from_microsecond(at).ok()
+        Timestamp::from_microsecond(self.newest?).ok()
     }
 
-    fn look(&mut self) {
-        let position = self.segment.start().0 + self.pages * self.page.len() as u64;
-        let kept = |kind| {
-            if is_end(kind) || kind == RESTORE_POINT {
-                KEPT
-            } else {
-                0
-            }
+    /// False when nothing more of the segment is needed.
+    fn page(&mut self, page: &[u8], position: u64) -> bool {
+        let mut records = std::mem::take(&mut self.records);
+        let goes_on = records.page(page, position, kept, |record| self.record(record));
+        self.records = records;
+        goes_on && self.reached.is_none()
+    }
+
+    fn record(&mut self, record: &Record) {
+        let here = Lsn(record.at);
+        if self.reached.is_some() || here < self.from {
+            return;
+        }
+        if let Wanted::Lsn(lsn) = self.wanted {
+            self.reached = (here >= lsn).then_some(here);
+            return;
+        }
+        let Some(kind) = record.kind().filter(|kind| kept(*kind) > 0) else {
+            return;
         };
-        let (wanted, from, newest) = (&self.wanted, self.from, &mut self.newest);
-        let (reached, is_sure) = (&mut self.reached, &mut self.is_sure);
-        let goes_on = self.records.page(&self.page, position, kept, |record| {
-            if let Wanted::Lsn(lsn) = wanted {
-                let is_it = record.at >= lsn.0.max(from.0);
-                *reached = reached.or(is_it.then_some(Lsn(record.at)));
-                return;
+        if kind == PREPARE {
+            if record
+                .time_at(PREPARED_AT)
+                .is_some_and(|at| !self.wanted.is_before(at))
+            {
+                self.last_before = Some(here);
             }
-            let kind = record.kind().filter(|kind| kept(*kind) > 0);
-            let Some(kind) = kind.filter(|_| record.at >= from.0) else {
-                return;
-            };
-            let at = record
-                .data()
-                .and_then(|data| data.first_chunk().copied().map(i64::from_le_bytes));
-            let Some(at) = at else {
-                *is_sure = false;
-                return;
-            };
-            if is_end(kind) {
-                *newest = (*newest).max(Some(at));
-            }
-            match wanted.is_met(kind, at, record) {
-                Some(true) => *reached = reached.or(Some(Lsn(record.at))),
-                Some(false) => {}
-                None => *is_sure = false,
-            }
-        });
-        self.is_over = !goes_on;
+            return;
+        }
+        let Some(at) = record.time_at(0) else {
+            self.is_sure = false;
+            return;
+        };
+        if is_end(kind) {
+            self.newest = self.newest.max(Some(at));
+        }
+        match self.wanted.is_met(kind, at, record) {
+            Some(true) => self.reached = Some(here),
+            Some(false) if is_end(kind) => self.last_before = Some(here),
+            Some(false) => {}
+            None => self.is_sure = false,
+        }
+    }
+}
+
+fn kept(kind: RecordKind) -> usize {
+    if is_end(kind) || kind == RESTORE_POINT || kind == PREPARE {
+        KEPT
+    } else {
+        0
     }
 }
 
 impl Wanted {
+    /// Whether the target is a time that excludes what happened at `time`.
+    fn is_before(&self, time: i64) -> bool {
+        matches!(*self, Self::Time { at, inclusive } if time > at || (time == at && !inclusive))
+    }
+
     /// Whether recovery ends at a record that has that time; none where it cannot be told.
     fn is_met(&self, kind: RecordKind, at: i64, record: &Record) -> Option<bool> {
         Some(match self {
-            Self::Time {
-                at: wanted,
-                inclusive,
-            } if is_end(kind) => {
-                let at = at.saturating_add(EPOCH_2000);
-                at > *wanted || (at == *wanted && !inclusive)
-            }
+            Self::Time { .. } if is_end(kind) => self.is_before(at),
             Self::Xid(_) if is_end(kind) && PREPARED_ENDS.contains(&(kind.info & 0x70)) => return None,
             Self::Xid(xid) if is_end(kind) => record.xid()? == *xid,
             Self::Name(name) if kind == RESTORE_POINT => {
@@ -192,22 +201,9 @@ fn is_end(kind: RecordKind) -> bool {
 /// Never fails: in what is no WAL there is nothing to find.
 impl Write for TargetScan {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut rest = bytes;
-        while !rest.is_empty() && !self.is_over && self.reached.is_none() {
-            let wanted = self.page_len.max(WAL_HEADER_LEN) - self.page.len();
-            let (now, later) = rest.split_at(wanted.min(rest.len()));
-            self.page.extend_from_slice(now);
-            rest = later;
-            if self.page_len == 0 && self.page.len() == WAL_HEADER_LEN {
-                let len = WalHeader::decode(&self.page).map_or(0, |header| header.block_len);
-                self.is_over = len as usize <= WAL_HEADER_LEN || len > PAGE_MAX;
-                self.page_len = len as usize;
-            } else if self.page.len() == self.page_len {
-                self.look();
-                self.page.clear();
-                self.pages += 1;
-            }
-        }
+        let mut pages = std::mem::take(&mut self.pages);
+        pages.feed(bytes, |page, position| self.page(page, position));
+        self.pages = pages;
         Ok(bytes.len())
     }
 
@@ -222,7 +218,10 @@ mod tests {
     use crate::{
         lsn::TimelineId,
         segment::SegmentSize,
-        wal_records::made::{PAGE, START, pages, record},
+        wal_records::{
+            EPOCH_2000,
+            made::{PAGE, START, pages, record},
+        },
     };
     use proptest::prelude::*;
 
@@ -299,6 +298,41 @@ mod tests {
             let exclusive = scan(&time(AT), false, &wal(&with(AT)), 1000);
             assert!(exclusive.reached().is_some() && exclusive.is_sure());
             assert_eq!(exclusive.newest().unwrap().as_microsecond(), AT);
+        }
+    }
+
+    #[test]
+    fn a_time_becomes_the_position_of_the_last_transaction_before_it() {
+        let prepare = |at: i64| {
+            record(
+                TRANSACTIONS,
+                PREPARE,
+                &[&[0; 16][..], &(at - EPOCH_2000).to_le_bytes()].concat(),
+            )
+        };
+        let (commit, drop_database) = (|at| end(COMMIT, at, 7), || record(4, 0x20, b"shop"));
+        for (records, last) in [
+            (
+                vec![commit(AT - 1), commit(AT), drop_database(), commit(AT + 1)],
+                Some(1),
+            ),
+            (vec![commit(AT), drop_database()], Some(0)),
+            (vec![drop_database(), commit(AT + 1), commit(AT)], None),
+            (
+                vec![commit(AT), prepare(AT), prepare(AT + 1), commit(AT + 1)],
+                Some(1),
+            ),
+        ] {
+            let position = |index: usize| {
+                let before = records[..index]
+                    .iter()
+                    .map(|record| record.len().next_multiple_of(8) as u64);
+                Lsn(START + 40 + before.sum::<u64>())
+            };
+            assert_eq!(
+                scan(&time(AT), true, &wal(&records), 1000).last_before(),
+                last.map(position)
+            );
         }
     }
 
@@ -384,7 +418,7 @@ mod tests {
     fn in_what_is_no_such_segment_nothing_is_found() {
         let right = wal(&[end(COMMIT, AT + 1, 7)]);
         let mut long_pages = right.clone();
-        long_pages[36..40].copy_from_slice(&(PAGE_MAX + 1).to_le_bytes());
+        long_pages[36..40].copy_from_slice(&u32::MAX.to_le_bytes());
         assert!(scan(&time(AT), true, &long_pages, 100).reached().is_none());
         assert!(scan(&time(AT), true, &[0; 100], 7).reached().is_none());
         let mut other = TargetScan::new(&time(AT), true, Lsn::ZERO, segment(1)).unwrap();

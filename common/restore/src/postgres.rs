@@ -3,13 +3,13 @@
 //! A snapshot of one has these trees: the data directory without `global/pg_control` and the content of `pg_wal`
 //! ([`DATA`]), the content of each tablespace's location ([`TABLESPACES`]`/OID`), the WAL that makes it consistent
 //! ([`WAL`]), and what belongs to the backup itself ([`BACKUP`]): `backup.json`, `backup_label`, `tablespace_map` if
-//! there are tablespaces, and `pg_control`.
+//! there are tablespaces, `pg_control`, and configuration from outside the data directory ([`SavedConfig`]).
 //!
 //! Two things must never happen: that a server starts from half a directory, and that a restore writes over a cluster
 //! that was not meant. So `global/pg_control`, without which no server starts, comes last, when everything else is on
 //! disk; and what lies in the targets is looked at before anything is written. `plan` decides, without I/O; `look`
 //! sees; `apply` acts, through handles of directories, like every restore. A third must not either: that the restored
-//! cluster archives WAL where its origin does. So its `postgresql.auto.conf` turns archiving off.
+//! cluster archives WAL where its origin does. So its `postgresql.auto.conf` turns archiving off, unless it is a standby.
 
 mod apply;
 mod backup;
@@ -24,28 +24,39 @@ mod map;
 mod marker;
 mod moved_parts;
 mod old_wal;
+mod own_files;
 mod owner;
+mod owner_view;
 mod plan;
 mod process;
 mod recovery;
 mod run_as;
+mod saved_config;
 mod server;
+mod settings;
 mod site;
 mod space;
+mod start_log;
 mod target;
+mod timelines;
 mod told;
+mod wal_dir;
+mod wal_placing;
+mod wal_source;
 
-pub use apply::PostgresReport;
+pub use apply::{Note, PostgresReport};
 pub use backup::Backup;
 pub use data_dir::DataDir;
 pub use error::PostgresError;
 pub use made_elsewhere::made_elsewhere;
 pub use manifest::{DamagedBlock, Manifest, Tablespace};
 pub use plan::{Begin, Plan, TablespaceTarget};
-pub use recovery::{NO_ARCHIVE, RecoverTo, SegmentSet, Way, wanted};
+pub use recovery::{NO_ARCHIVE, RecoverTo, SegmentSet, Way, way};
 pub use run_as::{Network, RunAs};
+pub use saved_config::{ConfigPaths, SavedConfig};
 pub use server::{ServerState, Start, Started, Until, programs, start};
 pub use space::Lack;
+pub use timelines::followed;
 
 pub use holdfast_postgres::{
     Lsn, Recovery, RecoveryMode, RecoveryTarget, Segment, TargetAction, TargetTimeline, TimelineContents,

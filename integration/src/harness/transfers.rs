@@ -56,10 +56,18 @@ pub fn count(server: &Server) -> i64 {
 /// # Panics
 /// When something does not hold.
 pub fn check(server: &Server) {
+    assert_eq!(server.query("SHOW archive_mode"), "off");
+    check_data(server);
+}
+
+/// The same for a server that may archive.
+///
+/// # Panics
+/// When something does not hold.
+pub fn check_data(server: &Server) {
     let sum = server.number("SELECT sum(balance) FROM accounts");
     assert_eq!(sum, ACCOUNTS * BALANCE, "money was lost or made");
     assert_eq!(server.number("SELECT count(*) FROM scratch"), 0);
-    assert_eq!(server.query("SHOW archive_mode"), "off");
     let mut amcheck = server.client("pg_amcheck");
     amcheck.args(["--all", "--install-missing", "--heapallindexed"]);
     let _ = Output::of(amcheck).ok();

@@ -38,6 +38,7 @@ mod postgres_check;
 mod postgres_facts;
 mod postgres_in_place;
 mod postgres_kills;
+mod postgres_layouts;
 mod postgres_members;
 mod postgres_recovery;
 mod postgres_standby;

@@ -184,7 +184,7 @@ fn a_cluster_is_brought_to_a_host_by_its_agent_and_started() {
     assert_eq!(cluster["server"]["state"], "ready", "{job:#}");
     assert_eq!(cluster["server"]["timeline"], 2, "{job:#}");
     let reason = cluster["server"]["reason"].as_str().unwrap();
-    assert!(reason.starts_with("before 20"), "{job:#}");
+    assert!(reason.starts_with("after LSN"), "{job:#}");
     assert_eq!(
         server.query("SELECT count(*), min(i), max(i) FROM rows"),
         "2000|1|2000"

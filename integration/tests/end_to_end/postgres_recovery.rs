@@ -300,7 +300,6 @@ fn a_target_is_found_before_the_recovery_and_wal_behind_it_stays_away() {
 
     let later = (mark.xid.parse::<u64>().unwrap() + 1000).to_string();
     for (option, value, why) in [
-        ("--at", &quiet, "the last archived one ended at"),
         ("--xid", &later, "is not in the WAL"),
         ("--name", &"nowhere".to_owned(), "is not in the WAL"),
         ("--lsn", &end, "is not in the WAL"),
@@ -317,10 +316,13 @@ fn a_target_is_found_before_the_recovery_and_wal_behind_it_stays_away() {
         "{}",
         refused.stderr
     );
-    // What it says to do.
-    world.archiving.server.execute("SELECT txid_current()");
-    world.archiving.archive_all();
-    let _ = world.restore(&to, SOURCE, &["--at", &quiet]).ok();
+    // No transaction ended after that time, but a segment did.
+    let done = world.restore(&to, SOURCE, &["--at", &quiet]).ok();
+    assert!(
+        done.stderr.contains("the last archived one ended at"),
+        "{}",
+        done.stderr
+    );
     let mut server = world.recovered(&to);
     assert_eq!(server.number("SELECT count(*) FROM marks WHERE number = 7"), 3);
     server.stop();
@@ -351,7 +353,7 @@ fn settings_that_grew_since_the_backup_do_not_hold_a_recovery_up() {
         .ok();
     let mut server = server.adopt();
     assert_eq!(server.number("SELECT count(*) FROM marks"), 1);
-    assert_eq!(server.query("SHOW max_connections"), "20");
+    assert_eq!(server.query("SHOW max_connections"), "40");
     server.stop();
     world.archiving.server.stop();
 }
@@ -407,7 +409,8 @@ fn a_standby_is_built_from_a_backup_follows_and_takes_over() {
     world.archiving.server.stop();
     assert_eq!(standby.query("SELECT pg_promote()"), "t");
     assert_eq!(transfers::count(&standby), all);
-    transfers::check(&standby);
+    assert_eq!(standby.query("SHOW archive_mode"), "on");
+    transfers::check_data(&standby);
     standby.stop();
 }
 

@@ -1,19 +1,24 @@
-//! Carries a restore of a cluster out: tablespaces, data directory, WAL, labels, and the control file last.
+//! Carries a restore of a cluster out: WAL, tablespaces, data directory, settings, labels, and the control file last.
 
 use super::{
-    Backup, DATA, DataDir, PostgresError, Request, TablespaceTarget, WAL,
+    Backup, DATA, PostgresError, Request, SavedConfig, TablespaceTarget, WAL,
     backup::tree_of,
     confine,
-    files::{self, Owner},
-    look, made_elsewhere, map,
+    files::{self, Owner, failed},
+    look,
+    made_elsewhere::{self, YoungTablespaces},
+    map,
     marker::{self, Marker, Phase},
     moved_parts,
     old_wal::OldWal,
-    owner,
+    own_files, owner,
     plan::{self, Begin, Plan},
     recovery::{self, RecoverTo, Way},
+    settings::Settings,
     site::{self, CONTROL_ASIDE, Site},
     space::{self, Replaced, SEGMENTS_SPARE},
+    wal_dir, wal_placing,
+    wal_source::WalSource,
 };
 use crate::{
     BlobOpener, Layout, OnRemoval, Owners, Renumbered, RestoreError, RestoreOptions, RestoreReport, Result,
@@ -21,12 +26,24 @@ use crate::{
     place::{self, Destination},
     target_dir,
 };
-use holdfast_postgres::{RecoveryTarget, Segment};
+use holdfast_postgres::{ControlFile, RecoveryTarget, Segment, StandbyLimits, WalSurvey};
 use std::{
-    os::fd::AsFd as _,
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::PathBuf,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
+
+/// The first version that has `summarize_wal`.
+const SUMMARIZES_WAL: u32 = 17;
+
+/// Something that the operator should know of a restored cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Note {
+    /// What is so.
+    pub text: String,
+    /// What can be done about it.
+    pub next: String,
+}
 
 /// What became of it.
 #[derive(Debug, Clone)]
@@ -41,6 +58,8 @@ pub struct PostgresReport {
     pub wal_aside: Option<PathBuf>,
     /// The way to the target of a recovery.
     pub way: Option<Way>,
+    /// What was left out, kept aside or changed.
+    pub notes: Vec<Note>,
 }
 
 /// See [`super::restore`]; on a thread that may wait.
@@ -93,7 +112,8 @@ pub(super) fn run(
         options,
         request,
         way: way.as_ref(),
-        old_wal: old_wal.as_ref(),
+        owner,
+        notes: way.iter().flat_map(|way| way.notes.clone()).collect(),
         renumbered,
         report: RestoreReport::default(),
     };
@@ -115,42 +135,50 @@ pub(super) fn run(
         work.preview(opener)?;
         false
     } else {
-        let (site, phase) = Site::begin(&plan, backup.manifest.system_id, request.allowed.as_ref())?;
-        if phase == Phase::Aside {
-            wal_aside = site.set_aside(&plan)?.map(|name| plan.dir.join(name));
+        let saved = SavedConfig::read(opener, snapshot)?;
+        if plan.begin == Begin::Replace {
+            work.check_ahead(opener, old_wal.as_ref())?;
         }
-        work.place(opener, &site, owner)?;
+        let (site, phase) = Site::begin(&plan, backup.manifest.system_id, request.allowed.as_ref())?;
+        let separate = wal_dir::separate(site.dir(), owner, request.allowed.as_ref());
+        if phase == Phase::Aside {
+            wal_aside = work.set_aside(opener, &site, separate.as_ref(), old_wal.as_mut())?;
+        }
+        let survey = work.place_wal(opener, &site, separate, old_wal.as_ref())?;
+        work.place(opener, &site, &survey)?;
         let is_whole = work.report.problems.count == 0;
         if is_whole {
-            if request.guards_tablespaces {
-                let is_cancelled = || options.cancel.load(Relaxed);
-                let data = DataDir::of(&plan.dir, site.handle()?, owner);
-                made_elsewhere::refuse(
-                    &plan,
-                    &data,
-                    &backup.manifest,
-                    request.allowed.as_ref(),
-                    is_cancelled,
-                )?;
-            }
             let to = way.as_ref().map(|way| &way.recovery);
+            let limits = backup
+                .standby_limits()
+                .into_iter()
+                .chain(survey.limits())
+                .reduce(StandbyLimits::highest);
+            let settings = Settings {
+                dir: site.dir(),
+                plan: &plan,
+                owner,
+                notes: &mut work.notes,
+            };
+            settings.write(saved.as_ref(), to, limits)?;
             site.complete(&backup.label, map.as_deref(), &backup.control, owner, to)?;
         }
         is_whole
     };
-    let report = work.report;
+    let Work { report, notes, .. } = work;
     Ok(PostgresReport {
         report,
         complete,
         plan,
         wal_aside,
         way,
+        notes,
     })
 }
 
 /// Who asks for the latest state must not get an older one in silence.
 fn refuse_loss(plan: &Plan, way: &Way, to: &RecoverTo) -> Result<(), PostgresError> {
-    let wanted = to.recovery.target == RecoveryTarget::Latest;
+    let wanted = to.recovery.target == RecoveryTarget::Latest || way.is_open_ended;
     if !wanted || way.cut_off.is_empty() {
         return Ok(());
     }
@@ -191,15 +219,131 @@ struct Work<'w> {
     options: &'w RestoreOptions,
     request: &'w Request,
     way: Option<&'w Way>,
-    old_wal: Option<&'w OldWal>,
+    owner: Owner,
+    notes: Vec<Note>,
     renumbered: Renumbered,
     report: RestoreReport,
 }
 
 impl Work<'_> {
-    /// Places all trees, each through a handle of its own target.
-    fn place(&mut self, opener: &mut BlobOpener, site: &Site, owner: Owner) -> Result<()> {
-        let plan = self.plan;
+    fn survey(&self) -> WalSurvey {
+        WalSurvey::replayed_from(self.backup.manifest.start_lsn).until(self.way.and_then(|way| way.until))
+    }
+
+    fn check_cancelled(&self) -> Result<()> {
+        if self.options.cancel.load(Relaxed) {
+            return Err(RestoreError::Interrupted);
+        }
+        Ok(())
+    }
+
+    /// Reads the WAL on the way before a cluster is given up for it.
+    fn check_ahead(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<()> {
+        let manifest = &self.backup.manifest;
+        let size = manifest.wal_segment_size;
+        let own = size.segments_between(manifest.timeline, manifest.start_lsn, manifest.stop_lsn);
+        let mut names: Vec<String> = own.map(|segment| segment.to_string()).collect();
+        if let Some(way) = self.way {
+            names.extend(
+                way.files
+                    .iter()
+                    .map(|name| name.trim_end_matches(".partial").to_owned()),
+            );
+            names.extend(way.taken_over.iter().map(|segment| segment.to_string()));
+        }
+        let wal = self.request.recover_to.as_ref().map(|to| WalSource {
+            journal: &to.journal,
+            old_wal,
+        });
+        let mut survey = self.survey();
+        for segment in made_elsewhere::replayed(names, size) {
+            self.check_cancelled()?;
+            survey.begin(segment);
+            match wal.filter(|wal| wal.has(segment)) {
+                Some(wal) => wal.write(opener, segment, &mut survey)?,
+                None => drop(self.snapshot.write_file(
+                    opener,
+                    format!("{WAL}/{segment}").as_bytes(),
+                    &mut survey,
+                )?),
+            }
+        }
+        YoungTablespaces::check(self.plan, &survey, self.request.allowed.as_ref()).map(drop)
+    }
+
+    /// Keeps what only the replaced cluster has. Gives where its WAL is.
+    fn set_aside(
+        &mut self,
+        opener: &mut BlobOpener,
+        site: &Site,
+        separate: Option<&OwnedFd>,
+        old_wal: Option<&mut OldWal>,
+    ) -> Result<Option<PathBuf>> {
+        site.disable(self.plan)?;
+        let kept = own_files::set_aside(opener, self.snapshot, (site.dir(), &self.plan.dir), self.owner)?;
+        self.notes.extend(kept);
+        if separate.is_none() && wal_dir::is_link(site.dir()) {
+            self.notes.push(Note {
+                text: "pg_wal is now a plain directory: its link led to no directory of the cluster's owner that this restore may write to".into(),
+                next: "stop the server, move pg_wal to its disk, and link it again".into(),
+            });
+        }
+        let name = wal_dir::set_aside(site.dir(), separate, self.owner)?;
+        if let (Some(name), Some(old_wal)) = (&name, old_wal) {
+            old_wal.moved_to(wal_dir::follow(site.dir(), name).map_err(failed("open", name.as_bytes()))?);
+        }
+        site.note(Phase::Place)?;
+        Ok(name.map(|name| self.plan.dir.join(name)))
+    }
+
+    /// Fills `pg_wal`, and looks through it.
+    fn place_wal(
+        &mut self,
+        opener: &mut BlobOpener,
+        site: &Site,
+        separate: Option<OwnedFd>,
+        old_wal: Option<&OldWal>,
+    ) -> Result<WalSurvey> {
+        let (is_separate, name) = (separate.is_some(), wal_dir::NAME.as_bytes());
+        let wal = separate.map_or_else(|| files::make_dir(site.dir(), name), Ok)?;
+        wal_dir::clear(wal.as_fd())?;
+        files::make_dir(wal.as_fd(), wal_dir::STATUS)?;
+        let handle = files::open_dir(&wal, b"").map_err(failed("enter", name))?;
+        self.wal(
+            opener,
+            &Destination::handle(&self.plan.dir.join(wal_dir::NAME), handle),
+        )?;
+        self.journal(opener, wal.as_fd(), old_wal)?;
+        wal_dir::hand_over(wal.as_fd(), self.owner, is_separate)?;
+        let mut survey = self.survey();
+        if self.request.guards_tablespaces {
+            let names = files::list(wal.as_fd()).map_err(failed("list", name))?;
+            let names = names
+                .into_iter()
+                .filter_map(|(name, _)| String::from_utf8(name).ok());
+            for segment in made_elsewhere::replayed(names, self.backup.manifest.wal_segment_size) {
+                self.check_cancelled()?;
+                let file = holdfast_fs::open_file(&wal, segment.to_string().as_bytes());
+                made_elsewhere::look_through(&mut survey, segment, file)?;
+            }
+        }
+        Ok(survey)
+    }
+
+    /// Places tablespaces and data directory, each through a handle of its own target.
+    fn place(&mut self, opener: &mut BlobOpener, site: &Site, survey: &WalSurvey) -> Result<()> {
+        let (plan, owner) = (self.plan, self.owner);
+        let young = YoungTablespaces::check(plan, survey, self.request.allowed.as_ref());
+        if young.is_err() && plan.begin == Begin::Fresh {
+            site.withdraw()?;
+        }
+        let young = young?;
+        let control = ControlFile::decode(&self.backup.control).map_err(|source| PostgresError::File {
+            what: "the backup's pg_control".into(),
+            source,
+        })?;
+        // Before the links go by which they are known as this cluster's.
+        young.clear(&control.version.tablespace_directory())?;
         let dir = Destination::handle(&plan.dir, site.handle()?);
         site.link(&plan.tablespaces, owner)?;
         for target in &plan.tablespaces {
@@ -215,11 +359,8 @@ impl Work<'_> {
             let destination = Destination::handle(&target.dir, handle);
             self.tablespace(opener, target, &destination)?;
         }
-        self.data(opener, &dir, site::kept_names(site.dir())?)?;
-        site.make_wal()?;
-        self.wal(opener, &dir)?;
-        self.journal(opener, site)?;
-        site.own_wal(owner)
+        self.data(opener, &dir, own_files::kept_names(site.dir())?)?;
+        young.make(owner)
     }
 
     /// Bytes that come to each directory.
@@ -234,11 +375,19 @@ impl Work<'_> {
         let before = self.report.bytes;
         let dir = Destination::path(&plan.dir);
         self.data(opener, &dir, Vec::new())?;
-        self.wal(opener, &dir)?;
+        let data = self.report.bytes - before;
+        let wal_path = plan.dir.join(wal_dir::NAME);
+        self.wal(opener, &Destination::path(&wal_path))?;
         let segment = u64::from(self.backup.manifest.wal_segment_size.bytes());
         let journal = self.way.map_or(0, |way| way.bytes);
         let wal = journal.saturating_add(segment.saturating_mul(SEGMENTS_SPARE));
-        coming.push((plan.dir.clone(), (self.report.bytes - before).saturating_add(wal)));
+        let all = (self.report.bytes - before).saturating_add(wal);
+        let there = target_dir::look(&plan.dir, None)?;
+        match there.and_then(|dir| wal_dir::separate(dir.as_fd(), self.owner, self.request.allowed.as_ref()))
+        {
+            Some(_) => coming.extend([(plan.dir.clone(), data), (wal_path, all - data)]),
+            None => coming.push((plan.dir.clone(), all)),
+        }
         Ok(coming)
     }
 
@@ -250,11 +399,11 @@ impl Work<'_> {
         }
         let dir = Destination::path(&plan.dir);
         let kept = match target_dir::look(&plan.dir, None)? {
-            Some(there) => site::kept_names(there.as_fd())?,
+            Some(there) => own_files::kept_names(there.as_fd())?,
             None => Vec::new(),
         };
         self.data(opener, &dir, kept)?;
-        self.wal(opener, &dir)
+        self.wal(opener, &Destination::path(&plan.dir.join(wal_dir::NAME)))
     }
 
     /// Other versions' directories may lie in a tablespace's location: only in what the snapshot has at its top is
@@ -266,7 +415,7 @@ impl Work<'_> {
         to: &Destination,
     ) -> Result<()> {
         let tree = tree_of(target.oid);
-        let mut options = self.options_of(&tree, Vec::new());
+        let mut options = self.options_of(&tree);
         if target.in_use {
             let entries = self.snapshot.list_blocking(opener, tree.as_bytes())?;
             options.paths = entries.into_iter().map(|found| found.path).collect();
@@ -277,7 +426,7 @@ impl Work<'_> {
     }
 
     fn data(&mut self, opener: &mut BlobOpener, to: &Destination, kept: Vec<Vec<u8>>) -> Result<()> {
-        let mut options = self.options_of(DATA, Vec::new());
+        let mut options = self.options_of(DATA);
         let way = |names: &[&[u8]]| names.iter().map(|name| name.to_vec()).collect::<Vec<_>>();
         options.except = vec![
             way(&[marker::NAME.as_bytes()]),
@@ -302,19 +451,21 @@ impl Work<'_> {
     }
 
     fn wal(&mut self, opener: &mut BlobOpener, to: &Destination) -> Result<()> {
-        let mut options = self.options_of(WAL, vec![b"pg_wal".to_vec()]);
+        let mut options = self.options_of(WAL);
         options.except = vec![vec![b"archive_status".to_vec()]];
-        // Of a cluster that is replaced the whole directory goes aside.
-        options.delete = self.plan.begin == Begin::Resume;
         self.tree(opener, to, &options)
     }
 
     /// WAL from behind the backup, up to the target: from the archive, and what only the old cluster has.
-    fn journal(&mut self, opener: &mut BlobOpener, site: &Site) -> Result<()> {
+    fn journal(
+        &mut self,
+        opener: &mut BlobOpener,
+        wal: BorrowedFd<'_>,
+        old_wal: Option<&OldWal>,
+    ) -> Result<()> {
         let (Some(way), Some(to)) = (self.way, &self.request.recover_to) else {
             return Ok(());
         };
-        let wal = site.wal()?;
         let (cancel, report) = (&self.options.cancel, &mut self.report);
         let mut placed = |len| {
             if cancel.load(Relaxed) {
@@ -324,26 +475,32 @@ impl Work<'_> {
             report.bytes += len;
             Ok(())
         };
-        recovery::place(opener, &to.journal, way, wal.as_fd(), &mut placed)?;
-        if let Some(old) = self.old_wal {
+        wal_placing::place(opener, &to.journal, way, wal, &mut placed)?;
+        if let Some(old) = old_wal {
             if let Some(timeline) = way.history {
-                placed(old.copy_history(timeline, wal.as_fd())?)?;
+                placed(old.copy_history(timeline, wal)?)?;
             }
             for segment in way.taken_over.iter() {
-                placed(old.copy(segment, wal.as_fd())?)?;
+                placed(old.copy(segment, wal)?)?;
             }
         }
-        way.part.map_or(Ok(()), |part| recovery::cut(part, wal.as_fd()))
+        let manifest = &self.backup.manifest;
+        if manifest.version >= SUMMARIZES_WAL {
+            for switch in &way.switches {
+                wal_placing::complete_timeline(*switch, manifest.wal_segment_size, wal)?;
+            }
+        }
+        way.part.map_or(Ok(()), |part| wal_placing::cut(part, wal))
     }
 
     /// Always in place: the targets were looked at already, and the note lies in one of them.
-    fn options_of(&self, path: &str, below: Vec<Vec<u8>>) -> RestoreOptions {
+    fn options_of(&self, path: &str) -> RestoreOptions {
         RestoreOptions {
             paths: Vec::new(),
             except: Vec::new(),
             layout: Layout::Tree {
                 path: path.as_bytes().to_vec(),
-                below,
+                below: Vec::new(),
             },
             in_place: true,
             delete: false,
@@ -354,9 +511,7 @@ impl Work<'_> {
     }
 
     fn tree(&mut self, opener: &mut BlobOpener, to: &Destination, options: &RestoreOptions) -> Result<()> {
-        if self.options.cancel.load(Relaxed) {
-            return Err(RestoreError::Interrupted);
-        }
+        self.check_cancelled()?;
         let report = place::run(opener, self.snapshot, to, options)?;
         self.report.add(report);
         Ok(())

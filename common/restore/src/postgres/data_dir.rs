@@ -4,6 +4,7 @@
 use super::{
     PostgresError, RunAs,
     files::{self, Owner},
+    wal_dir,
 };
 use crate::{RestoreError, Result, target_dir};
 use holdfast_fs::open_file;
@@ -49,17 +50,16 @@ impl DataDir {
         })
     }
 
-    /// One that is open, and whose files have their owner already.
-    pub(super) fn of(path: &Path, dir: OwnedFd, owner: Owner) -> Self {
-        let owner = RunAs {
-            uid: owner.uid,
-            gid: owner.gid,
-        };
-        Self {
+    /// Its `pg_wal`, the one name that may be a link. There, too, only the owner's own files are read.
+    pub(super) fn wal(&self) -> Result<Self> {
+        let path = self.path.join(wal_dir::NAME);
+        let dir = wal_dir::follow(self.dir.as_fd(), wal_dir::NAME)
+            .map_err(|errno| failed("open", &path)(errno.into()))?;
+        Ok(Self {
             dir,
-            owner,
-            path: path.to_owned(),
-        }
+            owner: self.owner,
+            path,
+        })
     }
 
     /// The same; errors name it by another path than the one by which it was reached.

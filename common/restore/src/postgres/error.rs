@@ -76,7 +76,7 @@ pub enum PostgresError {
         ours: SystemId,
     },
     /// A server runs there.
-    #[error("{dir} cannot be restored into: a server runs there (process {pid}, says its postmaster.pid)")]
+    #[error("{dir} cannot be restored into: a server runs there (process {pid})")]
     Running {
         /// Its path.
         dir: String,
@@ -99,13 +99,23 @@ pub enum PostgresError {
         /// Its path.
         dir: String,
     },
-    /// What is mounted cannot be moved aside.
-    #[error(
-        "{wal} is a mount point, and a restore in place keeps the WAL that lies there under another name"
-    )]
-    WalIsMount {
+    /// Another server writes where `pg_wal` leads.
+    #[error("{wal} leads to the WAL of a server that runs in another directory (process {pid})")]
+    WalInUse {
         /// Its path.
         wal: String,
+        /// The process.
+        pid: i32,
+    },
+    /// Only the operator knows which of two timelines is production.
+    #[error("two timelines went on side by side since {since}: {older} and {younger}")]
+    SideBySide {
+        /// When the younger one began.
+        since: String,
+        /// The one that went on, in words.
+        older: String,
+        /// The other one.
+        younger: String,
     },
     /// Nobody here has the owner's name.
     #[error(
@@ -204,7 +214,8 @@ pub enum PostgresError {
     },
     /// There are no programs of the server's version on this machine.
     #[error(
-        "the programs of PostgreSQL {major} are not on this machine, so the restored server was not started"
+        "the programs of PostgreSQL {major} are not on this machine, so the restored server was not started (postgres and pg_ctl \
+         were looked for in {} and on PATH)", super::server::packaged(*major).join(", ")
     )]
     NoPrograms {
         /// The major version.
@@ -243,7 +254,7 @@ pub enum PostgresError {
     /// A server would write over somebody else's tablespace.
     #[error(
         "the WAL on the way makes tablespace {oid} in {place}, where something lies already, and a server that replays it would write \
-         over that; {dir} was restored but for its control file, so that no server starts from it"
+         over that; nothing was restored to {dir}"
     )]
     MakesTablespace {
         /// Its number.
@@ -335,7 +346,7 @@ impl PostgresError {
     pub fn hint(&self) -> Option<&'static str> {
         Some(match self {
             Self::NotEmpty { .. } => {
-                "choose an empty directory; --in-place completes an interrupted restore, or restores over the same cluster"
+                "choose an empty directory; --in-place completes an interrupted restore, or restores over the same cluster or its pg_wal"
             }
             Self::Foreign { .. } | Self::OtherCluster { .. } => {
                 "choose an empty directory: --in-place writes only over the same cluster"
@@ -345,8 +356,10 @@ impl PostgresError {
                 "end them first (ps -fu postgres shows them); if there are none, remove postmaster.pid"
             }
             Self::Changed { .. } => "if it is to be replaced nevertheless, run the same command again",
-            Self::WalIsMount { .. } => {
-                "restore into an empty directory (--to); or unmount it, mount it elsewhere, and make pg_wal a link to that"
+            Self::WalInUse { .. } => "remove that link, or let it lead to a directory of this cluster's own",
+            Self::SideBySide { .. } => {
+                "say which one is production: restore with --timeline NUMBER (the lower one if a standby was promoted for a test, the \
+                 higher one if the old primary lived on after a failover)"
             }
             Self::NoAccount { .. } => {
                 "make that account (packages of PostgreSQL do), and run the same command again"
@@ -360,7 +373,7 @@ impl PostgresError {
             }
             Self::MakesTablespace { .. } => {
                 "restore on another host; or from a backup that began after the tablespace was made; or, if what lies there is of no \
-                 use, move it away and run the same command with --in-place"
+                 use, move it away and run the same command again"
             }
             Self::MovedPart { .. } => {
                 "--layout files restores what there is as files; in the cluster, move that part back (or use a tablespace) and take a backup"
@@ -396,12 +409,13 @@ impl PostgresError {
             }
             Self::TooEarly => "choose an earlier snapshot: SOURCE@SNAPSHOT or SOURCE@TIME",
             Self::NoSuchTarget { .. } => {
-                "choose another target, or an earlier snapshot (SOURCE@SNAPSHOT); if the origin runs, it may not have archived it yet: \
+                "choose another target, --timeline, or an earlier snapshot (SOURCE@SNAPSHOT); if the origin runs, it may not have archived it yet: \
                  SELECT pg_switch_wal()"
             }
             Self::Newer(_) => "update Holdfast on the machine that restores it",
             Self::NoPrograms { .. } => {
-                "what was restored is whole; start it on a machine with that version, or install it and run its pg_ctl start"
+                "what was restored is whole; start it on a machine with that version, or install it and run its pg_ctl start; programs in \
+                 another place are found when their directory is on PATH"
             }
             Self::NotRecovered { said, .. } if said.contains(QUIET) => {
                 "no transaction is archived that ended after the target, so that the server cannot tell whether it was reached: let the \
@@ -441,7 +455,8 @@ impl HasKind for PostgresError {
             | Self::Running { .. }
             | Self::Sessions { .. }
             | Self::Changed { .. }
-            | Self::WalIsMount { .. }
+            | Self::WalInUse { .. }
+            | Self::SideBySide { .. }
             | Self::NoAccount { .. }
             | Self::Busy { .. }
             | Self::WouldLose { .. }

@@ -1,5 +1,6 @@
 //! Small files and names in directories that are held open, each durable when a call returns.
 
+use super::RunAs;
 use crate::{RestoreError, Result, path::shown};
 use holdfast_core::SnapshotId;
 use holdfast_fs::open_below;
@@ -13,6 +14,9 @@ use std::{
     os::fd::{AsFd, BorrowedFd, OwnedFd},
 };
 
+/// At the top of a new file system, which counts as empty all the same.
+pub(super) const LOST_AND_FOUND: &[u8] = b"lost+found";
+
 /// Whom a cluster belongs to, and who besides may read it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Owner {
@@ -23,6 +27,15 @@ pub(super) struct Owner {
 }
 
 impl Owner {
+    /// Whose the files really become: only root can give them away.
+    pub(super) fn run_as(self) -> RunAs {
+        let (uid, gid) = match rustix::process::geteuid() {
+            me if me.is_root() => (self.uid, self.gid),
+            me => (me.as_raw(), rustix::process::getegid().as_raw()),
+        };
+        RunAs { uid, gid }
+    }
+
     pub(super) fn dir_mode(self) -> Mode {
         Mode::from_raw_mode(if self.group_reads { 0o750 } else { 0o700 })
     }
@@ -164,7 +177,7 @@ pub(super) fn is_empty_but(dir: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Resu
     for entry in fs::Dir::read_from(dir)? {
         let entry = entry?;
         let found = entry.file_name().to_bytes();
-        if !matches!(found, b"." | b"..") && found != name {
+        if !matches!(found, b"." | b".." | LOST_AND_FOUND) && found != name {
             return Ok(false);
         }
     }

@@ -5,9 +5,10 @@ use super::{
     files::{self, open_dir},
     marker::{self, Marker},
     plan::{Holds, Looked, LookedAt, TablespaceTarget},
-    process::{has_sessions, is_running},
+    process::{has_sessions, is_running, server_using},
+    wal_dir,
 };
-use crate::{RestoreError, Result, allowed::real as resolve, place::is_mount, target_dir};
+use crate::{RestoreError, Result, allowed::real as resolve, target_dir};
 use holdfast_postgres::{CONTROL_FILE_LEN, ControlFile};
 use rustix::{fs, io::Errno, process::Pid};
 use std::{
@@ -36,11 +37,13 @@ pub(super) fn look(request: &Request, tablespaces: &[TablespaceTarget]) -> Resul
             running(dir.as_fd(), &request.dir)?,
         ),
     };
-    if let (Holds::Cluster(_), Some(dir)) = (holds, &dir)
-        && is_mount(dir.as_fd(), b"pg_wal")
+    // A copy of a data directory has its origin's link.
+    if let (None, Some(dir)) = (running, &dir)
+        && let Ok(wal) = wal_dir::follow(dir.as_fd(), wal_dir::NAME)
+        && let Some(pid) = server_using(wal.as_fd(), wal_dir::NAME, None)
     {
-        let wal = request.dir.join("pg_wal").display().to_string();
-        return Err(PostgresError::WalIsMount { wal }.into());
+        let wal = request.dir.join(wal_dir::NAME).display().to_string();
+        return Err(PostgresError::WalInUse { wal, pid }.into());
     }
     let mut found = Vec::with_capacity(tablespaces.len());
     for target in tablespaces {
@@ -98,6 +101,9 @@ fn holds(dir: BorrowedFd<'_>, path: &Path) -> Result<(Holds, Option<Vec<u8>>)> {
     let note = files::read(dir, marker::NAME.as_bytes(), marker::LEN_MAX)?;
     let holds = match note.as_deref().and_then(Marker::parse) {
         Some((system_id, _)) => Holds::Unfinished(system_id),
+        None if files::is_empty_but(dir, wal_dir::NAME.as_bytes()).map_err(listing(path))? => {
+            Holds::Wal(wal_dir::system_id(dir)?)
+        }
         None => Holds::Something,
     };
     Ok((holds, None))
@@ -114,10 +120,10 @@ pub(super) fn refuse_running(dir: BorrowedFd<'_>, path: &Path) -> Result<()> {
     }
 }
 
-/// The process of a server that runs in a directory, by the file that it keeps there.
+/// The process of a server that runs in a directory, by the file that it keeps there or by its working directory.
 fn running(dir: BorrowedFd<'_>, path: &Path) -> Result<Option<i32>> {
     let Some(bytes) = files::read(dir, b"postmaster.pid", PID_FILE_MAX)? else {
-        return Ok(None);
+        return Ok(server_using(dir, ".", None));
     };
     let text = String::from_utf8_lossy(&bytes);
     let pid = text
@@ -135,11 +141,11 @@ fn running(dir: BorrowedFd<'_>, path: &Path) -> Result<Option<i32>> {
         }
         .into());
     }
-    Ok(None)
+    Ok(server_using(dir, ".", pid))
 }
 
 /// Where the link of a tablespace leads.
-fn link(dir: BorrowedFd<'_>, oid: u32) -> Option<PathBuf> {
+pub(super) fn link(dir: BorrowedFd<'_>, oid: u32) -> Option<PathBuf> {
     let links = open_dir(dir, b"pg_tblspc").ok()?;
     let target = fs::readlinkat(links, oid.to_string(), Vec::new()).ok()?;
     Some(PathBuf::from(OsStr::from_bytes(target.to_bytes()))).filter(|path| path.is_absolute())

@@ -1,17 +1,23 @@
 //! Tablespaces that the WAL of a restored cluster makes: a server that replays it makes them where its origin has them, which
 //! on the origin's host is the origin's own directory.
 
-use super::{DataDir, Manifest, Plan, PostgresError, TablespaceTarget, confine};
-use crate::{AllowedTargets, RestoreError, Result};
-use holdfast_postgres::{
-    Lsn, MadeTablespace, Segment, SegmentSize, TablespaceScan, WAL_HEADER_LEN, WalHeader,
+use super::{
+    DataDir, Plan, PostgresError, confine,
+    files::{self, Owner, failed},
+    look, site,
 };
+use crate::{AllowedTargets, RestoreError, Result, target_dir};
+use holdfast_postgres::{Lsn, MadeTablespace, Segment, SegmentSize, WalSurvey};
 use std::{
+    collections::BTreeMap,
     ffi::OsStr,
     fs::{self, File},
-    io::{self, BufReader, Read as _, Seek as _, SeekFrom},
-    os::unix::ffi::OsStrExt as _,
-    path::PathBuf,
+    io::{self, BufRead as _, BufReader, Write as _},
+    os::{
+        fd::{AsFd as _, AsRawFd as _},
+        unix::ffi::OsStrExt as _,
+    },
+    path::{Path, PathBuf},
 };
 
 const WAL: &str = "pg_wal";
@@ -29,97 +35,141 @@ pub fn made_elsewhere(
     from: Lsn,
     is_cancelled: impl Fn() -> bool,
 ) -> Result<Vec<MadeTablespace>> {
-    let mut scan = TablespaceScan::replayed_from(from);
-    let mut names = dir.names(WAL)?;
-    // By timeline, then by position.
-    names.sort();
-    for name in names {
-        let Ok(segment) = Segment::parse(&name, size) else {
-            continue;
-        };
+    let mut survey = WalSurvey::replayed_from(from);
+    for segment in replayed(dir.names(WAL)?, size) {
         if is_cancelled() {
             return Err(RestoreError::Interrupted);
         }
-        if let Some(file) = dir.file(&format!("{WAL}/{name}"))? {
-            look_through(&mut scan, segment, file).map_err(|source| RestoreError::Io {
-                doing: "read",
-                what: name,
-                source,
-            })?;
+        if let Some(file) = dir.file(&format!("{WAL}/{segment}"))? {
+            look_through(&mut survey, segment, Ok(file))?;
         }
     }
-    let is_elsewhere = |made: &&MadeTablespace| {
-        let location = made.location.as_ref();
-        location.is_none_or(|location| !location.is_empty())
-    };
-    Ok(scan.found().iter().filter(is_elsewhere).cloned().collect())
+    Ok(outside(&survey).cloned().collect())
 }
 
-/// Refuses WAL that makes a tablespace where something lies that is not this cluster's, or where none may be.
-///
-/// Also where a cluster is replaced: it may be a copy of the one whose tablespace lies there.
-pub(super) fn refuse(
-    plan: &Plan,
-    dir: &DataDir,
-    manifest: &Manifest,
-    allowed: Option<&AllowedTargets>,
-    is_cancelled: impl Fn() -> bool,
-) -> Result<()> {
-    let (size, from) = (manifest.wal_segment_size, manifest.start_lsn);
-    for MadeTablespace { oid, location } in made_elsewhere(dir, size, from, is_cancelled)? {
-        let place = location.map(|location| PathBuf::from(OsStr::from_bytes(&location)));
-        if let (Some(allowed), Some(place)) = (allowed, &place) {
-            let what = format!("tablespace {oid}, which the WAL on the way makes,");
-            confine::place(allowed, &what, place)?;
+/// The segments among these names that a server reads, in its order: of each number that of the newest timeline.
+pub(super) fn replayed(names: impl IntoIterator<Item = String>, size: SegmentSize) -> Vec<Segment> {
+    let mut newest = BTreeMap::new();
+    for segment in names
+        .into_iter()
+        .filter_map(|name| Segment::parse(&name, size).ok())
+    {
+        let known = newest.entry(segment.number()).or_insert(segment);
+        *known = segment.max(*known);
+    }
+    newest.into_values().collect()
+}
+
+/// Reads a segment as far as it has WAL.
+pub(super) fn look_through(survey: &mut WalSurvey, segment: Segment, file: io::Result<File>) -> Result<()> {
+    survey.begin(segment);
+    let read = file.and_then(|file| {
+        let mut file = BufReader::with_capacity(READ, file);
+        while !survey.is_at_end() && !file.fill_buf()?.is_empty() {
+            let len = survey.write(file.buffer())?;
+            file.consume(len);
         }
-        // Made while the backup began: it is in both, and replayed over what was restored.
-        let is_restored =
-            |target: &TablespaceTarget| target.oid == oid && place.as_ref() == Some(&target.dir);
-        if plan.tablespaces.iter().any(is_restored) {
-            continue;
-        }
-        let is_free = place.as_ref().is_some_and(|place| match fs::read_dir(place) {
-            Ok(mut entries) => entries.next().is_none(),
-            // The server will say that it needs it.
-            Err(error) => error.kind() == io::ErrorKind::NotFound,
-        });
-        if !is_free {
-            return Err(PostgresError::MakesTablespace {
+        Ok(())
+    });
+    read.map_err(|source| RestoreError::Io {
+        doing: "read",
+        what: segment.to_string(),
+        source,
+    })
+}
+
+fn outside(survey: &WalSurvey) -> impl Iterator<Item = &MadeTablespace> {
+    survey
+        .tablespaces()
+        .iter()
+        .filter(|made| made.location.as_ref().is_none_or(|location| !location.is_empty()))
+}
+
+/// The locations of tablespaces that are younger than the backup.
+pub(super) struct YoungTablespaces<'y> {
+    /// With each, whether the cluster that is replaced has its files there.
+    locations: Vec<(PathBuf, bool)>,
+    allowed: Option<&'y AllowedTargets>,
+}
+
+impl<'y> YoungTablespaces<'y> {
+    /// Refuses WAL that makes a tablespace where something lies that is not this cluster's, or where none may be.
+    pub(super) fn check(
+        plan: &Plan,
+        survey: &WalSurvey,
+        allowed: Option<&'y AllowedTargets>,
+    ) -> Result<Self> {
+        let path_of = |made: &MadeTablespace| Some(PathBuf::from(OsStr::from_bytes(made.location.as_ref()?)));
+        let data = target_dir::look(&plan.dir, allowed)?;
+        // A tablespace that was dropped and made again has another number at the same location.
+        let linked: Vec<PathBuf> = outside(survey)
+            .filter_map(|made| look::link(data.as_ref()?.as_fd(), made.oid))
+            .collect();
+        let mut locations = Vec::new();
+        for made in outside(survey) {
+            let oid = made.oid;
+            let taken = |place: &Path| PostgresError::MakesTablespace {
                 oid,
-                place: place.map_or_else(
-                    || "a place that cannot be read".into(),
-                    |place| place.display().to_string(),
-                ),
+                place: place.display().to_string(),
                 dir: plan.dir.display().to_string(),
+            };
+            let place = path_of(made).filter(|place| place.is_absolute());
+            let place = place.ok_or_else(|| taken(Path::new("a place that cannot be read")))?;
+            if let Some(allowed) = allowed {
+                confine::place(
+                    allowed,
+                    &format!("tablespace {oid}, which the WAL on the way makes,"),
+                    &place,
+                )?;
             }
-            .into());
+            // Made while the backup began: it is in both, and replayed over what was restored.
+            if plan
+                .tablespaces
+                .iter()
+                .any(|target| target.dir == place && !target.moved)
+            {
+                continue;
+            }
+            let is_ours = linked.contains(&place);
+            let is_free = plan.tablespaces.iter().all(|target| target.dir != place)
+                && target_dir::look(&place, allowed)?
+                    .is_none_or(|dir| files::is_empty_but(dir.as_fd(), b"").unwrap_or(false));
+            if !is_ours && !is_free {
+                return Err(taken(&place).into());
+            }
+            locations.push((place, is_ours));
         }
+        Ok(Self { locations, allowed })
     }
-    Ok(())
-}
 
-fn look_through(scan: &mut TablespaceScan, segment: Segment, file: File) -> io::Result<()> {
-    let len = u64::from(segment.size().bytes());
-    if file.metadata()?.len() != len {
-        return Ok(());
-    }
-    let mut file = BufReader::with_capacity(READ, file);
-    let mut head = [0; WAL_HEADER_LEN];
-    file.read_exact(&mut head)?;
-    let Ok(header) = WalHeader::decode(&head) else {
-        return Ok(());
-    };
-    let block = u64::from(header.block_len);
-    if block == 0 || len % block != 0 {
-        return Ok(());
-    }
-    file.seek(SeekFrom::Start(0))?;
-    let mut page = vec![0; header.block_len as usize];
-    for number in 0..len / block {
-        file.read_exact(&mut page)?;
-        if !scan.page(&page, segment.start().0 + number * block) {
-            break;
+    /// Removes what the replaced cluster has there, in the directory of its version: replay makes all of it anew.
+    pub(super) fn clear(&self, version_dir: &str) -> Result<()> {
+        for (place, _) in self.locations.iter().filter(|(_, is_ours)| *is_ours) {
+            let dir = site::make(place, self.allowed)?;
+            // By the handle, whatever becomes of the path. No link below it is followed.
+            match fs::remove_dir_all(format!("/proc/self/fd/{}/{version_dir}", dir.as_raw_fd())) {
+                Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                    return Err(RestoreError::Io {
+                        doing: "empty",
+                        what: place.display().to_string(),
+                        source,
+                    });
+                }
+                _ => rustix::fs::fsync(&dir).map_err(failed("sync", place.as_os_str().as_bytes()))?,
+            }
         }
+        Ok(())
     }
-    Ok(())
+
+    /// Makes the directories, which servers expect to find.
+    pub(super) fn make(&self, owner: Owner) -> Result<()> {
+        for (place, _) in &self.locations {
+            let dir = site::make(place, self.allowed)?;
+            let given = owner
+                .give(dir.as_fd(), owner.dir_mode())
+                .and_then(|()| rustix::fs::fsync(&dir));
+            given.map_err(failed("set the owner of", place.as_os_str().as_bytes()))?;
+        }
+        Ok(())
+    }
 }

@@ -14,14 +14,15 @@ use super::{
     marker::{Marker, Phase},
     plan::{Begin, Plan},
     recovery::Known,
-    site::WAL_ASIDE,
+    wal_dir,
+    wal_source::WalSource,
 };
 use crate::{AllowedTargets, BlobOpener, RestoreError, Result, journal::Journal, target_dir};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 use holdfast_fs::open_below;
 use holdfast_postgres::{
     Cluster, ControlFile, Segment, SegmentSize, Switch, TimelineHistory, TimelineId, WAL_HEADER_LEN, WalFile,
-    WalHeader,
+    WalHeader, WalSurvey,
 };
 use rustix::fs::{self, Mode, OFlags};
 use sort::{Link, sort};
@@ -150,6 +151,18 @@ impl OldWal {
         dir: &WalDir,
         link: Link,
     ) -> Result<Option<bool>> {
+        if link.is_by_record {
+            let mut survey = WalSurvey::replayed_from(link.here.start());
+            survey.begin(link.before);
+            WalSource {
+                journal,
+                old_wal: Some(self),
+            }
+            .write(opener, link.before, &mut survey)?;
+            survey.begin(link.here);
+            io::copy(&mut dir.open(link.here)?, &mut survey).map_err(reading(&link.here.to_string()))?;
+            return Ok(Some(survey.is_chained()));
+        }
         let mut comparing = Comparing {
             file: dir.open(link.here)?,
             left: link.len.map_or(u64::MAX, u64::from),
@@ -169,6 +182,13 @@ impl OldWal {
             return Ok(None);
         }
         Ok(Some(comparing.is_same))
+    }
+
+    /// Reads the replaced cluster's WAL from where it was put aside.
+    pub(super) fn moved_to(&mut self, aside: OwnedFd) {
+        if let Some(first) = self.dirs.first_mut() {
+            first.dir = aside;
+        }
     }
 
     /// Segments that go on where the archive ends.
@@ -315,22 +335,11 @@ fn old_dirs(plan: &Plan, allowed: Option<&AllowedTargets>) -> Result<Vec<OwnedFd
     let is_in_place = plan.begin == Begin::Replace || Marker::phase_in(dir.as_fd())? == Some(Phase::Aside);
     let names = files::list(dir.as_fd()).map_err(failed("list", b"the data directory"))?;
     let has_wal = names.iter().any(|(name, _)| name == b"pg_wal");
-    let aside = names.iter().filter_map(|(name, _)| {
-        let number = std::str::from_utf8(name).ok()?.strip_prefix(WAL_ASIDE)?;
-        number.parse::<u32>().ok()
-    });
-    let mut aside: Vec<u32> = aside.collect();
-    aside.sort_unstable();
     // Where this restore has put one aside already, that is the newest.
     let in_place = (is_in_place && has_wal).then(|| "pg_wal".to_owned());
-    let aside = aside
-        .into_iter()
-        .rev()
-        .map(|number| format!("{WAL_ASIDE}{number}"));
+    let aside = wal_dir::kept(dir.as_fd())?.into_values().rev();
     // A link to another file system is usual here, and followed: only files that are segments of this cluster are read.
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let open =
-        |name: String| fs::openat(&dir, &name, flags, Mode::empty()).map_err(failed("open", name.as_bytes()));
+    let open = |name: String| wal_dir::follow(dir.as_fd(), &name).map_err(failed("open", name.as_bytes()));
     in_place
         .into_iter()
         .chain(aside)

@@ -32,6 +32,8 @@ pub(super) enum Holds {
     Unfinished(SystemId),
     /// A cluster with its control file.
     Cluster(SystemId),
+    /// Only `pg_wal`, with segments of that cluster or without any.
+    Wal(Option<SystemId>),
     /// Anything else.
     Something,
 }
@@ -196,7 +198,9 @@ pub(super) fn plan(
         (Holds::Nothing, _) => Begin::Fresh,
         (_, false) => return Err(PostgresError::NotEmpty { dir: dir() }),
         (Holds::Something, true) => return Err(PostgresError::Foreign { dir: dir() }),
-        (Holds::Unfinished(theirs) | Holds::Cluster(theirs), true) if theirs != ours => {
+        (Holds::Unfinished(theirs) | Holds::Cluster(theirs) | Holds::Wal(Some(theirs)), true)
+            if theirs != ours =>
+        {
             return Err(PostgresError::OtherCluster {
                 dir: dir(),
                 theirs,
@@ -204,7 +208,7 @@ pub(super) fn plan(
             });
         }
         (Holds::Unfinished(_), true) => Begin::Resume,
-        (Holds::Cluster(_), true) => Begin::Replace,
+        (Holds::Cluster(_) | Holds::Wal(_), true) => Begin::Replace,
     };
     check_nesting(request, &tablespaces, looked)?;
     for (target, found) in tablespaces.iter_mut().zip(&looked.tablespaces) {

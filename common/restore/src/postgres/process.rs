@@ -5,7 +5,9 @@ use rustix::{
     process::{Pid, test_kill_process},
 };
 use std::{
-    fs, thread,
+    fs,
+    os::fd::BorrowedFd,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -36,6 +38,39 @@ pub(super) fn has_sessions(pid_file: &str) -> bool {
         }
         thread::park_timeout(PAUSE);
     }
+}
+
+/// A server process for which `path`, from its working directory, is `dir`. Device and inode are the same in every container;
+/// process numbers and paths are not. A process whose directory is hidden counts if its number in its own container is `inner`.
+pub(super) fn server_using(dir: BorrowedFd<'_>, path: &str, inner: Option<i32>) -> Option<i32> {
+    let wanted = rustix::fs::fstat(dir).ok()?;
+    let is_it = |pid: &i32| {
+        let read = |name| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
+        matches!(read("comm").trim(), "postgres" | "postmaster")
+            && match rustix::fs::stat(format!("/proc/{pid}/cwd/{path}")) {
+                Ok(found) => (found.st_dev, found.st_ino) == (wanted.st_dev, wanted.st_ino),
+                Err(Errno::ACCESS) => inner.is_some() && inner_pid(&read("status")) == inner,
+                Err(_) => false,
+            }
+    };
+    let begun = Instant::now();
+    loop {
+        let all = fs::read_dir("/proc").ok()?.flatten();
+        let pid = all
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .find(is_it)?;
+        // The last processes of a server that was just stopped take a moment.
+        if begun.elapsed() >= PATIENCE {
+            return Some(pid);
+        }
+        thread::park_timeout(PAUSE);
+    }
+}
+
+/// The number that a process has in its container; none if it is in ours.
+fn inner_pid(status: &str) -> Option<i32> {
+    let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
+    numbers.split_whitespace().skip(1).last()?.parse().ok()
 }
 
 /// Key and number of the shared memory, in the seventh line.
@@ -81,6 +116,12 @@ mod tests {
         assert_eq!(state_in(b"5 (postgres) Z 1 5"), Some(b'Z'));
         assert_eq!(state_in(b""), None);
         assert_eq!(state_in(b"5 (x)"), None);
+    }
+
+    #[test]
+    fn a_process_in_a_container_has_two_numbers() {
+        assert_eq!(inner_pid("Pid:\t900\nNSpid:\t900\t7\n"), Some(7));
+        assert_eq!(inner_pid("Pid:\t900\nNSpid:\t900\n"), None);
     }
 
     #[test]

@@ -6,26 +6,22 @@
 //! replays.
 
 use super::{
-    Backup, PostgresError,
-    files::failed,
+    Backup, Note, PostgresError,
     old_wal::{self, OldWal, Sorted},
     server::Until,
-    target::{self, End, Needed},
+    target::{self, End, Lookup, Needed},
+    timelines,
+    wal_source::WalSource,
 };
-use crate::{BlobOpener, RestoreError, Result, journal::Journal};
+use crate::{BlobOpener, Result, journal::Journal};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
-use holdfast_fs::open_below;
 use holdfast_postgres::{
     Archive, ArchivedSegments, BackupRange, LastPart, Lsn, Need, Recovery, RecoveryMode, RecoveryTarget, Run,
-    Segment, SegmentSize, TargetAction, TargetTimeline, TimelineHistory, TimelineId, WalFile, WalPlan,
-    partial_end, plan_wal,
+    Segment, SegmentSize, Switch, TargetAction, TargetTimeline, TimelineHistory, TimelineId, WalFile,
+    WalPlan, partial_end, plan_wal,
 };
-use rustix::fs::{self, Mode, OFlags};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::File,
-    io::{self, Read as _, Seek as _, SeekFrom},
-    os::fd::BorrowedFd,
     sync::atomic::AtomicBool,
 };
 
@@ -83,6 +79,14 @@ pub struct Way {
     pub left_aside: SegmentSet,
     /// Those of them that go on behind a gap or along a newer timeline, and not from another content than is archived.
     pub cut_off: SegmentSet,
+    /// The target is a time, and no later transaction proves that the archive has all earlier ones.
+    pub is_open_ended: bool,
+    /// No record that begins behind this position is replayed; none where that is not known.
+    pub(super) until: Option<Lsn>,
+    /// Where timelines change on the way.
+    pub(super) switches: Vec<Switch>,
+    /// What the operator should know of it.
+    pub(super) notes: Vec<Note>,
 }
 
 /// Segments of WAL.
@@ -105,6 +109,17 @@ impl SegmentSet {
     pub(super) fn iter(&self) -> impl Iterator<Item = Segment> {
         self.0.iter().copied()
     }
+}
+
+/// Finds the way through what is archived, without restoring anything.
+///
+/// # Errors
+/// Why the target cannot be reached from that backup.
+pub async fn way(to: &RecoverTo, backup: &Backup) -> Result<Way> {
+    let (reader, to, backup) = (to.journal.reader().clone(), to.clone(), backup.clone());
+    reader
+        .blocking(move |opener| find(opener, &backup, &to, None, &AtomicBool::new(false)))
+        .await
 }
 
 /// Finds the way; on a thread that may wait.
@@ -139,6 +154,15 @@ pub(super) fn find(
             known.segments.insert(segment).map_err(of_archive)?;
         }
     }
+    let old_wal = old_wal.as_deref();
+    let wal = WalSource { journal, old_wal };
+    let (timeline, mut notes) = if timeline == TargetTimeline::Latest && *target != RecoveryTarget::Immediate
+    {
+        let (live, notes) = timelines::choose(opener, wal, &known, backup, target)?;
+        (known.aim_at(live, manifest.timeline)?, notes)
+    } else {
+        (timeline, Vec::new())
+    };
     let range = BackupRange {
         timeline: manifest.timeline,
         start: manifest.start_lsn,
@@ -150,30 +174,49 @@ pub(super) fn find(
         histories: &known.histories,
     };
     let plan = plan_wal(range, archive, target, timeline).map_err(of_archive)?;
-    if timeline == TargetTimeline::Latest && *target != RecoveryTarget::Immediate {
-        known.check_newest(plan.timeline)?;
-    }
-    let old_wal = old_wal.as_deref();
     let on_way = on_way(&plan, target, &own);
     let all = on_way.iter().chain(&own);
-    let end = target::find(opener, to, &plan, all, old_wal, (manifest, cancel))?;
-    let needed = Needed::of(end, to, &plan, on_way, &own);
+    let found = target::find(opener, to, &plan, all, wal, (manifest, cancel))?;
+    let needed = Needed::of(found.end, to, &plan, on_way, &own);
     let files = known.files(&needed.segments, &plan, journal);
     let follows = |segment: &Segment| old_wal.is_some_and(|old| old.is_followed(*segment));
     let taken_over: BTreeSet<Segment> = needed.segments.iter().copied().filter(follows).collect();
-    let written_at = match old_wal {
-        Some(old) => old.written_at(&taken_over)?,
-        None => None,
+    let missing = check(&plan, to, wal, found)?;
+    if let End::Nowhere(last) = found.end {
+        notes.push(open_end(last));
+    }
+    if to.recovery.mode == RecoveryMode::Standby && timeline != TargetTimeline::Latest {
+        notes.push(Note {
+            text: format!("the standby stays on timeline {}", plan.timeline),
+            next: "after a failover, set its recovery_target_timeline to the new primary's timeline".into(),
+        });
+    }
+    let recovery = found
+        .by_position(&to.recovery, manifest.stop_lsn)
+        .unwrap_or_else(|| to.recovery.clone());
+    let until = match recovery.target {
+        // A server that waits or stops at its target can be sent on.
+        _ if recovery.action != TargetAction::Promote => None,
+        RecoveryTarget::Lsn(lsn) if recovery.target != *target => Some(lsn),
+        _ => found.reached,
     };
-    let missing = check(&plan, to, written_at, end)?;
+    let switches = known
+        .histories
+        .get(&plan.timeline)
+        .into_iter()
+        .flat_map(TimelineHistory::switches);
     let (left_aside, cut_off) = left((plan.timeline, needed.reaches), &old, &taken_over, |segment| {
         old_wal.is_some_and(|old| old.is_ready(segment))
     });
     Ok(Way {
         recovery: Recovery {
-            timeline: told(&plan, manifest.timeline, &to.recovery),
-            ..to.recovery.clone()
+            timeline: told(&plan, manifest.timeline, &recovery, timeline),
+            ..recovery
         },
+        is_open_ended: matches!(found.end, End::Nowhere(_)),
+        until,
+        switches: switches.filter(|switch| switch.at > manifest.start_lsn).collect(),
+        notes,
         timeline: plan.timeline,
         reaches: needed.reaches,
         part: needed.part,
@@ -191,6 +234,13 @@ pub(super) fn find(
     })
 }
 
+fn open_end(last: Option<jiff::Timestamp>) -> Note {
+    Note {
+        text: format!("{}; the server recovers all that is archived", PostgresError::NothingLater { last }),
+        next: "if archiving was behind at that time, let the origin archive the rest (SELECT pg_switch_wal()), and restore again".into(),
+    }
+}
+
 /// What there is of WAL, without that of a cluster that is replaced.
 pub(super) struct Known {
     /// Whole segments.
@@ -201,22 +251,24 @@ pub(super) struct Known {
     pub(super) histories: BTreeMap<TimelineId, TimelineHistory>,
     /// The one of `partials` that the backup holds itself.
     own_part: Option<Segment>,
-    /// The newest timeline of which a segment is archived.
-    newest: Option<TimelineId>,
 }
 
 impl Known {
     /// What is archived, and the backup's own segments.
-    fn of(opener: &mut BlobOpener, journal: &Journal, size: SegmentSize, own: &[Segment]) -> Result<Self> {
+    pub(super) fn of(
+        opener: &mut BlobOpener,
+        journal: &Journal,
+        size: SegmentSize,
+        own: &[Segment],
+    ) -> Result<Self> {
         let mut segments = ArchivedSegments::new(size);
-        let (mut histories, mut partials, mut newest) = (BTreeMap::new(), BTreeSet::new(), None);
+        let (mut histories, mut partials) = (BTreeMap::new(), BTreeSet::new());
         for segment in own {
             segments.insert(*segment).map_err(of_archive)?;
         }
         for name in journal.files().keys() {
             match WalFile::parse(name, size) {
                 Ok(WalFile::Segment(segment)) => {
-                    newest = newest.max(Some(segment.timeline()));
                     segments.insert(segment).map_err(of_archive)?;
                 }
                 Ok(WalFile::Partial(segment)) => drop(partials.insert(segment)),
@@ -237,18 +289,21 @@ impl Known {
             segments,
             histories,
             own_part: None,
-            newest,
         })
     }
 
-    /// Refuses to take a timeline for the newest one when a newer one is archived that nobody can follow.
-    fn check_newest(&self, followed: TimelineId) -> Result<(), PostgresError> {
-        match self.newest.filter(|newest| *newest > followed) {
-            Some(timeline) if !self.histories.contains_key(&timeline) => {
-                Err(PostgresError::NoHistory { timeline })
-            }
-            _ => Ok(()),
+    /// What leads a server to the live timeline from the backup's: `latest` only where no history has a higher number.
+    fn aim_at(&mut self, live: TimelineId, own: TimelineId) -> Result<TargetTimeline, PostgresError> {
+        if live > own && !self.histories.contains_key(&live) {
+            return Err(PostgresError::NoHistory { timeline: live });
         }
+        // Nothing before the backup is needed.
+        self.histories.entry(own).or_insert(TimelineHistory::root(own));
+        Ok(if self.histories.keys().any(|other| *other > live) {
+            TargetTimeline::Is(live)
+        } else {
+            TargetTimeline::Latest
+        })
     }
 
     /// Adds the segment in which a standby's backup ends, unless what is archived of it goes further.
@@ -331,33 +386,6 @@ fn own_segments(
     (own, last)
 }
 
-/// The history of the timeline that a recovery follows; none where that is the backup's own, whichever it is.
-///
-/// # Errors
-/// Those of reading it, and what is wrong with it.
-pub async fn wanted(journal: &Journal, timeline: TargetTimeline) -> Result<Option<TimelineHistory>> {
-    let archived = journal.files().keys().filter_map(|name| {
-        // Histories are named alike whatever the size of segments is.
-        match WalFile::parse(name, holdfast_postgres::SegmentSize::MIN) {
-            Ok(WalFile::History(timeline)) => Some(timeline),
-            _ => None,
-        }
-    });
-    let number = match timeline {
-        TargetTimeline::Current => None,
-        TargetTimeline::Latest => archived.max(),
-        TargetTimeline::Is(TimelineId::FIRST) => return Ok(Some(TimelineHistory::root(TimelineId::FIRST))),
-        TargetTimeline::Is(timeline) => archived.filter(|archived| *archived == timeline).max(),
-    };
-    let Some(number) = number else {
-        return Ok(None);
-    };
-    let (this, name) = (journal.clone(), WalFile::History(number).to_string());
-    let read = move |opener: &mut BlobOpener| this.read(opener, &name, PG_HISTORY_MAX);
-    let bytes = journal.reader().blocking(read).await?;
-    Ok(Some(TimelineHistory::parse(number, &bytes).map_err(of_archive)?))
-}
-
 impl Backup {
     /// Whether a recovery along that timeline may begin with this backup.
     #[must_use]
@@ -372,8 +400,8 @@ fn of_archive(source: holdfast_postgres::PgError) -> PostgresError {
 
 /// By number, so that the server follows the very timeline whose WAL was found; its own needs none. A standby goes on to those
 /// that its primary will begin.
-fn told(plan: &WalPlan, own: TimelineId, recovery: &Recovery) -> TargetTimeline {
-    if recovery.mode == RecoveryMode::Standby && recovery.timeline == TargetTimeline::Latest {
+fn told(plan: &WalPlan, own: TimelineId, recovery: &Recovery, aim: TargetTimeline) -> TargetTimeline {
+    if recovery.mode == RecoveryMode::Standby && aim == TargetTimeline::Latest {
         return TargetTimeline::Latest;
     }
     if plan.timeline == own || recovery.target == RecoveryTarget::Immediate {
@@ -383,13 +411,12 @@ fn told(plan: &WalPlan, own: TimelineId, recovery: &Recovery) -> TargetTimeline 
     }
 }
 
-/// Refuses what no server could reach. Gives what is missing behind a time that was archived before it. `written_at` is when a
-/// cluster that is replaced wrote the WAL that is taken over from it.
+/// Refuses what no server could reach. Gives what is missing behind a time that was archived before it.
 fn check(
     plan: &WalPlan,
     to: &RecoverTo,
-    written_at: Option<UnixMillis>,
-    end: End,
+    wal: WalSource<'_>,
+    Lookup { end, last_before, .. }: Lookup,
 ) -> Result<Option<String>, PostgresError> {
     let (target, journal) = (&to.recovery.target, &to.journal);
     let missing = || named(&plan.missing, plan);
@@ -417,13 +444,16 @@ fn check(
         };
     }
     // What was kept then was written before.
-    let newest = journal.files().values().map(|file| file.kept_at).max();
-    if wanted.is_some() && wanted > newest.max(written_at) {
+    let closed_at = plan.reaches.and_then(|last| wal.closed_at(last));
+    let newest = closed_at.or_else(|| journal.files().values().map(|file| file.kept_at).max());
+    if wanted.is_some() && wanted > newest {
         return Err(PostgresError::NotThatFar {
             newest: newest.and_then(|at| jiff::Timestamp::from_millisecond(i64::try_from(at).ok()?).ok()),
         });
     }
     match end {
+        // A quiet server: its last segment was closed after the target.
+        End::Nowhere(_) if wanted.is_some() && last_before.is_some() => Ok(None),
         End::Nowhere(last) => Err(target::nowhere(target, last)),
         _ => Ok(None),
     }
@@ -478,62 +508,4 @@ fn on_way(plan: &WalPlan, target: &RecoveryTarget, own: &[Segment]) -> BTreeSet<
     }
     found.extend(plan.part.map(|part| part.segment));
     found.difference(&own).copied().collect()
-}
-
-/// Puts the way's files into `pg_wal`, each under its name only when it is whole. Those that are there stay.
-pub(super) fn place(
-    opener: &mut BlobOpener,
-    journal: &Journal,
-    way: &Way,
-    wal: BorrowedFd<'_>,
-    mut placed: impl FnMut(u64) -> Result<()>,
-) -> Result<()> {
-    for name in &way.files {
-        let Some(expected) = journal.files().get(name) else {
-            continue;
-        };
-        let temporary = format!(".holdfast-{name}");
-        // Servers look for no `.partial`.
-        let to = name.strip_suffix(".partial").unwrap_or(name);
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
-        let file = open_below(wal, temporary.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
-            .map_err(failed("make", name.as_bytes()))?;
-        let mut file = File::from(file);
-        let len = journal.write(opener, name, &mut file)?;
-        if len != expected.len {
-            return Err(RestoreError::Protocol(
-                "a file of another length than the catalog says",
-            ));
-        }
-        fs::renameat(wal, &temporary, wal, to).map_err(failed("rename", name.as_bytes()))?;
-        placed(len)?;
-    }
-    Ok(())
-}
-
-/// Writes zeros from where on the last segment does not belong to the way, as a promotion does in its copy of it: servers replay
-/// whatever they can read there.
-pub(super) fn cut(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> {
-    let LastPart {
-        segment,
-        until: Some(until),
-    } = part
-    else {
-        return Ok(());
-    };
-    let name = segment.to_string();
-    let flags = OFlags::WRONLY | OFlags::NONBLOCK;
-    let file =
-        open_below(wal, name.as_bytes(), flags, Mode::empty()).map_err(failed("open", name.as_bytes()))?;
-    let mut file = File::from(file);
-    let from = u64::from(segment.size().offset_at(until));
-    let zeros = io::repeat(0).take(u64::from(segment.size().bytes()) - from);
-    file.seek(SeekFrom::Start(from))
-        .and_then(|_| io::copy(&mut { zeros }, &mut file))
-        .map_err(|source| RestoreError::Io {
-            doing: "write",
-            what: name,
-            source,
-        })?;
-    Ok(())
 }

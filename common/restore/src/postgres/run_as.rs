@@ -1,10 +1,14 @@
 //! Programs of PostgreSQL, run as whom a cluster belongs to, and where asked without any network.
 
+use holdfast_core::Accounts;
 use std::{
     os::unix::process::CommandExt as _,
     path::Path,
     process::{Command, Stdio},
 };
+
+/// Of util-linux: sets supplementary groups, which the standard library cannot.
+const SETPRIV: &str = "/usr/bin/setpriv";
 
 /// Whom a directory belongs to: servers run as nobody else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +33,19 @@ impl RunAs {
     #[must_use]
     pub fn command(self, program: &Path, network: Network) -> Command {
         let is_root = rustix::process::geteuid().is_root();
+        let groups: Vec<String> = self.further_groups().iter().map(u32::to_string).collect();
         let mut command = match network {
+            // Debian's servers read their TLS key as members of the group ssl-cert.
+            Network::Shared if is_root && !groups.is_empty() && Path::new(SETPRIV).exists() => {
+                let mut command = Command::new(SETPRIV);
+                command.args([
+                    format!("--reuid={}", self.uid),
+                    format!("--regid={}", self.gid),
+                    format!("--groups={}", groups.join(",")),
+                ]);
+                command.arg("--").arg(program);
+                command
+            }
             Network::Shared => {
                 let mut command = Command::new(program);
                 if is_root {
@@ -48,6 +64,36 @@ impl RunAs {
         }
         command.stdin(Stdio::null());
         command
+    }
+
+    /// The user's group in `/etc/passwd`.
+    pub(super) fn login_group(self) -> Option<u32> {
+        let users = std::fs::read(Accounts::USERS).ok()?;
+        String::from_utf8_lossy(&users).lines().find_map(|line| {
+            let mut numbers = line.split(':').skip(2).map(|field| field.parse().ok());
+            numbers
+                .next()?
+                .filter(|uid| *uid == self.uid)
+                .and(numbers.next()?)
+        })
+    }
+
+    /// The groups that list the user as a member in `/etc/group`.
+    pub(super) fn further_groups(self) -> Vec<u32> {
+        let users = Accounts::read(Accounts::USERS).unwrap_or_default();
+        let groups = std::fs::read(Accounts::GROUPS).unwrap_or_default();
+        let groups = String::from_utf8_lossy(&groups);
+        let lines = groups.lines().filter(|line| !line.starts_with('#'));
+        lines
+            .filter_map(|line| {
+                let mut fields = line.split(':').skip(2);
+                let number = fields.next()?.parse().ok()?;
+                let mut members = fields.next()?.split(',');
+                members
+                    .any(|member| Some(member.as_bytes()) == users.name(self.uid))
+                    .then_some(number)
+            })
+            .collect()
     }
 
     /// A namespace needs a privilege: root has it, and gives itself up only then; others have it in a namespace of users.

@@ -8,12 +8,14 @@ use super::{
     DataDir, PostgresError,
     process::is_running,
     run_as::{Network, RunAs},
+    start_log::{LOG, StartLog, TAIL},
 };
 use crate::{RestoreError, Result};
 use holdfast_core::limits::PG_HISTORY_MAX;
 use holdfast_postgres::{Branch, CONTROL_FILE_LEN, ControlFile, DbState, Lsn, TimelineHistory, TimelineId};
 use std::{
     env,
+    io::Read as _,
     os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
     process::{Child, Stdio},
@@ -21,15 +23,10 @@ use std::{
     time::Duration,
 };
 
-/// Where the server's output goes, in the data directory.
-const LOG: &str = "holdfast-start.log";
 const PID_FILE: &str = "postmaster.pid";
 const CONTROL: &str = "global/pg_control";
-const WAL: &str = "pg_wal";
 /// Between two looks.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Most of the log's end that is looked at when a server ended.
-const TAIL: u64 = 2000;
 /// Longest that is waited for: replay may take days, and a server that ended is noticed.
 const SECONDS: &str = "8640000";
 /// Most of `postmaster.pid`.
@@ -107,6 +104,7 @@ pub fn start(start: &Start, mut looked: impl FnMut(Lsn) -> bool) -> Result<Start
     let bin = programs(start.major, owner).ok_or(PostgresError::NoPrograms { major: start.major })?;
     let log = start.dir.join(LOG);
     let before = newest_history(dir)?;
+    let logs = StartLog::before_start(dir);
     let mut waiter = launch(start, &bin, owner, &log)?;
     let mut failed = false;
     loop {
@@ -141,8 +139,8 @@ pub fn start(start: &Start, mut looked: impl FnMut(Lsn) -> bool) -> Result<Start
                     log,
                 });
             }
-            (true, None) => return Err(ended(start, dir, log)),
-            (true, Some(_)) if failed => return Err(ended(start, dir, log)),
+            (true, None) => return Err(ended(start, dir, &logs, &complaint(&mut waiter))),
+            (true, Some(_)) if failed => return Err(ended(start, dir, &logs, &complaint(&mut waiter))),
             _ => {}
         }
         if !looked(reached) {
@@ -158,18 +156,25 @@ pub fn start(start: &Start, mut looked: impl FnMut(Lsn) -> bool) -> Result<Start
 /// The directory with the programs of that version: where packages put them, or on the path.
 #[must_use]
 pub fn programs(major: u32, owner: RunAs) -> Option<PathBuf> {
-    let packaged = [
-        format!("/usr/lib/postgresql/{major}/bin"),
-        format!("/usr/pgsql-{major}/bin"),
-    ];
     let path = env::var_os("PATH").unwrap_or_default();
-    let places = packaged
+    let places = packaged(major)
         .into_iter()
         .map(PathBuf::from)
         .chain(env::split_paths(&path));
     places
         .filter(|dir| dir.is_absolute())
         .find(|dir| is_of(dir, major, owner))
+}
+
+/// Where Debian, Red Hat, SUSE, Alpine and a build from source put the programs.
+pub(super) fn packaged(major: u32) -> [String; 5] {
+    [
+        format!("/usr/lib/postgresql/{major}/bin"),
+        format!("/usr/pgsql-{major}/bin"),
+        format!("/usr/lib/postgresql{major}/bin"),
+        format!("/usr/libexec/postgresql{major}"),
+        "/usr/local/pgsql/bin".into(),
+    ]
 }
 
 fn is_of(dir: &Path, major: u32, owner: RunAs) -> bool {
@@ -211,7 +216,7 @@ fn launch(start: &Start, bin: &Path, owner: RunAs, log: &Path) -> Result<Child> 
     command.process_group(0);
     // The owner may not be allowed where this process runs.
     command.current_dir(&start.dir);
-    command.stdout(Stdio::null()).stderr(Stdio::null());
+    command.stdout(Stdio::null()).stderr(Stdio::piped());
     command.spawn().map_err(io("run", &program))
 }
 
@@ -285,7 +290,7 @@ fn ready(dir: &DataDir, control: &ControlFile, before: Option<TimelineId>, log: 
 
 /// The newest timeline of which there is a history.
 fn newest_history(dir: &DataDir) -> Result<Option<TimelineId>> {
-    let names = dir.names(WAL)?;
+    let names = dir.wal()?.names("")?;
     let timelines = names.iter().filter_map(|name| {
         let digits = name.strip_suffix(".history").filter(|digits| digits.len() == 8)?;
         TimelineId::new(u32::from_str_radix(digits, 16).ok()?)
@@ -295,7 +300,7 @@ fn newest_history(dir: &DataDir) -> Result<Option<TimelineId>> {
 
 /// Where a timeline left the one before it.
 fn history(dir: &DataDir, timeline: TimelineId) -> Result<Option<Branch>> {
-    let name = format!("{WAL}/{:08X}.history", timeline.get());
+    let (dir, name) = (dir.wal()?, format!("{:08X}.history", timeline.get()));
     let bytes = dir.read(&name, PG_HISTORY_MAX + 1)?.unwrap_or_default();
     let history = TimelineHistory::parse(timeline, &bytes).map_err(|source| PostgresError::File {
         what: dir.shown(&name),
@@ -304,13 +309,26 @@ fn history(dir: &DataDir, timeline: TimelineId) -> Result<Option<Branch>> {
     Ok(history.branches().last().cloned())
 }
 
-fn ended(start: &Start, dir: &DataDir, log: PathBuf) -> RestoreError {
-    let said = match dir.read_end(LOG, TAIL) {
-        Ok(said) => String::from_utf8_lossy(&said.unwrap_or_default())
-            .trim()
-            .to_owned(),
-        Err(error) => format!("(its log cannot be read: {error})"),
-    };
+/// What `pg_ctl` itself printed before it ended.
+fn complaint(waiter: &mut Child) -> String {
+    let mut bytes = Vec::new();
+    if let Some(pipe) = waiter.stderr.take()
+        && rustix::io::ioctl_fionbio(&pipe, true).is_ok()
+    {
+        // What was read before an error is all that there is.
+        let _ = pipe.take(TAIL).read_to_end(&mut bytes);
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+fn ended(start: &Start, dir: &DataDir, logs: &StartLog, complaint: &str) -> RestoreError {
+    let (log, said) = logs.collected(dir, &start.dir).unwrap_or_else(|| {
+        let said = logs
+            .printed(dir)
+            .unwrap_or_else(|error| format!("(its log cannot be read: {error})"));
+        (start.dir.join(LOG), said)
+    });
+    let said = if said.is_empty() { complaint } else { &said }.trim();
     PostgresError::NotRecovered {
         dir: start.dir.display().to_string(),
         log,
@@ -328,6 +346,7 @@ fn io(doing: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Restor
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::postgres::wal_dir::NAME as WAL;
 
     #[test]
     fn versions_are_told_apart() {
@@ -405,8 +424,8 @@ mod tests {
         for replace in [&link as &dyn Fn(&Path), &pipe] {
             names.iter().for_each(|name| replace(&path.join(name)));
             let told = [
-                ended(&start, dir, path.join(LOG)).to_string(),
-                format!("{:?}", ended(&start, dir, path.join(LOG))),
+                ended(&start, dir, &StartLog::default(), "").to_string(),
+                format!("{:?}", ended(&start, dir, &StartLog::default(), "")),
                 state_of(dir).unwrap_err().to_string(),
                 control_file(dir).unwrap_err().to_string(),
                 history(dir, timeline).unwrap_err().to_string(),

@@ -6,13 +6,11 @@ use super::{
     look,
     marker::{self, Marker, Phase},
     plan::{Begin, Plan},
+    wal_dir,
 };
 use crate::{AllowedTargets, RestoreError, Result, target_dir};
-use holdfast_core::limits::PG_SETTINGS_MAX;
 use holdfast_fs::open_below;
-use holdfast_postgres::{
-    CONTROL_FILE_LEN, Recovery, RecoveryMode, SettingsFile, SystemId, forget_recovery, recovery_settings_in,
-};
+use holdfast_postgres::{CONTROL_FILE_LEN, Recovery, RecoveryMode, SystemId};
 use rustix::{
     fs::{self, AtFlags, FlockOperation, Mode, OFlags},
     io::Errno,
@@ -28,16 +26,6 @@ use std::{
 /// Where the control file of a cluster goes that is restored over; removed in the end.
 pub(super) const CONTROL_ASIDE: &str = "pg_control.before-restore";
 const CONTROL: &[u8] = b"pg_control";
-/// The settings that count more than those of other files; `ALTER SYSTEM` writes them.
-const SETTINGS: &[u8] = b"postgresql.auto.conf";
-/// What a restored cluster must not do while its origin may still run. It goes on where the backup ended, on the same timeline: it
-/// would archive other WAL under the very names that its origin archives. And its subscriptions would take the changes that the
-/// publisher holds for the origin's.
-const DETACHED: [(&str, &str); 2] = [("archive_mode", "off"), ("max_logical_replication_workers", "0")];
-/// How names of WAL directories begin that were moved aside.
-pub(super) const WAL_ASIDE: &str = "pg_wal.before-restore-";
-/// Most of them that are kept: whoever restores so often over one directory should look into it.
-const WAL_ASIDE_MAX: u32 = 1000;
 
 /// The data directory, held open, with a lock on its note.
 pub(super) struct Site {
@@ -101,7 +89,7 @@ impl Site {
     }
 
     /// Notes how far the restore has come.
-    fn note(&self, phase: Phase) -> Result<()> {
+    pub(super) fn note(&self, phase: Phase) -> Result<()> {
         let bytes = Marker::new(self.system_id, phase).bytes();
         let written = (|| {
             let mut at = 0;
@@ -115,12 +103,11 @@ impl Site {
         written.map_err(failed("write", marker::NAME.as_bytes()))
     }
 
-    /// Takes from a cluster that is restored over what a server starts with, and its WAL, which does not belong to
-    /// the restored state. Gives the name under which the WAL is kept.
+    /// Takes from a cluster that is restored over what a server starts with.
     ///
     /// # Errors
     /// `Conflict` when it is no longer as it was looked at, which may have been hours ago: nothing has changed then.
-    pub(super) fn set_aside(&self, plan: &Plan) -> Result<Option<String>> {
+    pub(super) fn disable(&self, plan: &Plan) -> Result<()> {
         if let Err(error) = self.take_control(plan) {
             // Without its control file only the note tells whose restore this is: then it stays, and the next one goes on.
             if fs::statat(&self.dir, "global/pg_control", AtFlags::SYMLINK_NOFOLLOW).is_ok() {
@@ -129,21 +116,17 @@ impl Site {
             }
             return Err(error);
         }
-        let mut kept = None;
-        if fs::statat(&self.dir, "pg_wal", AtFlags::SYMLINK_NOFOLLOW).is_ok() {
-            let names = (1..=WAL_ASIDE_MAX).map(|n| format!("{WAL_ASIDE}{n}"));
-            for name in names {
-                if files::rename_new(self.dir(), b"pg_wal", name.as_bytes())? {
-                    kept = Some(name);
-                    break;
-                }
-            }
-            if kept.is_none() {
-                return Err(failed("move aside", b"pg_wal")(Errno::EXIST));
-            }
+        Ok(())
+    }
+
+    /// Leaves a directory that was empty as it was, when only WAL has been placed.
+    pub(super) fn withdraw(&self) -> Result<()> {
+        let wal = make_dir(self.dir(), wal_dir::NAME.as_bytes())?;
+        wal_dir::clear(wal.as_fd())?;
+        for (above, name) in [(&wal, wal_dir::STATUS), (&self.dir, wal_dir::NAME.as_bytes())] {
+            fs::unlinkat(above, name, AtFlags::REMOVEDIR).map_err(failed("remove", name))?;
         }
-        self.note(Phase::Place)?;
-        Ok(kept)
+        files::remove(self.dir(), marker::NAME.as_bytes())
     }
 
     /// Renames the control file, without which no server starts, unless one runs or has run since.
@@ -198,64 +181,6 @@ impl Site {
         fs::fsync(&links).map_err(failed("sync", b"pg_tblspc"))
     }
 
-    /// Makes the directory for the WAL.
-    pub(super) fn make_wal(&self) -> Result<()> {
-        let wal = make_dir(self.dir(), b"pg_wal")?;
-        make_dir(wal.as_fd(), b"archive_status").map(|_| ())
-    }
-
-    /// The directory for the WAL.
-    pub(super) fn wal(&self) -> Result<OwnedFd> {
-        open_dir(&self.dir, b"pg_wal").map_err(failed("enter", b"pg_wal"))
-    }
-
-    /// Gives the WAL to whom the cluster belongs, whoever's it was where the agent gathered it.
-    pub(super) fn own_wal(&self, owner: Owner) -> Result<()> {
-        let wal = open_dir(&self.dir, b"pg_wal").map_err(failed("enter", b"pg_wal"))?;
-        let status = open_dir(&wal, b"archive_status").map_err(failed("enter", b"archive_status"))?;
-        for dir in [&wal, &status] {
-            owner
-                .give(dir.as_fd(), owner.dir_mode())
-                .map_err(failed("set the owner of", b"pg_wal"))?;
-        }
-        for (name, is_file) in files::list(wal.as_fd()).map_err(failed("list", b"pg_wal"))? {
-            if is_file {
-                let flags = OFlags::RDONLY | OFlags::NONBLOCK;
-                open_below(&wal, &name, flags, Mode::empty())
-                    .and_then(|file| owner.give(file.as_fd(), owner.file_mode()))
-                    .map_err(failed("set the owner of", &name))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Detaches the cluster from what its origin works with, and says what it is to recover to.
-    fn write_settings(&self, owner: Owner, to: Option<&Recovery>) -> Result<()> {
-        let found = files::read(self.dir(), SETTINGS, PG_SETTINGS_MAX)?;
-        if found.is_none() && fs::statat(&self.dir, SETTINGS, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
-            let why = "its postgresql.auto.conf is no file, or longer than any server's";
-            return Err(PostgresError::bad(why).into());
-        }
-        let mut settings = SettingsFile::parse(&found.unwrap_or_default()).map_err(in_settings)?;
-        // A standby is there to take over: then it must archive.
-        if to.is_none_or(|to| to.mode != RecoveryMode::Standby) {
-            for (name, value) in DETACHED {
-                settings.set(name, value).map_err(in_settings)?;
-            }
-        }
-        let main = files::read(self.dir(), b"postgresql.conf", PG_SETTINGS_MAX)?.unwrap_or_default();
-        // One that servers do not read either has nothing to say.
-        let elsewhere =
-            SettingsFile::parse(&main).map_or_else(|_| Vec::new(), |file| recovery_settings_in(&file));
-        match to {
-            Some(to) => to.write_to(&mut settings, &elsewhere),
-            // Commands of the origin would clean up what is the origin's.
-            None => forget_recovery(&mut settings, &elsewhere),
-        }
-        .map_err(in_settings)?;
-        files::write(self.dir(), SETTINGS, settings.render(), owner)
-    }
-
     /// Puts into place what makes a cluster of it. The control file comes when everything before is on disk.
     pub(super) fn complete(
         self,
@@ -265,7 +190,6 @@ impl Site {
         owner: Owner,
         to: Option<&Recovery>,
     ) -> Result<()> {
-        self.write_settings(owner, to)?;
         for mode in [RecoveryMode::Primary, RecoveryMode::Standby] {
             let name = mode.signal_file().as_bytes();
             match to {
@@ -287,22 +211,6 @@ impl Site {
         files::remove(global.as_fd(), CONTROL_ASIDE.as_bytes())?;
         files::remove(self.dir(), marker::NAME.as_bytes())
     }
-}
-
-fn in_settings(source: holdfast_postgres::PgError) -> PostgresError {
-    PostgresError::File {
-        what: "its postgresql.auto.conf".into(),
-        source,
-    }
-}
-
-/// Names at the top of a data directory that are not the snapshot's to say anything about.
-pub(super) fn kept_names(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
-    let all = files::list(dir).map_err(failed("list", b"the data directory"))?;
-    let names = all.into_iter().map(|(name, _)| name);
-    Ok(names
-        .filter(|name| name.starts_with(WAL_ASIDE.as_bytes()))
-        .collect())
 }
 
 /// Opens a directory that somebody named, and makes it first if it is absent. Whom the cluster belongs to must be able to pass what lies
@@ -331,9 +239,9 @@ mod tests {
         }
     }
 
-    fn set_aside(plan: &Plan) -> Result<Option<String>> {
+    fn set_aside(plan: &Plan) -> Result<()> {
         let (site, _) = Site::begin(plan, SystemId(7), None)?;
-        site.set_aside(plan)
+        site.disable(plan)
     }
 
     #[test]
@@ -368,10 +276,7 @@ mod tests {
         assert!(set_aside(&plan).is_err() && dir.join(marker::NAME).exists());
 
         let _ = cluster(&dir);
-        assert_eq!(
-            set_aside(&plan).unwrap().as_deref(),
-            Some("pg_wal.before-restore-1")
-        );
+        set_aside(&plan).unwrap();
         assert!(!dir.join("global/pg_control").exists());
     }
 

@@ -97,7 +97,8 @@ pub(super) fn check(coming: Vec<(PathBuf, u64)>, replaced: Replaced) -> Result<(
         let about = fs::fstatvfs(&handle).map_err(failed("look at", what))?;
         // What a file system keeps for root is not there for a database.
         free.push((device, about.f_bavail.saturating_mul(about.f_frsize)));
-        let there = if replaced != Replaced::Nothing && existing == dir {
+        let is_kept = replaced == Replaced::Files && dir.ends_with("pg_wal");
+        let there = if replaced != Replaced::Nothing && existing == dir && !is_kept {
             taken(&handle, device, DEPTH_MAX, replaced).map_err(failed("look through", what))?
         } else {
             0

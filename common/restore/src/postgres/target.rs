@@ -1,13 +1,14 @@
 //! Where on the way a recovery ends, found before it begins: what lies behind is not needed, and a target that is not there is
 //! refused before anything is written.
 
-use super::{Manifest, PostgresError, RecoverTo, old_wal::OldWal};
+use super::{Manifest, PostgresError, RecoverTo, wal_source::WalSource};
 use crate::{BlobOpener, RestoreError, Result};
 use holdfast_core::UnixMillis;
-use holdfast_postgres::{LastPart, RecoveryMode, RecoveryTarget, Segment, TargetAction, TargetScan, WalPlan};
+use holdfast_postgres::{
+    LastPart, Lsn, Recovery, RecoveryMode, RecoveryTarget, Segment, TargetAction, TargetScan, WalPlan,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
     sync::atomic::{AtomicBool, Ordering},
 };
 
@@ -24,6 +25,43 @@ pub(super) enum End {
     Unknown,
 }
 
+/// What the search found.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Lookup {
+    pub(super) end: End,
+    /// The record that meets the target.
+    pub(super) reached: Option<Lsn>,
+    /// The last end of a transaction before the target; zero if there is none since the backup, none if that is not known.
+    pub(super) last_before: Option<Lsn>,
+}
+
+impl From<End> for Lookup {
+    fn from(end: End) -> Self {
+        Self {
+            end,
+            reached: None,
+            last_before: None,
+        }
+    }
+}
+
+impl Lookup {
+    /// The same recovery by position, where the server would otherwise replay part of the first transaction that is not wanted.
+    pub(super) fn by_position(&self, recovery: &Recovery, end_of_backup: Lsn) -> Option<Recovery> {
+        let stops_before = match recovery.target {
+            RecoveryTarget::Time(_) => true,
+            RecoveryTarget::Xid(_) => !recovery.inclusive,
+            _ => false,
+        };
+        let last = self.last_before.filter(|_| stops_before)?;
+        Some(Recovery {
+            target: RecoveryTarget::Lsn(last.max(end_of_backup)),
+            inclusive: last >= end_of_backup,
+            ..recovery.clone()
+        })
+    }
+}
+
 /// Looks for it in the WAL on the way, the backup's own included; on a thread that may wait.
 ///
 /// # Errors
@@ -33,42 +71,56 @@ pub(super) fn find<'s>(
     to: &RecoverTo,
     plan: &WalPlan,
     way: impl Iterator<Item = &'s Segment>,
-    old_wal: Option<&OldWal>,
+    wal: WalSource<'_>,
     (manifest, cancel): (&Manifest, &AtomicBool),
-) -> Result<End> {
+) -> Result<Lookup> {
     let is_looked_for = matches!(
         to.recovery.target,
         RecoveryTarget::Time(_) | RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) | RecoveryTarget::Lsn(_)
     );
     // A standby goes on to what its primary has.
     if !is_looked_for || to.recovery.mode == RecoveryMode::Standby {
-        return Ok(End::Unknown);
+        return Ok(End::Unknown.into());
     }
     if let RecoveryTarget::Time(time) = to.recovery.target
         && UnixMillis::try_from(time.as_millisecond()).is_ok_and(|time| time < manifest.started_at_ms)
     {
-        return Ok(End::Early);
+        return Ok(End::Early.into());
     }
     let mut looking = Looking {
         opener,
         to,
-        old_wal,
+        wal,
         manifest,
         cancel,
     };
     // Of the last segment not all may be replayed: what is not found before is the server's to find.
-    let part = plan.part.map(|part| part.segment);
+    let part = plan
+        .part
+        .filter(|part| part.until.is_some() || !wal.has(part.segment));
+    let part = part.map(|part| part.segment);
     let way = way.copied().filter(|segment| Some(*segment) != part);
     // A position may be met in a segment behind it, which need not be there.
     let may_lack = match to.recovery.target {
         RecoveryTarget::Lsn(lsn) => manifest.wal_segment_size.number_at(lsn).saturating_add(1),
         _ => u64::MAX,
     };
-    let way = way.filter(|segment| segment.number() < may_lack || looking.has(*segment));
-    let (path, is_whole) = path(way, |segment| looking.has(segment));
-    Ok(match looking.along(&path)? {
-        End::Nowhere(_) if part.is_some() || !is_whole => End::Unknown,
-        end => end,
+    let way = way.filter(|segment| segment.number() < may_lack || wal.has(*segment));
+    let (path, is_whole) = path(way, |segment| wal.has(segment));
+    let mut found = looking.along(&path)?;
+    // What the backup holds itself is replayed in any case.
+    let is_from_backup = path
+        .first()
+        .is_some_and(|first| first.start() <= manifest.stop_lsn);
+    let is_time = matches!(to.recovery.target, RecoveryTarget::Time(_));
+    if is_time && is_from_backup && found.end != End::Unknown {
+        found.last_before.get_or_insert(Lsn::ZERO);
+    }
+    Ok(match found.end {
+        End::Nowhere(_) if part.is_some() || !(is_whole || found.last_before.is_some() && is_time) => {
+            End::Unknown.into()
+        }
+        _ => found,
     })
 }
 
@@ -95,18 +147,13 @@ fn path(way: impl Iterator<Item = Segment>, is_there: impl Fn(Segment) -> bool) 
 struct Looking<'l> {
     opener: &'l mut BlobOpener,
     to: &'l RecoverTo,
-    old_wal: Option<&'l OldWal>,
+    wal: WalSource<'l>,
     manifest: &'l Manifest,
     cancel: &'l AtomicBool,
 }
 
 impl Looking<'_> {
-    fn has(&self, segment: Segment) -> bool {
-        self.to.journal.files().contains_key(&segment.to_string())
-            || self.old_wal.is_some_and(|old| old.is_followed(segment))
-    }
-
-    fn along(&mut self, path: &[Segment]) -> Result<End> {
+    fn along(&mut self, path: &[Segment]) -> Result<Lookup> {
         let size = self.manifest.wal_segment_size;
         // What was kept before a time was written before it, as far as clocks agree.
         let begin = match self.to.recovery.target {
@@ -117,66 +164,61 @@ impl Looking<'_> {
             }
             RecoveryTarget::Time(time) => {
                 let time = UnixMillis::try_from(time.as_millisecond()).unwrap_or_default();
-                let is_later = |segment: &Segment| self.kept_at(*segment).is_none_or(|at| at >= time);
+                let is_later = |segment: &Segment| self.wal.closed_at(*segment).is_none_or(|at| at >= time);
                 path.iter().position(is_later).unwrap_or(path.len())
             }
             _ => 0,
         };
         let mut found = self.through(&path[begin..])?;
-        // As far as a segment in which a transaction ended: no earlier one has a later one.
+        // Back to a segment in which a transaction ended before the target.
         for at in (0..begin).rev() {
-            if found != End::Nowhere(None) {
+            if found.last_before.is_some() || matches!(found.end, End::Early | End::Unknown) {
                 break;
             }
             // With the one after it, in which a record may end.
-            found = self.through(&path[at..path.len().min(at + 2)])?;
+            let earlier = self.through(&path[at..path.len().min(at + 2)])?;
+            match (earlier.end, found.end) {
+                (End::Nowhere(_), End::In(_)) => found.last_before = earlier.last_before,
+                _ => found = earlier,
+            }
         }
         Ok(found)
     }
 
-    /// When a segment was archived; none for one that is not.
-    fn kept_at(&self, segment: Segment) -> Option<UnixMillis> {
-        let files = self.to.journal.files();
-        files.get(&segment.to_string()).map(|file| file.kept_at)
-    }
-
-    fn through(&mut self, path: &[Segment]) -> Result<End> {
+    fn through(&mut self, path: &[Segment]) -> Result<Lookup> {
         let recovery = &self.to.recovery;
         let Some(first) = path.first() else {
-            return Ok(End::Nowhere(None));
+            return Ok(End::Nowhere(None).into());
         };
         let from = self.manifest.start_lsn;
         let Some(mut scan) = TargetScan::new(&recovery.target, recovery.inclusive, from, *first) else {
-            return Ok(End::Unknown);
+            return Ok(End::Unknown.into());
         };
         for segment in path {
             if self.cancel.load(Ordering::Relaxed) {
                 return Err(RestoreError::Interrupted);
             }
             scan.begin(*segment);
-            let name = segment.to_string();
-            if self.to.journal.files().contains_key(&name) {
-                self.to.journal.write(self.opener, &name, &mut scan)?;
-            } else if let Some(old) = self.old_wal {
-                let read = io::copy(&mut old.read(*segment)?, &mut scan);
-                read.map_err(|source| RestoreError::Io {
-                    doing: "read",
-                    what: name,
-                    source,
-                })?;
-            }
+            self.wal.write(self.opener, *segment, &mut scan)?;
             if let Some(at) = scan.reached() {
-                return Ok(if at < self.manifest.stop_lsn {
-                    End::Early
-                } else {
-                    End::In(segment.number())
+                return Ok(Lookup {
+                    end: if at < self.manifest.stop_lsn {
+                        End::Early
+                    } else {
+                        End::In(segment.number())
+                    },
+                    reached: Some(at),
+                    last_before: scan.last_before().filter(|_| scan.is_sure()),
                 });
             }
         }
-        Ok(if scan.is_sure() {
-            End::Nowhere(scan.newest())
-        } else {
-            End::Unknown
+        if !scan.is_sure() {
+            return Ok(End::Unknown.into());
+        }
+        Ok(Lookup {
+            end: End::Nowhere(scan.newest()),
+            reached: None,
+            last_before: scan.last_before(),
         })
     }
 }

@@ -9,6 +9,7 @@ impl PostgresReport {
     pub fn told(&self, backup: &Backup) -> v1::ClusterReport {
         let Self {
             report: _,
+            notes: _,
             complete,
             plan,
             wal_aside,

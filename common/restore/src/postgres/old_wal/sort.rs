@@ -26,6 +26,8 @@ pub(super) struct Link {
     pub(super) len: Option<u32>,
     /// A timeline begins here.
     begins: bool,
+    /// Nothing is left to compare: the first record of `here` must name the last one of `before`.
+    pub(super) is_by_record: bool,
 }
 
 impl Link {
@@ -45,6 +47,7 @@ impl Link {
             here: if len.is_some() { segment } else { before },
             len,
             begins: switch.is_some(),
+            is_by_record: false,
         })
     }
 }
@@ -76,7 +79,14 @@ pub(super) fn sort(
                     // The server removes what is archived. That it wanted to archive this one too is what says that both
                     // are of one history; or that the history of its timeline leads here.
                     None if *is_ready || link.begins => &mut sorted.follow,
-                    None => &mut sorted.apart,
+                    None => match is_same(Link {
+                        here: *segment,
+                        is_by_record: true,
+                        ..link
+                    })? {
+                        Some(true) => &mut sorted.follow,
+                        _ => &mut sorted.apart,
+                    },
                 }
             }
             _ => &mut sorted.apart,
@@ -122,6 +132,7 @@ mod tests {
         assert_eq!(sorted(&[5, 6], true), [vec![6], vec![], vec![]]);
         // Those before were removed, as servers do with what is archived.
         assert_eq!(sorted(&[-6, 7], true), [vec![6, 7], vec![], vec![]]);
+        assert_eq!(sorted(&[6], true), [vec![6], vec![], vec![]]);
         assert_eq!(sorted(&[2, 3], true), [Vec::<u64>::new(), vec![], vec![]]);
     }
 
@@ -129,8 +140,8 @@ mod tests {
     fn another_history_and_what_lies_behind_a_gap_do_not() {
         assert_eq!(sorted(&[5, 6, 7], false), [vec![], vec![6, 7], vec![]]);
         assert_eq!(sorted(&[5, -7, 8], true), [vec![], vec![], vec![7, 8]]);
-        // Nothing says whose it is.
-        assert_eq!(sorted(&[6], true), [vec![], vec![], vec![6]]);
+        // Its first record names another one than the archive's last.
+        assert_eq!(sorted(&[6], false), [vec![], vec![], vec![6]]);
         // Before the archive began.
         assert_eq!(sorted(&[0, 1], true), [vec![], vec![], vec![0]]);
     }

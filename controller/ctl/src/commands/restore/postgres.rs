@@ -11,6 +11,7 @@ use holdfast_proto::v1;
 use holdfast_restore::{
     RestoreError, RestoreOptions, RestoreReport, Snapshot,
     postgres::{self, Backup, Network, PostgresError, RecoveryMode, Request, Start, Until},
+    shown,
 };
 use std::{
     ffi::OsString,
@@ -72,6 +73,13 @@ pub(super) async fn restore(
         .await
         .map_err(lift)?;
     tell_partial(snapshot, backup);
+    for note in &done.notes {
+        message!(
+            "note: {}\n  next: {}",
+            shown(note.text.as_bytes()),
+            shown(note.next.as_bytes())
+        );
+    }
     let mut cluster = ClusterReportRow::from(done.told(backup));
     cluster.is_standby = done
         .way

@@ -17,10 +17,13 @@ use holdfast_restore::{
     GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, Snapshot, open_root,
     postgres::{
         Backup, Lsn, NO_ARCHIVE, RecoverTo, Recovery, RecoveryMode, RecoveryTarget, TargetAction,
-        TargetTimeline, TimelineHistory, wanted,
+        TargetTimeline, TimelineHistory, followed, way,
     },
 };
 use std::{collections::BTreeMap, sync::Arc};
+
+/// Snapshots of other timelines that a warning names.
+const PASSED_OVER_NAMED: usize = 5;
 
 /// A snapshot, and where its cluster recovers to.
 pub(in super::super) struct Chosen {
@@ -98,9 +101,17 @@ pub(in super::super) async fn choose(
         Journal::new(address.source.clone(), files.clone(), Arc::new(roots), reader)
     };
     let (snapshot, journal) = begin_with(cluster, &opener, address, &recovery, journal_by).await?;
+    let to = RecoverTo { recovery, journal };
+    // A time behind the last archived transaction means all WAL that there is. Other errors are for the restore to report.
+    if let (Some(tail), RecoveryTarget::Time(_), false) = (&open_tail, &to.recovery.target, args.accept_loss)
+        && let Some(backup) = Backup::find(&snapshot).await.map_err(lift)?
+        && way(&to, &backup).await.is_ok_and(|way| way.is_open_ended)
+    {
+        check_tail(&address.source, tail, &RecoveryTarget::Latest, args)?;
+    }
     Ok(Chosen {
         snapshot,
-        recover_to: Some(RecoverTo { recovery, journal }),
+        recover_to: Some(to),
         open_tail,
     })
 }
@@ -251,33 +262,50 @@ async fn begin_with(
             address.source
         )));
     }
-    let mut followed: Option<(Journal, Option<TimelineHistory>)> = None;
+    let mut passed_over = Vec::new();
+    let mut chosen: Option<(Journal, Option<TimelineHistory>)> = None;
     for row in whole {
         let snapshot = opener.open(&row).await?;
         let Some(backup) = Backup::find(&snapshot).await.map_err(lift)? else {
             continue;
         };
-        let (journal, history) = match &followed {
-            Some(followed) => followed,
-            None => {
-                let journal = journal_by(&snapshot);
-                let history = wanted(&journal, recovery.timeline).await.map_err(lift)?;
-                followed.insert((journal, history))
-            }
-        };
-        // What the timeline left behind would come back with a backup beside it.
-        if history.as_ref().is_some_and(|history| !backup.is_on(history)) {
-            continue;
-        }
         let is_before = match target {
             RecoveryTarget::Lsn(lsn) => backup.manifest.stop_lsn <= *lsn,
             // Servers use the lower half, and so do people.
             RecoveryTarget::Xid(xid) => backup.next_xid().is_none_or(|next| is_before(next, *xid)),
             _ => true,
         };
-        if is_before {
-            return Ok((snapshot, journal.clone()));
+        if !is_before {
+            continue;
         }
+        let (journal, history) = match &chosen {
+            Some(chosen) => chosen,
+            None => {
+                let to = RecoverTo {
+                    recovery: recovery.clone(),
+                    journal: journal_by(&snapshot),
+                };
+                let history = followed(&to, &backup).await.map_err(lift)?;
+                chosen.insert((to.journal, history))
+            }
+        };
+        if let Some(history) = history {
+            // What the timeline left behind would come back with a backup beside it.
+            if !backup.is_on(history) {
+                passed_over.push(format!(
+                    "{} (timeline {}, {})",
+                    row.id,
+                    backup.manifest.timeline,
+                    output::short_time(row.finished_millis)
+                ));
+                continue;
+            }
+            warn_passed_over(passed_over, history);
+        }
+        return Ok((snapshot, journal.clone()));
+    }
+    if let Some((_, Some(history))) = &chosen {
+        warn_passed_over(passed_over, history);
     }
     let first = later.iter().map(|row| row.finished_millis).min();
     let first = first.and_then(output::time);
@@ -292,6 +320,20 @@ async fn begin_with(
         ),
     )
     .with_hint(format!("holdfastctl get snapshots {}", address.source)))
+}
+
+fn warn_passed_over(mut snapshots: Vec<String>, followed: &TimelineHistory) {
+    if snapshots.len() > PASSED_OVER_NAMED {
+        let more = snapshots.split_off(PASSED_OVER_NAMED).len();
+        snapshots.push(format!("and {more} more"));
+    }
+    if !snapshots.is_empty() {
+        message!(
+            "warning: newer snapshots are passed over, since they are not on the way to timeline {}: {}; --timeline chooses another one",
+            followed.timeline(),
+            snapshots.join(", ")
+        );
+    }
 }
 
 /// Whether a snapshot was complete by the time that is asked for, as the target or beside it.

@@ -1,0 +1,134 @@
+//! What a restore writes into `postgresql.auto.conf`, the file that counts more than all others.
+
+use crate::{
+    LimitTooLow, PgError, Recovery, RecoveryMode, SettingsFile, StandbyLimits, forget_recovery,
+    recovery_settings_in,
+};
+
+/// What a copy must not do while its origin may still run: archive WAL into the origin's journal, and take the changes that
+/// publishers hold for the origin's subscriptions.
+const DETACHED: [(&str, &str); 2] = [("archive_mode", "off"), ("max_logical_replication_workers", "0")];
+const SYNCHRONOUS: &str = "synchronous_standby_names";
+/// Recovery settings of all versions that do harm when another file has them. A service may start the server with files that the
+/// restore never saw, so each is always set.
+const ALWAYS_SET: [&str; 11] = [
+    "archive_cleanup_command",
+    "primary_conninfo",
+    "primary_slot_name",
+    "recovery_end_command",
+    "recovery_min_apply_delay",
+    "recovery_target",
+    "recovery_target_lsn",
+    "recovery_target_name",
+    "recovery_target_time",
+    "recovery_target_xid",
+    "restore_command",
+];
+
+/// What was changed beyond the recovery itself: the operator is told.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Adjustments {
+    /// Limits that the WAL needs higher than the files have them.
+    pub raised: Vec<LimitTooLow>,
+    /// Commits no longer wait for a synchronous standby.
+    pub is_asynchronous: bool,
+}
+
+/// Rewrites `auto`. `main` is `postgresql.conf` with its includes, `needed` the highest limits on the way to the target.
+///
+/// # Errors
+/// Those of [`Recovery::write_to`].
+pub fn adjust_settings(
+    auto: &mut SettingsFile,
+    main: &SettingsFile,
+    recovery: Option<&Recovery>,
+    needed: Option<StandbyLimits>,
+) -> Result<Adjustments, PgError> {
+    let value = |name: &str| auto.get(name).or_else(|| main.get(name));
+    let number = |name, default| value(name).and_then(|text| text.parse().ok()).unwrap_or(default);
+    let configured = StandbyLimits {
+        max_connections: number("max_connections", 100),
+        max_worker_processes: number("max_worker_processes", 8),
+        max_wal_senders: number("max_wal_senders", 10),
+        max_prepared_transactions: number("max_prepared_transactions", 0),
+        max_locks_per_transaction: number("max_locks_per_transaction", 64),
+    };
+    // A standby is there to take over: then it must archive, and wait for standbys of its own.
+    let is_copy = recovery.is_none_or(|recovery| recovery.mode != RecoveryMode::Standby);
+    let adjustments = Adjustments {
+        raised: recovery
+            .and(needed)
+            .map(|needed| configured.too_low_for(&needed))
+            .unwrap_or_default(),
+        is_asynchronous: is_copy && value(SYNCHRONOUS).is_some_and(|names| !names.is_empty()),
+    };
+    if is_copy {
+        DETACHED
+            .iter()
+            .try_for_each(|(name, value)| auto.set(name, value))?;
+    }
+    if adjustments.is_asynchronous {
+        auto.set(SYNCHRONOUS, "")?;
+    }
+    for limit in &adjustments.raised {
+        auto.set(limit.setting, &limit.needed.to_string())?;
+    }
+    let mut elsewhere = recovery_settings_in(main);
+    match recovery {
+        Some(recovery) => {
+            elsewhere.extend(ALWAYS_SET.map(str::to_owned));
+            recovery.write_to(auto, &elsewhere)?;
+        }
+        None => forget_recovery(auto, &elsewhere)?,
+    }
+    Ok(adjustments)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{RecoveryMode::*, RecoveryTarget, TargetAction, TargetTimeline};
+
+    #[test]
+    fn copies_are_detached_and_limits_only_rise() {
+        let needed = StandbyLimits {
+            max_connections: 300,
+            max_worker_processes: 8,
+            max_wal_senders: 10,
+            max_prepared_transactions: 0,
+            max_locks_per_transaction: 64,
+        };
+        let waits = "synchronous_standby_names = 's1'";
+        #[rustfmt::skip]
+        let cases = [
+            (Primary, "", "", "archive_mode", Some("off")),
+            (Standby, "", "", "archive_mode", None),
+            (Standby, "", "", "max_logical_replication_workers", None),
+            (Primary, waits, "", SYNCHRONOUS, Some("")),
+            (Primary, "", waits, SYNCHRONOUS, Some("")),
+            (Primary, "", "", SYNCHRONOUS, None),
+            (Standby, "", waits, SYNCHRONOUS, Some("s1")),
+            (Standby, "", "", "max_connections", Some("300")),
+            (Primary, "max_connections = 500", "", "max_connections", None),
+            (Primary, "max_connections = 500", "max_connections = 50", "max_connections", Some("300")),
+            (Primary, "", "", "max_wal_senders", None),
+            (Primary, "", "", "recovery_target", Some("")),
+            (Standby, "", "recovery_end_command = 'x'", "recovery_end_command", Some("")),
+        ];
+        for (mode, main, auto, name, expected) in cases {
+            let recovery = Recovery {
+                mode,
+                primary: None,
+                restore_command: "false".into(),
+                target: RecoveryTarget::Latest,
+                inclusive: true,
+                action: TargetAction::Promote,
+                timeline: TargetTimeline::Current,
+                keeps_archiving: mode == Standby,
+            };
+            let [main, mut auto] = [main, auto].map(|text| SettingsFile::parse(text.as_bytes()).unwrap());
+            adjust_settings(&mut auto, &main, Some(&recovery), Some(needed)).unwrap();
+            assert_eq!(auto.get(name).as_deref(), expected, "{mode:?} {name}");
+        }
+    }
+}
