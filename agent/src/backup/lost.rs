@@ -5,6 +5,9 @@ use holdfast_proto::v1::Problem;
 use holdfast_repo::{EntryKind, RootTree};
 use holdfast_restore::latest::lost_most;
 
+/// Fewer files than this go from a directory in the ordinary course of things.
+const FEW: u64 = 10;
+
 /// Reports them, which makes the run partial. Not where the exclude rules changed: then it is meant.
 pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) {
     for tree in &outcome.trees {
@@ -18,7 +21,9 @@ pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) 
             continue;
         };
         let (had, has) = (files(before), files(tree));
-        if lost_most(had, has) && !is_other_choice(before, tree) {
+        // A mount point without its disk is another directory than the disk's own.
+        let was_emptied = had < FEW && before.entry.inode == tree.entry.inode;
+        if lost_most(had, has) && !was_emptied && !is_other_choice(before, tree) {
             let now = if has == 0 {
                 "none".to_owned()
             } else {
@@ -92,6 +97,8 @@ mod tests {
             tree("/some", 40, Some("a")),
             tree("/less", 40, Some("a")),
             tree("/gone", 40, None),
+            tree("/spool", 2, None),
+            tree("/images", 2, None),
         ];
         let mut outcome = Outcome {
             trees: vec![
@@ -100,14 +107,17 @@ mod tests {
                 tree("/some", 3, Some("a")),
                 tree("/less", 3, Some("b")),
                 tree("/new", 0, None),
+                tree("/spool", 0, None),
+                tree("/images", 0, None),
             ],
             ..Outcome::default()
         };
+        outcome.trees.last_mut().unwrap().entry.inode += 1;
         let stats = Stats::default();
         report(&parent, &mut outcome, &stats);
         let told: Vec<&[u8]> = outcome.problems.iter().map(|problem| &problem.path[..]).collect();
-        assert_eq!(told, [&b"/music"[..], b"/some"]);
-        assert_eq!(stats.unreadable.load(Ordering::Relaxed), 2);
+        assert_eq!(told, [&b"/music"[..], b"/some", b"/images"]);
+        assert_eq!(stats.unreadable.load(Ordering::Relaxed), 3);
         assert!(outcome.problems[0].reason.contains("has none now"));
     }
 }
