@@ -52,7 +52,10 @@ pub struct Excludes {
 impl Excludes {
     /// Reads patterns for a root, which has these paths: as it is written, and without links.
     pub(super) fn new(patterns: &Patterns, roots: [&Path; 2], has: impl Fn(&Path) -> bool) -> Result<Self> {
-        let lines = patterns.0.iter().map(|(pattern, _)| line(pattern, roots, &has));
+        let lines = patterns
+            .0
+            .iter()
+            .map(|(pattern, _)| ExcludeRules::line(pattern, roots, &has));
         let lines: Vec<String> = lines.collect();
         let rules = ExcludeRules::new(lines.iter().map(String::as_str)).map_err(AgentError::Invalid)?;
         Ok(Self {
@@ -97,36 +100,6 @@ impl Excludes {
     }
 }
 
-/// A pattern in gitignore's form. What is meant otherwise there, and never so by people: `#name` is a comment, `./name`
-/// fits nothing, and a whole path below the root is looked for a second time below it. Such a path is still read like that
-/// where the root `has` its first name.
-fn line(pattern: &str, roots: [&Path; 2], has: impl Fn(&Path) -> bool) -> String {
-    let (sign, written) = match pattern.strip_prefix('!') {
-        Some(written) => ("!", written),
-        None if pattern.starts_with('#') => return format!("\\{pattern}"),
-        None => ("", pattern),
-    };
-    let path = Path::new(written);
-    let first = path
-        .components()
-        .nth(1)
-        .map(|name| Path::new(name.as_os_str()).to_owned());
-    let below = if path.is_absolute() {
-        let mut roots = roots.into_iter();
-        let below = roots.find_map(|root| path.strip_prefix(root).ok());
-        below.filter(|_| !first.is_some_and(|first| has(&first)))
-    } else {
-        path.strip_prefix(".").ok()
-    };
-    match below.and_then(Path::to_str) {
-        Some(below) if !below.is_empty() => {
-            let end = if written.ends_with('/') { "/" } else { "" };
-            format!("{sign}/{below}{end}")
-        }
-        _ => pattern.to_owned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -157,12 +130,19 @@ mod tests {
             ("/srv/team/", "/srv/team/"),
             (".", "."),
         ] {
-            assert_eq!(line(pattern, roots, |_| false), expected, "{pattern}");
+            assert_eq!(
+                ExcludeRules::line(pattern, roots, |_| false),
+                expected,
+                "{pattern}"
+            );
         }
         // There is a /srv/team/srv.
         let has = |name: &Path| name == Path::new("srv");
-        assert_eq!(line("/srv/team/thumbs", roots, has), "/srv/team/thumbs");
-        assert_eq!(line("/mnt/disk/team/thumbs", roots, has), "/thumbs");
+        assert_eq!(
+            ExcludeRules::line("/srv/team/thumbs", roots, has),
+            "/srv/team/thumbs"
+        );
+        assert_eq!(ExcludeRules::line("/mnt/disk/team/thumbs", roots, has), "/thumbs");
     }
 
     #[test]

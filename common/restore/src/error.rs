@@ -52,10 +52,10 @@ pub enum RestoreError {
     #[error("the snapshot's tree is damaged: {0}")]
     BadTree(&'static str),
     /// The snapshot has no such path.
-    #[error("{} is not in this snapshot: list it with `holdfastctl ls`", shown(.0))]
+    #[error("{} is not in this snapshot: list it with `holdfastctl ls`, or search all snapshots with `holdfastctl find`", shown(.0))]
     NoSuchPath(Vec<u8>),
     /// Nothing in the snapshot fits a pattern.
-    #[error("nothing in this snapshot fits the pattern {}: list it with `holdfastctl ls -r`", shown(.0))]
+    #[error("nothing in this snapshot fits the pattern {}: `**/` before it looks in every directory; `holdfastctl ls -r` lists all", shown(.0))]
     NoMatch(Vec<u8>),
     /// The path is of another kind than the call needs.
     #[error("{} is not {wanted}", shown(path))]
@@ -76,6 +76,9 @@ pub enum RestoreError {
     /// The result would not fit.
     #[error("nothing was restored: {0}")]
     NoRoom(crate::plan::Room),
+    /// Somebody wrote to it since the plan was made.
+    #[error("{0} was written while the restore ran, and is kept")]
+    Changed(String),
     /// Whoever saw the plan said no.
     #[error("nothing was restored, and nothing changed")]
     Declined,
@@ -161,6 +164,7 @@ impl RestoreError {
             | Self::Damaged { .. }
             | Self::BadTree(_)
             | Self::Repo(_)
+            | Self::Changed(_)
             | Self::Exposed(_) => true,
             Self::Io { source, .. } => {
                 let fatal = [
@@ -202,7 +206,7 @@ impl HasKind for RestoreError {
             Self::At { source, .. } => source.kind(),
             Self::NoSuchPath(_) | Self::NoMatch(_) | Self::NoSuchSnapshot(_) => ErrorKind::NotFound,
             Self::WrongKind { .. } | Self::Invalid(_) => ErrorKind::Invalid,
-            Self::Target { .. } => ErrorKind::Conflict,
+            Self::Target { .. } | Self::Changed(_) => ErrorKind::Conflict,
             Self::NotAllowed { .. } | Self::Exposed(_) => ErrorKind::Denied,
             Self::NoRoom(_) => ErrorKind::NoSpace,
             Self::Io { source, .. } => ErrorKind::of_io(source),
@@ -233,7 +237,8 @@ Self::Store(error) if error.is_denied() => Some(crate::Cause::Unreadable.hint().
                     .into(),
             ),
             Self::Declined => Some("--keep-newer or --only-missing keep what is there; --dry-run lists more of the plan".into()),
-            Self::Exposed(_) => Some("mount that disk for yourself alone (umask=077), or restore to another one".into()),
+            Self::Changed(_) => Some("stop what writes there, and run the same command again".into()),
+Self::Exposed(_) => Some("mount that disk for yourself alone (umask=077), or restore to another one".into()),
             Self::Interrupted => Some("the same command with --in-place goes on from here".into()),
             _ => None,
         }
@@ -245,7 +250,8 @@ fn refusal_of_target(error: &io::Error) -> Option<&'static str> {
     use io::ErrorKind as Io;
     Some(match error.kind() {
         Io::StorageFull => {
-            "the file system of the target is full: make room there, and the same command with --in-place goes on from here"
+            "the file system of the target is full: make room there, and the same command with --in-place goes on from here; \
+             with --overwrite large files need no room for a copy"
         }
         Io::QuotaExceeded => {
             "the quota at the target is used up: make room there, and the same command with --in-place goes on from here"

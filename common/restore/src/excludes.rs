@@ -53,6 +53,37 @@ impl ExcludeRules {
         Ok(Self { matcher, numbers })
     }
 
+    /// A pattern in gitignore's form. What is meant otherwise there, and never so by people: `#name` is a comment, `./name`
+    /// fits nothing, and a whole path below the root is looked for a second time below it. Such a path is still read like that
+    /// where the root `has` its first name.
+    #[must_use]
+    pub fn line(pattern: &str, roots: [&Path; 2], has: impl Fn(&Path) -> bool) -> String {
+        let (sign, written) = match pattern.strip_prefix('!') {
+            Some(written) => ("!", written),
+            None if pattern.starts_with('#') => return format!("\\{pattern}"),
+            None => ("", pattern),
+        };
+        let path = Path::new(written);
+        let first = path
+            .components()
+            .nth(1)
+            .map(|name| Path::new(name.as_os_str()).to_owned());
+        let below = if path.is_absolute() {
+            let mut roots = roots.into_iter();
+            let below = roots.find_map(|root| path.strip_prefix(root).ok());
+            below.filter(|_| !first.is_some_and(|first| has(&first)))
+        } else {
+            path.strip_prefix(".").ok()
+        };
+        match below.and_then(Path::to_str) {
+            Some(below) if !below.is_empty() => {
+                let end = if written.ends_with('/') { "/" } else { "" };
+                format!("{sign}/{below}{end}")
+            }
+            _ => pattern.to_owned(),
+        }
+    }
+
     /// Whether nothing can be left out.
     #[must_use]
     pub fn is_empty(&self) -> bool {

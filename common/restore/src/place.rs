@@ -26,6 +26,7 @@ mod large;
 mod leftovers;
 mod listing;
 mod lookup;
+mod on_removal;
 mod owners;
 mod parts;
 mod privileges;
@@ -41,15 +42,15 @@ use crate::{
     AllowedTargets, BlobOpener, ChunkReader, Progress, RestoreError, RestoreReport, Result, Snapshot,
     bounds::CONTENT_IN_FLIGHT,
     path::{PathLink, join_path, names, shown},
-    plan::{IfExists, Mapping, OnPlan, Paths, Plan, Rules},
+    plan::{IfExists, Mapping, OnPlan, Paths, Plan, Room, Rules},
     pool::{Pool, worker_count},
     verify::CancelOnDrop,
     walk::{self, Visitor},
 };
 use above::Above;
-pub use delete::OnRemoval;
 pub(crate) use delete::is_mount;
 use dir::Dir;
+pub use on_removal::OnRemoval;
 
 use dispatcher::Dispatcher;
 use holdfast_repo::EntryKind;
@@ -112,6 +113,8 @@ pub struct RestoreOptions {
     /// When everything is placed, what is in the restored directories and not in the snapshot is removed, save what the
     /// backup left out on purpose; in a dry run only told. Needs `in_place`.
     pub delete: bool,
+    /// What the source excludes today, as people wrote it: no newer backup has that, so it is not removed either.
+    pub excludes: Vec<String>,
     /// Is told of each removal.
     pub on_removal: OnRemoval,
     /// Whom things belong to.
@@ -135,6 +138,7 @@ impl RestoreOptions {
         Rules {
             if_exists: self.if_exists,
             delete: self.delete,
+            by_pattern: self.paths.iter().any(|path| crate::pattern::is_pattern(path)),
         }
     }
 
@@ -181,12 +185,16 @@ pub(crate) fn run(
     if options.delete {
         check_delete(snapshot, &parts, options, overlap)?;
     }
+    let began = lookup::Began::now();
     let there = target.look(options.allowed.as_ref())?;
     let is_empty = there
         .as_ref()
         .map_or(Ok(true), |there| target.is_empty(there, options.in_place))?;
-    if !is_empty && matches!(options.layout, Layout::Below(_)) {
-        // A directory that is in use keeps its owner and mode.
+    if !is_empty
+        && !options.delete
+        && matches!(&options.layout, Layout::Below(prefix) if !target.is_at(prefix))
+    {
+        // Another directory, which only takes these files in, keeps its owner and mode.
         parts
             .iter_mut()
             .filter(|part| part.place == Place::Target)
@@ -212,8 +220,8 @@ pub(crate) fn run(
     } else {
         Survey::default()
     };
-    let deletes = options.delete && (options.is_cluster() || found.report.problems.count == 0);
-    let deleted_in = there.as_ref().filter(|_| deletes);
+    let mut deletes = options.delete && (options.is_cluster() || found.report.problems.count == 0);
+
     if !options.is_cluster() {
         let mut plan = std::mem::take(&mut found.plan);
         if is_plain {
@@ -230,25 +238,46 @@ pub(crate) fn run(
             };
         }
         plan.trees = parts.iter().map(|part| mapping(part, &site)).collect();
-        if let Some(there) = deleted_in {
+        if let Some(there) = there.as_ref().filter(|_| deletes) {
             let silent = RestoreOptions {
                 on_removal: OnRemoval::default(),
                 ..options.clone()
             };
-            plan.delete = delete::preview(opener, &parts, there, &silent)?.removed;
+            let (preview, paths) = delete::preview(opener, &parts, there, &silent)?;
+            deletes = !preview.is_delete_withheld;
+            if deletes {
+                plan.delete = paths;
+            } else {
+                for problem in &preview.problems.listed {
+                    plan.conflicts.add(0, || problem.path.clone());
+                }
+                found.report.problems = preview.problems;
+            }
         }
         approve(&plan, options)?;
         found.report.plan = Some(plan);
     }
     if options.dry_run {
         found.report.is_delete_withheld = options.delete && !deletes;
-        if let Some(there) = deleted_in {
-            found.report.add(delete::preview(opener, &parts, there, options)?);
+        if let Some(there) = there.as_ref().filter(|_| deletes) {
+            found
+                .report
+                .add(delete::preview(opener, &parts, there, options)?.0);
         }
         return Ok(found.report);
     }
+    let is_tight = found
+        .report
+        .plan
+        .iter()
+        .flat_map(|plan| &plan.room)
+        .any(Room::is_tight);
+    let options = &RestoreOptions {
+        workers: is_tight.then_some(1).or(options.workers),
+        ..options.clone()
+    };
     let root = target.make(options.allowed.as_ref())?;
-    let target = Target::new(target, root, options, overlap, owners(opener), found.large)?;
+    let target = Target::new(target, root, options, overlap, owners(opener), found.large, began)?;
     let has_deleted = write(opener, snapshot, &parts, &target, deletes, options)?;
     Ok(RestoreReport {
         plan: found.report.plan,

@@ -53,6 +53,8 @@ pub struct Plan {
     pub new: Paths,
     /// There with the same content.
     pub same: u64,
+    /// Those of them, and directories, whose mode or owner is set back.
+    pub permissions: Paths,
     /// There in an older state, and replaced.
     pub older: Paths,
     /// Changed since the snapshot, and replaced.
@@ -67,17 +69,17 @@ pub struct Plan {
     pub conflicts: Paths,
     /// Not restored, since the store lacks content of them.
     pub missing: Paths,
-    /// Paths that the snapshot does not have, and that are deleted in the end.
-    pub delete: u64,
+    /// Paths that the snapshot does not have, and that are deleted in the end; by their paths below the target, without sizes.
+    pub delete: Paths,
     /// Of each file system that is written to.
     pub room: Vec<Room>,
 }
 
 impl Plan {
-    /// Whether something is lost or at risk that may be in no backup, and whose loss nobody asked for in so many words.
+    /// Whether something is lost that may be in no backup.
     #[must_use]
     pub fn is_risky(&self) -> bool {
-        self.newer.count + self.overwritten.count > 0
+        self.newer.count + self.older.count + self.delete.count > 0
     }
 
     /// For people: a line for each kind of thing that happens. With it up to `named` paths where they need a look, and up to
@@ -95,12 +97,9 @@ impl Plan {
             sections.push(alone(format!("same, stay: {}", self.same)));
         }
         for (what, paths, most) in [
+            ("mode or owner set back", &self.permissions, named),
             ("new", &self.new, named_harmless),
-            (
-                "older than in the snapshot, replaced",
-                &self.older,
-                named_harmless,
-            ),
+            ("older than in the snapshot, replaced", &self.older, named),
             (
                 "CHANGED SINCE THE SNAPSHOT, replaced (--keep-newer keeps them)",
                 &self.newer,
@@ -123,6 +122,11 @@ impl Plan {
                 &self.missing,
                 named,
             ),
+            (
+                "not in the snapshot, DELETED below the target when all else is restored",
+                &self.delete,
+                named,
+            ),
         ] {
             if paths.count == 0 {
                 continue;
@@ -132,16 +136,11 @@ impl Plan {
             if more > 0 && !listed.is_empty() {
                 listed.push(format!("and {more} more"));
             }
+            let size = (paths.bytes > 0).then(|| format!(" ({})", format_size(paths.bytes)));
             sections.push((
-                format!("{what}: {} ({})", paths.count, format_size(paths.bytes)),
+                format!("{what}: {}{}", paths.count, size.unwrap_or_default()),
                 listed,
             ));
-        }
-        if self.delete > 0 {
-            sections.push(alone(format!(
-                "not in the snapshot, DELETED when all else is restored: {}",
-                self.delete
-            )));
         }
         let tight = self.room.iter().filter(|room| !room.is_enough());
         sections.extend(tight.map(|room| alone(format!("room may run out: {room}"))));

@@ -193,6 +193,11 @@ impl Cluster {
 
     /// Whether a source is one of files.
     pub(crate) async fn has_files(&self, source: &SourceRef) -> Result<bool> {
+        Ok(self.excludes(source).await?.is_some())
+    }
+
+    /// What a source of files excludes; none for any other.
+    pub(crate) async fn excludes(&self, source: &SourceRef) -> Result<Option<Vec<String>>> {
         let wanted = Some(wire_source(source));
         let sources = pages(|after| async {
             let request = v1::ListRequest { after, limit: 0 };
@@ -201,8 +206,9 @@ impl Cluster {
         })
         .await?;
         Ok(sources
-            .iter()
-            .any(|found| found.r#ref == wanted && found.files.is_some()))
+            .into_iter()
+            .find(|found| found.r#ref == wanted)
+            .and_then(|found| Some(found.files?.exclude)))
     }
 
     /// Whether the user named this very snapshot.

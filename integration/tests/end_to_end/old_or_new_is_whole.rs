@@ -34,8 +34,8 @@ fn change(root: &Path, saved: &Tree, rng: &mut Rng) {
         let path = tree::join(root, relative);
         let name = path.file_name().unwrap().to_str().unwrap();
         match (rng.below(10), &entry.kind) {
-            (0, _) => fs::rename(&path, path.with_file_name(format!("{name} renamed"))).unwrap(),
-            (1, _) => fs::rename(&path, path.with_file_name(name.to_uppercase())).unwrap(),
+            (0, _) => rustix::fs::rename(&path, path.with_file_name(format!("{name} renamed"))).unwrap(),
+            (1, _) => rustix::fs::rename(&path, path.with_file_name(name.to_uppercase())).unwrap(),
             (2, Kind::Dir) => {
                 fs::remove_dir_all(&path).unwrap();
                 noise(&path, 100, rng);
@@ -108,9 +108,9 @@ fn a_restore_that_breaks_off_costs_nothing() {
         let before = tree::read(&root);
         if round % 3 == 0 {
             let (pack, aside) = (&packs[rng.index(packs.len())], cluster.dir().join("aside"));
-            fs::rename(pack, &aside).unwrap();
+            rustix::fs::rename(pack, &aside).unwrap();
             let code = cluster.ctl(RESTORE).code;
-            fs::rename(&aside, pack).unwrap();
+            rustix::fs::rename(&aside, pack).unwrap();
             assert!(
                 code == 3 || code == 0 && tree::read(&root) == saved,
                 "exit code {code}"
@@ -130,7 +130,10 @@ fn a_restore_that_breaks_off_costs_nothing() {
 
         let plan = cluster.ctl(RESTORE.iter().chain(&["--dry-run"])).ok().json()["plan"].take();
         let done = cluster.ctl(RESTORE).ok().json();
-        assert_eq!((&plan, &plan["delete"]), (&done["plan"], &done["removed"]));
+        assert_eq!(
+            (&plan, &plan["delete"]["count"]),
+            (&done["plan"], &done["removed"])
+        );
         let same = saved.iter().filter(|(path, entry)| {
             entry.kind != Kind::Dir && after.get(*path).is_some_and(|now| now.kind == entry.kind)
         });

@@ -62,6 +62,8 @@ fn without_room_for_a_copy_the_plan_says_so_and_without_room_nothing_begins() {
     let refused = saved.restore(&[]).expect_code(1);
     assert!(refused.stderr.contains("needs 5.0 MiB"), "{}", refused.stderr);
     assert!(fs::read(&image).unwrap() == today);
+    let _ = saved.restore(&["--overwrite", "--no-space-check"]).expect_code(1);
+    assert!(fs::read(&image).unwrap() == today);
     disk.resize(30);
     assert_eq!(
         saved.restore(&["-o", "json"]).ok().json()["plan"]["overwritten"]["count"],

@@ -73,6 +73,7 @@ fn folded(name: &[u8]) -> Cow<'_, [u8]> {
     match str::from_utf8(name) {
         Ok(text) if !text.is_ascii() => text
             .nfc()
+            .flat_map(char::to_uppercase)
             .flat_map(char::to_lowercase)
             .collect::<String>()
             .into_bytes()

@@ -437,7 +437,10 @@ impl Attributes {
                 Err(errno) => return Err(errno),
             }
         }
-        let same = !target.is_root && (uid, gid) == (target.uid, target.gid);
+        // Anybody may choose among the groups of their own, and colleagues depend on it.
+        let has_group =
+            !target.is_root && valid && (chown(None, Some(Gid::from_raw(gid))).is_ok() || gid == target.gid);
+        let same = has_group && uid == target.uid;
         if !same {
             target.counts.owners_kept.fetch_add(1, Relaxed);
         }

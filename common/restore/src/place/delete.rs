@@ -7,13 +7,13 @@
 //! What the backup left out on purpose stays too.
 
 use super::{
-    RestoreOptions,
+    OnRemoval, RestoreOptions,
     attributes::Attributes,
     dir::open_dir,
     kept::Kept,
     leftovers::is_temporary,
     listing::{DirEntry, Lister, Listing},
-    lookup::is_own,
+    lookup::{self, is_own},
     parts::{Part, Place},
     target::Target,
     twins::{Twins, ignores_case},
@@ -22,11 +22,12 @@ use super::{
 use crate::{
     BlobOpener, RestoreError, RestoreReport, Result,
     path::{PathLink, shown},
+    plan::Paths,
     report::ProblemList,
     tree::{Search, child, entries},
     wanted::Wanted,
 };
-use holdfast_core::{ChunkId, limits::DIR_DEPTH_MAX};
+use holdfast_core::{ChunkId, ErrorKind, limits::DIR_DEPTH_MAX};
 use holdfast_fs::open_dir_of_same_mount;
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_store::is_foreign;
@@ -36,52 +37,15 @@ use rustix::{
 };
 use std::{
     ffi::OsStr,
-    fmt,
     os::{
         fd::{AsFd as _, BorrowedFd, OwnedFd},
         unix::ffi::OsStrExt as _,
     },
-    path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 /// Subdirectories that are noted before they are entered.
 const BELOW_MAX: usize = 1024;
-
-type Tell = dyn Fn(&[u8], bool) + Send + Sync;
-
-/// Who is told of removals.
-#[derive(Clone, Default)]
-pub struct OnRemoval(Option<Arc<Tell>>);
-
-impl OnRemoval {
-    /// Calls `tell` with each path below the target, which begins with a slash, and whether it is a directory;
-    /// what is in a directory comes before it.
-    #[must_use]
-    pub fn new(tell: impl Fn(&[u8], bool) + Send + Sync + 'static) -> Self {
-        Self(Some(Arc::new(tell)))
-    }
-}
-
-impl OnRemoval {
-    /// The same for one of several targets: paths begin with its own.
-    pub(crate) fn below(&self, target: &Path) -> Self {
-        let Some(tell) = self.0.clone() else {
-            return Self(None);
-        };
-        let target = target.as_os_str().as_bytes().to_vec();
-        Self::new(move |path, is_dir| tell(&[&target[..], path].concat(), is_dir))
-    }
-}
-
-impl fmt::Debug for OnRemoval {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("OnRemoval").field(&self.0.is_some()).finish()
-    }
-}
 
 /// Removes.
 pub(super) fn remove(
@@ -92,7 +56,7 @@ pub(super) fn remove(
 ) -> Result<()> {
     let mut cleaner = Cleaner::new(opener, &target.problems, options, Some(target));
     cleaner.clean(parts, &target.handle()?)?;
-    target.counts.removed.store(cleaner.removed, Relaxed);
+    target.counts.removed.store(cleaner.removed.count, Relaxed);
     target.counts.mounts_kept.store(cleaner.mounts, Relaxed);
     target.counts.left_out_kept.store(cleaner.left_out, Relaxed);
     Ok(())
@@ -104,17 +68,19 @@ pub(super) fn preview(
     parts: &[Part<'_>],
     target: &OwnedFd,
     options: &RestoreOptions,
-) -> Result<RestoreReport> {
+) -> Result<(RestoreReport, Paths)> {
     let problems = ProblemList::default();
     let mut cleaner = Cleaner::new(opener, &problems, options, None);
     cleaner.clean(parts, target)?;
-    Ok(RestoreReport {
-        removed: cleaner.removed,
+    let report = RestoreReport {
+        is_delete_withheld: cleaner.is_blocked,
+        removed: cleaner.removed.count,
         mounts_kept: cleaner.mounts,
         left_out_kept: cleaner.left_out,
         problems: problems.take(),
         ..RestoreReport::default()
-    })
+    };
+    Ok((report, cleaner.removed))
 }
 
 struct Cleaner<'c> {
@@ -124,11 +90,14 @@ struct Cleaner<'c> {
     cancel: &'c AtomicBool,
     /// None in a preview.
     target: Option<&'c Target>,
-    removed: u64,
+    removed: Paths,
+    /// A directory cannot be removed whole, and the snapshot has something else under its name.
+    is_blocked: bool,
     mounts: u64,
     /// Things that stay since the backup left them out.
     left_out: u64,
     kept: Kept,
+    excludes: &'c [String],
     lister: Lister,
 }
 
@@ -191,10 +160,12 @@ impl<'c> Cleaner<'c> {
             tell: &options.on_removal,
             cancel: &options.cancel,
             target,
-            removed: 0,
+            removed: Paths::default(),
+            is_blocked: false,
             mounts: 0,
             left_out: 0,
             kept: Kept::default(),
+            excludes: &options.excludes,
             lister: Lister::default(),
         }
     }
@@ -218,7 +189,7 @@ impl<'c> Cleaner<'c> {
                     }
                 }
             }
-            self.kept = Kept::of(part, &path, self.problems);
+            self.kept = Kept::of(part, self.excludes, &path, self.problems);
             match (&part.entry.kind, last) {
                 _ if !is_there => {}
                 (EntryKind::Dir { node, .. }, _) => {
@@ -231,7 +202,7 @@ impl<'c> Cleaner<'c> {
                     };
                     self.tree(dir, path, top)?;
                 }
-                (_, Some(name)) => self.make_way(dir.as_fd(), name, &path)?,
+                (_, Some(name)) => self.make_way(dir.as_fd(), 0, name, &path)?,
                 _ => {}
             }
         }
@@ -365,7 +336,7 @@ impl<'c> Cleaner<'c> {
                 }
                 // The snapshot has something else there, which finds no place while there is a directory.
                 (Some(_), Some(Wanted::All)) if found.is_dir => {
-                    self.remove(dir, both.flags, found, &both.path)?
+                    self.make_way(dir, both.flags, &found.name, &both.path)?
                 }
                 _ => {}
             }
@@ -375,12 +346,25 @@ impl<'c> Cleaner<'c> {
     }
 
     /// Removes a directory where a tree has something else.
-    fn make_way(&mut self, dir: BorrowedFd<'_>, name: &[u8], path: &PathLink) -> Result<()> {
-        let stat = fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW);
-        let is_dir = stat.is_ok_and(|s| FileType::from_raw_mode(s.st_mode) == FileType::Directory);
-        let name = name.to_vec();
+    fn make_way(&mut self, dir: BorrowedFd<'_>, flags: u32, name: &[u8], path: &PathLink) -> Result<()> {
+        let is_dir = lookup::stat(dir, name).is_some_and(|stat| lookup::kind(&stat) == FileType::Directory);
+        let kept = self.mounts + self.left_out;
         if is_dir {
-            self.remove(dir, 0, DirEntry { name, is_dir }, path)?;
+            self.remove(
+                dir,
+                flags,
+                DirEntry {
+                    name: name.to_vec(),
+                    is_dir,
+                },
+                path,
+            )?;
+        }
+        if self.mounts + self.left_out > kept {
+            self.is_blocked = true;
+            let reason = "a directory has this name, and holds what the backup leaves out: move it away";
+            self.problems
+                .add_text(path.path_of(name), ErrorKind::Conflict, reason.into());
         }
         Ok(())
     }
@@ -489,6 +473,13 @@ impl<'c> Cleaner<'c> {
             return Taken::Kept;
         }
         if !is_dir {
+            if let Some(target) = self.target.filter(|target| !target.is_cluster)
+                && lookup::stat(dir, &name).is_some_and(|stat| target.began.precedes(&stat))
+            {
+                self.problems
+                    .add(path.path(), &RestoreError::Changed(shown(&path.path())));
+                return Taken::Kept;
+            }
             let gone = self.unlink(dir, &name, &path, false);
             return if gone { Taken::Gone } else { Taken::Kept };
         }
@@ -539,10 +530,9 @@ impl<'c> Cleaner<'c> {
                 }
             }
         }
-        self.removed += 1;
-        if let Some(tell) = &self.tell.0 {
-            tell(&path.path(), is_dir);
-        }
+        let path = path.path();
+        self.tell.call(&path, is_dir);
+        self.removed.add(0, || path);
         true
     }
 

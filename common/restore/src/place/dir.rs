@@ -37,6 +37,8 @@ const MODE_PASSAGE: Mode = Mode::RWXU
     .union(Mode::ROTH)
     .union(Mode::XOTH);
 
+/// What has a name was written since the plan, and does not give way.
+const CHANGED: Errno = Errno::ALREADY;
 /// Bytes of a name that are kept in the name under which it is set aside.
 const DISPLACED_NAME_MAX: usize = 180;
 
@@ -213,6 +215,7 @@ impl Dir {
         if self.target.is_cluster || !self.target.in_place {
             return fs::unlinkat(self.fd(), name, AtFlags::empty());
         }
+        self.check_unchanged(name)?;
         let text = String::from_utf8_lossy(name);
         let text = &text[..text.floor_char_boundary(DISPLACED_NAME_MAX)];
         let aside = [text.as_bytes(), b".before", &self.target.temporary_name()].concat();
@@ -222,6 +225,16 @@ impl Dir {
                 name,
                 Some(format!("what had this name is kept as {}", shown(&aside))),
             );
+        }
+        Ok(())
+    }
+
+    /// Asked at the last moment before something gives way: fetching takes time, and so does a person who reads the plan.
+    fn check_unchanged(&self, name: &[u8]) -> rustix::io::Result<()> {
+        let target = &self.target;
+        let is_kept = |there| target.rules.if_exists == IfExists::Keep || target.began.precedes(&there);
+        if target.rewrite && !target.is_cluster && lookup::try_stat(self.fd(), name)?.is_some_and(is_kept) {
+            return Err(CHANGED);
         }
         Ok(())
     }
@@ -270,6 +283,7 @@ impl Dir {
             return Ok(name);
         };
         let target = &self.target;
+        self.check_unchanged(name)?;
         let rename = || fs::renameat(self.fd(), temporary, self.fd(), name);
         match rename() {
             Err(Errno::ISDIR)
@@ -371,10 +385,7 @@ impl Dir {
         attributes: &Attributes,
     ) -> Result<()> {
         let left = attributes.set(file, &self.target);
-        let left = left.map_err(|errno| match errno {
-            EXPOSED => RestoreError::Exposed(shown(&self.path.path_of(name))),
-            errno => self.failed("set the attributes of", name, errno),
-        })?;
+        let left = left.map_err(|errno| self.failed("set the attributes of", name, errno))?;
         self.note_left(name, left);
         Ok(())
     }
@@ -387,7 +398,12 @@ impl Dir {
     }
 
     pub(super) fn failed(&self, doing: &'static str, name: &[u8], errno: Errno) -> RestoreError {
-        RestoreError::io(doing, shown(&self.path.path_of(name)), errno)
+        let path = shown(&self.path.path_of(name));
+        match errno {
+            CHANGED => RestoreError::Changed(path),
+            EXPOSED => RestoreError::Exposed(path),
+            errno => RestoreError::io(doing, path, errno),
+        }
     }
 
     /// [`Self::problem`] of an entry that is not made, so that further names of it do not wait.

@@ -93,7 +93,7 @@ impl<'p> Dispatcher<'p> {
         entry: &Entry,
         content: &Content,
     ) -> Result<bool> {
-        if !self.target.rewrite || entry.size() > REWRITE_MIN || LinkKey::of(entry).is_some() {
+        if !self.target.rewrite || entry.size() > REWRITE_MIN {
             return Ok(false);
         }
         let mut segments: Vec<Segment> = Vec::new();
@@ -114,7 +114,7 @@ impl<'p> Dispatcher<'p> {
                 segments,
                 bytes,
             })?,
-            Err(error) => dir.problem(&entry.name, error)?,
+            Err(error) => dir.give_up(entry, error)?,
         }
         Ok(true)
     }
@@ -128,18 +128,23 @@ impl<'p> Dispatcher<'p> {
         content: &Content,
     ) -> Result<Option<Arc<BigFile>>> {
         let target = &self.target;
-        // One of several names is made anew with the others.
-        if target.rewrite && entry.size() > REWRITE_MIN && LinkKey::of(entry).is_none() {
-            if target.is_cluster {
+
+        if target.rewrite && entry.size() > REWRITE_MIN {
+            if target.is_cluster && LinkKey::of(entry).is_none() {
                 return BigFile::over(dir, entry).map(Some);
             }
             match Existing::open(dir.fd(), &entry.name) {
-                Some(there) if target.large.is_same(there.stat(), entry) && there.adopt(entry, target) => {
+                Some(there) if target.large.is_same(there.stat(), entry) && there.adopt(dir, entry) => {
                     return Ok(None);
                 }
                 Some(there) if target.large.is_overwritten(there.stat()) => {
-                    self.prove(opener, &there, content, entry.size())?;
-                    return BigFile::over(dir, entry).map(Some);
+                    if let Some(there) = Existing::open_to_rewrite(dir, &entry.name, &entry.into()) {
+                        let lacking = self.prove(opener, &there, content, entry.size())?;
+                        there
+                            .reserve(&lacking)
+                            .map_err(|errno| dir.failed("find room for", &entry.name, errno))?;
+                        return BigFile::over(dir, entry).map(Some);
+                    }
                 }
                 _ => {}
             }
@@ -147,8 +152,16 @@ impl<'p> Dispatcher<'p> {
         BigFile::beside(dir, entry).map(Some)
     }
 
-    /// Fetches and checks all that a file lacks, and keeps none of it: damage shows before the file is written over.
-    fn prove(&self, opener: &mut BlobOpener, there: &Existing, content: &Content, size: u64) -> Result<()> {
+    /// Fetches and checks all that a file lacks, and keeps none of it: damage shows before the file is written over. Returns
+    /// where content will be written.
+    fn prove(
+        &self,
+        opener: &mut BlobOpener,
+        there: &Existing,
+        content: &Content,
+        size: u64,
+    ) -> Result<Vec<(u64, u64)>> {
+        let mut ranges: Vec<(u64, u64)> = Vec::new();
         let keys = Arc::clone(opener.reader().keys());
         let mut reader = SegmentReader::new(opener.reader(), Arc::default())?;
         let (mut region, mut raw) = (Region::default(), Vec::new());
@@ -160,7 +173,11 @@ impl<'p> Dispatcher<'p> {
                 .try_for_each(|segment| reader.read(segment, &fetched, raw))
         };
         file_segments::visit(opener, content, size, &mut |offset, segment: Segment| {
-            if !there.holds(offset, &segment, &keys, &mut raw) {
+            if !matches!(segment, Segment::Hole(_)) && !there.holds(offset, &segment, &keys, &mut raw) {
+                match ranges.last_mut() {
+                    Some((_, end)) if *end == offset => *end += segment.len(),
+                    _ => ranges.push((offset, offset + segment.len())),
+                }
                 if !region.has_room(&segment) {
                     read(std::mem::take(&mut region), &mut raw)?;
                 }
@@ -168,7 +185,7 @@ impl<'p> Dispatcher<'p> {
             }
             self.pool.check()
         })?;
-        read(region, &mut raw)
+        read(region, &mut raw).map(|()| ranges)
     }
 
     /// Ends: hands out what was gathered, and makes the names whose first one could not be made.

@@ -10,7 +10,7 @@ use rustix::{
 };
 use std::{
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
-    sync::atomic::Ordering::Relaxed,
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 
 /// Piece in which places that should hold zeros are read.
@@ -52,6 +52,35 @@ impl Existing {
         &self.stat
     }
 
+    /// Has the file system set room aside for these ranges, so that writing them does not end half way. The content stays as it is.
+    pub(super) fn reserve(&self, ranges: &[(u64, u64)]) -> rustix::io::Result<()> {
+        let file = self.file.as_fd();
+        let stored = |(start, end): (u64, u64)| -> u64 {
+            let data = std::iter::successors(next_data(file, start, end), |(_, stop)| {
+                next_data(file, *stop, end)
+            });
+            data.map(|(start, stop)| stop - start).sum()
+        };
+        let needed: u64 = ranges
+            .iter()
+            .map(|range| range.1 - range.0 - stored(*range))
+            .sum();
+        if needed == 0 {
+            return Ok(());
+        }
+        // Asked first, since a reservation that fails keeps what it got.
+        if needed > super::survey::room_of(file, b"").free {
+            return Err(Errno::NOSPC);
+        }
+        for (start, end) in ranges {
+            match fs::fallocate(file, fs::FallocateFlags::KEEP_SIZE, *start, end - start) {
+                Err(Errno::OPNOTSUPP | Errno::NOSYS) => break,
+                outcome => outcome.inspect_err(|_| _ = fs::ftruncate(file, self.len()))?,
+            }
+        }
+        Ok(())
+    }
+
     /// Bytes when it was opened.
     pub(super) fn len(&self) -> u64 {
         u64::try_from(self.stat.st_size).unwrap_or(0)
@@ -64,23 +93,27 @@ impl Existing {
 
     /// Gives it the attributes that it should have, if it may stay as it is otherwise.
     fn settle(&self, attributes: &Attributes, target: &Target) -> bool {
-        if !self.is_ours(attributes, target) {
-            return false;
-        }
         if self.has(attributes, target) {
             return true;
+        }
+        if !self.is_ours(attributes, target) {
+            return false;
         }
         let file = self.file.as_fd();
         Unlocked::flags(file, target.trusted(attributes.flags));
         let is_set = matches!(attributes.set(file, target), Ok(None));
-        attributes.set_flags(file, target);
+        if attributes.link.is_none() {
+            attributes.set_flags(file, target);
+        }
         is_set
     }
 
     /// Counts it as the restored file, whose content it has, if it may stay.
-    pub(super) fn adopt(&self, entry: &Entry, target: &Target) -> bool {
-        let stays = self.settle(&entry.into(), target);
+    pub(super) fn adopt(&self, dir: &Arc<Dir>, entry: &Entry) -> bool {
+        let (attributes, target) = (entry.into(), &dir.target);
+        let stays = self.settle(&attributes, target);
         if stays {
+            target.links.made(dir, &entry.name, &attributes, Ok(self.stat));
             target.count_file(entry.size());
             target.counts.bytes_kept.fetch_add(entry.size(), Relaxed);
         }

@@ -315,8 +315,7 @@ impl Made {
         }
     }
 
-    /// Gives what was made a further name.
-    fn link(&self, dir: &Dir, entry: &Entry) -> rustix::io::Result<()> {
+    fn add_name(&self, dir: &Dir, entry: &Entry) -> rustix::io::Result<()> {
         let target = &dir.target;
         let made = self.open(target, OFlags::PATH)?;
         let temporary = target.replace.then(|| target.temporary_name());
@@ -333,6 +332,21 @@ impl Made {
                 let _ = fs::unlinkat(dir.fd(), &temporary[..], AtFlags::empty());
             }
             renamed?;
+        }
+        Ok(())
+    }
+
+    /// Gives what was made a further name, unless it has that already.
+    fn link(&self, dir: &Dir, entry: &Entry) -> rustix::io::Result<()> {
+        let target = &dir.target;
+        let there = target
+            .rewrite
+            .then(|| super::lookup::stat(dir.fd(), &entry.name))
+            .flatten();
+        if there.is_some_and(|there| (there.st_dev, there.st_ino) == (self.device, self.inode)) {
+            target.counts.bytes_kept.fetch_add(entry.size(), Relaxed);
+        } else {
+            self.add_name(dir, entry)?;
         }
         let counts = &target.counts;
         match entry.kind {

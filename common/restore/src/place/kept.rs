@@ -22,7 +22,8 @@ use std::{
 /// What stays in one tree.
 #[derive(Default)]
 pub(super) struct Kept {
-    rules: Option<ExcludeRules>,
+    /// Those of the snapshot, and those of today.
+    rules: Vec<ExcludeRules>,
     /// Length of the path that the tree has below the target.
     top: usize,
     /// The way from the root, which excludes speak of, to what lies at that path.
@@ -33,7 +34,7 @@ pub(super) struct Kept {
 
 impl Kept {
     /// Of a tree that lies at that path below the target.
-    pub(super) fn of(part: &Part<'_>, top: &PathLink, problems: &ProblemList) -> Self {
+    pub(super) fn of(part: &Part<'_>, today: &[String], top: &PathLink, problems: &ProblemList) -> Self {
         let recorded = part
             .tree
             .entry
@@ -50,8 +51,22 @@ impl Kept {
                 ExcludeRules::new(["*"]).ok()
             }
         };
+        let root = Path::new(OsStr::from_bytes(&part.tree.path));
+        // How an absolute pattern is read depends on what the root has: both ways count. One that is no pattern excludes nothing.
+        let today = [false, true].map(|has| {
+            let lines: Vec<String> = today
+                .iter()
+                .map(|pattern| ExcludeRules::line(pattern, [root; 2], |_| has))
+                .collect();
+            ExcludeRules::new(lines.iter().map(String::as_str)).ok()
+        });
         Self {
-            rules: rules.filter(|rules| !rules.is_empty()),
+            rules: today
+                .into_iter()
+                .chain([rules])
+                .flatten()
+                .filter(|rules| !rules.is_empty())
+                .collect(),
             top: top.path().len(),
             above: names(&part.path)
                 .split_off(names(&part.tree.path).len())
@@ -62,17 +77,25 @@ impl Kept {
 
     /// Whether the backup left out what has that path, or would have.
     pub(super) fn has(&self, path: &PathLink, is_dir: bool) -> bool {
-        let Some(rules) = &self.rules else {
+        if self.rules.is_empty() {
             return false;
-        };
+        }
         let path = path.path();
         let below = path.get(self.top..).unwrap_or_default();
         let below = below.strip_prefix(b"/").unwrap_or(below);
+        let whole = PathLink::root(&self.above).path_of(below);
+        // A directory of the snapshot may be excluded today.
+        let way = || {
+            Path::new(OsStr::from_bytes(&whole))
+                .ancestors()
+                .filter(|path| !path.as_os_str().is_empty())
+                .enumerate()
+        };
         !below.is_empty()
-            && rules.leave_out(
-                Path::new(OsStr::from_bytes(&PathLink::root(&self.above).path_of(below))),
-                is_dir,
-            )
+            && self
+                .rules
+                .iter()
+                .any(|rules| way().any(|(up, path)| rules.leave_out(path, is_dir || up > 0)))
     }
 
     /// Enters a directory that is in the snapshot as well; `XDEV` for one that was left out of it, or may have been.

@@ -65,14 +65,14 @@ impl LargeFiles {
         }
     }
 
-    /// Chooses those that are written over: `all`, or those without room for a copy, as long as the result fits.
+    /// Chooses those that are written over: `all`, or those without room for a copy, as long as the result surely fits.
     pub(super) fn choose(&mut self, rooms: &BTreeMap<u64, Room>, all: bool) -> Paths {
         let mut chosen = Paths::default();
         for file in std::mem::take(&mut self.replaced) {
             if all
                 || rooms
                     .get(&file.device)
-                    .is_some_and(|room| room.is_enough() && !room.holds_both(file.extra))
+                    .is_some_and(|room| room.is_exact && room.is_enough() && !room.holds_both(file.extra))
             {
                 self.overwritten.insert(file.version);
                 chosen.add(file.size, || file.path);

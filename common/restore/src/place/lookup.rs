@@ -2,7 +2,11 @@
 
 use crate::plan::{Conflict, Rules, Step, There, ThereKind, decide};
 use holdfast_repo::{Entry, EntryKind, Timestamp};
-use rustix::fs::{self, AtFlags, FileType, Stat};
+use rustix::{
+    fs::{self, AtFlags, FileType, Stat},
+    io::Errno,
+    time::{ClockId, clock_gettime},
+};
 use std::os::fd::BorrowedFd;
 
 /// Names that together mark a directory as Holdfast's own: a store, an agent's state, a controller's data and identity, an admin's keys.
@@ -14,9 +18,42 @@ const OWN_MARKS: [&[&str]; 5] = [
     &["sealing-key.txt", "context.toml"],
 ];
 
-/// The name itself, not what a link or an automounter would bring.
+/// The name itself, not what a link or an automounter would bring; none only where there surely is nothing.
+pub(super) fn try_stat(dir: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<Option<Stat>> {
+    match fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT) {
+        Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
+        outcome => outcome.map(Some),
+    }
+}
+
+/// The same where nothing is lost by an error.
 pub(super) fn stat(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Stat> {
-    fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT).ok()
+    try_stat(dir, name).ok().flatten()
+}
+
+/// When a restore began to plan, by the clock that the kernel dates files with.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Began(Timestamp);
+
+impl Began {
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "compared with times of files, which no test moves"
+    )]
+    pub(super) fn now() -> Self {
+        let now = clock_gettime(ClockId::Realtime);
+        Self(Timestamp {
+            secs: now.tv_sec,
+            nanos: u32::try_from(now.tv_nsec).unwrap_or(0),
+        })
+    }
+
+    /// Whether content was written since, of which the plan may not know. The change time alone also moves by what the restore does to
+    /// other names of the file; a modification time beyond it was set by hand, and one in the future by another clock.
+    pub(super) fn precedes(self, stat: &Stat) -> bool {
+        let (mtime, ctime) = times(stat);
+        kind(stat) != FileType::Directory && self.0 < mtime && mtime <= ctime && ctime <= Self::now().0
+    }
 }
 
 pub(super) fn kind(stat: &Stat) -> FileType {
@@ -54,7 +91,12 @@ pub(super) mod magic {
 
 /// Whether a directory holds Holdfast's own state, without which backups cannot be read or do not go on.
 pub(super) fn is_own(above: BorrowedFd<'_>, name: &[u8]) -> bool {
-    let has = |mark: &&str| stat(above, &[name, b"/", mark.as_bytes()].concat()).is_some();
+    let has = |mark: &&str| {
+        !matches!(
+            try_stat(above, &[name, b"/", mark.as_bytes()].concat()),
+            Ok(None) | Err(Errno::ACCESS | Errno::LOOP)
+        )
+    };
     OWN_MARKS.iter().any(|marks| marks.iter().all(has))
 }
 
@@ -71,7 +113,10 @@ pub(super) fn in_the_way(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Conflict> {
 pub(super) fn step(dir: BorrowedFd<'_>, entry: &Entry, is_named: bool, rules: Rules) -> (Step, Option<Stat>) {
     let name = &entry.name[..];
     let is_dir = matches!(entry.kind, EntryKind::Dir { .. });
-    let found = stat(dir, name);
+    let found = match try_stat(dir, name) {
+        Ok(found) => found,
+        Err(errno) => return (Step::Refuse(Conflict::Unknown(errno)), None),
+    };
     let there = found.as_ref().map(|found| There {
         mtime: times(found).0,
         kind: match kind(found) {
@@ -85,5 +130,11 @@ pub(super) fn step(dir: BorrowedFd<'_>, entry: &Entry, is_named: bool, rules: Ru
             _ => ThereKind::Other,
         },
     });
-    (decide(is_dir, entry.mtime, there, is_named, rules), found)
+    // A time that lay in the future when it was saved makes nothing older.
+    let saved = if entry.ctime.secs > 0 {
+        entry.mtime.min(entry.ctime)
+    } else {
+        entry.mtime
+    };
+    (decide(is_dir, saved, there, is_named, rules), found)
 }

@@ -1,10 +1,13 @@
 //! The walk before the first write: snapshot, target and store side by side, into a [`Plan`]. It changes nothing.
 
+mod node;
+
 use super::{
     RestoreOptions,
     attributes::Attributes,
     dir::open_dir,
     existing::Existing,
+    hard_links::LinkKey,
     large::LargeFiles,
     leftovers,
     lookup::{self, magic},
@@ -19,15 +22,16 @@ use crate::{
     content::chunks_of,
     file_segments,
     path::{PathLink, shown},
-    plan::{Conflict, Plan, Room, Step},
+    plan::{Conflict, IfExists, Plan, Room, Rules, Step},
     report::ProblemList,
     walk::{self, Visitor},
     wanted::totals,
 };
 use holdfast_core::{ChunkId, limits::IDS_PER_QUERY};
 use holdfast_repo::{Content, Entry, EntryKind, Segment};
+use node::{Node, is_protected, looks_same};
 use rustix::{
-    fs::{self, Access, AtFlags, FileType, Stat, StatxAttributes, StatxFlags},
+    fs::{self, Access, AtFlags, Stat},
     io::Errno,
 };
 use std::{
@@ -55,45 +59,6 @@ pub(super) struct Site<'s> {
     pub(super) is_there: bool,
 }
 
-/// A directory of the snapshot, and its place in the target.
-struct Node {
-    /// Itself, or the nearest one above it that is there.
-    nearest: Rc<OwnedFd>,
-    is_there: bool,
-    device: u64,
-    /// Why nothing can be made in it.
-    refusal: Option<Errno>,
-    path: PathLink,
-    place: PathLink,
-    is_whole: bool,
-    twins: Option<RefCell<Twins>>,
-    leftovers: OnceCell<Vec<Vec<u8>>>,
-    /// Shared by all nodes, which counts them.
-    open: Rc<()>,
-}
-
-impl Node {
-    fn fd(&self) -> Option<BorrowedFd<'_>> {
-        self.is_there.then(|| self.nearest.as_fd())
-    }
-
-    /// A directory in it that is yet to be made.
-    fn absent(&self, name: &[u8], is_whole: bool) -> Self {
-        Self {
-            nearest: Rc::clone(&self.nearest),
-            is_there: false,
-            device: self.device,
-            refusal: self.refusal,
-            path: self.path.below(name),
-            place: self.place.below(name),
-            is_whole,
-            twins: self.twins.as_ref().map(|_| RefCell::default()),
-            leftovers: OnceCell::new(),
-            open: Rc::clone(&self.open),
-        }
-    }
-}
-
 /// Something that is written if the store has its content.
 struct Write {
     dir: Rc<Node>,
@@ -106,6 +71,7 @@ struct Surveyor<'s> {
     options: &'s RestoreOptions,
     /// Only root gives anything to them.
     owners: Option<&'s OwnerMap>,
+    rules: Rules,
     found: Survey,
     problems: ProblemList,
     rooms: BTreeMap<u64, Room>,
@@ -127,6 +93,7 @@ pub(super) fn survey(
     let mut surveyor = Surveyor {
         options,
         owners: rustix::process::geteuid().is_root().then_some(owners),
+        rules: options.rules(),
         found: Survey::default(),
         problems: ProblemList::default(),
         rooms: BTreeMap::new(),
@@ -288,7 +255,7 @@ impl Surveyor<'_> {
         });
         let (step, there) = match (twin, dir.fd()) {
             (Some(first), _) => (Step::Refuse(Conflict::Twin(first)), None),
-            (None, Some(fd)) => lookup::step(fd, entry, !dir.is_whole, self.options.rules()),
+            (None, Some(fd)) => lookup::step(fd, entry, !dir.is_whole, self.rules),
             (None, None) => (Step::Create, None),
         };
         let plan = &mut self.found.plan;
@@ -415,7 +382,10 @@ impl Surveyor<'_> {
         }
         self.count(entry);
         let allocated = |stat: &Stat| u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512);
-        let old = there.as_ref().map_or(0, allocated);
+        let old = there
+            .as_ref()
+            .filter(|there| there.st_nlink == 1 || LinkKey::of(entry).is_some())
+            .map_or(0, allocated);
         let names = entry
             .attributes
             .as_ref()
@@ -434,13 +404,26 @@ impl Surveyor<'_> {
         let new = new.saturating_sub(begun.as_ref().map_or(0, allocated));
         let room = self.rooms.entry(dir.device).or_default();
         room.written = room.written.saturating_add(new);
-        room.freed = room.freed.saturating_add(old);
+        room.freed = room.freed.saturating_add(old / names);
         if let Some(there) = there {
             self.found
                 .large
                 .replaced(there, entry, (dir.device, old.min(new)), path);
         }
         Ok(())
+    }
+
+    fn compare_permissions(&mut self, dir: &Node, entry: &Entry, there: Option<Stat>) {
+        let Some(there) = there else { return };
+        let owner = self.owners.map(|owners| owners.here(entry.uid, entry.gid));
+        if there.st_mode & 0o7777 != entry.mode
+            || owner.is_some_and(|owner| owner != (there.st_uid, there.st_gid))
+        {
+            self.found
+                .plan
+                .permissions
+                .add(0, || dir.path.path_of(&entry.name));
+        }
     }
 
     fn count(&mut self, entry: &Entry) {
@@ -458,32 +441,6 @@ impl Surveyor<'_> {
             _ => report.others += 1,
         }
     }
-}
-
-/// Whether it is the same as far as that shows without reading a file.
-fn looks_same(dir: &Node, entry: &Entry, there: &Stat) -> bool {
-    match (&entry.kind, lookup::kind(there)) {
-        (EntryKind::File { size, .. }, FileType::RegularFile) => {
-            u64::try_from(there.st_size) == Ok(*size) && lookup::times(there).0 == entry.mtime
-        }
-        (EntryKind::Symlink { target }, FileType::Symlink) => {
-            fs::readlinkat(&*dir.nearest, &entry.name[..], Vec::new())
-                .is_ok_and(|now| now.as_bytes() == target)
-        }
-        (EntryKind::Fifo, FileType::Fifo) => true,
-        (EntryKind::CharDevice { rdev }, FileType::CharacterDevice)
-        | (EntryKind::BlockDevice { rdev }, FileType::BlockDevice) => there.st_rdev == *rdev,
-        _ => false,
-    }
-}
-
-fn is_protected(dir: &Node, name: &[u8]) -> bool {
-    let found = fs::statx(&*dir.nearest, name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::TYPE);
-    found.is_ok_and(|found| {
-        found
-            .stx_attributes
-            .intersects(StatxAttributes::IMMUTABLE | StatxAttributes::APPEND)
-    })
 }
 
 impl Visitor for Surveyor<'_> {
@@ -512,6 +469,10 @@ impl Visitor for Surveyor<'_> {
 
     fn enter(&mut self, above: &Rc<Node>, entry: &Entry, is_whole: bool) -> Result<Option<Rc<Node>>> {
         let node = self.below(above, &entry.name, Attributes::flags_of(entry), is_whole);
+        if is_whole && self.rules.if_exists == IfExists::Replace {
+            let there = node.as_ref().and_then(|node| fs::fstat(node.fd()?).ok());
+            self.compare_permissions(above, entry, there);
+        }
         Ok(node.inspect(|_| self.count(entry)).map(Rc::new))
     }
 
@@ -531,6 +492,7 @@ impl Visitor for Surveyor<'_> {
             (Err(error), ..) => self.note(&write, Err(error))?,
             (Ok(true), ..) => {
                 self.found.plan.same += 1;
+                self.compare_permissions(dir, entry, there);
                 self.found.report.bytes_kept += entry.size();
                 self.count(entry);
             }

@@ -1,8 +1,8 @@
 //! The target of one restore: its handle, who we are, and what was done so far.
 
 use super::{
-    deferred::Deferred, hard_links::HardLinks, large::LargeFiles, leftovers::PREFIX, owners::OwnerMap,
-    survey::Site,
+    deferred::Deferred, hard_links::HardLinks, large::LargeFiles, leftovers::PREFIX, lookup::Began,
+    owners::OwnerMap, survey::Site,
 };
 use crate::{
     AllowedTargets, Progress, RestoreError, RestoreOptions, RestoreReport, Result,
@@ -54,6 +54,10 @@ impl Destination {
             path: path.to_path_buf(),
             handle: Some(handle),
         }
+    }
+
+    pub(super) fn is_at(&self, path: &[u8]) -> bool {
+        self.path == Path::new(std::ffi::OsStr::from_bytes(path))
     }
 
     /// Opens the directory, and makes it first if it is absent.
@@ -137,6 +141,7 @@ pub(super) struct Target {
     /// See [`super::Layout::Tree`].
     pub(super) is_cluster: bool,
     pub(super) rules: Rules,
+    pub(super) began: Began,
     pub(super) large: LargeFiles,
     pub(super) deferred: Deferred,
     /// What exists is replaced, under a temporary name first.
@@ -179,6 +184,7 @@ impl Target {
         overlap: bool,
         owners: OwnerMap,
         large: LargeFiles,
+        began: Began,
     ) -> Result<Arc<Self>> {
         let in_place = options.in_place;
         let shown = destination.path.display().to_string();
@@ -211,6 +217,7 @@ impl Target {
             shown,
             is_cluster: options.is_cluster(),
             rules: options.rules(),
+            began,
             large,
             deferred: Deferred::default(),
             replace: in_place || overlap,

@@ -2,7 +2,7 @@
 
 use super::{
     attributes::Attributes, big_file::BigFile, dir::Dir, direct::Staging, existing::Existing,
-    hard_links::LinkKey, sparse::data_ranges,
+    sparse::data_ranges,
 };
 use crate::{
     ChunkReader, Fetched, Result,
@@ -157,7 +157,7 @@ impl Worker {
                         let outcome = self.region(&file, 0, &segments);
                         outcome.or_else(|error| file.fail(error))
                     }
-                    Err(error) => dir.problem(&entry.name, error),
+                    Err(error) => dir.give_up(&entry, error),
                 }
             }
             Task::Region { file, .. } if file.has_failed() => Ok(()),
@@ -175,12 +175,7 @@ impl Worker {
     }
 
     /// Whether a file is there as it should be; only its attributes may have been put right.
-    fn is_there(&mut self, dir: &Dir, entry: &Entry, segments: &[Segment]) -> bool {
-        let target = &dir.target;
-        // One of several names is made anew with the others.
-        if !target.rewrite || LinkKey::of(entry).is_some() {
-            return false;
-        }
+    fn is_there(&mut self, dir: &Arc<Dir>, entry: &Entry, segments: &[Segment]) -> bool {
         let Some(existing) = Existing::open(dir.fd(), &entry.name).filter(|file| file.len() == entry.size())
         else {
             return false;
@@ -193,7 +188,7 @@ impl Worker {
             }
             offset += segment.len();
         }
-        offset == entry.size() && existing.adopt(entry, target)
+        offset == entry.size() && existing.adopt(dir, entry)
     }
 
     fn region(&mut self, file: &BigFile, offset: u64, segments: &[Segment]) -> Result<()> {

@@ -8,6 +8,9 @@ use std::fmt;
 /// Kept free beside a copy, for the other files that are being written at that time.
 const MARGIN: u64 = 4 * 1024 * 1024;
 
+/// With less to spare than this, the copies that several workers make at once may not fit.
+const TIGHT: u64 = 256 * 1024 * 1024;
+
 /// Bytes on one file system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Room {
@@ -34,6 +37,11 @@ impl Room {
     #[must_use]
     pub fn is_enough(&self) -> bool {
         self.growth() <= self.free
+    }
+
+    /// Whether files should be replaced one after the other.
+    pub(crate) fn is_tight(&self) -> bool {
+        self.freed > 0 && !self.holds_both(TIGHT)
     }
 
     /// Whether it also fits while an old file and its replacement are both there, the smaller of which takes so many bytes.

@@ -33,6 +33,8 @@ impl IfExists {
 pub(crate) struct Rules {
     pub(crate) if_exists: IfExists,
     pub(crate) delete: bool,
+    /// Paths were chosen by a pattern, which names nothing in particular.
+    pub(crate) by_pattern: bool,
 }
 
 /// What has the name in the target.
@@ -80,6 +82,8 @@ pub(crate) enum Conflict {
     Twin(Vec<u8>),
     /// Immutable or append-only, which it was not in the snapshot.
     Protected,
+    /// The target does not say what has the name.
+    Unknown(rustix::io::Errno),
 }
 
 /// `is_named`: the path itself was asked for, or is a root; it does not merely lie below such a one.
@@ -100,7 +104,7 @@ pub(crate) fn decide(
         IfExists::Keep => true,
     };
     match (is_dir, there.kind) {
-        (true, OwnDir) if !is_named => Step::KeepOwn,
+        (true, OwnDir) if !is_named || rules.by_pattern => Step::KeepOwn,
         (true, Dir | OwnDir) => Step::Merge,
         (true, LinkToDir) => Step::Refuse(Conflict::Link),
         (true, DanglingLink) if is_named || !rules.delete => Step::Refuse(Conflict::Link),
@@ -135,7 +139,8 @@ impl Conflict {
                 format!("the target's file system takes this name for the same as {}, which is restored", shown(first)),
                 "restore such names to another directory with --path, or to a file system that tells them apart".into(),
             ),
-            Self::Protected => (
+            Self::Unknown(errno) => (format!("{place} cannot be looked up: {errno}"), "see whether the target's disk is in order and takes such names".into()),
+Self::Protected => (
                 format!("{place} is immutable or append-only"),
                 "`chattr -i -a FILE` allows it to be replaced".into(),
             ),
@@ -198,7 +203,11 @@ mod tests {
                     kind,
                     mtime: at(mtime),
                 },
-                Rules { if_exists, delete },
+                Rules {
+                    if_exists,
+                    delete,
+                    by_pattern: false,
+                },
             );
             assert_eq!(
                 decide(is_dir, at(10), Some(there), false, rules),
@@ -207,14 +216,16 @@ mod tests {
             );
             assert_eq!(decide(is_dir, at(10), None, false, rules), Step::Create);
         }
-        let named = |kind| {
+        let named = |kind, by_pattern| {
             let rules = Rules {
                 if_exists: Replace,
                 delete: true,
+                by_pattern,
             };
             decide(dir, at(10), Some(There { kind, mtime: at(11) }), true, rules)
         };
-        assert_eq!(named(OwnDir), Step::Merge);
-        assert_eq!(named(DanglingLink), Step::Refuse(Conflict::Link));
+        assert_eq!(named(OwnDir, false), Step::Merge);
+        assert_eq!(named(OwnDir, true), Step::KeepOwn);
+        assert_eq!(named(DanglingLink, false), Step::Refuse(Conflict::Link));
     }
 }

@@ -98,8 +98,8 @@ async fn newer_work_is_named_and_can_be_kept() {
         .plan
         .unwrap();
         assert_eq!(names.map(|name| read(&to.join("t"), name)), expected);
-        assert_eq!(plan.is_risky(), if_exists == IfExists::Replace);
-        if plan.is_risky() {
+        assert_eq!(plan.is_risky(), if_exists != IfExists::Keep);
+        if if_exists == IfExists::Replace {
             assert_eq!(
                 [plan.new.listed, plan.newer.listed, plan.older.listed],
                 [["/t/gone"], ["/t/newer"], ["/t/older"]]
@@ -174,7 +174,13 @@ async fn a_linked_directory_stays_and_the_advice_works() {
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/srv/t", tree)]).await;
     let to = tempfile::tempdir().unwrap();
     let to = to.path();
-    for path in ["disk/index", "disk/extra", "disk/cache/page", "srv/t/other"] {
+    for path in [
+        "disk/index",
+        "disk/extra",
+        "disk/cache/page",
+        "disk/db/live",
+        "srv/t/other",
+    ] {
         write(to, path, "today");
     }
     let link = to.join("srv/t/www");
@@ -189,6 +195,7 @@ async fn a_linked_directory_stays_and_the_advice_works() {
     );
     let below = |prefix: &str| RestoreOptions {
         layout: Layout::Below(prefix.into()),
+        excludes: vec!["/srv/t/www/db".into()],
         ..deleting()
     };
     assert_eq!(both(&snapshot, &link, below("/srv/t/www")).await.removed, 1);
@@ -261,4 +268,82 @@ async fn attributes_that_are_right_are_not_set_again() {
     let before = changed();
     both(&snapshot, to.path(), in_place()).await;
     assert_eq!(before, changed());
+    fs::set_permissions(
+        to.path().join("t/page"),
+        std::os::unix::fs::PermissionsExt::from_mode(0o600),
+    )
+    .unwrap();
+    assert_eq!(
+        both(&snapshot, to.path(), in_place())
+            .await
+            .plan
+            .unwrap()
+            .permissions
+            .listed,
+        ["/t/page"]
+    );
+}
+
+#[tokio::test]
+async fn what_is_written_after_the_plan_stays() {
+    let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", dir([("doc", file("saved"))]))]).await;
+    for path in ["t/doc", "t/new"] {
+        let to = tempfile::tempdir().unwrap();
+        both(&snapshot, to.path(), in_place()).await;
+        let dir = to.path().to_owned();
+        let on_plan = OnPlan::new(move |_| {
+            let modified = || {
+                write(&dir, path, "meanwhile");
+                fs::metadata(dir.join(path)).unwrap().modified().unwrap()
+            };
+            // Files are dated by a clock that lags by some ticks.
+            let later = modified() + std::time::Duration::from_millis(50);
+            while modified() < later {}
+            true
+        });
+        let report = restore(
+            &snapshot,
+            to.path(),
+            RestoreOptions {
+                on_plan,
+                ..deleting()
+            },
+        )
+        .await
+        .unwrap();
+        assert_eq!(
+            (report.problems.count, &read(to.path(), path)[..]),
+            (1, "meanwhile")
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_directory_that_cannot_give_way_keeps_all_from_being_deleted() {
+    let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", dir([("f", file("saved"))]))]).await;
+    let to = tempfile::tempdir().unwrap();
+    for path in ["t/f/work", "t/f/store/holdfast-store.toml", "t/extra"] {
+        write(to.path(), path, "today");
+    }
+    let report = both(&snapshot, to.path(), deleting()).await;
+    assert_eq!((report.kind(), report.removed), (Some(ErrorKind::Partial), 0));
+}
+
+#[tokio::test]
+async fn files_of_several_names_that_are_right_keep_their_inode() {
+    let attributes = Attributes {
+        hard_link: Some(holdfast_repo::HardLink { device: 1, names: 3 }),
+        ..Attributes::default()
+    };
+    let linked = Item::More(Box::new(file("saved")), 5, attributes);
+    let (snapshot, _) = snapshot(
+        &mut Repo::new(),
+        &[("/t", dir(["a", "b", "c"].map(|name| (name, linked.clone()))))],
+    )
+    .await;
+    let to = tempfile::tempdir().unwrap();
+    both(&snapshot, to.path(), in_place()).await;
+    rustix::fs::rename(to.path().join("t/c"), to.path().join("outside")).unwrap();
+    both(&snapshot, to.path(), in_place()).await;
+    assert_eq!(fs::metadata(to.path().join("outside")).unwrap().nlink(), 4);
 }

@@ -53,7 +53,7 @@ pub(crate) struct FilesArgs {
     /// Restore what lies below this directory of the snapshot straight into --to, instead of below its whole path.
     #[arg(long, value_name = "DIR")]
     pub(crate) strip_prefix: Option<PathBuf>,
-    /// With --in-place: keep what was changed since the snapshot.
+    /// With --in-place: replace only what has an earlier modification time than in the snapshot.
     #[arg(long, requires = "in_place", conflicts_with = "only_missing")]
     pub(crate) keep_newer: bool,
     /// With --in-place: keep everything that is there.

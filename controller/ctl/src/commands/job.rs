@@ -201,6 +201,8 @@ pub(super) fn outcome(job: &JobRow) -> Result<()> {
     let id = job.id;
     Err(match job.state.as_str() {
         "succeeded" => return Ok(()),
+        "partial" if job.kind == "restore" => Fault::new(ErrorKind::Partial, format!("{what}: {why}"))
+            .with_hint(format!("holdfastctl describe jobs {id}")),
         "partial" => {
             let snapshot = job.snapshot.map_or_else(|| id.to_string(), |id| id.to_string());
             let kind = if job.snapshot.is_some() {
@@ -209,13 +211,10 @@ pub(super) fn outcome(job: &JobRow) -> Result<()> {
                 "jobs"
             };
             let count = job.stats.unreadable;
-            let verb = if job.kind == "restore" { "restored" } else { "read" };
+
             Fault::new(
                 ErrorKind::Partial,
-                format!(
-                    "{what}: done, but {} could not be {verb}",
-                    count_of(count, "path")
-                ),
+                format!("{what}: done, but {} could not be read", count_of(count, "path")),
             )
             .with_hint(format!("holdfastctl describe {kind} {snapshot}"))
         }

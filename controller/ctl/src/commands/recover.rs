@@ -152,6 +152,7 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
                 in_place: args.in_place,
                 numeric_owner: args.numeric_owner,
                 delete: false,
+                excludes: Vec::new(),
                 files: &args.files,
                 layout: args.layout,
                 tablespaces: &args.tablespaces,

@@ -44,6 +44,8 @@ pub(super) struct Plan<'a> {
     pub(super) in_place: bool,
     pub(super) numeric_owner: bool,
     pub(super) delete: bool,
+    /// What the source excludes today.
+    pub(super) excludes: Vec<String>,
     pub(super) files: &'a FilesArgs,
     pub(super) layout: RestoreLayout,
     pub(super) tablespaces: &'a [OsString],
@@ -84,6 +86,11 @@ pub(super) async fn run(cluster: &Cluster, mut address: Address, mut args: Resto
         in_place: args.in_place,
         numeric_owner: args.numeric_owner,
         delete: args.delete,
+        excludes: if args.delete {
+            cluster.excludes(&address.source).await?.unwrap_or_default()
+        } else {
+            Vec::new()
+        },
         files: &args.files,
         layout: args.layout,
         tablespaces: &args.tablespaces,
@@ -174,6 +181,7 @@ pub(super) async fn here(snapshot: &Snapshot, plan: &Plan<'_>, format: Format) -
         on_plan,
         in_place: plan.in_place,
         delete: plan.delete,
+        excludes: plan.excludes.clone(),
         on_removal: removals.listener(format),
         owners: if plan.numeric_owner {
             Owners::ByNumber
