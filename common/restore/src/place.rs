@@ -322,14 +322,16 @@ fn write(
     let placed = place(opener, snapshot.reader(), parts, &mut above, target, options);
     target.links.finish(target);
     above.finish(target);
-    let mut outcome = placed.and_then(|()| target.sync());
+    let outcome = placed.and_then(|()| target.sync());
     if target.is_cluster {
         return outcome.map(|()| deletes);
     }
     let is_whole = outcome.is_ok() && target.problems.is_empty();
     target.deferred.drop_displaced(target, is_whole);
     if deletes && is_whole {
-        outcome = delete::remove(opener, parts, target, options).and_then(|()| target.sync());
+        // If this breaks off, what waits for its name stays: other copies of it may be gone already.
+        delete::remove(opener, parts, target, options)?;
+        target.sync()?;
     }
     target.deferred.finish(target);
     outcome.map(|()| deletes && is_whole)
