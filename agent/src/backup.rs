@@ -143,6 +143,9 @@ async fn files(context: &JobContext, spec: FilesSpec) -> Result<Source> {
 fn order(context: &JobContext, source: &SourceRef, spec: &PostgresSpec) -> Result<Order> {
     let own = &context.state.membership.name;
     let cluster = postgres::cluster_of(&context.config, own, source, &spec.cluster)?;
+    let servers = &context.state.servers;
+    servers.update(source, |record| record.section = spec.cluster.parse().ok());
+    servers.refresh.notify_one();
     Ok(Order {
         settings: cluster.settings_with_password()?,
         allow: context.config.allow.clone(),
@@ -314,6 +317,9 @@ impl Run<'_> {
                 Ok(Stored { outcome, _held: None })
             }
             Source::Postgres(order) => {
+                if !order.fast_checkpoint {
+                    self.context.set_phase(Phase::Checkpoint);
+                }
                 let Taken { outcome, held } = postgres::take(
                     order,
                     &Passing {
@@ -510,6 +516,7 @@ struct Passing<'p> {
 
 impl Passes for Passing<'_> {
     async fn pass(&self, selection: Selection, part: Part) -> Result<Outcome> {
+        self.run.context.set_phase(Phase::Walk);
         let (missing, selection) = (self.missing.clone(), Arc::new(selection));
         let before = Before::of(self.parent, &self.run.context.state.signing.public());
         self.run.pass(before, missing, selection, part).await

@@ -1,6 +1,7 @@
 //! What an agent keeps on its disk: who it is, its vault's keys, and what it last saw.
 
 mod journal;
+mod servers;
 
 use crate::error::{AgentError, Result};
 use holdfast_core::{ClusterId, JobId, Name, SourceRef, VaultId};
@@ -16,6 +17,7 @@ use journal::JournalHead;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
+use servers::Servers;
 use std::{
     collections::{BTreeMap, HashMap},
     fs::File,
@@ -116,6 +118,8 @@ pub struct State {
     /// The highest sequences that this process saw: what a full disk keeps out of the file is known until it ends.
     seen: Mutex<Heads>,
     journals: Mutex<HashMap<SourceRef, Arc<JournalHead>>>,
+    /// The PostgreSQL sources whose servers are watched.
+    pub(crate) servers: Servers,
     /// Held so that no second process runs on the same state; not by those that only read it.
     _lock: Option<OwnedFd>,
 }
@@ -215,6 +219,7 @@ impl State {
             root,
             seen: Mutex::default(),
             journals: Mutex::default(),
+            servers: Servers::read(dir),
             _lock: None,
         })
     }

@@ -171,6 +171,11 @@ fn of_report(report: &Report) -> Vec<Gauge> {
         labelled.collect::<Vec<_>>()
     };
     let gauge = |name, help, values| Gauge { name, help, values };
+    let of_archives = |value: fn(&holdfast_proto::v1::Recoverable) -> u64| {
+        let all = report.recoverable.iter();
+        all.map(|found| (vec![("source", found.source.clone())], value(found)))
+            .collect::<Vec<_>>()
+    };
     let broken = report.concerns.iter().filter(|concern| concern.is_broken).count();
     vec![
         Gauge::one(
@@ -182,6 +187,16 @@ fn of_report(report: &Report) -> Vec<Gauge> {
             "warnings",
             "Other things to know of in time",
             (report.concerns.len() - broken) as u64,
+        ),
+        gauge(
+            "source_recoverable_timestamp_seconds",
+            "Until when a PostgreSQL source could be recovered",
+            of_archives(|found| found.until / 1000),
+        ),
+        gauge(
+            "source_recovery_limited",
+            "1 while new commits of a PostgreSQL source do not become recoverable",
+            of_archives(|found| u64::from(!found.remedy.is_empty())),
         ),
         gauge(
             "store_up",

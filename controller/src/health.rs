@@ -1,6 +1,7 @@
 //! What is wrong, asked by `status`, by messages to people and by metrics alike: one list, so that none of them says something else.
 
 mod cluster;
+mod recoverable;
 mod sources;
 
 pub(crate) use cluster::{CLOCK_OFFSET_MAX_MS, MESSAGES};
@@ -118,6 +119,8 @@ pub struct Report {
     pub counts: Counts,
     /// What is wrong; what breaks a promise first.
     pub concerns: Vec<Concern>,
+    /// How far each PostgreSQL source could be recovered.
+    pub recoverable: Vec<v1::Recoverable>,
 }
 
 /// Everything that can be asked how it is.

@@ -62,6 +62,7 @@ const FLOORS: &[(&str, &[&str])] = &[
             "holdfast-net",
             "holdfast-notify",
             "holdfast-policy",
+            "holdfast-postgres",
             "holdfast-proto",
         ],
     ),

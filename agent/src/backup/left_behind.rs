@@ -27,6 +27,7 @@ pub async fn refuse(connection: &Connection, source: &SourceRef, at: Segment, no
             source: source.source.to_string(),
         }),
         after: at.to_string(),
+        generation: None,
     };
     let answer = data_client(connection.clone()).browse_journal(request).await;
     let files = answer.map_err(Fault::from)?.into_inner().files;

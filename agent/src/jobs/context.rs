@@ -21,6 +21,8 @@ const DATA_CONNECTIONS: usize = 2;
 /// What a run is doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
+    /// A database server makes the checkpoint that its backup begins with.
+    Checkpoint,
     /// Reading and sending.
     Walk,
     /// Making it visible.
@@ -38,6 +40,7 @@ pub enum Phase {
 impl Phase {
     fn as_str(self) -> &'static str {
         match self {
+            Self::Checkpoint => "checkpoint",
             Self::Walk => "walk",
             Self::Commit => "commit",
             Self::Restore => "restore",

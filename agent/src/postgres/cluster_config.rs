@@ -3,6 +3,7 @@
 use crate::{
     config::Config,
     error::{AgentError, Result},
+    state::State,
 };
 use holdfast_core::{Name, Size, SourceRef, text};
 use serde::Deserialize;
@@ -166,6 +167,24 @@ pub fn section_of<'c>(
         .filter(|(_, section)| section.source.is_none());
     let named = silent.clone().find(|(name, _)| **name == source.source);
     named.or_else(|| silent.next().filter(|_| config.postgres.len() == 1))
+}
+
+/// As [`section_of`], but a source of our own that no section names has the one that its document names, once that is known.
+pub(crate) fn archiving_section<'c>(
+    config: &'c Config,
+    state: &State,
+    source: &SourceRef,
+) -> Option<(&'c Name, &'c ClusterConfig)> {
+    let own = &state.membership.name;
+    let by_name = section_of(config, own, source);
+    if source.agent != *own || by_name.is_some_and(|(_, section)| section.source.is_some()) {
+        return by_name;
+    }
+    let named = state
+        .servers
+        .get(source)
+        .and_then(|record| config.postgres.get_key_value(&record.section?));
+    named.filter(|(_, section)| section.source.is_none()).or(by_name)
 }
 
 /// The section that backs a source up: for one of our own the section `name`, for another agent's the one that says so.

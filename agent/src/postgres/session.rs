@@ -1,6 +1,10 @@
 //! One session with a server, watched while it lasts.
 
-use crate::error::{AgentError, Result};
+use super::login;
+use crate::{
+    error::{AgentError, Result},
+    wal::user_name,
+};
 use holdfast_core::{ErrorKind, text::is_blank};
 use std::{
     error::Error as _,
@@ -11,7 +15,12 @@ use std::{
     time::Duration,
 };
 use tokio::task::JoinHandle;
-use tokio_postgres::{Client, NoTls, Row, config::Host, error::SqlState, types::ToSql};
+use tokio_postgres::{
+    Client, NoTls, Row,
+    config::{Host, SslMode},
+    error::SqlState,
+    types::ToSql,
+};
 use tokio_util::sync::CancellationToken;
 
 /// How long a query goes on before it is seen that the run was cancelled.
@@ -54,6 +63,16 @@ impl Session {
                 if let Some(odd) = odd_password(settings.get_password()).filter(|_| is_refused) {
                     message.push_str(&format!("; look at password_file: {odd}"));
                 }
+                let wants_tls = settings.get_ssl_mode() == SslMode::Require;
+                if wants_tls {
+                    message.push_str(
+                        "; the agent speaks no TLS to the server on its own host: leave sslmode out",
+                    );
+                } else if error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+                    && let Some(account) = user_name(rustix::process::geteuid().as_raw())
+                {
+                    message.push_str(&format!("; {}", login::remedy(settings, &account)));
+                }
             }
             failure
         })?;
@@ -71,6 +90,17 @@ impl Session {
             closed,
             cancel: Arc::clone(cancel),
         };
+        // Before anything is set: in a pool, settings would stay behind for other clients.
+        if session
+            .watched("set up the session", login::is_pooled(&session.client))
+            .await?
+        {
+            return Err(AgentError::Invalid(format!(
+                "{} is a connection pooler such as pgbouncer, and a backup needs a session of its own; set `connection` in \
+                 agent.toml to the server's own port and socket directory, which are lines 4 and 5 of its postmaster.pid",
+                places(settings)
+            )));
+        }
         let set = session.client.batch_execute(SETTINGS);
         session.watched("set up the session", set).await?;
         Ok(session)
@@ -79,6 +109,12 @@ impl Session {
     /// The one row that a query brings.
     pub async fn row(&self, action: &'static str, sql: &str, params: &[&(dyn ToSql + Sync)]) -> Result<Row> {
         self.watched(action, self.client.query_one(sql, params)).await
+    }
+
+    /// The one row of the last query. No statement is prepared: the server would log the reset of a socket that is closed before
+    /// the statement is.
+    pub async fn last_row(self, action: &'static str, sql: &str) -> Result<Row> {
+        self.watched(action, self.client.query_typed_one(sql, &[])).await
     }
 
     /// All rows that a query brings.

@@ -8,6 +8,7 @@ use crate::{
 use async_trait::async_trait;
 use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_net::{Fault, client::Connection};
+use holdfast_postgres::Generation;
 use holdfast_proto::v1::{self, BrowseJournalRequest};
 use holdfast_repo::{Root, VaultKeys};
 use holdfast_restore::{GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, open_root};
@@ -37,6 +38,7 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
                 source: source.source.to_string(),
             }),
             after: after.clone(),
+            generation: Some(Generation::of_snapshot(snapshot.root().clear.sequence).0),
         };
         let page = data_client(connection.clone())
             .browse_journal(request)

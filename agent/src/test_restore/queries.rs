@@ -28,8 +28,10 @@ const FIRST_ROLE: &str = "SELECT rolname::text, rolcanlogin FROM pg_roles WHERE 
 const VERSION: &str = "SELECT current_setting('server_version'), \
     (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::int8";
 const DATABASES: &str = "SELECT datname::text, datallowconn FROM pg_database ORDER BY datname";
+/// Those that are `NOT ENFORCED` are never valid, on purpose; their column exists from 18 on.
 const CONSTRAINTS: &str = "SELECT conname::text, CASE WHEN conrelid <> 0 THEN conrelid::regclass::text \
-    ELSE 'domain ' || contypid::regtype::text END FROM pg_constraint WHERE NOT convalidated ORDER BY 2, 1";
+    ELSE 'domain ' || contypid::regtype::text END FROM pg_constraint c WHERE NOT convalidated \
+    AND to_jsonb(c) ->> 'conenforced' IS DISTINCT FROM 'false' ORDER BY 2, 1";
 const INDEXES: &str = "SELECT indexrelid::regclass::text, indrelid::regclass::text FROM pg_index WHERE NOT indisvalid ORDER BY 1";
 const TABLES: &str = "SELECT c.oid::regclass::text, n.nspname || '.' || c.relname, c.relpersistence = 'u' \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \

@@ -4,7 +4,9 @@
 //! includes, commands that it runs, libraries that it loads. Of `postgresql.auto.conf`, which a server reads in any case, only
 //! the recovery is kept.
 
-use holdfast_postgres::{PgError, SettingsFile, StandbyLimits, is_recovery_setting, quote_setting};
+use holdfast_postgres::{
+    PgError, SegmentSize, SettingsFile, StandbyLimits, is_recovery_setting, quote_setting,
+};
 use std::path::Path;
 
 /// Names the socket; nothing listens at an address.
@@ -13,6 +15,8 @@ pub const PORT: u16 = 5432;
 const CONNECTIONS_MIN: u32 = 20;
 /// WAL may raise it behind the backup, and with too few a server ends.
 const PREPARED_MIN: u32 = 64;
+/// WAL between two checkpoints.
+const WAL_MAX_MB: u32 = 1024;
 
 /// Whoever reaches the socket is let in: its directory lets nobody pass but the server's user and root.
 pub const ACCESS: &str = "local all all trust\n";
@@ -41,6 +45,7 @@ pub fn fits_socket(dir: &Path) -> bool {
 /// For a path that no line of settings can hold.
 pub fn settings(
     major: u32,
+    segment: SegmentSize,
     limits: Option<StandbyLimits>,
     socket: &Path,
     access: &Path,
@@ -53,6 +58,10 @@ pub fn settings(
     set("unix_socket_directories", &socket.display().to_string())?;
     set("hba_file", &access.display().to_string())?;
     set("port", &PORT.to_string())?;
+    // Servers refuse less than two segments.
+    let two_segments = 2 * (segment.bytes() >> 20);
+    set("min_wal_size", &format!("{two_segments}MB"))?;
+    set("max_wal_size", &format!("{}MB", two_segments.max(WAL_MAX_MB)))?;
     for (name, value) in FIXED {
         set(name, value)?;
     }
@@ -97,7 +106,6 @@ const FIXED: &[(&str, &str)] = &[
     ("work_mem", "8MB"),
     ("maintenance_work_mem", "64MB"),
     ("huge_pages", "off"),
-    ("max_wal_size", "1GB"),
     ("max_parallel_workers_per_gather", "0"),
     ("max_parallel_maintenance_workers", "0"),
     // It is looked at as it is, and nothing in it is changed.
@@ -148,7 +156,7 @@ mod tests {
 
     fn written(major: u32) -> SettingsFile {
         let (socket, access) = (Path::new("/s/it's"), Path::new("/s/hba"));
-        let text = settings(major, Some(LIMITS), socket, access).unwrap();
+        let text = settings(major, SegmentSize::MAX, Some(LIMITS), socket, access).unwrap();
         SettingsFile::parse(text.as_bytes()).unwrap()
     }
 

@@ -267,6 +267,7 @@ impl Trial<'_> {
         let began = Instant::now();
         self.look(run_as, &mut report, findings).await?;
         report.check_ms = millis(began.elapsed());
+        verdict::check_tried(&report, findings)?;
         Ok(verdict::looked_at(report, std::mem::take(findings)))
     }
 
@@ -290,7 +291,13 @@ impl Trial<'_> {
                 .map_err(AgentError::io("set the owner of", &socket))?;
         }
         let (limits, major) = (self.backup.standby_limits(), self.backup.manifest.version);
-        let text = settings::settings(major, limits, &self.socket(), &self.path(ACCESS))?;
+        let text = settings::settings(
+            major,
+            self.backup.manifest.wal_segment_size,
+            limits,
+            &self.socket(),
+            &self.path(ACCESS),
+        )?;
         for (name, text) in [(SETTINGS, text.as_str()), (ACCESS, settings::ACCESS)] {
             let path = way.join(name);
             fs::write(&path, text).map_err(AgentError::io("write", &path))?;
@@ -410,8 +417,7 @@ impl Trial<'_> {
 
     /// Roles that may be there: as which the agent backs the cluster up, if it is this agent's.
     fn roles(&self) -> Vec<String> {
-        let own = &self.context.state.membership.name;
-        let configured = postgres::section_of(&self.context.config, own, self.source);
+        let configured = postgres::archiving_section(&self.context.config, &self.context.state, self.source);
         let settings = configured.and_then(|(_, cluster)| cluster.settings().ok());
         settings
             .and_then(|settings| settings.get_user().map(str::to_owned))

@@ -13,7 +13,7 @@ const ERROR_TAIL: usize = 700;
 
 /// What a server says in a line that ends it when this machine is the reason: it lacks room, memory, processes or files, or has a
 /// bad disk.
-const OF_THIS_MACHINE: [&str; 11] = [
+const OF_THIS_MACHINE: [&str; 13] = [
     "No space left on device",
     "Disk quota exceeded",
     "Read-only file system",
@@ -24,11 +24,36 @@ const OF_THIS_MACHINE: [&str; 11] = [
     "out of memory",
     "could not create shared memory segment",
     "could not map anonymous shared memory",
+    // WAL of an extension, whose library a scratch server does not load.
+    "resource manager with ID",
+    LOCALE_MISSING,
     // By the kernel, as a rule, when memory is short.
     "was terminated by signal 9",
 ];
+/// What a server says of a database whose locale is not installed.
+const LOCALE_MISSING: &str = "locale is incompatible with operating system";
 /// How lines begin that can end a server, behind their time. Others may quote what is in WAL.
 const GRAVE: [&str; 3] = ["FATAL:  ", "PANIC:  ", "ERROR:  "];
+
+/// There is no verdict where nothing was found because no table could be read, or a database not be entered on this machine.
+pub fn check_tried(report: &TestReport, findings: &Findings) -> Result<(), AgentError> {
+    let unread = findings
+        .checks
+        .iter()
+        .find(|check| check.name == "rows" && check.state == "not-run");
+    let unread = unread.filter(|check| report.tables == 0 || check.detail.contains(LOCALE_MISSING));
+    match unread {
+        Some(check) if findings.count == 0 => {
+            let text = format!(
+                "not tried: the server recovered, but its data could not be read on this machine; give it what it lacks, or \
+                 choose another one with --agent: {}",
+                shortened(&check.detail)
+            );
+            Err(Fault::new(ErrorKind::Unsupported, text).into())
+        }
+        _ => Ok(()),
+    }
+}
 
 /// The server recovered and was looked at.
 pub fn looked_at(report: TestReport, findings: Findings) -> JobResult {
@@ -113,7 +138,7 @@ pub fn not_tried(error: RestoreError) -> AgentError {
         return restore_job::lift(error);
     };
     let text = format!(
-        "this machine could not run the server to its end, which says nothing of the snapshot; give it what it lacks, or choose \
+        "not tried: this machine could not run the server to its end, which says nothing of the snapshot; give it what it lacks, or choose \
          another one with --agent: {}",
         told(&error)
     );
@@ -131,6 +156,33 @@ fn is_of_this_machine(said: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_could_not_be_read_here_gets_no_verdict() {
+        for (tables, why, found, is_tried) in [
+            (0, "nobody may ask the server", 0, false),
+            (
+                3,
+                "shop: database locale is incompatible with operating system",
+                0,
+                false,
+            ),
+            (3, "one table needs $libdir/postgis", 0, true),
+            (0, "nobody may ask the server", 1, true),
+        ] {
+            let mut findings = Findings::default();
+            findings.not_run("rows", why);
+            findings.add_unlisted(found);
+            let report = TestReport {
+                tables,
+                ..TestReport::default()
+            };
+            assert_eq!(check_tried(&report, &findings).is_ok(), is_tried, "{why}");
+        }
+        assert!(is_of_this_machine(
+            "FATAL:  resource manager with ID 128 not registered"
+        ));
+    }
 
     #[test]
     fn only_failures_of_the_snapshot_are_its_verdict() {

@@ -1,7 +1,9 @@
 //! The archive of one source: keeps files, one page after the other.
 
+mod backfill;
 mod drain;
 mod judging;
+mod monitor;
 mod page_room;
 mod session;
 mod spooling;
@@ -21,17 +23,21 @@ use crate::{
 use holdfast_core::{ErrorKind, HasKind as _, HostLimits, SourceRef, limits::JOURNAL_PAGE_FILES};
 use holdfast_net::{
     Fault,
-    client::{ClientTls, Connection},
+    client::{ClientTls, ConnectOptions, Connection, connect},
 };
-use holdfast_postgres::{SegmentSize, TimelineId, WalFile};
-use holdfast_proto::v1::{AppendJournalResponse, FindJournalRequest, JournalFile};
+use holdfast_postgres::{TimelineId, WalFile};
+use holdfast_proto::v1::{AppendJournalResponse, FindJournalRequest, FindJournalResponse, JournalFile};
+use monitor::Monitor;
 use page_room::PageRoom;
 use parking_lot::Mutex;
 use session::{Opened, Upload, close};
 use std::{
     collections::HashMap,
     path::PathBuf,
-    sync::{Arc, atomic::AtomicU64},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     time::Duration,
 };
 use tokio::{sync::Mutex as AsyncMutex, time::Instant};
@@ -49,6 +55,9 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const TOGETHER: Duration = Duration::from_secs(40);
 /// Between these tries.
 const PAUSE: Duration = Duration::from_millis(500);
+
+/// Longest wait for a question that is not repeated.
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long an upload waits for controllers that are away: the server, or the spool's drain, tries again.
 const INTERRUPTION: Duration = Duration::from_secs(25);
@@ -68,21 +77,17 @@ pub(super) struct Archive {
     /// How much goes into the next page.
     room: PageRoom,
     /// Where the server's files are, as the last client named them. None is kept open: their disk may be taken away.
-    seen: Mutex<Option<Seen>>,
+    place: Mutex<Option<(PathBuf, u32)>>,
     /// Directories that may be read.
     allow: Vec<PathBuf>,
-    /// Files that the server had ready when it was looked at.
-    ready: AtomicU64,
+    /// What was last seen of the server.
+    monitor: Mutex<Monitor>,
+    /// The generation of the journal when it was last opened.
+    generation: AtomicU64,
+    /// The last push failed because no controller took it.
+    is_away: AtomicBool,
     /// Where files wait for the controllers, if they may.
     spooling: Option<Spooling>,
-}
-
-/// A server that archives.
-#[derive(Clone)]
-struct Seen {
-    /// Its data directory, and whose client named it.
-    place: (PathBuf, u32),
-    size: SegmentSize,
 }
 
 impl Archive {
@@ -104,9 +109,11 @@ impl Archive {
             history: Mutex::default(),
             turn: AsyncMutex::new(None),
             room: PageRoom::new(),
-            seen: Mutex::default(),
+            place: Mutex::default(),
             allow,
-            ready: AtomicU64::new(0),
+            monitor: Mutex::default(),
+            generation: AtomicU64::new(0),
+            is_away: AtomicBool::new(false),
             spooling,
         }
     }
@@ -116,16 +123,31 @@ impl Archive {
     /// # Errors
     /// When it is not kept, and why.
     pub async fn keep(self: &Arc<Self>, files: Arc<ClusterFiles>, name: WalFile) -> Result<()> {
-        self.keep_history(&files, name).await?;
-        self.keep_one(files, name).await
+        let is_hurried = self.is_away.load(Ordering::Relaxed) && files.postmaster.is_stopping;
+        if is_hurried {
+            // A server that shuts down tries six times before it gives up, and keeps the file for its next start.
+            find_source(&self.state, &self.tls, &self.source).await?;
+        }
+        let kept = async {
+            self.keep_history(&files, name).await?;
+            self.inspect(&files, name).await?;
+            self.keep_one(Arc::clone(&files), name).await
+        };
+        let kept = kept.await;
+        let error = kept.as_ref().err();
+        self.is_away.store(
+            error.is_some_and(|error| error.kind().is_transient()),
+            Ordering::Relaxed,
+        );
+        self.note_push(error);
+        kept
     }
 
     /// Without its history nobody follows a timeline, and a server that did not archive when it began never hands that in: one that
     /// was restored, for example. So it goes before the first segment.
     async fn keep_history(self: &Arc<Self>, files: &Arc<ClusterFiles>, name: WalFile) -> Result<()> {
         let timeline = name.timeline();
-        let is_segment = matches!(name, WalFile::Segment(_) | WalFile::Partial(_));
-        if !is_segment || timeline == TimelineId::FIRST || *self.history.lock() == Some(timeline) {
+        if timeline == TimelineId::FIRST || *self.history.lock() == Some(timeline) {
             return Ok(());
         }
         match self.keep_one(Arc::clone(files), WalFile::History(timeline)).await {
@@ -135,7 +157,10 @@ impl Archive {
                     "the server has no history of its timeline, and recoveries need it; if there is one somewhere, push it"
                 );
             }
-            kept => kept?,
+            kept => {
+                kept?;
+                tokio::spawn(Arc::clone(self).backfill(files.place.clone(), timeline));
+            }
         }
         // Only the newest: servers do not go back, and what is forgotten is only looked for again.
         *self.history.lock() = Some(timeline);
@@ -144,10 +169,7 @@ impl Archive {
 
     async fn keep_one(self: &Arc<Self>, files: Arc<ClusterFiles>, name: WalFile) -> Result<()> {
         let wanted = one(&files, name).await?;
-        *self.seen.lock() = Some(Seen {
-            place: files.place.clone(),
-            size: files.size,
-        });
+        *self.place.lock() = Some(files.place.clone());
         if self.was_ahead(&wanted) {
             return Ok(());
         }
@@ -339,7 +361,7 @@ impl Archive {
                 "kept" | "there" => {
                     ahead.insert(file.name, file.stamp());
                 }
-                _ if *at == 0 => first = Err(divergent(file.name)),
+                _ if *at == 0 => first = Err(divergent(&self.source, file.name)),
                 // Its own turn tells.
                 _ => {}
             }
@@ -358,17 +380,39 @@ impl Archive {
     }
 }
 
+/// Asks the controllers about a source, once and briefly.
+pub(super) async fn find_source(
+    state: &State,
+    tls: &ClientTls,
+    source: &SourceRef,
+) -> Result<FindJournalResponse> {
+    let asked = async {
+        let connection = connect(&state.addresses, tls, &ConnectOptions::default()).await?;
+        let request = FindJournalRequest {
+            source: Some(wire(source)),
+            ..FindJournalRequest::default()
+        };
+        Ok(data_client(connection)
+            .find_journal(request)
+            .await
+            .map_err(Fault::from)?
+            .into_inner())
+    };
+    let answer = tokio::time::timeout(QUESTION_TIMEOUT, asked).await;
+    answer.unwrap_or_else(|_| Err(Fault::new(ErrorKind::Timeout, "no controller answers").into()))
+}
+
 /// Whether another session could do what this one cannot.
 fn is_over(error: &AgentError) -> bool {
     matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Interrupted)
 }
 
-fn divergent(name: WalFile) -> AgentError {
+fn divergent(source: &SourceRef, name: WalFile) -> AgentError {
     AgentError::Server {
         action: "archive WAL",
         message: format!(
-            "{name} is kept already with another content, which stays; two servers must not archive into one source. What was \
-             handed in now is kept beside it; see: holdfastctl get journal"
+            "{name} is kept already with another content, which stays; this server was set back, or a copy of it archived \
+             too. If this is the right server, stop any other and run `holdfastctl journal reset {source}`"
         ),
         kind: ErrorKind::Conflict,
     }

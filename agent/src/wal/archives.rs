@@ -1,7 +1,7 @@
 //! The archives of all sources of this agent: made when they are first needed, watched as long as the agent runs.
 
 use super::{
-    archive::{Archive, Spooling},
+    archive::{Archive, Spooling, find_source},
     queue::{Alert, Gauges, Waiting},
     sealing::Sealing,
     spool::Spool,
@@ -10,7 +10,7 @@ use super::{
 use crate::{
     config::Config,
     error::{AgentError, Result},
-    postgres::section_of,
+    postgres::archiving_section,
     state::{State, source_called},
 };
 use holdfast_core::SourceRef;
@@ -25,6 +25,8 @@ use tokio_util::sync::CancellationToken;
 const SPOOLS: &str = "spool";
 /// How often it is looked at what waits.
 const WATCH_EVERY: Duration = Duration::from_secs(5);
+/// How often servers are asked whether they archive.
+const PROBE_EVERY: Duration = Duration::from_secs(60);
 /// How often the same is said again in the log.
 const SAID_EVERY: Duration = Duration::from_secs(60);
 
@@ -125,6 +127,7 @@ impl Archives {
                 mark: archive
                     .mark()
                     .map_or_else(Default::default, |mark| mark.to_vec().into()),
+                ..archive.server_report()
             }
         });
         QueueReport {
@@ -151,13 +154,44 @@ impl Archives {
         }
     }
 
+    /// Learns from the controllers which section a source has, unless that is known. Without an answer its name decides.
+    pub(super) async fn learn_section(&self, source: &SourceRef) {
+        let Inner { state, tls, .. } = &*self.inner;
+        if state.servers.get(source).is_none()
+            && source.agent == state.membership.name
+            && let Ok(found) = find_source(state, tls, source).await
+        {
+            state
+                .servers
+                .update(source, |record| record.section = found.cluster.parse().ok());
+        }
+    }
+
+    /// Asks the servers of all known sources for their state.
+    async fn probe(&self) {
+        let Inner { state, config, .. } = &*self.inner;
+        for source in state.servers.sources() {
+            let Some((_, section)) = archiving_section(config, state, &source) else {
+                continue;
+            };
+            match self.archive(&source) {
+                Ok(archive) => archive.probe(section).await,
+                Err(error) => tracing::warn!(%error, %source, "its archiving cannot be watched"),
+            }
+        }
+    }
+
     /// Looks at what waits, until the agent ends.
     async fn watch(self) {
         let (mut said, mut told) = (Said::new(), None);
         let mut tick = tokio::time::interval(WATCH_EVERY);
+        let mut probes = tokio::time::interval(PROBE_EVERY);
+        probes.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = self.inner.stop.cancelled() => return,
+                () = self.inner.state.servers.refresh.notified() => self.probe().await,
+                _ = probes.tick() => self.probe().await,
                 _ = tick.tick() => {}
             }
             for archive in self.all() {
@@ -238,7 +272,7 @@ impl Inner {
             level: pipeline.levels().segments,
             workers: pipeline.workers(),
         };
-        let section = section_of(&self.config, &self.state.membership.name, source);
+        let section = archiving_section(&self.config, &self.state, source);
         let limit = section
             .and_then(|(_, section)| section.spool)
             .map_or(0, |size| size.0);

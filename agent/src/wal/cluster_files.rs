@@ -6,10 +6,10 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_postgres::{
-    CONTROL_FILE_LEN, Cluster, ControlFile, Lsn, PgError, Segment, SegmentSize, TimelineHistory, TimelineId,
-    WAL_HEADER_LEN, WalFile, WalHeader,
+    CONTROL_FILE_LEN, Cluster, ControlFile, Lsn, MinimalWalScan, PAGE_LEN, PgError, Segment, SegmentSize,
+    TimelineHistory, TimelineId, WAL_HEADER_LEN, WalFile, WalHeader,
 };
-use rustix::fs::OFlags;
+use rustix::fs::{AtFlags, OFlags};
 use std::{
     collections::BTreeSet,
     fs::File,
@@ -31,6 +31,29 @@ const TRIES: usize = 20;
 /// Between them.
 const PAUSE: Duration = Duration::from_millis(20);
 
+/// Longest `postmaster.pid` that is read.
+const PID_FILE_MAX: u64 = 8192;
+/// Most segments from before a promotion that are looked for in the journal: the newest.
+const INHERITED_MAX: usize = 65_536;
+
+/// What `postmaster.pid` says; the default where there is none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Postmaster {
+    pid: u32,
+    started_at: u64,
+    pub is_stopping: bool,
+}
+
+/// The files that a server has ready for its archive.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Ready {
+    pub files: u64,
+    /// As if all were segments.
+    pub bytes: u64,
+    /// How long the first one has waited.
+    pub age: Duration,
+}
+
 /// The data directory that a client named, and its WAL.
 pub(super) struct ClusterFiles {
     /// The cluster.
@@ -39,6 +62,8 @@ pub(super) struct ClusterFiles {
     pub size: SegmentSize,
     /// Where the data directory is, as the client said, and whose client that was.
     pub place: (PathBuf, u32),
+    /// The server that runs on it.
+    pub postmaster: Postmaster,
     wal: OwnedFd,
     wal_path: PathBuf,
     /// Files must belong to this user: nobody has the agent read what it may not read itself.
@@ -114,6 +139,7 @@ impl ClusterFiles {
             },
             size: control.wal_segment_size,
             place,
+            postmaster: postmaster(&data_dir).unwrap_or_default(),
             wal,
             wal_path,
             owner: (uid != 0).then_some(uid),
@@ -224,13 +250,10 @@ impl ClusterFiles {
         for entry in rustix::fs::Dir::read_from(&self.wal).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             let name = entry.file_name().to_str().unwrap_or_default();
-            let Ok(name @ WalFile::History(timeline)) = WalFile::parse(name, self.size) else {
+            let Ok(WalFile::History(timeline)) = WalFile::parse(name, self.size) else {
                 continue;
             };
-            let found = self
-                .candidate(name)
-                .and_then(|file| self.history(timeline, &file));
-            let history = match found {
+            let history = match self.history_of(timeline) {
                 Err(error) if error.kind() == ErrorKind::Io => return Err(error),
                 // What is no history says nothing.
                 Err(_) => continue,
@@ -245,15 +268,71 @@ impl ClusterFiles {
         Ok(left)
     }
 
-    /// How many files the server has ready for its archive.
-    pub fn ready_count(&self) -> u64 {
-        let Ok(dir) = open_beneath(&self.wal, Path::new(STATUS), OFlags::RDONLY | OFlags::DIRECTORY) else {
-            return 0;
+    /// The server's history of a timeline.
+    pub fn history_of(&self, timeline: TimelineId) -> Result<TimelineHistory> {
+        self.history(timeline, &self.candidate(WalFile::History(timeline))?)
+    }
+
+    /// Segments of earlier timelines that the server has replayed to their end, oldest first.
+    pub fn inherited(&self, history: &TimelineHistory) -> Result<Vec<WalFile>> {
+        let failed = |error| AgentError::io("list", &self.wal_path)(error);
+        let is_inherited = |segment: &Segment| {
+            segment.timeline() < history.timeline()
+                && segment
+                    .end()
+                    .is_some_and(|end| history.holds_until(segment.timeline(), end))
         };
+        let mut found = BTreeSet::new();
+        for entry in rustix::fs::Dir::read_from(&self.wal).map_err(failed)? {
+            let entry = entry.map_err(failed)?;
+            let name = entry.file_name().to_str().unwrap_or_default();
+            found.extend(Segment::parse(name, self.size).ok().filter(is_inherited));
+            if found.len() > INHERITED_MAX {
+                found.pop_first();
+            }
+        }
+        Ok(found.into_iter().map(WalFile::Segment).collect())
+    }
+
+    /// Whether `wal_level` becomes minimal in a segment, or only on its first page.
+    pub fn becomes_minimal(&self, segment: Segment, is_whole: bool) -> Result<bool> {
+        let candidate = self.candidate(WalFile::Segment(segment))?;
+        let shown = self.wal_path.join(segment.to_string());
+        let (mut scan, mut page) = (MinimalWalScan::default(), [0; PAGE_LEN]);
+        for offset in (0..candidate.len).step_by(PAGE_LEN) {
+            candidate
+                .file
+                .read_exact_at(&mut page, offset)
+                .map_err(AgentError::io("read", &shown))?;
+            if !scan.page(&page, segment.start().0 + offset) || !is_whole {
+                break;
+            }
+        }
+        Ok(scan.is_found())
+    }
+
+    /// How many files the server has ready for its archive, and since when.
+    pub fn ready_summary(&self) -> Ready {
+        let Ok(dir) = open_beneath(&self.wal, Path::new(STATUS), OFlags::RDONLY | OFlags::DIRECTORY) else {
+            return Ready::default();
+        };
+        let mut files = 0_u64;
         let entries = rustix::fs::Dir::read_from(&dir).into_iter().flatten().flatten();
-        let is_ready =
-            |entry: &rustix::fs::DirEntry| entry.file_name().to_bytes().ends_with(READY.as_bytes());
-        entries.filter(is_ready).count() as u64
+        let ready = entries.filter(|entry| entry.file_name().to_bytes().ends_with(READY.as_bytes()));
+        // Names rise with time.
+        let first = ready
+            .inspect(|_| files += 1)
+            .min_by(|one, other| one.file_name().cmp(other.file_name()));
+        let age = first.and_then(|first| {
+            let stat = rustix::fs::statat(&dir, first.file_name(), AtFlags::SYMLINK_NOFOLLOW).ok()?;
+            let now = holdfast_core::now().duration_since(std::time::UNIX_EPOCH).ok()?;
+            now.checked_sub(Duration::from_secs(stat.st_mtime.try_into().ok()?))
+        });
+        Ready {
+            files,
+            bytes: files.saturating_mul(u64::from(self.size.bytes())),
+            age: age.unwrap_or_default(),
+        }
     }
 
     /// What the server has ready beside that file, in the order in which it archives: at most `most`, histories first.
@@ -281,6 +360,27 @@ impl ClusterFiles {
             .filter_map(|(_, name)| WalFile::parse(&name, self.size).ok());
         names.filter(|name| *name != but).take(most).collect()
     }
+}
+
+fn postmaster(data: &OwnedFd) -> Option<Postmaster> {
+    let file = File::from(
+        open_beneath(
+            data,
+            Path::new("postmaster.pid"),
+            OFlags::RDONLY | OFlags::NONBLOCK,
+        )
+        .ok()?,
+    );
+    file.metadata().ok().filter(std::fs::Metadata::is_file)?;
+    let mut bytes = Vec::new();
+    file.take(PID_FILE_MAX).read_to_end(&mut bytes).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
+    let lines: Vec<&str> = text.lines().collect();
+    Some(Postmaster {
+        pid: lines.first()?.parse().ok()?,
+        started_at: lines.get(2)?.parse().ok()?,
+        is_stopping: lines.get(7) == Some(&"stopping"),
+    })
 }
 
 fn control_file(data: &OwnedFd, shown: &Path) -> Result<ControlFile> {

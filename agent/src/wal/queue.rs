@@ -11,6 +11,8 @@ const FULL_ONE_IN: u64 = 2;
 const OLD: Duration = Duration::from_secs(120);
 /// So many files that the server has ready are told of: 1 GiB of WAL, with the usual segments.
 const READY_MANY: u64 = 64;
+/// A file that the server has ready for longer is told of: archiving stands still.
+const READY_OLD: Duration = Duration::from_secs(15 * 60);
 
 /// What waits of one source.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,6 +25,8 @@ pub(super) struct Waiting {
     pub ready_files: u64,
     /// Their bytes, reckoned as if they were segments.
     pub ready_bytes: u64,
+    /// How long the first of them has waited.
+    pub ready_age: Duration,
     /// Why nothing gets to the controllers, if so.
     pub trouble: Option<String>,
 }
@@ -76,13 +80,19 @@ impl Waiting {
                 format!("WAL waits in the agent's spool for {minutes} minutes{why}"),
             );
         }
-        if self.ready_files >= READY_MANY {
+        if self.ready_files >= READY_MANY || self.ready_age > READY_OLD {
             alert(
                 "ready",
                 format!(
-                    "{} files of WAL ({} MiB) wait at the server to be archived{why}",
+                    "{} files of WAL ({} MiB) wait at the server to be archived, the first for {} minutes{}",
                     self.ready_files,
-                    self.ready_bytes >> 20
+                    self.ready_bytes >> 20,
+                    self.ready_age.as_secs() / 60,
+                    if why.is_empty() {
+                        "; `holdfastctl check` of this source says why"
+                    } else {
+                        &why
+                    }
                 ),
             );
         }
@@ -102,6 +112,7 @@ pub(super) struct Gauges {
     aside: Family<Labels, Gauge>,
     ready: Family<Labels, Gauge>,
     ready_bytes: Family<Labels, Gauge>,
+    ready_oldest: Family<Labels, Gauge>,
 }
 
 impl Gauges {
@@ -138,6 +149,11 @@ impl Gauges {
                 "Bytes that the server has ready for its archive",
                 &this.ready_bytes,
             );
+            add(
+                "agent_wal_ready_oldest_seconds",
+                "How long the first file that the server has ready has waited",
+                &this.ready_oldest,
+            );
         });
         this
     }
@@ -155,6 +171,7 @@ impl Gauges {
         set(&self.oldest, waiting.fill.oldest_ms / 1000);
         set(&self.aside, waiting.fill.aside);
         set(&self.ready, waiting.ready_files);
+        set(&self.ready_oldest, waiting.ready_age.as_secs());
         set(&self.ready_bytes, waiting.ready_bytes);
     }
 }
@@ -180,6 +197,12 @@ mod tests {
         };
         waiting.ready_files = READY_MANY - 1;
         assert!(kinds(&waiting).is_empty());
+        let stalled = Waiting {
+            ready_files: 1,
+            ready_age: 2 * READY_OLD,
+            ..Waiting::default()
+        };
+        assert_eq!(kinds(&stalled), ["ready"]);
         waiting.fill.bytes = 51;
         assert_eq!(kinds(&waiting), ["full"]);
         waiting.fill.oldest_ms = 300_000;

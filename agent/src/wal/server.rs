@@ -12,7 +12,7 @@ use super::{
 use crate::{
     config::Config,
     error::{AgentError, Result},
-    postgres::{not_a_member, section_of},
+    postgres::{archiving_section, not_a_member, section_of},
     state::State,
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name, NameError, SourceRef};
@@ -235,7 +235,8 @@ impl Service {
     async fn push(&self, caller: u32, source: &str, data: PathBuf, path: PathBuf) -> Result<()> {
         let source = self.source(source)?;
         let own = &self.state.membership.name;
-        let section = section_of(&self.config, own, &source).ok_or_else(|| {
+        self.archives.learn_section(&source).await;
+        let section = archiving_section(&self.config, &self.state, &source).ok_or_else(|| {
             if source.agent != *own {
                 return not_a_member(&source);
             }
@@ -256,7 +257,11 @@ impl Service {
         let (files, name) = opened
             .await
             .map_err(|error| AgentError::Internal(error.to_string()))??;
-        self.archives.archive(&source)?.keep(files, name).await?;
+        let archive = self.archives.archive(&source)?;
+        archive.admit(section, &files).await?;
+        archive.keep(files, name).await?;
+        // It is watched from now on.
+        self.state.servers.update(&source, |_| {});
         tracing::debug!(%source, file = %name, "WAL kept");
         Ok(())
     }
@@ -264,7 +269,14 @@ impl Service {
     async fn fetch(&self, source: &str, wanted: Wanted<'_>) -> Result<Found> {
         let source = self.source(source)?;
         let (name, caller) = (wanted.name, wanted.caller);
-        caller::check_fetch(caller, &self.config, &self.state.membership.name, &source)?;
+        let own = &self.state.membership.name;
+        // What `agent.toml` says of a source holds, whichever section the controllers name.
+        match archiving_section(&self.config, &self.state, &source)
+            .filter(|_| section_of(&self.config, own, &source).is_none())
+        {
+            Some((name, section)) => caller::check(caller, section, name.as_str())?,
+            None => caller::check_fetch(caller, &self.config, own, &source)?,
+        }
         // In this order: what is in the spool no more, the controllers hold.
         let spooled = match self.archives.existing(&source) {
             Some(archive) => archive.fetch_spooled(name).await,

@@ -1,8 +1,8 @@
 //! `global/pg_control`: what a cluster is, and how far its files have come.
 //!
 //! Offsets are those of 64-bit little-endian servers. Sources: the fields that `pg_controldata` and the functions
-//! `pg_control_*` show, found again in files of servers of all known versions (`tests/golden`). From 13 to 17 no field
-//! moved: what 17 added lies where 13 had padding.
+//! `pg_control_*` show, found again in files of servers of all known versions (`tests/golden`). They are written as in 13;
+//! `version.rs` says which have moved since.
 
 use crate::{
     error::{PgError, malformed},
@@ -15,8 +15,6 @@ use std::fmt;
 
 /// Length of the file in bytes, in every version.
 pub const CONTROL_FILE_LEN: usize = 8192;
-/// Where the checksum stands, over all before it.
-const CRC_AT: usize = 288;
 /// A floating-point number whose bytes show that both sides mean the same by them.
 const FLOAT_FORMAT: f64 = 1_234_567.0;
 const WHAT: &str = "pg_control";
@@ -179,11 +177,13 @@ impl ControlFile {
             return Err(malformed(WHAT, "it holds nothing but zeros"));
         }
         let fields = Fields::new(WHAT, bytes);
-        // The version first: where the checksum stands could depend on it.
+        // The version first: where the checksum stands depends on it.
         let version = PgVersion::from_control(fields.u32(8)?, fields.u32(12)?)?;
+        let layout = version.control_layout();
+        let shift = layout.shift;
         let (stored, computed) = (
-            fields.u32(CRC_AT)?,
-            crc32c::crc32c(bytes.get(..CRC_AT).unwrap_or_default()),
+            fields.u32(layout.crc)?,
+            crc32c::crc32c(bytes.get(..layout.crc).unwrap_or_default()),
         );
         if stored != computed {
             return Err(PgError::ChecksumWrong {
@@ -192,41 +192,41 @@ impl ControlFile {
                 computed,
             });
         }
-        check_platform(&fields)?;
+        check_platform(&fields, shift)?;
         Ok(Self {
             system_id: SystemId(fields.u64(0)?),
             version,
             state: state(&fields)?,
             written_unix_secs: fields.i64(24)?,
-            checkpoint: checkpoint(&fields)?,
-            unlogged_lsn: Lsn(fields.u64(128)?),
+            checkpoint: checkpoint(&fields, shift)?,
+            unlogged_lsn: Lsn(fields.u64(128 + shift)?),
             recovery: RecoveryBounds {
-                min_lsn: Lsn(fields.u64(136)?),
-                min_timeline: TimelineId::new(fields.u32(144)?),
-                backup_start: Lsn(fields.u64(152)?),
-                backup_end: Lsn(fields.u64(160)?),
-                backup_end_required: fields.flag(168)?,
+                min_lsn: Lsn(fields.u64(136 + shift)?),
+                min_timeline: TimelineId::new(fields.u32(144 + shift)?),
+                backup_start: Lsn(fields.u64(152 + shift)?),
+                backup_end: Lsn(fields.u64(160 + shift)?),
+                backup_end_required: fields.flag(168 + shift)?,
             },
-            wal_level: match fields.u32(172)? {
+            wal_level: match fields.u32(172 + shift)? {
                 0 => WalLevel::Minimal,
                 1 => WalLevel::Replica,
                 2 => WalLevel::Logical,
                 _ => return Err(fields.bad("its wal_level is none of three")),
             },
-            wal_log_hints: fields.flag(176)?,
+            wal_log_hints: fields.flag(176 + shift)?,
             limits: StandbyLimits {
-                max_connections: fields.count(180)?,
-                max_worker_processes: fields.count(184)?,
-                max_wal_senders: fields.count(188)?,
-                max_prepared_transactions: fields.count(192)?,
-                max_locks_per_transaction: fields.count(196)?,
+                max_connections: fields.count(180 + shift)?,
+                max_worker_processes: fields.count(184 + shift)?,
+                max_wal_senders: fields.count(188 + shift)?,
+                max_prepared_transactions: fields.count(192 + shift)?,
+                max_locks_per_transaction: fields.count(196 + shift)?,
             },
-            track_commit_timestamp: fields.flag(200)?,
-            block_len: block_len(&fields, 216, 1 << 15)?,
-            blocks_per_file: fields.u32(220)?,
-            wal_block_len: block_len(&fields, 224, 1 << 16)?,
-            wal_segment_size: SegmentSize::new(u64::from(fields.u32(228)?))?,
-            data_checksums: match fields.u32(252)? {
+            track_commit_timestamp: fields.flag(200 + shift)?,
+            block_len: block_len(&fields, 216 + shift, 1 << 15)?,
+            blocks_per_file: fields.u32(220 + shift)?,
+            wal_block_len: block_len(&fields, layout.wal_block_len, 1 << 16)?,
+            wal_segment_size: SegmentSize::new(u64::from(fields.u32(layout.wal_block_len + 4)?))?,
+            data_checksums: match fields.u32(layout.data_checksums)? {
                 0 => false,
                 1 => true,
                 _ => return Err(fields.bad("its page checksums are of an unknown kind")),
@@ -236,8 +236,8 @@ impl ControlFile {
 }
 
 /// Servers of other platforms lay out their files otherwise; so would their `pg_control`, but its head might agree.
-fn check_platform(fields: &Fields<'_>) -> Result<(), PgError> {
-    if fields.u32(204)? == 8 && fields.u64(208)? == FLOAT_FORMAT.to_bits() {
+fn check_platform(fields: &Fields<'_>, shift: usize) -> Result<(), PgError> {
+    if fields.u32(204 + shift)? == 8 && fields.u64(208 + shift)? == FLOAT_FORMAT.to_bits() {
         Ok(())
     } else {
         Err(fields.bad("it comes from another kind of machine"))
@@ -252,7 +252,7 @@ fn state(fields: &Fields<'_>) -> Result<DbState, PgError> {
         .ok_or_else(|| fields.bad("its state is none that servers write"))
 }
 
-fn checkpoint(fields: &Fields<'_>) -> Result<Checkpoint, PgError> {
+fn checkpoint(fields: &Fields<'_>, shift: usize) -> Result<Checkpoint, PgError> {
     let timeline =
         |at| TimelineId::new(fields.u32(at)?).ok_or_else(|| fields.bad("its checkpoint is on timeline 0"));
     Ok(Checkpoint {
@@ -261,8 +261,8 @@ fn checkpoint(fields: &Fields<'_>) -> Result<Checkpoint, PgError> {
         timeline: timeline(48)?,
         previous_timeline: timeline(52)?,
         full_page_writes: fields.flag(56)?,
-        next_xid: fields.u64(64)?,
-        unix_secs: fields.i64(104)?,
+        next_xid: fields.u64(64 + shift)?,
+        unix_secs: fields.i64(104 + shift)?,
     })
 }
 
@@ -280,6 +280,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
+
+    /// Where the checksum stands in 15.
+    const CRC_AT: usize = 288;
 
     /// What a server of that version wrote, and what it said of it through `pg_control_*()`.
     fn golden(version: PgVersion) -> (Vec<u8>, BTreeMap<&'static str, &'static str>) {
@@ -303,6 +306,14 @@ mod tests {
             PgVersion::V17 => (
                 include_bytes!("../tests/golden/pg_control-17.bin"),
                 include_str!("../tests/golden/pg_control-17.txt"),
+            ),
+            PgVersion::V18 => (
+                include_bytes!("../tests/golden/pg_control-18.bin"),
+                include_str!("../tests/golden/pg_control-18.txt"),
+            ),
+            PgVersion::V19 => (
+                include_bytes!("../tests/golden/pg_control-19.bin"),
+                include_str!("../tests/golden/pg_control-19.txt"),
             ),
         };
         let mut file = head.to_vec();
@@ -328,7 +339,11 @@ mod tests {
             let (file, said) = golden(version);
             let control = ControlFile::decode(&file).unwrap();
             let is = |key: &str, value: &dyn fmt::Display| {
-                assert_eq!(said[key], value.to_string(), "{version} {key}")
+                // 19 pads positions with zeros.
+                let said = said[key]
+                    .parse()
+                    .map_or(said[key].to_owned(), |lsn: Lsn| lsn.to_string());
+                assert_eq!(said, value.to_string(), "{version} {key}")
             };
             assert_eq!(control.version, version);
             is("system_identifier", &control.system_id);
@@ -407,7 +422,7 @@ mod tests {
     fn an_unknown_version_is_named() {
         for (control, catalog) in [
             (1201, 201_909_212),
-            (1800, 202_506_291),
+            (1800, 202_504_091),
             (1300, 202_406_171),
             (0x1405_0000, 0),
         ] {

@@ -40,7 +40,7 @@ pub enum PgError {
         why: &'static str,
     },
     /// Made by a server of a version whose formats are not known here.
-    #[error("{what} is of an unknown version ({found}): PostgreSQL 13 to 17 are known")]
+    #[error("{what} is of an unknown version ({found}): PostgreSQL 13 to 19 are known")]
     UnknownVersion {
         /// What was read.
         what: &'static str,

@@ -19,6 +19,9 @@ const EMPTY_DIRECTORIES: [&[u8]; 8] = [
     b"pg_stat_tmp",
 ];
 
+/// What a file system keeps at its top, readable by root only: no part of a cluster that has a disk of its own.
+pub const LOST_AND_FOUND: &[u8] = b"lost+found";
+
 /// At the top of the data directory: not kept.
 const OMITTED_AT_TOP: [&[u8]; 11] = [
     b"postgresql.auto.conf.tmp",
@@ -138,6 +141,9 @@ impl Layout {
             _ => return Treatment::Keep,
         };
         if OMITTED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || kind == EntryKind::Special {
+            return Treatment::Omit;
+        }
+        if name == LOST_AND_FOUND {
             return Treatment::Omit;
         }
         if self.is_database(place, directory)

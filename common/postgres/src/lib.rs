@@ -3,7 +3,7 @@
 //!
 //! Pure: no I/O, no network, no clock and no threads. Callers read files, ask servers and tell the time.
 //!
-//! Versions 13 to 17 differ in few numbers (`version.rs`). `pg_control` and the headers of WAL segments are tested
+//! Versions 13 to 19 differ in few numbers (`version.rs`). `pg_control` and the headers of WAL segments are tested
 //! with files that servers of these versions made (`tests/golden`). Layout, pages, labels, settings, commands and a
 //! recovery with all of these are tested with a running server, which is of version 15 (`tests/real_server`).
 //! Little-endian, 64-bit servers with pages of 8 KiB.
@@ -26,13 +26,16 @@ mod control_file;
 mod error;
 mod fields;
 mod gaps;
+mod generation;
 mod history;
 mod includes;
 mod last_part;
 mod layout;
 mod live_timeline;
 mod lsn;
+mod minimal_wal;
 mod page;
+mod recoverable;
 mod recovery;
 mod relation_file;
 mod restored_settings;
@@ -58,13 +61,16 @@ pub use control_file::{
 };
 pub use error::PgError;
 pub use gaps::{ArchivedSegments, Coverage, Need, Run, needed_segments};
+pub use generation::Generation;
 pub use history::{Branch, Leg, Switch, TimelineHistory};
 pub use includes::{ConfigFiles, ConfigSyntax, FlatConfig};
 pub use last_part::{LastPart, partial_end};
-pub use layout::{EntryKind, Layout, Place, Treatment};
+pub use layout::{EntryKind, LOST_AND_FOUND, Layout, Place, Treatment};
 pub use live_timeline::{KnownTimeline, LiveTimeline, RivalTimelines, TimelineActivity, live_timeline};
 pub use lsn::{Lsn, SystemId, TimelineId};
+pub use minimal_wal::MinimalWalScan;
 pub use page::{BadPage, PAGE_LEN, PageCheck, PageFault, page_checksum, page_lsn};
+pub use recoverable::{ArchiveState, ArchivedFile, BaseBackup, Limit, Recoverable, ServerState, recoverable};
 pub use recovery::{
     Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline, forget_recovery,
     is_recovery_setting, recovery_settings_in,

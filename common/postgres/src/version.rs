@@ -16,24 +16,65 @@ pub enum PgVersion {
     V16,
     /// PostgreSQL 17.
     V17,
+    /// PostgreSQL 18.
+    V18,
+    /// PostgreSQL 19.
+    V19,
 }
 
-/// (version, major number, version of pg_control, version of the catalogs, magic number of WAL pages)
+/// Offsets in `pg_control` that differ between versions.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ControlLayout {
+    /// Bytes by which the fields from the next transaction id to the pages per file have moved since 13.
+    pub(crate) shift: usize,
+    /// The length of a WAL page; the segment size follows it.
+    pub(crate) wal_block_len: usize,
+    /// Whether pages have checksums.
+    pub(crate) data_checksums: usize,
+    /// The checksum of everything before it.
+    pub(crate) crc: usize,
+}
+
+const SINCE_13: ControlLayout = ControlLayout {
+    shift: 0,
+    wal_block_len: 224,
+    data_checksums: 252,
+    crc: 288,
+};
+const SINCE_18: ControlLayout = ControlLayout { crc: 292, ..SINCE_13 };
+const SINCE_19: ControlLayout = ControlLayout {
+    shift: 8,
+    wal_block_len: 236,
+    data_checksums: 268,
+    crc: 308,
+};
+
+/// (version, major number, version of pg_control, version of the catalogs, magic number of WAL pages, layout of pg_control)
 ///
 /// Sources: `pg_controldata` and the first bytes of WAL segments of those servers (`tests/golden`).
-type Row = (PgVersion, u32, u32, u32, u16);
+type Row = (PgVersion, u32, u32, u32, u16, ControlLayout);
 
 const TABLE: &[Row] = &[
-    (PgVersion::V13, 13, 1300, 202_007_201, 0xd106),
-    (PgVersion::V14, 14, 1300, 202_107_181, 0xd10d),
-    (PgVersion::V15, 15, 1300, 202_209_061, 0xd110),
-    (PgVersion::V16, 16, 1300, 202_307_071, 0xd113),
-    (PgVersion::V17, 17, 1700, 202_406_281, 0xd116),
+    (PgVersion::V13, 13, 1300, 202_007_201, 0xd106, SINCE_13),
+    (PgVersion::V14, 14, 1300, 202_107_181, 0xd10d, SINCE_13),
+    (PgVersion::V15, 15, 1300, 202_209_061, 0xd110, SINCE_13),
+    (PgVersion::V16, 16, 1300, 202_307_071, 0xd113, SINCE_13),
+    (PgVersion::V17, 17, 1700, 202_406_281, 0xd116, SINCE_13),
+    (PgVersion::V18, 18, 1800, 202_506_291, 0xd118, SINCE_18),
+    (PgVersion::V19, 19, 1905, 202_610_061, 0xd122, SINCE_19),
 ];
 
 impl PgVersion {
     /// All of them, oldest first.
-    pub const ALL: [Self; 5] = [Self::V13, Self::V14, Self::V15, Self::V16, Self::V17];
+    pub const ALL: [Self; 7] = [
+        Self::V13,
+        Self::V14,
+        Self::V15,
+        Self::V16,
+        Self::V17,
+        Self::V18,
+        Self::V19,
+    ];
 
     fn row(self) -> &'static Row {
         // Every version has a row (tested below), in the order of their declaration.
@@ -85,10 +126,8 @@ impl PgVersion {
         format!("PG_{}_{}", self.major(), self.catalog_version())
     }
 
-    /// Whether everything in this crate was tried with a running server of this version.
-    #[must_use]
-    pub const fn is_tested(self) -> bool {
-        matches!(self, Self::V15)
+    pub(crate) fn control_layout(self) -> ControlLayout {
+        self.row().5
     }
 
     /// The version of that `server_version_num`: major × 10000 + minor.
@@ -172,12 +211,12 @@ mod tests {
     #[test]
     fn other_versions_and_pre_releases_are_refused() {
         assert!(PgVersion::from_server_version_num(120_022).is_err());
-        assert!(PgVersion::from_server_version_num(180_000).is_err());
+        assert!(PgVersion::from_server_version_num(200_000).is_err());
         // 9.6 numbered otherwise.
         assert!(PgVersion::from_server_version_num(90_624).is_err());
         // A beta of 17 had the control version of 16.
         assert!(PgVersion::from_control(1300, 202_406_171).is_err());
-        assert!(PgVersion::from_wal_magic(0xd118).is_err());
+        assert!(PgVersion::from_wal_magic(0xd117).is_err());
         for file in [
             &b""[..],
             b"\n",

@@ -158,7 +158,7 @@ mod tests {
     use proptest::prelude::*;
 
     /// The head of a segment that a server of each version archived; its name and size.
-    const GOLDEN: [(PgVersion, &[u8], &str, u64); 5] = [
+    const GOLDEN: [(PgVersion, &[u8], &str, u64); 7] = [
         (
             PgVersion::V13,
             include_bytes!("../tests/golden/wal-13-00000001000000000000000A.bin"),
@@ -188,6 +188,18 @@ mod tests {
             include_bytes!("../tests/golden/wal-17-000000010000000000000002.bin"),
             "000000010000000000000002",
             8 << 20,
+        ),
+        (
+            PgVersion::V18,
+            include_bytes!("../tests/golden/wal-18-000000010000000000000002.bin"),
+            "000000010000000000000002",
+            16 << 20,
+        ),
+        (
+            PgVersion::V19,
+            include_bytes!("../tests/golden/wal-19-000000010000000000000002.bin"),
+            "000000010000000000000002",
+            16 << 20,
         ),
     ];
 

@@ -59,8 +59,8 @@ pub use space::Lack;
 pub use timelines::followed;
 
 pub use holdfast_postgres::{
-    Lsn, Recovery, RecoveryMode, RecoveryTarget, Segment, TargetAction, TargetTimeline, TimelineContents,
-    TimelineHistory, TimelineId, contents,
+    Generation, Lsn, Recovery, RecoveryMode, RecoveryTarget, Segment, TargetAction, TargetTimeline,
+    TimelineContents, TimelineHistory, TimelineId, contents,
 };
 
 use crate::{AllowedTargets, RestoreOptions, Result, Snapshot, verify::CancelOnDrop};

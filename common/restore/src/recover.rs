@@ -11,7 +11,7 @@ mod takeover;
 pub use gaps::Gaps;
 pub use refused::{Cause, Refused};
 
-use crate::{ChunkReader, Journal, JournalFile, JournalRoots, RestoreError, Result, Snapshot, StoreSource};
+use crate::{Journal, JournalFile, JournalRoots, RestoreError, Result, Snapshot, StoreSource};
 use async_trait::async_trait;
 use holdfast_core::{
     Name, SnapshotId, SourceRef, UnixMillis, VaultId,
@@ -21,6 +21,7 @@ use holdfast_net::{
     kit::RecoveryKit,
     sealed::{self, SealedKind},
 };
+use holdfast_postgres::Generation;
 use holdfast_repo::{EntryKind, Root, VaultKeys};
 use holdfast_store::{Area, Listed, ObjectKind, ObjectName, Store};
 use inventory::Inventory;
@@ -164,14 +165,18 @@ impl Recovery {
         Ok(Snapshot::new(root.clone(), Arc::new(source), Arc::clone(keys)))
     }
 
-    /// What the store holds of a source's journal, for restores of a snapshot that `reader` reads. Of a name that came twice the
+    /// What the store holds of the journal that a snapshot recovers through. Of a name that came twice the
     /// first content counts, as in the catalog.
     #[must_use]
-    pub fn journal(&self, source: &SourceRef, reader: ChunkReader) -> Journal {
+    pub fn journal(&self, snapshot: &Snapshot) -> Journal {
+        let (source, reader) = (&snapshot.root().clear.source, snapshot.reader().clone());
+        let generation = Generation::of_snapshot(snapshot.root().clear.sequence);
         let mut pages: Vec<&Root> = self
             .pages
             .values()
-            .filter(|page| page.clear.source == *source)
+            .filter(|page| {
+                page.clear.source == *source && Generation::of_page(page.clear.sequence) == generation
+            })
             .collect();
         pages.sort_by_key(|page| page.clear.sequence);
         let mut files = BTreeMap::new();

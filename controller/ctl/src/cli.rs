@@ -336,6 +336,16 @@ pub(crate) enum BackupCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum JournalCommand {
+    /// Begin a source's WAL archive anew and take a backup, after its server was set back or replaced. Deletes nothing.
+    Reset {
+        /// Source, for example db1/main.
+        source: SourceRef,
+        /// Take no backup now; nothing new can be recovered until one is taken.
+        #[arg(long)]
+        no_backup: bool,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// Say that a lost agent's spool will never be sent: nothing waits for it any more, unless it turns up again.
     GiveUp {
         /// Source, for example db1/main.

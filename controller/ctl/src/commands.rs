@@ -194,6 +194,11 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Retention(RetentionCommand::Accept { source, output }) => {
             retention::accept(&connect(config_dir).await?, &source, output.output).await
         }
+        Command::Journal(JournalCommand::Reset {
+            source,
+            no_backup,
+            output,
+        }) => journal::reset(&connect(config_dir).await?, source, !no_backup, output.output).await,
         Command::Journal(JournalCommand::GiveUp {
             source,
             agent,

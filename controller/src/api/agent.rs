@@ -416,10 +416,20 @@ impl Agents {
     }
 }
 
+/// Longest timeline history in a report, in bytes: about 700 promotions.
+const HISTORY_MAX: usize = 16 << 10;
+
 /// What of a report is kept: agents may say anything.
 fn bounded(mut report: v1::QueueReport) -> v1::QueueReport {
     report.queues.truncate(QUEUES_MAX);
     for queue in &mut report.queues {
+        let last_archived = queue.primary.as_mut().map(|primary| &mut primary.last_archived);
+        for name in last_archived.into_iter().chain([&mut queue.minimal_in]) {
+            *name = name.chars().take(limits::JOURNAL_NAME_MAX).collect();
+        }
+        if queue.history.len() > HISTORY_MAX {
+            (queue.timeline, queue.history) = (0, String::new());
+        }
         queue.alerts.truncate(ALERTS_MAX);
         for alert in &mut queue.alerts {
             *alert = alert.chars().take(TEXT_MAX).collect();

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod jobs;
+mod journals;
 mod lists;
 mod policies;
 mod renewal;
@@ -421,6 +422,7 @@ control_service! {
     list_snapshots: ListSnapshotsRequest -> ListSnapshotsResponse;
     list_jobs: ListRequest -> ListJobsResponse;
     list_journal: ListJournalRequest -> ListJournalResponse;
+    reset_journal: ResetJournalRequest -> ResetJournalResponse;
     give_up_tail: GiveUpTailRequest -> GiveUpTailResponse;
     list_audit: ListRequest -> ListAuditResponse;
     list_members: ListRequest -> ListMembersResponse;

@@ -15,6 +15,7 @@ mod history;
 mod identity;
 mod jobs;
 mod journal;
+mod journal_reset;
 mod policies;
 mod prune;
 mod requests;
@@ -205,9 +206,10 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         } => snapshots::delete_by_policy(cx, source, snapshots, history, *undo_ms),
         Command::PruneJournal {
             source,
+            generation,
             files,
             history,
-        } => prune::files(cx, source, files, history),
+        } => prune::files(cx, source, *generation, files, history),
         Command::ForgetPages { fence, pages } => prune::pages(cx, *fence, pages),
         Command::RootsRemoved { roots } => prune::roots_removed(cx, roots),
         Command::HoldSnapshot {
@@ -333,6 +335,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
                 tails::close(cx, source, mark)
             }
         }
+        Command::ResetJournal { source } => journal_reset::reset(cx, source),
         Command::GiveUpTails { source, agent, marks } => tails::give_up(cx, source, agent, marks),
         Command::TakeOverSource {
             agent,

@@ -9,6 +9,7 @@ use holdfast_core::{
     ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
     UnixMillis, VaultId,
 };
+use holdfast_postgres::Generation;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -233,6 +234,8 @@ pub enum Command {
     /// Takes files out of a source's journal that its policy does not want any more. Refused as DeleteByPolicy is.
     PruneJournal {
         source: SourceRef,
+        #[serde(default, skip_serializing_if = "Generation::is_first")]
+        generation: Generation,
         files: Vec<String>,
         history: [u8; 32],
     },
@@ -352,6 +355,8 @@ pub enum Command {
         mark: [u8; 16],
         is_open: bool,
     },
+    /// Closes a source's journal and begins the next generation, whose number is the reply's count.
+    ResetJournal { source: SourceRef },
     /// An operator gives up an agent's spools, known by their marks, with what they held.
     GiveUpTails {
         source: SourceRef,

@@ -12,6 +12,7 @@
 use holdfast_core::{
     JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId,
 };
+use holdfast_postgres::Generation;
 
 /// A table: the first byte of its keys. Bytes below 0x10 belong to the store itself.
 pub type Table = u8;
@@ -47,6 +48,7 @@ pub const SNAPSHOT_BY_SOURCE: Table = 0x71;
 pub const JOURNAL_PAGE: Table = 0x72;
 pub const JOURNAL_FILE: Table = 0x73;
 pub const ROOT_GONE: Table = 0x74;
+pub const JOURNAL_CLOSED: Table = 0x78;
 pub const PACK: Table = 0x80;
 pub const PACK_PLACE: Table = 0x81;
 pub const PACK_DELETED: Table = 0x82;
@@ -203,15 +205,38 @@ pub fn root_gone(vault: VaultId, id: SnapshotId) -> Vec<u8> {
 
 /// Files of one source's journal by name: timelines and positions are in order as names are.
 #[must_use]
-pub fn journal_file_prefix(source: &SourceRef) -> Vec<u8> {
-    key(JOURNAL_FILE, &[source.to_string().as_bytes(), &[0]])
+pub fn journal_file_prefix(source: &SourceRef, generation: Generation) -> Vec<u8> {
+    journal_file(source, generation, "")
 }
 
 #[must_use]
-pub fn journal_file(source: &SourceRef, name: &str) -> Vec<u8> {
+pub fn journal_file(source: &SourceRef, generation: Generation, name: &str) -> Vec<u8> {
+    let source = source.to_string();
+    if generation.is_first() {
+        return key(JOURNAL_FILE, &[source.as_bytes(), &[0], name.as_bytes()]);
+    }
     key(
         JOURNAL_FILE,
-        &[source.to_string().as_bytes(), &[0], name.as_bytes()],
+        &[
+            source.as_bytes(),
+            &[1],
+            &generation.0.to_be_bytes(),
+            name.as_bytes(),
+        ],
+    )
+}
+
+/// Closed journals of one source, oldest first.
+#[must_use]
+pub fn journal_closed_prefix(source: &SourceRef) -> Vec<u8> {
+    key(JOURNAL_CLOSED, &[source.to_string().as_bytes(), &[0]])
+}
+
+#[must_use]
+pub fn journal_closed(source: &SourceRef, generation: Generation) -> Vec<u8> {
+    key(
+        JOURNAL_CLOSED,
+        &[source.to_string().as_bytes(), &[0], &generation.0.to_be_bytes()],
     )
 }
 

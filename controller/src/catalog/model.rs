@@ -13,7 +13,10 @@ mod test_restore;
 pub use cluster_restore::{
     ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, RestoredTablespace, StartedServer,
 };
-pub use journal::{Divergent, Journal, JournalFile, JournalOutcome, JournalPage, Tail, segment_of};
+pub use journal::{
+    ClosedJournal, Divergent, Journal, JournalFile, JournalOutcome, JournalPage, RefusedFile, Tail,
+    segment_of,
+};
 pub use packs::{ClockLeap, GcRun, Pack, Store};
 pub use plans::{PolicyChange, PolicyRecord, Retirement, Room, Scrub, SourcePlan, Told};
 pub use restore::{RestoreOptions, RestoreSpec};
@@ -25,6 +28,7 @@ pub use test_restore::{
 use holdfast_core::{
     ClusterId, ErrorKind, HostLimits, JobId, Name, SessionId, SnapshotId, SourceRef, UnixMillis, VaultId,
 };
+use holdfast_postgres::Generation;
 use serde::{Deserialize, Serialize};
 
 pub(super) fn is_zero(number: &u64) -> bool {
@@ -268,6 +272,12 @@ impl Source {
     pub fn agents(&self) -> impl Iterator<Item = &Name> {
         let members = self.postgres.iter().flat_map(|spec| &spec.members);
         std::iter::once(&self.source.agent).chain(members)
+    }
+
+    /// The generation of its journal, and of the snapshots that are taken now.
+    #[must_use]
+    pub fn generation(&self) -> Generation {
+        Generation::of_snapshot(self.next_sequence)
     }
 
     /// Whether an agent backs it up and archives into its journal.

@@ -4,14 +4,15 @@ use super::{
     keys,
     kv::{Read, decode},
     model::{
-        Admin, Agent, Audit, ClockLeap, GcRun, Job, JournalFile, JournalPage, Meta, Pack, PolicyRecord,
-        Retirement, Room, Scrub, Session, Snapshot, SnapshotState, Source, SourcePlan, Store, Token, Told,
-        Vault, VaultUse,
+        Admin, Agent, Audit, ClockLeap, ClosedJournal, GcRun, Job, JournalFile, JournalPage, Meta, Pack,
+        PolicyRecord, Retirement, Room, Scrub, Session, Snapshot, SnapshotState, Source, SourcePlan, Store,
+        Token, Told, Vault, VaultUse,
     },
     store::CatalogStore,
 };
 use crate::error::Result;
 use holdfast_core::{JobId, Name, PackId, SessionId, SnapshotId, SourceRef, UnixMillis, VaultId};
+use holdfast_postgres::Generation;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 
@@ -377,18 +378,29 @@ pub trait Queries: Read + Sized {
     }
 
     /// The file of that name in a source's journal.
-    fn journal_file(&self, source: &SourceRef, name: &str) -> Result<Option<JournalFile>> {
-        self.record(&keys::journal_file(source, name))
+    fn journal_file(
+        &self,
+        source: &SourceRef,
+        generation: Generation,
+        name: &str,
+    ) -> Result<Option<JournalFile>> {
+        self.record(&keys::journal_file(source, generation, name))
+    }
+
+    /// Journals of a source that resets have closed and that still have files, oldest first.
+    fn closed_journals(&self, source: &SourceRef) -> Result<Vec<ClosedJournal>> {
+        self.all(&keys::journal_closed_prefix(source))
     }
 
     /// Files of a source's journal by name.
     fn journal_files(
         &self,
         source: &SourceRef,
+        generation: Generation,
         after: Option<&[u8]>,
         limit: usize,
     ) -> Result<Page<JournalFile>> {
-        self.list(&keys::journal_file_prefix(source), after, limit)
+        self.list(&keys::journal_file_prefix(source, generation), after, limit)
     }
 
     /// A pack that is registered and not deleted.

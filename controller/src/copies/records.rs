@@ -75,11 +75,14 @@ impl CatalogCopy {
                 view.source_plan(source)?
                     .map(|plan| (source.clone(), plan.policy)),
             );
-            if journal.is_some() {
-                let mut pages = collect(
-                    |after| view.journal_files(source, after, LIST_PAGE),
-                    |file| file.page,
-                )?;
+            if let Some(current) = journal {
+                let (closed, mut pages) = (view.closed_journals(source)?, Vec::new());
+                for journal in closed.iter().map(|closed| &closed.journal).chain([current]) {
+                    pages.extend(collect(
+                        |after| view.journal_files(source, journal.generation(), after, LIST_PAGE),
+                        |file| file.page,
+                    )?);
+                }
                 pages.sort_unstable();
                 pages.dedup();
                 copy.pages.push((source.clone(), pages));

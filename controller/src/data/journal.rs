@@ -9,13 +9,14 @@ use crate::{
     api::wire::wire_postgres,
     catalog::{
         CatalogView, Command, NewFile, NewPage, Queries, Reply, keys,
-        model::{Journal, JournalFile, JournalOutcome, Session},
+        model::{Journal, JournalFile, JournalOutcome, Session, Source},
     },
     error::{Error, Result},
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, limits};
 use holdfast_net::trace::current_traceparent;
+use holdfast_postgres::Generation;
 use holdfast_proto::v1 as pb;
 use holdfast_repo::Root;
 use holdfast_store::ObjectName;
@@ -172,18 +173,23 @@ impl Data {
                 format!("at most {} names in one question", limits::JOURNAL_NAMES_ASKED),
             ));
         }
-        let view = self.readable(reader, &source).await?;
+        let (view, record) = self.readable(reader, &source).await?;
+        let generation = record.generation();
+        let cluster = record
+            .postgres
+            .map(|spec| spec.cluster.to_string())
+            .unwrap_or_default();
         let find = |view: &CatalogView| {
             let mut files = Vec::new();
             for name in &request.names {
-                files.extend(view.journal_file(&source, name)?.map(file_to_wire));
+                files.extend(view.journal_file(&source, generation, name)?.map(file_to_wire));
             }
             Ok::<_, Error>(files)
         };
         let files = find(&view)?;
         // Never as absent: a server that recovers would take that for the end of its WAL. Whoever asks without the tails archives, or
         // has accepted what is missing.
-        let journal = view.source(&source)?.and_then(|source| source.journal);
+        let journal = record.journal;
         let is_pruned = |name: &&String| {
             let is_here = files.iter().any(|file| file.name == **name);
             !is_here && request.with_tails && journal.as_ref().is_some_and(|journal| journal.is_pruned(name))
@@ -201,6 +207,7 @@ impl Data {
             return Ok(pb::FindJournalResponse {
                 files,
                 tails: Vec::new(),
+                cluster,
             });
         }
         // Looked at again after the agents were asked: what they say is gone from there has come here.
@@ -209,6 +216,7 @@ impl Data {
         Ok(pb::FindJournalResponse {
             files,
             tails: tails.into_iter().filter(|tail| tail.is_open).collect(),
+            cluster,
         })
     }
 
@@ -244,11 +252,16 @@ impl Data {
         reader: &access::Reader,
         request: pb::BrowseJournalRequest,
     ) -> Result<pb::BrowseJournalResponse> {
-        let pb::BrowseJournalRequest { source, after } = request;
+        let pb::BrowseJournalRequest {
+            source,
+            after,
+            generation,
+        } = request;
         let source = wire::source(source)?;
-        let view = self.readable(reader, &source).await?;
-        let after = (!after.is_empty()).then(|| keys::journal_file(&source, &after));
-        let page = view.journal_files(&source, after.as_deref(), limits::LIST_PAGE)?;
+        let (view, record) = self.readable(reader, &source).await?;
+        let generation = generation.map_or(record.generation(), Generation);
+        let after = (!after.is_empty()).then(|| keys::journal_file(&source, generation, &after));
+        let page = view.journal_files(&source, generation, after.as_deref(), limits::LIST_PAGE)?;
         Ok(pb::BrowseJournalResponse {
             more: page.next.is_some(),
             files: page.items.into_iter().map(file_to_wire).collect(),
@@ -256,7 +269,7 @@ impl Data {
     }
 
     /// The catalog of this moment, if the source is there and the reader's to read.
-    async fn readable(&self, reader: &access::Reader, source: &SourceRef) -> Result<CatalogView> {
+    async fn readable(&self, reader: &access::Reader, source: &SourceRef) -> Result<(CatalogView, Source)> {
         let view = self.parts.catalog.read().await?;
         let unknown = || Error::refused(ErrorKind::NotFound, format!("there is no source {source}"));
         let agent = match view.agent(&source.agent)? {
@@ -264,10 +277,11 @@ impl Data {
             None => view.deleted_agent(&source.agent)?.ok_or_else(unknown)?,
         };
         // To an agent, another vault's source is one that is not there.
-        if !reader.may_read(&view, agent.vault)? || view.source(source)?.is_none() {
+        if !reader.may_read(&view, agent.vault)? {
             return Err(unknown());
         }
-        Ok(view)
+        let record = view.source(source)?.ok_or_else(unknown)?;
+        Ok((view, record))
     }
 
     /// The root object of a page, if there is one of that id which the reader may see.
@@ -336,7 +350,7 @@ pub(crate) fn file_to_wire(file: JournalFile) -> pb::JournalFile {
 pub(crate) fn journal_to_wire(journal: &Journal) -> pb::Journal {
     let Journal {
         system_id,
-        next_page,
+        next_page: _,
         last_root: _,
         files,
         bytes,
@@ -347,10 +361,11 @@ pub(crate) fn journal_to_wire(journal: &Journal) -> pb::Journal {
         tails,
         more_sessions,
         pruned: _,
+        refused: _,
     } = journal.clone();
     pb::Journal {
         system_id,
-        pages: next_page - 1,
+        pages: journal.pages(),
         files,
         bytes,
         last_file,

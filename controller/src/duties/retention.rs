@@ -121,6 +121,7 @@ async fn prune(leading: &Leading, source: &Source, policy: &Compiled) -> Result<
     };
     let command = Command::PruneJournal {
         source: source.source.clone(),
+        generation: plan.generation,
         files: plan.files,
         history: plan.history,
     };

@@ -6,6 +6,7 @@ use crate::{
     error::Result,
 };
 use holdfast_core::{SnapshotId, SourceRef, limits};
+use holdfast_postgres::Generation;
 use std::collections::{HashMap, HashSet};
 
 /// Whoever appended a page may still ask what became of it.
@@ -19,8 +20,16 @@ impl Gc {
         loop {
             let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
             for source in page.items {
-                if source.journal.is_some_and(|journal| !journal.pruned.is_empty()) {
-                    let pages = pages_with_files(view, &source.source)?;
+                let current = source.generation();
+                if !current.is_first() || source.journal.is_some_and(|journal| !journal.pruned.is_empty()) {
+                    let mut pages = pages_with_files(view, &source.source, current)?;
+                    for closed in view.closed_journals(&source.source)? {
+                        pages.extend(pages_with_files(
+                            view,
+                            &source.source,
+                            closed.journal.generation(),
+                        )?);
+                    }
                     kept.insert(source.source, pages);
                 }
             }
@@ -58,11 +67,15 @@ impl Gc {
 }
 
 /// Pages that hold a file which the source's journal has.
-fn pages_with_files(view: &CatalogView, source: &SourceRef) -> Result<HashSet<SnapshotId>> {
+fn pages_with_files(
+    view: &CatalogView,
+    source: &SourceRef,
+    generation: Generation,
+) -> Result<HashSet<SnapshotId>> {
     let mut pages = HashSet::new();
     let mut after = None;
     loop {
-        let files = view.journal_files(source, after.as_deref(), limits::LIST_PAGE)?;
+        let files = view.journal_files(source, generation, after.as_deref(), limits::LIST_PAGE)?;
         for file in files.items {
             pages.insert(file.page);
             pages.extend(file.divergent.iter().map(|other| other.page));

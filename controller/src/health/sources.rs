@@ -42,6 +42,9 @@ impl Health {
                     now,
                 ));
                 if source.postgres.is_some() {
+                    report
+                        .recoverable
+                        .extend(self.recoverable(source, &mut report.concerns)?);
                     self.queues(source, &mut report.concerns);
                 }
                 for concern in &mut report.concerns[first..] {
@@ -237,14 +240,6 @@ fn backups(
         concerns.push(concern.helps(format!(
             "`holdfastctl verify {name} --test-restore --wait` says why"
         )));
-    }
-    let divergent = source.journal.as_ref().map_or(0, |journal| journal.divergent);
-    if divergent > 0 {
-        let text = format!(
-            "{divergent} files of WAL were handed in with another content than is kept; two servers may archive into it"
-        );
-        let concern = Concern::new(format!("divergent {name}"), name.to_string(), text).broken();
-        concerns.push(concern.helps(format!("see `get journal {name}`")));
     }
     Ok(())
 }

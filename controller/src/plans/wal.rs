@@ -10,6 +10,7 @@ use crate::{
     error::{Error, Result},
 };
 use holdfast_core::{SourceRef, limits};
+use holdfast_postgres::Generation;
 use std::{cmp::Ordering, collections::BTreeMap};
 
 /// What came within this time stays, whatever the snapshots say: a backup may run that needs it.
@@ -21,6 +22,8 @@ const POSITION_AT: usize = 8;
 
 /// Files of WAL that can go: as many as one entry takes.
 pub struct WalPlan {
+    /// The journal that has them.
+    pub generation: Generation,
     /// Their names.
     pub files: Vec<String>,
     /// The state that it was made from; see `Queries::history_hash`.
@@ -60,8 +63,22 @@ pub fn wal(view: &CatalogView, source: &Source, policy: &Compiled, now: Now) -> 
         window.saturating_add(RESTORE_MS).max(RECENT_MS)
     });
     let is_recent = |at: u64| now.date.saturating_sub(at) < recent;
+    for closed in view.closed_journals(name)? {
+        let generation = closed.journal.generation();
+        if !is_recent(closed.closed_at) && !is_needed(generation, &snapshots, window.unwrap_or(u64::MAX)) {
+            let files = view.journal_files(name, generation, None, GC_BATCH)?.items;
+            let files = files.into_iter().map(|file| file.name).collect();
+            return Ok(Some(WalPlan {
+                generation,
+                files,
+                history,
+            }));
+        }
+    }
+    let generation = source.generation();
+    snapshots.retain(|snapshot| Generation::of_snapshot(snapshot.sequence) == generation);
     let mut timelines: Timelines = BTreeMap::new();
-    each_file(view, name, |file| {
+    each_file(view, name, generation, |file| {
         if let Some((timeline, position)) = place(&file.name) {
             let known = timelines.entry(timeline.to_owned()).or_insert_with(|| Timeline {
                 begin: position.to_owned(),
@@ -81,23 +98,51 @@ pub fn wal(view: &CatalogView, source: &Source, policy: &Compiled, now: Now) -> 
         return Ok(None);
     }
     let mut files = Vec::new();
-    each_file(view, name, |file| {
+    each_file(view, name, generation, |file| {
         if !is_recent(file.at) && !needed.as_ref().is_some_and(|needed| needed.has(&file.name)) {
             files.push(file.name);
         }
         files.len() < GC_BATCH
     })?;
-    Ok(Some(WalPlan { files, history }))
+    Ok(Some(WalPlan {
+        generation,
+        files,
+        history,
+    }))
+}
+
+/// Whether a closed journal has a snapshot, and later generations do not cover the whole window yet.
+fn is_needed(closed: Generation, newest_first: &[Snapshot], window: u64) -> bool {
+    let generation = |snapshot: &Snapshot| Generation::of_snapshot(snapshot.sequence);
+    let mut later = newest_first
+        .iter()
+        .filter(|snapshot| is_good(snapshot) && generation(snapshot) > closed);
+    let is_covered = later
+        .next()
+        .is_some_and(|newest| later.any(|base| spans(base, newest, window)));
+    !is_covered && newest_first.iter().any(|snapshot| generation(snapshot) == closed)
+}
+
+fn is_good(snapshot: &Snapshot) -> bool {
+    snapshot.state == SnapshotState::Visible && !snapshot.partial
+}
+
+/// Whether the window fits between two snapshots, by both clocks.
+fn spans(base: &Snapshot, newest: &Snapshot, window: u64) -> bool {
+    let age = newest.finished_at.saturating_sub(base.finished_at);
+    let counted = newest.finished_counted.saturating_sub(base.finished_counted);
+    age.min(counted) >= window.saturating_add(RESTORE_MS)
 }
 
 fn each_file(
     view: &CatalogView,
     source: &SourceRef,
+    generation: Generation,
     mut look: impl FnMut(JournalFile) -> bool,
 ) -> Result<()> {
     let mut after = None;
     loop {
-        let page = view.journal_files(source, after.as_deref(), limits::LIST_PAGE)?;
+        let page = view.journal_files(source, generation, after.as_deref(), limits::LIST_PAGE)?;
         for file in page.items {
             if !look(file) {
                 return Ok(());
@@ -143,14 +188,11 @@ impl Needed {
             let wal = snapshot.wal.as_ref()?;
             ranges.push((wal.first.clone(), wal.last.clone()));
         }
-        let is_good = |snapshot: &Snapshot| snapshot.state == SnapshotState::Visible && !snapshot.partial;
         let newest = newest_first.iter().find(|snapshot| is_good(snapshot))?;
         // The one from which the oldest moment of the window is reached; without such a one all that there are.
-        let mut base = newest_first.iter().position(|snapshot| {
-            let age = newest.finished_at.saturating_sub(snapshot.finished_at);
-            let counted = newest.finished_counted.saturating_sub(snapshot.finished_counted);
-            is_good(snapshot) && age.min(counted) >= window.saturating_add(RESTORE_MS)
-        });
+        let mut base = newest_first
+            .iter()
+            .position(|snapshot| is_good(snapshot) && spans(snapshot, newest, window));
         let from = loop {
             let at = base.unwrap_or(newest_first.len() - 1);
             let (timeline, first) = place(&ranges[at].0)?;

@@ -88,9 +88,24 @@ impl Archiving {
     /// # Panics
     /// When something does not start.
     #[must_use]
-    pub fn start_in(mut cluster: Cluster, settings: &str, lines: &str) -> Self {
+    pub fn start_in(cluster: Cluster, settings: &str, lines: &str) -> Self {
         let base = Server::base();
         let server = Server::init(base.path(), "main");
+        Self::start_on(cluster, base, server, settings, lines)
+    }
+
+    /// The same with a server that was made below `base`, and is not started yet.
+    ///
+    /// # Panics
+    /// When something does not start.
+    #[must_use]
+    pub fn start_on(
+        mut cluster: Cluster,
+        base: tempfile::TempDir,
+        server: Server,
+        settings: &str,
+        lines: &str,
+    ) -> Self {
         let command = attach_with(&mut cluster, &server, base.path(), lines);
         let mut this = Self {
             cluster,
@@ -111,6 +126,33 @@ impl Archiving {
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.base.path().join(name)
+    }
+
+    /// Changes the text of `agent.toml`, and starts the agent again.
+    ///
+    /// # Panics
+    /// When the file cannot be changed.
+    pub fn reconfigure(&mut self, change: impl FnOnce(String) -> String) {
+        self.cluster.kill_agent(AGENT);
+        wait::until("the agent to be gone", || {
+            (!self.cluster.is_connected(AGENT)).then_some(())
+        });
+        let config = &self.cluster.agent(AGENT).config;
+        let text = fs::read_to_string(config).expect("the agent's configuration");
+        fs::write(config, change(text)).expect("to write the agent's configuration");
+        self.cluster.start_agent(AGENT, None);
+        self.cluster.wait_connected(AGENT);
+    }
+
+    /// Runs a `restore` or `recover` into a new directory, and starts the server there; that server, and the command's messages.
+    #[must_use]
+    pub fn started_copy(&self, name: &str, command: &[&str]) -> (Server, String) {
+        let copy = Server::at(&self.path(name), &self.path(&format!("{name}.socket"))).adopt();
+        let (to, options) = (copy.data().display().to_string(), copy.options());
+        let output = self
+            .cluster
+            .ctl([command, &["--to", &to, "--start", "--server-options", &options]].concat());
+        (copy, output.ok().stderr)
     }
 
     /// Ends the segment that is written to, and waits until everything before is archived.

@@ -1,4 +1,4 @@
-//! A PostgreSQL server of a test's own: PostgreSQL 15 with a socket in the test's directory and no address.
+//! A PostgreSQL server of a test's own: PostgreSQL 15 unless told, with a socket in the test's directory and no address.
 
 use super::{Output, Process, process::dying_as};
 use crate::wait;
@@ -22,6 +22,8 @@ pub struct Server {
     process: Option<Process>,
     data: PathBuf,
     socket: PathBuf,
+    /// Where `initdb` and `postgres` are; clients are always those of the tested version.
+    programs: PathBuf,
     /// Another process started it, and it must not outlive the test either.
     is_adopted: bool,
 }
@@ -57,8 +59,16 @@ impl Server {
     /// A fresh cluster with data checksums, that trusts everybody who reaches its socket.
     #[must_use]
     pub fn init(base: &Path, name: &str) -> Self {
-        let server = Self::at(&base.join(name), &base.join(format!("{name}.socket")));
-        let mut command = program("initdb");
+        Self::init_with(base, name, Path::new(PROGRAMS), &[])
+    }
+
+    /// The same with the programs of any version, and more options for `initdb`.
+    #[must_use]
+    pub fn init_with(base: &Path, name: &str, programs: &Path, options: &[&str]) -> Self {
+        let mut server = Self::at(&base.join(name), &base.join(format!("{name}.socket")));
+        server.programs = programs.into();
+        let mut command = program_in(programs, "initdb");
+        command.args(options);
         command
             .args([
                 "--auth=trust",
@@ -97,6 +107,7 @@ impl Server {
             process: None,
             data: data.to_path_buf(),
             socket: socket.to_path_buf(),
+            programs: PROGRAMS.into(),
             is_adopted: false,
         }
     }
@@ -140,7 +151,7 @@ impl Server {
 
     /// Starts it, without waiting.
     pub fn launch(&mut self) {
-        let mut command = program("postgres");
+        let mut command = program_in(&self.programs, "postgres");
         command
             .arg("-D")
             .arg(&self.data)
@@ -253,10 +264,14 @@ pub fn as_server(server: &Server, path: &Path) -> Command {
 
 /// A program of PostgreSQL, run as its user.
 fn program(name: &str) -> Command {
-    let path = Path::new(PROGRAMS).join(name);
+    program_in(Path::new(PROGRAMS), name)
+}
+
+fn program_in(programs: &Path, name: &str) -> Command {
+    let path = programs.join(name);
     assert!(
         path.exists(),
-        "{} is missing: install postgresql-15",
+        "{} is missing: integration/run.sh installs it",
         path.display()
     );
     dying_as(is_root().then_some(USER), &path)

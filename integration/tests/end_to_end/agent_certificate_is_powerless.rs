@@ -91,6 +91,7 @@ async fn operators_calls(connection: Connection, codes: &[Code]) -> Vec<String> 
         watch_job: WatchJobRequest,
         cancel_job: CancelJobRequest,
         delete_snapshot: DeleteSnapshotRequest,
+        reset_journal: ResetJournalRequest,
         undelete_snapshot: UndeleteSnapshotRequest,
         gc: GcRequest,
         check_recovery: CheckRecoveryRequest,

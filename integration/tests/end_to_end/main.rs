@@ -39,10 +39,12 @@ mod postgres_facts;
 mod postgres_in_place;
 mod postgres_kills;
 mod postgres_layouts;
+mod postgres_logins;
 mod postgres_members;
 mod postgres_recovery;
 mod postgres_standby;
 mod postgres_test_restore;
+mod postgres_versions;
 mod recover_without_controller;
 mod released_surface;
 mod restore_in_place;
@@ -53,6 +55,8 @@ mod strangers_cost_little;
 mod visible_snapshot_restores_bit_for_bit;
 mod wal_archive;
 mod wal_is_never_lost;
+mod wal_recoverable;
+mod wal_reset;
 mod wal_spool;
 // Only builds with debug assertions have a clock that tests can move.
 #[cfg(debug_assertions)]

@@ -21,7 +21,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// A command that takes the cluster's store and a kit.
-fn with_kit(cluster: &Cluster, kit: &Path, args: &[&str]) -> Output {
+pub(crate) fn with_kit(cluster: &Cluster, kit: &Path, args: &[&str]) -> Output {
     let store = cluster.store_dir();
     cluster.ctl(
         args.iter()
@@ -34,7 +34,7 @@ fn list(cluster: &Cluster) -> Output {
 }
 
 /// Of the server only its store is left, and a new cluster is founded over that. Returns the old kit.
-fn found_anew(cluster: &mut Cluster) -> PathBuf {
+pub(crate) fn found_anew(cluster: &mut Cluster) -> PathBuf {
     cluster.kill_controller();
     let (kit, old_kit, dir) = (
         cluster.kit(),

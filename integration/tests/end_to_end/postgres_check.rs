@@ -59,6 +59,8 @@ impl World {
         let last = fix.lines().last().unwrap();
         if fix.contains("agent.toml") {
             self.write_line(last, fix.contains("in the section [postgres.main]"));
+        } else if let Some((_, command)) = last.split_once("`holdfastctl ") {
+            let _ = self.0.cluster.ctl(command.trim_end_matches('`').split(' ')).ok();
         } else if fix.starts_with("stop the server") {
             self.0.server.stop();
             let _ = self.shell(last).ok();
@@ -262,6 +264,9 @@ fn settings_that_need_a_restart(world: &mut World) {
         "ALTER SYSTEM SET wal_level = minimal;ALTER SYSTEM SET max_wal_senders = 0;ALTER SYSTEM SET archive_mode = off;",
     );
     world.mended(&["wal_level", "archive_mode"]);
+    // No recovery passes what was written meanwhile.
+    world.0.archive_all();
+    world.mended(&["journal"]);
 
     world.0.server.stop();
     let data = world.0.server.data().display().to_string();

@@ -375,7 +375,7 @@ impl Archive {
 
     /// The server's files: as the last client said, or one before the agent's last start.
     async fn server_files(&self, spooling: &Spooling) -> Result<Arc<ClusterFiles>> {
-        let seen = self.seen.lock().as_ref().map(|seen| seen.place.clone());
+        let seen = self.place.lock().clone();
         let (data, uid) = seen.or_else(|| spooling.tail.place()).ok_or_else(|| {
             AgentError::Invalid("where the server's files are is not known any more".into())
         })?;

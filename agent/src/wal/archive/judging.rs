@@ -33,13 +33,13 @@ impl Archive {
         batch: &Arc<Vec<Candidate>>,
     ) -> Result<Vec<usize>> {
         let kept = |at: usize| known.get(&batch[at].name.to_string());
-        let mut new: Vec<usize> = (0..batch.len()).filter(|at| kept(*at).is_none()).collect();
         if let Some(kept) = kept(0)
             && self.is_other(open, files, kept, batch).await?
         {
-            new.insert(0, 0);
+            // Alone: what follows it belongs to another past than the journal has.
+            return Ok(vec![0]);
         }
-        Ok(new)
+        Ok((0..batch.len()).filter(|at| kept(*at).is_none()).collect())
     }
 
     /// Whether the first file has another content than is kept, and goes beside it.
@@ -62,7 +62,7 @@ impl Archive {
             return Ok(false);
         }
         if is_listed(kept, &content) {
-            return Err(divergent(wanted.name));
+            return Err(divergent(&self.source, wanted.name));
         }
         Ok(true)
     }

@@ -13,7 +13,7 @@ use holdfast_net::{
     Fault,
     client::{ConnectOptions, Connection, connect_pool},
 };
-use holdfast_postgres::SystemId;
+use holdfast_postgres::{Generation, SystemId};
 use holdfast_proto::v1::{
     AppendJournalRequest, AppendJournalResponse, CloseSessionRequest, JournalEntry, OpenJournalRequest,
     OpenJournalResponse, SessionRef,
@@ -121,6 +121,12 @@ impl Archive {
             .map_err(Fault::from)?
             .into_inner();
         self.state.journal_opened(&self.source, next_page).await;
+        let generation = Generation::of_page(next_page).0;
+        if self.generation.swap(generation, Ordering::Relaxed) != generation {
+            // The journal was reset: it has none of these.
+            self.ahead.lock().clear();
+            *self.history.lock() = None;
+        }
         let session = session.unwrap_or_default();
         let over = Arc::new(AtomicBool::new(false));
         let renewal = lease::renew(

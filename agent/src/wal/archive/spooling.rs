@@ -2,13 +2,12 @@
 
 use super::{
     super::{spool::Spool, tail::Tail, told::Told},
-    Archive, PATIENCE, Seen, blocking, candidates, divergent, one,
+    Archive, PATIENCE, blocking, candidates, divergent, one,
 };
 use crate::{
     error::{AgentError, Result},
     wal::{
         cluster_files::{Candidate, ClusterFiles},
-        queue::Waiting,
         spool::{Fill, Held},
         spooled::is_damage,
     },
@@ -109,40 +108,6 @@ impl Archive {
     /// What the controllers know the spool by.
     pub fn mark(&self) -> Option<[u8; 16]> {
         self.spooling.as_ref().and_then(|spooling| spooling.tail.mark())
-    }
-
-    /// What waits for the controllers; of the server's files, as they were when they were looked at.
-    pub fn waiting(&self) -> Waiting {
-        let spooling = self.spooling.as_ref();
-        let ready_files = self.ready.load(Ordering::Relaxed);
-        let segment = self.seen.lock().as_ref().map_or(0, |seen| seen.size.bytes());
-        Waiting {
-            fill: spooling.map_or_else(Fill::default, |spooling| spooling.spool.fill()),
-            dir: spooling.map_or_else(String::new, |s| s.spool.dir().display().to_string()),
-            ready_files,
-            ready_bytes: ready_files.saturating_mul(u64::from(segment)),
-            trouble: spooling.and_then(|spooling| spooling.trouble.lock().clone()),
-        }
-    }
-
-    /// Looks at what the server has ready, and what lies aside. Blocks.
-    pub fn look(&self) {
-        let seen = self.seen.lock().clone();
-        if let Some(Seen { place, .. }) = seen {
-            match ClusterFiles::open(&place.0, place.1, &self.allow) {
-                Ok(files) => self.ready.store(files.ready_count(), Ordering::Relaxed),
-                // There is no server here any more.
-                Err(error) if error.kind() == ErrorKind::NotFound => self.ready.store(0, Ordering::Relaxed),
-                Err(error) => {
-                    tracing::debug!(%error, source = %self.source, "the server cannot be looked at")
-                }
-            }
-        }
-        if let Some(spooling) = &self.spooling
-            && let Err(error) = spooling.spool.look_aside()
-        {
-            tracing::warn!(%error, source = %self.source, "what lies aside is not known");
-        }
     }
 
     /// Whether the spool has the file now; false when it has to go to the controllers at once.
@@ -273,7 +238,7 @@ impl Archive {
         let is_same = held.stamp == Some(wanted.stamp())
             || held.content == Some(self.content_of(files, wanted.name).await?);
         if !is_same {
-            return Err(divergent(wanted.name));
+            return Err(divergent(&self.source, wanted.name));
         }
         spooling.spool.note_stamp(&name, wanted.stamp());
         Ok(true)

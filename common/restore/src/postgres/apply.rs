@@ -430,6 +430,7 @@ impl Work<'_> {
         let way = |names: &[&[u8]]| names.iter().map(|name| name.to_vec()).collect::<Vec<_>>();
         options.except = vec![
             way(&[marker::NAME.as_bytes()]),
+            way(&[holdfast_postgres::LOST_AND_FOUND]),
             // It is made, and filled, by itself.
             way(&[b"pg_wal"]),
             // Whatever a snapshot holds there: it comes last or not at all.

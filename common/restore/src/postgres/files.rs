@@ -15,7 +15,7 @@ use std::{
 };
 
 /// At the top of a new file system, which counts as empty all the same.
-pub(super) const LOST_AND_FOUND: &[u8] = b"lost+found";
+pub(super) const LOST_AND_FOUND: &[u8] = holdfast_postgres::LOST_AND_FOUND;
 
 /// Whom a cluster belongs to, and who besides may read it.
 #[derive(Debug, Clone, Copy)]

@@ -2,7 +2,7 @@
 
 use super::apply;
 use crate::{
-    address::snapshot_id,
+    address::{Address, At, snapshot_id},
     cli::{DescribeArgs, GetArgs, Kind},
     cluster::{Cluster, pages, wire_source},
     error::{Result, fault, invalid, lift_display},
@@ -14,7 +14,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, SourceRef, message};
 use holdfast_proto::v1;
-use holdfast_restore::postgres::contents;
+use holdfast_restore::postgres::{Generation, contents};
 use std::{io::IsTerminal as _, time::Duration};
 
 /// How often `--watch` looks.
@@ -144,11 +144,11 @@ impl Query<'_> {
     }
 
     async fn journal(&self, cluster: &Cluster, format: Format) -> Result<String> {
-        output::rows(&journal(cluster, &self.journal_of()?).await?.files, format)
+        output::rows(&self.journal_of(cluster).await?.files, format)
     }
 
     async fn timelines(&self, cluster: &Cluster, format: Format) -> Result<String> {
-        let journal = journal(cluster, &self.journal_of()?).await?;
+        let journal = self.journal_of(cluster).await?;
         let files = journal.files.iter().map(|file| (file.name.as_str(), file.bytes));
         let deleted = journal
             .deleted
@@ -161,11 +161,17 @@ impl Query<'_> {
         output::value(&described, format)
     }
 
-    fn journal_of(&self) -> Result<SourceRef> {
+    /// The current journal of a source; of `SOURCE@SNAPSHOT` the one that this snapshot recovers through.
+    async fn journal_of(&self, cluster: &Cluster) -> Result<Journal> {
         let name = self.name.ok_or_else(|| {
             invalid("the journal of which source?").with_hint("holdfastctl get journal AGENT/SOURCE")
         })?;
-        name.parse().map_err(lift_display)
+        let address: Address = name.parse()?;
+        let generation = match address.at {
+            At::Latest => None,
+            _ => Some(Generation::of_snapshot(cluster.resolve(&address).await?.sequence)),
+        };
+        journal(cluster, &address.source, generation).await
     }
 
     /// Rows with the asked name alone, or all.
@@ -236,14 +242,32 @@ impl Journal {
     }
 }
 
-/// A source's journal, all of it.
-pub(super) async fn journal(cluster: &Cluster, source: &SourceRef) -> Result<Journal> {
+/// What the controllers say of a source's journals, without their files.
+pub(super) async fn journal_summary(
+    cluster: &Cluster,
+    source: &SourceRef,
+) -> Result<v1::ListJournalResponse> {
+    let request = v1::ListJournalRequest {
+        source: Some(wire_source(source)),
+        limit: 1,
+        ..v1::ListJournalRequest::default()
+    };
+    Ok(cluster.control().list_journal(request).await?.into_inner())
+}
+
+/// One generation of a source's journal, all of it; the current one unless named.
+pub(super) async fn journal(
+    cluster: &Cluster,
+    source: &SourceRef,
+    generation: Option<Generation>,
+) -> Result<Journal> {
     let tails = std::cell::RefCell::new(Vec::new());
     let deleted = std::cell::RefCell::new(Vec::new());
     let found = pages(|after| async {
         let request = v1::ListJournalRequest {
             source: Some(wire_source(source)),
             after,
+            generation: generation.map(|generation| generation.0),
             limit: 0,
         };
         let answer = cluster.control().list_journal(request).await?.into_inner();

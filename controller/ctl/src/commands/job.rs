@@ -109,6 +109,7 @@ async fn one_stream(
     let mut stream = cluster.control().watch_job(request).await?.into_inner();
     // Once a stream: whoever waits should know for what.
     let mut waits_for: Option<JobRow> = None;
+    let mut is_checkpoint_told = false;
     loop {
         let message = match waits_for.take() {
             None => stream.message().await?,
@@ -152,6 +153,12 @@ async fn one_stream(
         } else {
             phase.as_str()
         };
+        if phase == "checkpoint" && !std::mem::replace(&mut is_checkpoint_told, true) {
+            message!(
+                "note: the backup waits for the server's checkpoint, which is spread over minutes; with `fast_checkpoint: true` in \
+                 the source's document backups begin at once"
+            );
+        }
         progress.show(phase, files_done, bytes_done, bytes_total);
         if matches!(row.state.as_str(), "queued" | "offered") {
             waits_for = Some(row);

@@ -1,5 +1,6 @@
-//! `journal give-up`.
+//! `journal reset` and `journal give-up`.
 
+use super::backup;
 use crate::{
     cluster::{Cluster, request_id, retry, wire_source},
     error::Result,
@@ -14,6 +15,51 @@ struct GivenUp<'a> {
     source: &'a SourceRef,
     agent: &'a Name,
     outcome: &'static str,
+}
+
+#[derive(Serialize)]
+struct Reset<'a> {
+    source: &'a SourceRef,
+    generation: u64,
+}
+
+/// Closes a source's journal, and takes the backup that the next one begins with.
+pub(super) async fn reset(
+    cluster: &Cluster,
+    source: SourceRef,
+    with_backup: bool,
+    format: Format,
+) -> Result<()> {
+    let request = v1::ResetJournalRequest {
+        request_id: request_id(),
+        source: Some(wire_source(&source)),
+    };
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.reset_journal(request).await }
+    });
+    let generation = answer.await?.into_inner().generation;
+    let done =
+        format!("journal of {source}: generation {generation} begins; earlier snapshots keep their WAL");
+    let next =
+        format!("nothing new can be recovered before a backup: holdfastctl backup run {source} --wait");
+    if !with_backup {
+        report_as(
+            &Reset {
+                source: &source,
+                generation,
+            },
+            format,
+            || format!("{done}\n"),
+        )?;
+        message!("note: {next}");
+        return Ok(());
+    }
+    message!("{done}");
+    let wanted = backup::Wanted { source, agent: None };
+    backup::run(cluster, &wanted, true, format)
+        .await
+        .inspect_err(|_| message!("note: the journal is reset, and {next}"))
 }
 
 /// Says that WAL in a lost agent's spool will never come.

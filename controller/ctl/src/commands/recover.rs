@@ -124,10 +124,10 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
             let recover_to = match asked.or_else(|| restore::recovery::implied(&args.target)) {
                 Some(target) => Some(RecoverTo {
                     recovery: restore::recovery::recovery(target, &args.target)?,
-                    journal: recovery.journal(&found.root().clear.source, found.reader().clone()),
+                    journal: recovery.journal(&found),
                 }),
                 None => {
-                    let journal = recovery.journal(&found.root().clear.source, found.reader().clone());
+                    let journal = recovery.journal(&found);
                     if args.paths.is_empty() && !journal.files().is_empty() {
                         message!(
                             "note: this is the state at the end of that backup; the store has archived WAL too: --latest recovers as \

@@ -1,5 +1,6 @@
 //! `restore`: to this machine with the admin's keys, or on an agent's host by its agent.
 
+mod archive;
 mod confirm;
 pub(super) mod on_agent;
 mod owners;

@@ -53,6 +53,8 @@ pub(super) struct Status {
     scrubbed_at: Option<String>,
     /// How many of the warnings, which are first, say that data is not protected as promised.
     broken: u64,
+    /// Of each PostgreSQL source that has a snapshot.
+    recoverable: Vec<Recoverable>,
     #[serde(skip)]
     oldest_millis: u64,
     #[serde(skip)]
@@ -76,6 +78,36 @@ pub(super) struct Store {
     full_at: Option<String>,
     #[serde(skip)]
     full_millis: u64,
+}
+
+/// Until when a PostgreSQL source could be recovered now.
+#[derive(Debug, Serialize)]
+pub(super) struct Recoverable {
+    source: String,
+    until: Option<String>,
+    pub(super) reason: String,
+    pub(super) text: String,
+    /// None: nothing is wrong.
+    pub(super) remedy: Option<String>,
+}
+
+impl From<v1::Recoverable> for Recoverable {
+    fn from(wire: v1::Recoverable) -> Self {
+        let v1::Recoverable {
+            source,
+            until,
+            reason,
+            text,
+            remedy,
+        } = wire;
+        Self {
+            source,
+            until: time(until),
+            reason,
+            text,
+            remedy: Some(remedy).filter(|remedy| !remedy.is_empty()),
+        }
+    }
 }
 
 impl TryFrom<v1::StatusResponse> for Status {
@@ -108,6 +140,7 @@ impl TryFrom<v1::StatusResponse> for Status {
             oldest_at,
             tested_at,
             scrubbed_at,
+            recoverable,
             broken,
         } = wire;
         Ok(Self {
@@ -140,6 +173,7 @@ impl TryFrom<v1::StatusResponse> for Status {
             scrubbed_at: time(scrubbed_at),
             scrubbed_millis: scrubbed_at,
             broken,
+            recoverable: recoverable.into_iter().map(Recoverable::from).collect(),
             oldest_millis: oldest_at,
             tested_millis: tested_at,
         })
@@ -256,6 +290,9 @@ fn text(s: &Status, is_wide: bool) -> String {
         s.jobs_failed_last_day,
     ));
     if is_wide {
+        for found in &s.recoverable {
+            text.push_str(&format!("postgres   {}: {}\n", found.source, found.text));
+        }
         text.push_str(&format!(
             "cluster    {}\ncontroller version {}, node {}, leader {}, catalog index {}\n",
             s.cluster, s.version, s.node, s.leader, s.applied_index

@@ -248,7 +248,11 @@ async fn journals(
             )
         })?;
         let verifier = Verifier::new(read_data, Arc::clone(&progress), Arc::default());
-        let files = get::journal(cluster, &row.name).await?.files;
+        let mut files = get::journal(cluster, &row.name, None).await?.files;
+        for closed in get::journal_summary(cluster, &row.name).await?.closed {
+            let generation = holdfast_restore::postgres::Generation(closed.generation);
+            files.extend(get::journal(cluster, &row.name, Some(generation)).await?.files);
+        }
         let pages: BTreeSet<SnapshotId> = files.iter().map(|file| file.page).collect();
         for page in pages {
             let found = async {

@@ -5,9 +5,8 @@ use crate::{
     api::wire::{id, invalid, source_ref, wire_agent, wire_audit, wire_job, wire_snapshot, wire_source},
     catalog::{
         Actor, Page, Queries as _,
-        model::{Snapshot, SnapshotState, WalRange},
+        model::{Snapshot, SnapshotState},
     },
-    data::{journal::file_to_wire, tails},
     error::{Error, Result},
     plans::{Policies, retired},
 };
@@ -32,7 +31,7 @@ pub(super) fn next_of<T>(page: &Page<T>) -> String {
     page.next.as_deref().map(hex::encode).unwrap_or_default()
 }
 
-fn limit_of(limit: u32) -> usize {
+pub(super) fn limit_of(limit: u32) -> usize {
     match limit as usize {
         0 => limits::LIST_PAGE,
         limit => limit.min(limits::LIST_PAGE),
@@ -140,42 +139,6 @@ impl Control {
                 snapshots: page.items.iter().filter(is_shown).map(wire_snapshot).collect(),
                 next: next_of(&page),
             })
-        })
-    }
-
-    pub(super) async fn list_journal(
-        &self,
-        _: Actor,
-        request: v1::ListJournalRequest,
-    ) -> Result<v1::ListJournalResponse> {
-        let source = source_ref(request.source.as_ref())?;
-        let view = self.catalog.read().await?;
-        if view.source(&source)?.is_none() {
-            return Err(Error::refused(
-                ErrorKind::NotFound,
-                format!("there is no source {source}; see `get sources`"),
-            ));
-        }
-        let (after, limit) = (after_of(&request.after)?, limit_of(request.limit));
-        let tails = match after {
-            None => tails::ask(&view, &*self.fleet, &source, None).await?,
-            Some(_) => Vec::new(),
-        };
-        // Of a moment after the agents answered: what they say is gone from there has come here.
-        let view = self.catalog.read().await?;
-        let page = view.journal_files(&source, after.as_deref(), limit)?;
-        let next = next_of(&page);
-        let journal = view.source(&source)?.and_then(|source| source.journal);
-        let pruned = journal.filter(|_| after.is_none()).map(|journal| journal.pruned);
-        let deleted = pruned
-            .into_iter()
-            .flatten()
-            .map(|WalRange { first, last }| v1::WalRange { first, last });
-        Ok(v1::ListJournalResponse {
-            deleted: deleted.collect(),
-            files: page.items.into_iter().map(file_to_wire).collect(),
-            next,
-            tails,
         })
     }
 

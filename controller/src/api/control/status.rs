@@ -17,6 +17,7 @@ impl Control {
             stores,
             counts,
             concerns,
+            recoverable,
         } = self.health.look().await?;
         let view = self.catalog.read().await?;
         let meta = view.meta()?;
@@ -61,6 +62,7 @@ impl Control {
             oldest_at,
             tested_at: counts.tested_at,
             scrubbed_at: counts.scrubbed_at,
+            recoverable,
             broken: concerns.iter().filter(|concern| concern.is_broken).count() as u64,
         })
     }

@@ -185,6 +185,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::OpenJournal { source, .. } => ("journal.open", source.to_string()),
         Command::AppendJournal { page, .. } => ("journal.append", page.id.to_string()),
         Command::MarkTail { source, .. } => ("journal.mark-tail", source.to_string()),
+        Command::ResetJournal { source } => ("journal.reset", source.to_string()),
         Command::GiveUpTails { source, agent, .. } => {
             ("journal.give-up-tail", format!("{source} at {agent}"))
         }

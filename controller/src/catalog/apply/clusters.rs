@@ -10,12 +10,16 @@ use crate::catalog::{
     model::{JobState, Source},
     query::Queries,
 };
-use holdfast_core::{ErrorKind, JobId};
+use holdfast_core::{ErrorKind, JobId, SourceRef};
+use holdfast_postgres::Generation;
 
 /// The cluster that a source is known to be of.
 pub(super) fn of(source: &Source) -> Option<u64> {
     // Before a journal's first page its cluster is only a try.
-    let journal = source.journal.as_ref().filter(|journal| journal.next_page > 1);
+    let journal = source
+        .journal
+        .as_ref()
+        .filter(|journal| journal.pages() > 0 && journal.system_id != 0);
     source.system_id.or(journal.map(|journal| journal.system_id))
 }
 
@@ -45,26 +49,43 @@ pub(super) fn bind<R: Read>(
     system_id: u64,
     job: JobId,
 ) -> Outcome<()> {
-    let before = of(source).filter(|before| *before != system_id);
-    if let Some(before) = before {
-        let has_journal = source
-            .journal
-            .as_ref()
-            .is_some_and(|journal| journal.next_page > 1);
-        let snapshots = keys::snapshot_by_source_prefix(&source.source);
-        if has_journal || !cx.txn.page(&snapshots, None, 1)?.is_empty() {
-            return refuse(
-                ErrorKind::Invalid,
-                format!(
-                    "source {} is of the PostgreSQL cluster {before}, and the server is now one of {system_id}; a new cluster needs a \
-                     source of its own: holdfastctl apply -f FILE with another name",
-                    source.source
-                ),
-            );
-        }
-    }
+    check_same(cx, source, system_id, ErrorKind::Invalid)?;
     check_free(cx, system_id, job)?;
     source.system_id = Some(system_id);
     cx.txn.put(keys::cluster_job(system_id), &job)?;
     Ok(())
+}
+
+/// Refuses another cluster than the source's, unless nothing was kept of that one since the journal was last reset.
+pub(super) fn check_same<R: Read>(
+    cx: &Context<'_, '_, R>,
+    source: &Source,
+    system_id: u64,
+    kind: ErrorKind,
+) -> Outcome<()> {
+    let Some(before) = of(source).filter(|before| *before != system_id) else {
+        return Ok(());
+    };
+    let name = &source.source;
+    let has_journal = source.journal.as_ref().is_some_and(|journal| journal.pages() > 0);
+    let newest = cx.txn.snapshots_of(name, None, 1)?.items.pop();
+    let has_snapshot =
+        newest.is_some_and(|newest| Generation::of_snapshot(newest.sequence) == source.generation());
+    if !has_journal && !has_snapshot {
+        return Ok(());
+    }
+    refuse(
+        kind,
+        format!(
+            "source {name} is of the PostgreSQL cluster {before}, and the server is now one of {system_id}; {}",
+            remedy(name)
+        ),
+    )
+}
+
+/// What helps when a server is of another cluster than its source.
+pub(super) fn remedy(source: &SourceRef) -> String {
+    format!(
+        "a second cluster needs a source of its own; if it replaces the first: `holdfastctl journal reset {source}`"
+    )
 }

@@ -1,11 +1,13 @@
 //! Journals: files that are kept under their names. Appended page by page, each page by one entry.
 
-use super::{Context, Outcome, refuse, sessions};
+use super::{Context, Outcome, clusters, refuse, sessions};
 use crate::catalog::{
     command::{NewFile, NewPage, Reply},
     keys,
     kv::Read,
-    model::{Divergent, Journal, JournalFile, JournalOutcome, JournalPage, Session, SessionState},
+    model::{
+        Divergent, Journal, JournalFile, JournalOutcome, JournalPage, RefusedFile, Session, SessionState,
+    },
     query::Queries,
 };
 use holdfast_core::{ErrorKind, JobId, Name, SessionId, SnapshotId, SourceRef, limits};
@@ -40,6 +42,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
             ),
         );
     }
+    clusters::check_same(cx, &source, new.system_id, ErrorKind::Conflict)?;
     let mut journal = source
         .journal
         .take()
@@ -104,16 +107,17 @@ pub(super) fn bind(
     system_id: u64,
     may_rebind: bool,
 ) -> Outcome<()> {
-    // 0: it was taken over without a copy of its catalog.
-    if (journal.next_page == 1 && may_rebind) || journal.system_id == 0 {
+    // 0: it was reset, or taken over without a copy of its catalog.
+    if (journal.pages() == 0 && may_rebind) || journal.system_id == 0 {
         journal.system_id = system_id;
     }
     if journal.system_id != system_id {
         return refuse(
             ErrorKind::Conflict,
             format!(
-                "the journal of {source} holds WAL of the cluster {}, not of {system_id}; a new cluster needs a source of its own",
-                journal.system_id
+                "the journal of {source} holds WAL of the cluster {}, not of {system_id}; {}",
+                journal.system_id,
+                clusters::remedy(source)
             ),
         );
     }
@@ -271,8 +275,8 @@ fn keep<R: Read>(
     page: SnapshotId,
     new: &NewFile,
 ) -> Outcome<JournalOutcome> {
-    let key = keys::journal_file(source, &new.name);
-    let Some(mut file) = cx.txn.journal_file(source, &new.name)? else {
+    let key = keys::journal_file(source, journal.generation(), &new.name);
+    let Some(mut file) = cx.txn.journal_file(source, journal.generation(), &new.name)? else {
         // Also one that a policy took out: a machine that was set back writes other WAL under that name.
         journal.files += 1;
         journal.bytes = journal.bytes.saturating_add(new.len);
@@ -293,6 +297,16 @@ fn keep<R: Read>(
         return Ok(JournalOutcome::There);
     }
     journal.divergent += 1;
+    if journal
+        .refused
+        .as_ref()
+        .is_none_or(|refused| refused.at < journal.last_at)
+    {
+        journal.refused = Some(RefusedFile {
+            name: new.name.clone(),
+            at: cx.now,
+        });
+    }
     if file.divergent.len() < limits::JOURNAL_DIVERGENT_LISTED {
         file.divergent.push(Divergent {
             content: new.content,

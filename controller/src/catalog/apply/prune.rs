@@ -1,13 +1,15 @@
 //! Archived WAL that no policy wants any more: files go by their names, then pages of which nothing is left.
 
 use super::{Context, Outcome, gc, refuse};
-use crate::catalog::{command::Reply, keys, kv::Read, query::Queries};
+use crate::catalog::{command::Reply, keys, kv::Read, model::ClosedJournal, query::Queries};
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, VaultId};
+use holdfast_postgres::Generation;
 
 /// Takes files out of a source's journal.
 pub(super) fn files<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
+    generation: Generation,
     files: &[String],
     history: &[u8; 32],
 ) -> Outcome {
@@ -22,21 +24,31 @@ pub(super) fn files<R: Read>(
             format!("the snapshots of {name} changed since the plan was made; it is made anew"),
         );
     }
-    let Some(journal) = source.journal.as_mut() else {
+    let closed_key = keys::journal_closed(name, generation);
+    let mut closed: Option<ClosedJournal> = cx.txn.record(&closed_key)?;
+    let current = source
+        .journal
+        .as_mut()
+        .filter(|journal| journal.generation() == generation);
+    let Some(journal) = current.or(closed.as_mut().map(|closed| &mut closed.journal)) else {
         return refuse(ErrorKind::NotFound, format!("source {name} has no journal"));
     };
     let mut count = 0;
     for file in files {
-        let Some(record) = cx.txn.journal_file(name, file)? else {
+        let Some(record) = cx.txn.journal_file(name, generation, file)? else {
             continue;
         };
         journal.prune(file);
         journal.files = journal.files.saturating_sub(1);
         journal.bytes = journal.bytes.saturating_sub(record.len);
-        cx.txn.delete(keys::journal_file(name, file));
+        cx.txn.delete(keys::journal_file(name, generation, file));
         count += 1;
     }
-    cx.txn.put(keys::source(name), &source)?;
+    match closed {
+        Some(closed) if closed.journal.files == 0 => cx.txn.delete(closed_key),
+        Some(closed) => cx.txn.put(closed_key, &closed)?,
+        None => cx.txn.put(keys::source(name), &source)?,
+    }
     Ok(Reply::Count(count))
 }
 

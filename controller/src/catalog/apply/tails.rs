@@ -1,6 +1,6 @@
 //! Tails of journals: which agents may hold WAL in their spools that the journal does not hold yet.
 
-use super::{Context, Outcome, journal, refuse, sessions};
+use super::{Context, Outcome, clusters, journal, refuse, sessions};
 use crate::catalog::{
     command::Reply,
     keys,
@@ -44,6 +44,7 @@ pub(super) fn open<R: Read>(
             format!("source {name} is of files; only PostgreSQL sources have a journal"),
         );
     }
+    clusters::check_same(cx, &source, system_id, ErrorKind::Conflict)?;
     let mut journal = source.journal.take().unwrap_or_else(|| Journal::new(system_id));
     // An agent marks another cluster only with an empty spool; others may have WAL of the first one.
     let may_rebind = journal.tails.iter().all(|tail| mark.is_of(tail));

@@ -1,6 +1,6 @@
 //! Packs and snapshots that a store has and this catalog did not know: it was restored from an older copy.
 
-use super::{Context, Outcome, gc, refuse, sessions, snapshots};
+use super::{Context, Outcome, gc, journal_reset, refuse, sessions, snapshots};
 use crate::catalog::{
     command::{Reply, RewrittenPack},
     keys,
@@ -9,6 +9,7 @@ use crate::catalog::{
     query::Queries,
 };
 use holdfast_core::{ErrorKind, SessionId, SnapshotId};
+use holdfast_postgres::Generation;
 
 pub(super) fn packs<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPack]) -> Outcome {
     gc::check_batch(packs.len())?;
@@ -56,6 +57,7 @@ pub(super) fn snapshot<R: Read>(
         )?;
         source = cx.txn.source(&snapshot.source)?.unwrap_or(source);
     }
+    journal_reset::advance(cx, &mut source, Generation::of_snapshot(snapshot.sequence))?;
     source.next_sequence = source.next_sequence.max(snapshot.sequence.saturating_add(1));
     cx.txn.put(keys::source(&snapshot.source), &source)?;
     cx.txn.put(keys::snapshot(snapshot.id), snapshot)?;

@@ -1,14 +1,18 @@
 //! Sources, hosts and archived WAL of an earlier controller, whose store this one has taken over.
 
-use super::{Context, Outcome, journal::is_name, policies, refuse};
+use super::{Context, Outcome, journal::is_name, journal_reset, policies, refuse};
 use crate::catalog::{
     command::{NewPage, Reply},
     keys,
     kv::Read,
-    model::{Agent, Divergent, Journal, JournalFile, JournalOutcome, JournalPage, PolicyChange, Source},
+    model::{
+        Agent, ClosedJournal, Divergent, Journal, JournalFile, JournalOutcome, JournalPage, PolicyChange,
+        Source,
+    },
     query::Queries,
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId, limits};
+use holdfast_postgres::Generation;
 
 pub(super) fn source<R: Read>(
     cx: &mut Context<'_, '_, R>,
@@ -41,18 +45,29 @@ pub(super) fn source<R: Read>(
         return Ok(Reply::Done);
     }
     // Snapshots and pages are counted as they come in. A spool still may hold WAL, and what was pruned is not the end of the archive.
-    let journal = old.journal.as_ref().map(|old| Journal {
-        tails: old.tails.clone(),
-        pruned: old.pruned.clone(),
-        ..Journal::new(old.system_id)
-    });
+    let generation = old.generation();
+    let mut journal = Journal::unbound(generation);
+    // The copy of the catalog may be from before a reset.
+    let is_current = old
+        .journal
+        .as_ref()
+        .map_or(Generation::FIRST, Journal::generation)
+        == generation;
+    if let Some(old) = &old.journal {
+        journal.tails.clone_from(&old.tails);
+        if is_current {
+            (journal.system_id, journal.pruned) = (old.system_id, old.pruned.clone());
+            journal.refused.clone_from(&old.refused);
+        }
+    }
     let source = Source {
         latest: None,
         latest_at: 0,
         snapshots: 0,
         active_job: None,
         open_session: None,
-        journal,
+        journal: (old.journal.is_some() || !is_current).then_some(journal),
+        system_id: old.system_id.filter(|_| is_current),
         ..old.clone()
     };
     cx.txn.put(keys::source(name), &source)?;
@@ -82,12 +97,25 @@ pub(super) fn page<R: Read>(
             format!("page {} of {name} holds something else than WAL", new.id),
         );
     }
+    let generation = Generation::of_page(new.number);
+    journal_reset::advance(cx, &mut source, generation)?;
+    let closed_key = keys::journal_closed(name, generation);
+    let mut closed: Option<ClosedJournal> = cx.txn.record(&closed_key)?;
     let system_id = source.system_id.unwrap_or(0);
-    let journal = source.journal.get_or_insert_with(|| Journal::new(system_id));
+    let journal = if generation < source.generation() {
+        let closed = closed.get_or_insert_with(|| ClosedJournal {
+            journal: Journal::unbound(generation),
+            closed_at: at,
+        });
+        closed.closed_at = closed.closed_at.max(at);
+        &mut closed.journal
+    } else {
+        source.journal.get_or_insert_with(|| Journal::new(system_id))
+    };
     let is_newest = new.number >= journal.next_page;
     let mut outcomes = Vec::with_capacity(new.files.len());
     for file in &new.files {
-        let (record, outcome) = match cx.txn.journal_file(name, &file.name)? {
+        let (record, outcome) = match cx.txn.journal_file(name, generation, &file.name)? {
             Some(known) if known.content == file.content => (known, JournalOutcome::There),
             Some(mut known) => {
                 journal.divergent += 1;
@@ -117,7 +145,8 @@ pub(super) fn page<R: Read>(
                 )
             }
         };
-        cx.txn.put(keys::journal_file(name, &file.name), &record)?;
+        cx.txn
+            .put(keys::journal_file(name, generation, &file.name), &record)?;
         outcomes.push(outcome);
     }
     if is_newest {
@@ -134,6 +163,9 @@ pub(super) fn page<R: Read>(
         outcomes,
     };
     cx.txn.put(keys::source(name), &source)?;
+    if let Some(closed) = closed.filter(|closed| closed.journal.files > 0) {
+        cx.txn.put(closed_key, &closed)?;
+    }
     cx.txn.put(keys::journal_page(page.id), &page)?;
     Ok(Reply::Done)
 }

@@ -2,6 +2,7 @@
 
 use super::WalRange;
 use holdfast_core::{Name, SessionId, SnapshotId, SourceRef, UnixMillis, VaultId};
+use holdfast_postgres::Generation;
 use serde::{Deserialize, Serialize};
 
 /// Digits of a WAL segment's name, and of the timeline that it begins with.
@@ -20,7 +21,7 @@ pub fn segment_of(name: &str) -> Option<&str> {
 /// A source's journal: files that are kept under their names and never change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal {
-    /// The cluster whose WAL it holds. Files of another one are refused.
+    /// The cluster whose WAL it holds. Files of another one are refused. 0 after a reset, until one is bound.
     pub system_id: u64,
     /// The number that the next page gets; 1 for the first.
     pub next_page: u64,
@@ -47,6 +48,27 @@ pub struct Journal {
     /// Sessions of further members that may append beside `open_session`: one of each agent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_sessions: Vec<SessionId>,
+    /// The file with which the last series of refusals began.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refused: Option<RefusedFile>,
+}
+
+/// A file whose name had another content already.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefusedFile {
+    /// Its name.
+    pub name: String,
+    /// When it was handed in.
+    pub at: UnixMillis,
+}
+
+/// A journal that a reset has closed. The record goes with its last file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClosedJournal {
+    /// What it holds.
+    pub journal: Journal,
+    /// When it was closed.
+    pub closed_at: UnixMillis,
 }
 
 impl Journal {
@@ -66,7 +88,29 @@ impl Journal {
             tails: Vec::new(),
             more_sessions: Vec::new(),
             pruned: Vec::new(),
+            refused: None,
         }
+    }
+
+    /// An empty one of that generation, bound to no cluster.
+    #[must_use]
+    pub fn unbound(generation: Generation) -> Self {
+        Self {
+            next_page: generation.first_page(),
+            ..Self::new(0)
+        }
+    }
+
+    /// How often the source's journal was reset before this one began.
+    #[must_use]
+    pub fn generation(&self) -> Generation {
+        Generation::of_page(self.next_page)
+    }
+
+    /// How many pages were appended to it.
+    #[must_use]
+    pub fn pages(&self) -> u64 {
+        self.next_page.saturating_sub(self.generation().first_page())
     }
 
     /// Whether a policy took the file of that name out.

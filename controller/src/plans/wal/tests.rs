@@ -129,3 +129,22 @@ fn nothing_goes_where_a_backup_does_not_say_what_it_needs() {
     assert!(Needed::of(&all, DAY, Timelines::new()).is_none());
     assert!(Needed::of(&[], DAY, Timelines::new()).is_none());
 }
+
+#[test]
+fn a_closed_journal_stays_until_later_ones_cover_the_window_or_its_snapshots_are_gone() {
+    let old = snapshot(1, 1, 2, 2);
+    let new = |day| Snapshot {
+        sequence: Generation(1).first_snapshot() + day,
+        ..snapshot(day, 1, 2, 2)
+    };
+    for (newest_first, window, stays) in [
+        (vec![old.clone()], 7 * DAY, true),
+        (vec![new(30), old.clone()], 7 * DAY, true),
+        (vec![new(30), new(25), old.clone()], 7 * DAY, true),
+        (vec![new(30), new(20), old.clone()], 7 * DAY, false),
+        (vec![new(30), new(20), old], u64::MAX, true),
+        (vec![new(30)], u64::MAX, false),
+    ] {
+        assert_eq!(is_needed(Generation::FIRST, &newest_first, window), stays);
+    }
+}

@@ -16,7 +16,7 @@ use holdfast_repo::{Root, VaultKeys};
 use holdfast_restore::{
     GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, Snapshot, open_root,
     postgres::{
-        Backup, Lsn, NO_ARCHIVE, RecoverTo, Recovery, RecoveryMode, RecoveryTarget, TargetAction,
+        Backup, Generation, Lsn, NO_ARCHIVE, RecoverTo, Recovery, RecoveryMode, RecoveryTarget, TargetAction,
         TargetTimeline, TimelineHistory, followed, way,
     },
 };
@@ -45,11 +45,12 @@ pub(in super::super) async fn choose(
     args: &TargetArgs,
 ) -> Result<Chosen> {
     let opener = Opener::new(cluster).await?;
-    let journal = if is_whole {
-        Some(get::journal(cluster, &address.source).await?)
+    let archive = if is_whole {
+        Some(super::archive::journal(cluster, address, asked(args)?.as_ref()).await?)
     } else {
         None
     };
+    let (journal, generation) = archive.unzip();
     let open_tail = journal.as_ref().and_then(get::Journal::open_tail);
     let journal = journal.map(|journal| journal.files).unwrap_or_default();
     let target = match asked(args)? {
@@ -100,7 +101,8 @@ pub(in super::super) async fn choose(
         let reader = snapshot.reader().clone();
         Journal::new(address.source.clone(), files.clone(), Arc::new(roots), reader)
     };
-    let (snapshot, journal) = begin_with(cluster, &opener, address, &recovery, journal_by).await?;
+    let (snapshot, journal) =
+        begin_with(cluster, &opener, address, &recovery, generation, journal_by).await?;
     let to = RecoverTo { recovery, journal };
     // A time behind the last archived transaction means all WAL that there is. Other errors are for the restore to report.
     if let (Some(tail), RecoveryTarget::Time(_), false) = (&open_tail, &to.recovery.target, args.accept_loss)
@@ -233,6 +235,7 @@ async fn begin_with(
     opener: &Opener<'_>,
     address: &Address,
     recovery: &Recovery,
+    generation: Option<Generation>,
     journal_by: impl Fn(&Snapshot) -> Journal,
 ) -> Result<(Snapshot, Journal)> {
     if let At::Snapshot(_) = address.at {
@@ -249,6 +252,7 @@ async fn begin_with(
     }
     let all = all
         .into_iter()
+        .filter(|row| Some(Generation::of_snapshot(row.sequence)) == generation)
         .filter(|row| row.state == "visible" && !row.partial);
     let (whole, later): (Vec<SnapshotRow>, Vec<SnapshotRow>) =
         all.partition(|row| ended_by(row, address, target));

@@ -6,6 +6,7 @@ use crate::catalog::{
     model::{JournalOutcome, PostgresSpec},
 };
 use JournalOutcome::{Divergent, Kept, There};
+use holdfast_postgres::Generation;
 
 const SYSTEM: u64 = 77;
 
@@ -114,7 +115,7 @@ fn a_name_has_one_content_and_another_one_is_kept_beside_it() {
     );
     let file = world
         .kv
-        .journal_file(&source(), "00000002.history")
+        .journal_file(&source(), Generation::FIRST, "00000002.history")
         .unwrap()
         .unwrap();
     assert_eq!((file.content, file.page), ([2; 32], SnapshotId([101; 16])));
@@ -122,7 +123,11 @@ fn a_name_has_one_content_and_another_one_is_kept_beside_it() {
     let journal = world.kv.source(&source()).unwrap().unwrap().journal.unwrap();
     assert_eq!((journal.files, journal.bytes, journal.divergent), (2, 32, 1));
     assert_eq!((journal.next_page, journal.last_root), (3, [2; 32]));
-    let files = world.kv.journal_files(&source(), None, 10).unwrap().items;
+    let files = world
+        .kv
+        .journal_files(&source(), Generation::FIRST, None, 10)
+        .unwrap()
+        .items;
     let names: Vec<_> = files.into_iter().map(|file| file.name).collect();
     assert_eq!(names, ["00000001000000000000000A", "00000002.history"]);
 }
@@ -286,4 +291,52 @@ fn a_tail_that_was_given_up_counts_again_when_its_agent_shows_it() {
         world.ok(mark(1, SYSTEM, true));
         assert_eq!(marks(&world), [1]);
     }
+}
+
+#[test]
+fn a_reset_frees_names_and_cluster_and_keeps_the_old_files_until_they_are_pruned() {
+    const NAME: &str = "00000001000000000000000A";
+    let mut world = world();
+    let (old, old_fence, ..) = opened(world.ok(open_journal(1, SYSTEM)));
+    world.ok(append(
+        old,
+        old_fence,
+        world.index,
+        page(1, [0; 32], &[(NAME, 1)]),
+    ));
+    assert_eq!(
+        world.ok(Command::ResetJournal { source: source() }),
+        Reply::Count(1)
+    );
+    assert!(world.kv.open_sessions().unwrap().is_empty());
+
+    let (session, fence, next, last) = opened(world.ok(open_journal(2, SYSTEM + 1)));
+    let again = NewPage {
+        number: next,
+        ..page(2, last, &[(NAME, 2)])
+    };
+    assert_eq!(
+        outcomes(world.ok(append(session, fence, world.index, again))),
+        [Kept]
+    );
+    let contents = |world: &World| {
+        [0, 1].map(|generation| {
+            let files = world
+                .kv
+                .journal_files(&source(), Generation(generation), None, 10)
+                .unwrap();
+            files.items.iter().map(|file| file.content[0]).collect::<Vec<_>>()
+        })
+    };
+    assert_eq!(contents(&world), [vec![1], vec![2]]);
+    assert_eq!(world.kv.closed_journals(&source()).unwrap().len(), 1);
+
+    world.ok(Command::PruneJournal {
+        source: source(),
+        generation: Generation::FIRST,
+        files: vec![NAME.into()],
+        history: world.kv.history_hash(&source()).unwrap(),
+    });
+    assert_eq!(contents(&world), [vec![], vec![2]]);
+    assert!(world.kv.closed_journals(&source()).unwrap().is_empty());
 }

@@ -1,0 +1,65 @@
+//! Logins that do not lead to a server's own session: connection poolers, and what helps when `pg_hba.conf` refuses the agent.
+
+use tokio::io::AsyncReadExt as _;
+use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, config::Host};
+
+/// Bytes of a cancel request: its length, its code, the process id and the key.
+const CANCEL_REQUEST_LEN: usize = 16;
+
+/// Whether a pooler stands between: it announces a process id of its own invention at login. Changes nothing in the session.
+pub(super) async fn is_pooled(client: &Client) -> Result<bool, tokio_postgres::Error> {
+    let answer = client.simple_query("SELECT pg_catalog.pg_backend_pid()").await?;
+    let backend = answer.iter().find_map(|message| match message {
+        SimpleQueryMessage::Row(row) => row.try_get(0).ok()??.parse::<i32>().ok(),
+        _ => None,
+    });
+    Ok(backend
+        .zip(announced_pid(client).await)
+        .is_some_and(|(backend, announced)| backend != announced))
+}
+
+/// The driver shows it only in a cancel request, which is written to memory here.
+async fn announced_pid(client: &Client) -> Option<i32> {
+    let (writer, mut reader) = tokio::io::duplex(CANCEL_REQUEST_LEN);
+    let token = client.cancel_token();
+    let read = async move {
+        let mut request = [0; CANCEL_REQUEST_LEN];
+        reader.read_exact(&mut request).await.ok()?;
+        request[8..].first_chunk().copied().map(i32::from_be_bytes)
+    };
+    tokio::join!(token.cancel_query_raw(writer, NoTls), read).1
+}
+
+/// What helps when the server refuses the login of an agent that runs as `account`, and no password is the reason.
+pub(super) fn remedy(settings: &Config, account: &str) -> String {
+    if !matches!(settings.get_hosts().first(), Some(Host::Unix(_))) {
+        return "the agent speaks no TLS to the server on its own host; where pg_hba.conf demands TLS, name the directory of the \
+                server's socket in agent.toml instead: connection = \"host=/var/run/postgresql …\""
+            .into();
+    }
+    let role = format!("CREATE ROLE \"{}\" LOGIN;", account.replace('"', "\"\""));
+    if settings.get_user() == Some(account) {
+        return format!("the role must exist ({role}), and a `local` line of pg_hba.conf must admit it");
+    }
+    format!(
+        "peer authentication admits the agent only under the name of its own account: run `{role}` on the server and set \
+         user={account} in `connection` of agent.toml; `holdfastctl check` then names the rights to grant"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_remedy_fits_the_way_to_the_server() {
+        for (connection, advice) in [
+            ("host=localhost user=postgres", "TLS"),
+            ("host=/run/postgresql user=postgres", "user=holdfast"),
+            ("host=/run/postgresql user=holdfast", "the role must exist"),
+        ] {
+            let text = remedy(&connection.parse().unwrap(), "holdfast");
+            assert!(text.contains(advice), "{text}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Which PostgreSQL sources have a server on this host, so that archiving is watched after a restart even if nothing is pushed.
+
+use super::FILE_MAX;
+use holdfast_core::{Name, SourceRef};
+use holdfast_net::durable;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+use tokio::sync::Notify;
+
+const FILE: &str = "servers.json";
+/// Most sources that are remembered.
+const SOURCES_MAX: usize = 1024;
+
+/// What is remembered of a source's server.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ServerRecord {
+    /// The section of `agent.toml` that the source's document names.
+    pub section: Option<Name>,
+    /// The last segment in which `wal_level` became minimal.
+    pub minimal_in: Option<String>,
+}
+
+/// See the module.
+pub(crate) struct Servers {
+    file: PathBuf,
+    records: Mutex<BTreeMap<SourceRef, ServerRecord>>,
+    /// Has the servers asked for their state now.
+    pub refresh: Notify,
+}
+
+impl Servers {
+    /// As an earlier process left them. What is lost is learned again with the next backup.
+    pub fn read(dir: &Path) -> Self {
+        let file = dir.join(FILE);
+        let records = durable::read(&file, FILE_MAX)
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        Self {
+            file,
+            records: Mutex::new(records.unwrap_or_default()),
+            refresh: Notify::new(),
+        }
+    }
+
+    pub fn sources(&self) -> Vec<SourceRef> {
+        self.records.lock().keys().cloned().collect()
+    }
+
+    pub fn get(&self, source: &SourceRef) -> Option<ServerRecord> {
+        self.records.lock().get(source).cloned()
+    }
+
+    /// Changes or makes a record. The file is written only when that changes something, which is rare.
+    pub fn update(&self, source: &SourceRef, change: impl FnOnce(&mut ServerRecord)) {
+        let mut records = self.records.lock();
+        let before = records.get(source);
+        let mut record = before.cloned().unwrap_or_default();
+        change(&mut record);
+        if before.map_or(records.len() >= SOURCES_MAX, |before| *before == record) {
+            return;
+        }
+        records.insert(source.clone(), record);
+        self.refresh.notify_one();
+        let written = serde_json::to_vec(&*records)
+            .map_err(|error| error.to_string())
+            .and_then(|bytes| {
+                durable::write(&self.file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
+            });
+        if let Err(error) = written {
+            tracing::warn!(error, %source, "after a restart its server is not watched before the next backup");
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Generations of a source's journal: `journal reset` closes one and begins the next.
+//!
+//! A snapshot recovers only through the WAL of its own generation. Each generation has its own range of sequence numbers for
+//! snapshots and for pages. These numbers are signed with each root, so a store tells generations apart without a catalog.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Sequence numbers of snapshots in one generation.
+const SNAPSHOTS: u64 = 1_000_000_000;
+/// Numbers of pages in one generation.
+const PAGES: u64 = 1_000_000_000_000;
+/// The last generation; its page numbers still fit 64 bits.
+const LAST: u64 = 1_000_000;
+
+/// How often a journal had been reset when something was stored.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Generation(pub u64);
+
+impl Generation {
+    /// Before any reset.
+    pub const FIRST: Self = Self(0);
+
+    /// Of the snapshot with that sequence number.
+    #[must_use]
+    pub const fn of_snapshot(sequence: u64) -> Self {
+        Self(sequence / SNAPSHOTS)
+    }
+
+    /// Of the journal page with that number.
+    #[must_use]
+    pub const fn of_page(number: u64) -> Self {
+        Self(number / PAGES)
+    }
+
+    /// The sequence number of its first snapshot.
+    #[must_use]
+    pub const fn first_snapshot(self) -> u64 {
+        self.0.saturating_mul(SNAPSHOTS).saturating_add(1)
+    }
+
+    /// The number of its first page.
+    #[must_use]
+    pub const fn first_page(self) -> u64 {
+        self.0.saturating_mul(PAGES).saturating_add(1)
+    }
+
+    /// The next one; none when all are used.
+    #[must_use]
+    pub fn next(self) -> Option<Self> {
+        (self.0 < LAST).then(|| Self(self.0 + 1))
+    }
+
+    /// Whether no reset came before it.
+    #[must_use]
+    pub fn is_first(&self) -> bool {
+        *self == Self::FIRST
+    }
+}
+
+impl fmt::Display for Generation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_name_their_generation() {
+        assert_eq!(
+            (Generation::FIRST.first_snapshot(), Generation::FIRST.first_page()),
+            (1, 1)
+        );
+        for generation in [0, 1, LAST].map(Generation) {
+            assert_eq!(Generation::of_snapshot(generation.first_snapshot()), generation);
+            assert_eq!(Generation::of_page(generation.first_page()), generation);
+        }
+        assert_eq!(Generation(LAST).next(), None);
+    }
+}

@@ -1,0 +1,119 @@
+//! Archives as they come, and how far each recovers.
+
+use super::*;
+
+const SIZE: u64 = 16 << 20;
+
+/// Timeline, number and time of arrival of each segment.
+type Arrivals<'a> = &'a [(u32, u64, UnixMillis)];
+
+fn segment(timeline: u32, number: u64) -> Segment {
+    Segment::new(
+        TimelineId::new(timeline).unwrap(),
+        number,
+        SegmentSize::new(SIZE).unwrap(),
+    )
+    .unwrap()
+}
+
+fn name(timeline: u32, number: u64) -> String {
+    segment(timeline, number).to_string()
+}
+
+fn archive(arrivals: Arrivals<'_>) -> ArchiveState {
+    let files = arrivals.iter().map(|(timeline, number, at)| ArchivedFile {
+        name: name(*timeline, *number),
+        len: SIZE,
+        at: *at,
+    });
+    ArchiveState {
+        files: files.collect(),
+        last_at: arrivals.iter().map(|file| file.2).max(),
+        ..ArchiveState::default()
+    }
+}
+
+/// From a backup that holds segments 253 and 254 of timeline 1 and ended at 10. Names carry over after 255.
+fn judge(archive: &ArchiveState, now: UnixMillis) -> Recoverable {
+    let backup = BaseBackup {
+        first: name(1, 253),
+        last: name(1, 254),
+        finished_at: 10,
+    };
+    recoverable(&backup, archive, now).unwrap()
+}
+
+#[test]
+fn the_way_follows_the_timeline_that_is_alive_up_to_its_first_gap() {
+    let (end, gap) = (Limit::EndOfArchive, |timeline, number| {
+        Limit::Gap(segment(timeline, number))
+    });
+    #[rustfmt::skip]
+    let cases: [(&str, Arrivals<'_>, UnixMillis, Limit, bool); 12] = [
+        ("nothing yet", &[], 10, end, false),
+        ("whole", &[(1, 255, 11), (1, 256, 12)], 12, end, false),
+        ("a gap before the backup", &[(1, 250, 5), (1, 255, 11)], 11, end, false),
+        ("a gap after it", &[(1, 255, 11), (1, 257, 13)], 11, gap(1, 256), false),
+        ("two failovers", &[(1, 255, 11), (2, 256, 12), (3, 257, 13)], 13, end, false),
+        ("a failover that lost WAL", &[(1, 255, 11), (2, 258, 12)], 11, gap(1, 256), false),
+        ("which was handed in later", &[(1, 255, 13), (2, 256, 12), (2, 258, 12)], 13, gap(2, 257), false),
+        ("a standby archives the old end", &[(2, 255, 11), (1, 255, 12)], 11, end, false),
+        ("a recovery to an earlier time", &[(1, 255, 11), (1, 256, 12), (2, 255, 13)], 13, end, false),
+        ("to before the backup", &[(1, 255, 11), (2, 250, 12)], 10, Limit::Forked(segment(2, 250)), false),
+        ("a promotion for a test", &[(2, 255, 11), (1, 255, 12), (1, 256, 13)], 13, end, true),
+        ("before the backup", &[(2, 250, 5), (1, 255, 11)], 11, end, true),
+    ];
+    for (case, arrivals, until, limit, is_split) in cases {
+        let found = judge(&archive(arrivals), 20);
+        assert_eq!(
+            (found.until, found.limit, found.split.is_some()),
+            (until, limit, is_split),
+            "{case}"
+        );
+    }
+}
+
+#[test]
+fn what_servers_report_ends_the_way() {
+    type Change = fn(&mut ArchiveState);
+    #[rustfmt::skip]
+    let cases: [(Change, UnixMillis, Limit); 9] = [
+        (|a| a.server.is_archiving_off = true, 12, Limit::ArchivingOff),
+        (|a| a.server.is_other_cluster = true, 12, Limit::OtherCluster),
+        (|a| a.server.last_archived = Some(name(1, 256)), 12, Limit::EndOfArchive),
+        (|a| a.server.last_archived = Some(name(1, 259)), 12, Limit::Gap(segment(1, 257))),
+        (|a| a.server.minimal_in = Some(name(1, 256)), 11, Limit::MinimalWal(segment(1, 256))),
+        (|a| a.server.minimal_in = Some(name(1, 252)), 12, Limit::EndOfArchive),
+        (|a| a.refused = Some((name(1, 256), 15)), 11, Limit::Refused(15)),
+        (|a| a.refused = Some((name(1, 250), 15)), 12, Limit::Refused(15)),
+        (|a| a.refused = Some((name(1, 250), 5)), 12, Limit::EndOfArchive),
+    ];
+    for (case, (change, until, limit)) in cases.into_iter().enumerate() {
+        let mut archive = archive(&[(1, 255, 11), (1, 256, 12)]);
+        change(&mut archive);
+        let found = judge(&archive, 20);
+        assert_eq!((found.until, found.limit), (until, limit), "case {case}");
+    }
+}
+
+#[test]
+fn a_history_shows_that_a_timeline_began_before_it_was_archived() {
+    let mut archive = archive(&[(1, 255, 11), (1, 256, 12), (2, 257, 13)]);
+    let fork = segment(2, 256);
+    let history =
+        TimelineHistory::root(TimelineId::FIRST).branch_off(fork.timeline(), Lsn(fork.start().0 + 800), "");
+    archive.server.histories.push(history.unwrap());
+    assert_eq!(judge(&archive, 20).limit, Limit::Gap(fork));
+}
+
+#[test]
+fn time_shows_an_empty_archive_and_ends_a_split_that_a_backup_followed() {
+    let later = 2 * SPLIT_MS;
+    assert_eq!(judge(&archive(&[]), later).limit, Limit::NoArchive);
+    assert_eq!(judge(&archive(&[(2, 250, 5), (1, 255, 11)]), later).split, None);
+    assert!(
+        judge(&archive(&[(2, 255, 11), (1, 256, 13)]), later)
+            .split
+            .is_some()
+    );
+}

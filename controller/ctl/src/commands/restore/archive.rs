@@ -1,0 +1,81 @@
+//! Which generation of a source's journal a restore reads, and what it must say about commits that are in none.
+
+use super::super::get;
+use crate::{
+    address::{Address, At},
+    cluster::Cluster,
+    error::Result,
+    output::short_time,
+    rows::SnapshotRow,
+};
+use holdfast_core::{UnixMillis, message};
+use holdfast_restore::postgres::{Generation, RecoveryTarget};
+
+/// The journal for an address and the target that options name. Only snapshots of its generation recover through it.
+pub(super) async fn journal(
+    cluster: &Cluster,
+    address: &Address,
+    target: Option<&RecoveryTarget>,
+) -> Result<(get::Journal, Generation)> {
+    let source = &address.source;
+    let summary = get::journal_summary(cluster, source).await?;
+    let current = Generation(summary.current_generation);
+    let time = time(address, target);
+    let base = match address.at {
+        _ if current.is_first() => None,
+        At::Snapshot(_) => Some(cluster.resolve(address).await?),
+        _ => {
+            let fits =
+                |row: &SnapshotRow| !row.partial && time.is_none_or(|time| row.finished_millis <= time);
+            cluster
+                .snapshots(Some(source), false)
+                .await?
+                .into_iter()
+                .find(fits)
+        }
+    };
+    let generation = base.map_or(current, |row| Generation::of_snapshot(row.sequence));
+    let journal = get::journal(cluster, source, Some(generation)).await?;
+    let ends_with_backup = match target {
+        Some(target) => *target == RecoveryTarget::Immediate,
+        None => matches!(address.at, At::Snapshot(_)),
+    };
+    if ends_with_backup {
+        return Ok((journal, generation));
+    }
+    if generation != current {
+        message!(
+            "warning: the journal of {source} was reset after this backup; nothing that was archived since is recovered"
+        );
+        let closed = summary
+            .closed
+            .iter()
+            .find(|closed| closed.generation == generation.0);
+        if let Some(closed) = closed.filter(|closed| closed.refused_at > 0) {
+            let (since, until) = (short_time(closed.refused_at), short_time(closed.closed_at));
+            message!("warning: WAL was refused since {since}, until the reset at {until}");
+        }
+    } else if let Some(found) = summary.recoverable {
+        if journal.files.is_empty() {
+            message!(
+                "warning: no WAL of {source} is archived: the restore ends with the backup, and later commits are missing"
+            );
+        } else if !found.remedy.is_empty() && time.is_none_or(|time| time > found.until) {
+            message!("warning: from its archive, {source} is {}", found.text);
+        }
+    }
+    Ok((journal, generation))
+}
+
+/// The time before which the snapshot must have ended.
+fn time(address: &Address, target: Option<&RecoveryTarget>) -> Option<UnixMillis> {
+    let of_target = match target {
+        Some(RecoveryTarget::Time(time)) => UnixMillis::try_from(time.as_millisecond()).ok(),
+        _ => None,
+    };
+    let of_address = match address.at {
+        At::Time(time) => Some(time),
+        _ => None,
+    };
+    of_target.into_iter().chain(of_address).min()
+}

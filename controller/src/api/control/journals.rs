@@ -1,0 +1,91 @@
+//! Journals as operators see them: their files, how far they recover, and their reset.
+
+use super::{
+    Control,
+    lists::{after_of, limit_of, next_of},
+    request_id_of,
+};
+use crate::{
+    api::wire::source_ref,
+    catalog::{Actor, Command, Queries as _, Reply, model::ClosedJournal},
+    data::{journal::file_to_wire, tails},
+    error::{Error, Result},
+};
+use holdfast_core::ErrorKind;
+use holdfast_postgres::Generation;
+use holdfast_proto::v1;
+
+impl Control {
+    pub(super) async fn list_journal(
+        &self,
+        _: Actor,
+        request: v1::ListJournalRequest,
+    ) -> Result<v1::ListJournalResponse> {
+        let name = source_ref(request.source.as_ref())?;
+        let (after, limit) = (after_of(&request.after)?, limit_of(request.limit));
+        let tails = match after {
+            None => tails::ask(&self.catalog.read().await?, &*self.fleet, &name, None).await?,
+            Some(_) => Vec::new(),
+        };
+        // Of a moment after the agents answered: what they say is gone from there has come here.
+        let view = self.catalog.read().await?;
+        let source = view.source(&name)?.ok_or_else(|| {
+            Error::refused(
+                ErrorKind::NotFound,
+                format!("there is no source {name}; see `get sources`"),
+            )
+        })?;
+        let current = source.generation();
+        let generation = request.generation.map_or(current, Generation);
+        let page = view.journal_files(&name, generation, after.as_deref(), limit)?;
+        let mut answer = v1::ListJournalResponse {
+            next: next_of(&page),
+            files: page.items.into_iter().map(file_to_wire).collect(),
+            tails: if generation == current { tails } else { Vec::new() },
+            current_generation: current.0,
+            ..v1::ListJournalResponse::default()
+        };
+        if after.is_none() {
+            let closed = view.closed_journals(&name)?;
+            let all = closed.iter().map(|closed| &closed.journal).chain(&source.journal);
+            let pruned = all
+                .filter(|journal| journal.generation() == generation)
+                .flat_map(|journal| journal.pruned.clone());
+            answer.deleted = pruned
+                .map(|range| v1::WalRange {
+                    first: range.first,
+                    last: range.last,
+                })
+                .collect();
+            answer.closed = closed.iter().map(closed_to_wire).collect();
+            answer.recoverable = self.health.recoverable(&source, &mut Vec::new())?;
+        }
+        Ok(answer)
+    }
+
+    pub(super) async fn reset_journal(
+        &self,
+        actor: Actor,
+        request: v1::ResetJournalRequest,
+    ) -> Result<v1::ResetJournalResponse> {
+        let source = source_ref(request.source.as_ref())?;
+        let (id, command) = (
+            request_id_of(&request.request_id)?,
+            Command::ResetJournal { source },
+        );
+        match self.catalog.propose(actor, id, command).await? {
+            Reply::Count(generation) => Ok(v1::ResetJournalResponse { generation }),
+            other => Err(Error::Internal(format!(
+                "a journal's reset was answered by {other:?}"
+            ))),
+        }
+    }
+}
+
+fn closed_to_wire(closed: &ClosedJournal) -> v1::ClosedJournal {
+    v1::ClosedJournal {
+        generation: closed.journal.generation().0,
+        closed_at: closed.closed_at,
+        refused_at: closed.journal.refused.as_ref().map_or(0, |refused| refused.at),
+    }
+}

@@ -1,0 +1,245 @@
+//! Whether the newest state of a PostgreSQL source could be restored: gathers the facts that `holdfast_postgres::recoverable` judges.
+
+use super::{Concern, Health};
+use crate::{
+    catalog::{
+        CatalogView, Queries as _, keys,
+        model::{JournalFile, Snapshot, SnapshotState, Source},
+    },
+    data::tails::queue_of,
+    error::Result,
+};
+use holdfast_core::{SourceRef, UnixMillis, limits};
+use holdfast_postgres::{
+    ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Recoverable, Segment, SegmentSize,
+    ServerState, TimelineHistory, TimelineId, recoverable,
+};
+use holdfast_proto::v1;
+
+/// Timelines before the snapshot's in which an old primary that lives on is looked for.
+const EARLIER_TIMELINES: u32 = 4;
+/// Snapshots that are read at a time: as a rule the newest is the one.
+const SNAPSHOTS_PAGE: usize = 8;
+/// Where the position begins in a segment's name, behind the timeline.
+const POSITION_AT: usize = 8;
+
+impl Health {
+    /// How far a source could be recovered now; none without a whole snapshot whose WAL is known. Adds what is wrong to `concerns`.
+    pub(crate) fn recoverable(
+        &self,
+        source: &Source,
+        concerns: &mut Vec<Concern>,
+    ) -> Result<Option<v1::Recoverable>> {
+        // In this order: what an agent reports as archived is in the catalog by then.
+        let server = self.server_state(source);
+        let view = self.catalog.view();
+        let name = &source.source;
+        let Some(source) = view.source(name)?.filter(|source| source.postgres.is_some()) else {
+            return Ok(None);
+        };
+        let (mut answer, mut found) = (None, None);
+        if let Some(newest) = newest_whole(&view, name, |_| true)? {
+            if Generation::of_snapshot(newest.sequence) == source.generation() {
+                found = judge(&view, &source, &newest, &server, self.catalog.now())?;
+                answer = found.map(|found| to_wire(name, &found));
+            } else {
+                answer = Some(after_reset(&newest));
+            }
+        }
+        // Nobody can repair what a deleted host left.
+        if view.agent(&name.agent)?.is_some() {
+            report(&source, answer.as_ref(), found, concerns);
+        }
+        Ok(answer)
+    }
+
+    /// As the agents last said. Of several primaries, the one on the newest timeline counts.
+    fn server_state(&self, source: &Source) -> ServerState {
+        let queue = |agent| queue_of(self.fleet.queues(agent).as_ref(), agent, &source.source).cloned();
+        let queues: Vec<v1::Queue> = source.agents().filter_map(queue).collect();
+        let history = |queue: &v1::Queue| {
+            TimelineHistory::parse(TimelineId::new(queue.timeline)?, queue.history.as_bytes()).ok()
+        };
+        let mut state = ServerState {
+            minimal_in: queues.iter().map(|queue| queue.minimal_in.clone()).max(),
+            histories: queues.iter().filter_map(history).collect(),
+            ..ServerState::default()
+        };
+        let primaries = queues
+            .iter()
+            .filter_map(|queue| Some((queue, queue.primary.as_ref()?)));
+        if let Some((queue, primary)) = primaries.max_by_key(|(queue, _)| queue.timeline) {
+            state.is_archiving_off = !primary.is_archiving;
+            state.is_other_cluster = source.system_id.is_some_and(|id| id != primary.system_id);
+            state.last_archived = (queue.spool_files == 0).then(|| primary.last_archived.clone());
+        }
+        state
+    }
+}
+
+fn report(
+    source: &Source,
+    answer: Option<&v1::Recoverable>,
+    found: Option<Recoverable>,
+    concerns: &mut Vec<Concern>,
+) {
+    let (name, limit) = (&source.source, found.map(|found| found.limit));
+    let about = |kind: &str, text: String| Concern::new(format!("{kind} {name}"), name.to_string(), text);
+    if let Some(answer) = answer.filter(|answer| !answer.remedy.is_empty()) {
+        let mut concern = about(&format!("recoverable {}", answer.reason), answer.text.clone());
+        // Backups alone may be all that was wanted.
+        concern.is_broken = limit != Some(Limit::NoArchive);
+        // The backup that belongs to a reset is under way.
+        concern.is_quiet = found.is_none() && source.open_session.is_some();
+        concerns.push(concern.helps(&answer.remedy));
+    }
+    if let Some((older, newer)) = found.and_then(|found| found.split) {
+        let text = format!(
+            "timelines {older} and {newer} both got WAL after they had parted: two primaries ran side by side"
+        );
+        concerns.push(about("split", text).helps(format!(
+            "turn archive_mode off on the one that is not production, then `holdfastctl backup run {name}`; restores choose \
+             with --timeline"
+        )));
+    }
+    let divergent = source.journal.as_ref().map_or(0, |journal| journal.divergent);
+    if divergent > 0 && !matches!(limit, Some(Limit::Refused(_))) {
+        let text = format!(
+            "{divergent} files of WAL were handed in with another content than is kept; two servers may archive into it"
+        );
+        concerns.push(about("divergent", text).broken().helps(reset(name)));
+    }
+}
+
+fn reset(name: &SourceRef) -> String {
+    format!(
+        "see that only the right server archives into this source, then `holdfastctl journal reset {name}`"
+    )
+}
+
+fn to_wire(name: &SourceRef, found: &Recoverable) -> v1::Recoverable {
+    v1::Recoverable {
+        source: name.to_string(),
+        until: found.until,
+        reason: found.limit.as_str().into(),
+        text: found.to_string(),
+        remedy: match found.limit {
+            Limit::EndOfArchive => String::new(),
+            Limit::NoArchive | Limit::ArchivingOff => {
+                format!("`holdfastctl check {name}` says how to archive WAL")
+            }
+            Limit::Gap(_) | Limit::MinimalWal(_) | Limit::Forked(_) => {
+                format!("once the server archives again, take a backup: `holdfastctl backup run {name}`")
+            }
+            Limit::Refused(_) | Limit::OtherCluster => reset(name),
+        },
+    }
+}
+
+fn after_reset(newest: &Snapshot) -> v1::Recoverable {
+    v1::Recoverable {
+        source: newest.source.to_string(),
+        until: newest.finished_at,
+        reason: "reset".into(),
+        text: "nothing since its journal was reset is recoverable, because no whole backup has followed"
+            .into(),
+        remedy: format!("take one: `holdfastctl backup run {}`", newest.source),
+    }
+}
+
+/// From the newest snapshot; after a recovery to an earlier time, from the newest one before that.
+fn judge(
+    view: &CatalogView,
+    source: &Source,
+    newest: &Snapshot,
+    server: &ServerState,
+    now: UnixMillis,
+) -> Result<Option<Recoverable>> {
+    let from = |snapshot: &Snapshot| -> Result<Option<Recoverable>> {
+        let Some(wal) = snapshot.wal.clone() else {
+            return Ok(None);
+        };
+        let journal = source.journal.as_ref().filter(|journal| journal.pages() > 0);
+        let archive = ArchiveState {
+            files: files_from(view, source, &wal.first)?,
+            last_at: journal.map(|journal| journal.last_at),
+            refused: journal
+                .and_then(|journal| journal.refused.clone())
+                .map(|file| (file.name, file.at)),
+            server: server.clone(),
+        };
+        let backup = BaseBackup {
+            first: wal.first,
+            last: wal.last,
+            finished_at: snapshot.finished_at,
+        };
+        Ok(recoverable(&backup, &archive, now))
+    };
+    let found = from(newest)?;
+    let Some(Limit::Forked(begin)) = found.map(|found| found.limit) else {
+        return Ok(found);
+    };
+    let is_before = |snapshot: &Snapshot| {
+        let last = snapshot
+            .wal
+            .as_ref()
+            .and_then(|wal| Segment::parse(&wal.last, begin.size()).ok());
+        snapshot.id != newest.id
+            && Generation::of_snapshot(snapshot.sequence) == source.generation()
+            && last.is_some_and(|last| last.number() <= begin.number())
+    };
+    newest_whole(view, &source.source, is_before)?.map_or(Ok(found), |older| from(&older))
+}
+
+fn newest_whole(
+    view: &CatalogView,
+    name: &SourceRef,
+    fits: impl Fn(&Snapshot) -> bool,
+) -> Result<Option<Snapshot>> {
+    let mut after = None;
+    loop {
+        let page = view.snapshots_of(name, after.as_deref(), SNAPSHOTS_PAGE)?;
+        let is_it = |snapshot: &Snapshot| {
+            snapshot.state == SnapshotState::Visible && !snapshot.partial && fits(snapshot)
+        };
+        let found = page.items.into_iter().find(is_it);
+        after = page.next;
+        if found.is_some() || after.is_none() {
+            return Ok(found);
+        }
+    }
+}
+
+/// The journal behind a segment; also the first file of that segment's timeline, and what earlier timelines have behind that one.
+fn files_from(view: &CatalogView, source: &Source, segment: &str) -> Result<Vec<ArchivedFile>> {
+    let key = |name: &str| keys::journal_file(&source.source, source.generation(), name);
+    let mut files: Vec<JournalFile> = Vec::new();
+    let mut read = |prefix: &str, after: &str| -> Result<()> {
+        let mut after = Some(key(after));
+        while after.is_some() {
+            let page = view.list::<JournalFile>(&key(prefix), after.as_deref(), limits::LIST_PAGE)?;
+            files.extend(page.items);
+            after = page.next;
+        }
+        Ok(())
+    };
+    read("", segment)?;
+    let timeline = Segment::parse(segment, SegmentSize::MIN).map_or(1, |segment| segment.timeline().get());
+    // A timeline's history sorts before its segments.
+    let (prefix, history) = (
+        key(&format!("{timeline:08X}")),
+        key(&format!("{timeline:08X}.history")),
+    );
+    let first = view.list::<JournalFile>(&prefix, Some(&history), 1)?.items.pop();
+    if let Some(position) = first.as_ref().and_then(|first| first.name.get(POSITION_AT..)) {
+        for earlier in timeline.saturating_sub(EARLIER_TIMELINES).max(1)..timeline {
+            read(&format!("{earlier:08X}"), &format!("{earlier:08X}{position}"))?;
+        }
+    }
+    files.extend(first);
+    files.extend(view.journal_file(&source.source, source.generation(), segment)?);
+    Ok(files
+        .into_iter()
+        .map(|JournalFile { name, len, at, .. }| ArchivedFile { name, len, at })
+        .collect())
+}

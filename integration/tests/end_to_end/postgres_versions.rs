@@ -1,0 +1,114 @@
+//! Every supported version of PostgreSQL: check, backup, WAL, a point in time, the end of the WAL, a test restore.
+//!
+//! `integration/run.sh --long` installs the versions other than 15 as `$HOLDFAST_POSTGRES_DIR/VERSION/bin`, and runs their tests.
+
+use holdfast_integration::harness::{Archiving, Cluster, Options, Server, archiving::SOURCE};
+use std::{env, path::PathBuf};
+
+fn works(major: u32) {
+    let packaged = PathBuf::from(format!("/usr/lib/postgresql/{major}/bin"));
+    let programs = match env::var("HOLDFAST_POSTGRES_DIR") {
+        Ok(dir) if !packaged.join("initdb").exists() => format!("{dir}/{major}/bin").into(),
+        _ => packaged,
+    };
+    let path = format!("{}:{}", programs.display(), env::var("PATH").unwrap());
+    let cluster = Cluster::start_with(Options {
+        env: vec![("PATH".into(), path)],
+        ..Options::default()
+    });
+    let base = Server::base();
+    // The version that all other tests use shows large segments here.
+    let size = if major == 15 {
+        "--wal-segsize=64"
+    } else {
+        "--wal-segsize=1"
+    };
+    let server = Server::init_with(base.path(), "main", &programs, &[size]);
+    let mut world = Archiving::start_on(cluster, base, server, "archive_timeout = '5min'", "");
+    let scratch = world.path("scratch");
+    world.reconfigure(|text| format!("scratch = \"{}\"\n{text}", scratch.display()));
+    let (server, cluster) = (&world.server, &world.cluster);
+    assert_eq!(
+        server.number("SHOW server_version_num") / 10_000,
+        i64::from(major)
+    );
+
+    let checked = cluster.ctl(["check", SOURCE, "-o", "json"]).json();
+    // How full this machine's disk is has nothing to do with versions.
+    assert!(
+        checked["findings"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|finding| finding["what"] == "pg_wal"),
+        "{checked}"
+    );
+    server.execute("CREATE TABLE t (n int PRIMARY KEY); INSERT INTO t VALUES (1)");
+    if major >= 18 {
+        server.execute("ALTER TABLE t ADD CHECK (n < 0) NOT ENFORCED");
+    }
+    let _ = cluster.backup(SOURCE).ok();
+    server.execute("INSERT INTO t VALUES (2)");
+    let time = server.query("SELECT now()");
+    server.execute("INSERT INTO t VALUES (3)");
+    world.archive_all();
+
+    let rows = |name, command: &[&str]| {
+        world
+            .started_copy(name, command)
+            .0
+            .number("SELECT count(*) FROM t")
+    };
+    assert_eq!(rows("then", &["restore", SOURCE, "--at", &time]), 2);
+    assert_eq!(rows("now", &["restore", SOURCE]), 3);
+    let job = cluster
+        .ctl(["verify", SOURCE, "--test-restore", "--wait", "-o", "json"])
+        .ok()
+        .json();
+    assert!(
+        job["test"]["verdict"] == "ok" && job["test"]["rows"] == 3,
+        "{job:#}"
+    );
+    world.server.stop();
+}
+
+#[test]
+#[ignore = "needs that server: integration/run.sh --long"]
+fn version_13() {
+    works(13);
+}
+
+#[test]
+#[ignore = "needs that server: integration/run.sh --long"]
+fn version_14() {
+    works(14);
+}
+
+#[test]
+fn version_15() {
+    works(15);
+}
+
+#[test]
+#[ignore = "needs that server: integration/run.sh --long"]
+fn version_16() {
+    works(16);
+}
+
+#[test]
+#[ignore = "needs that server: integration/run.sh --long"]
+fn version_17() {
+    works(17);
+}
+
+#[test]
+#[ignore = "needs that server: integration/run.sh --long"]
+fn version_18() {
+    works(18);
+}
+
+#[test]
+#[ignore = "needs that server: integration/run.sh --long"]
+fn version_19() {
+    works(19);
+}
