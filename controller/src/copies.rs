@@ -2,10 +2,12 @@
 //! them once more. The copy lies there twice. What is lost or damaged of either is put back.
 
 mod keys;
+mod partial;
 mod presence;
 mod records;
 
 pub(crate) use keys::{key_objects_in, repair_keys};
+pub(crate) use partial::PartialCopies;
 pub use records::CatalogCopy;
 
 use crate::{
@@ -156,6 +158,11 @@ impl Copies {
                 .await
                 .map_err(|error| Error::Internal(error.to_string()))??,
         );
+        self.put_twice(tag, bytes).await
+    }
+
+    async fn put_twice(&self, tag: u32, bytes: Bytes) -> Result<Vec<ObjectName>> {
+        let now = self.catalog.now();
         let mut number = self.list().await?.last().map_or(0, |(number, _)| *number);
         let mut names = Vec::new();
         for _ in 0..TWICE {

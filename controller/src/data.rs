@@ -26,6 +26,7 @@ use crate::{
     ingest::{Announced, Ingest},
     raft::Catalog,
     session::Leases,
+    sites::{Pending, Sites},
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
@@ -72,6 +73,7 @@ pub struct DataParts {
 #[derive(Clone)]
 pub struct Data {
     parts: Arc<DataParts>,
+    sites: Option<Arc<Sites>>,
     uploads: Arc<Mutex<HashMap<SessionId, usize>>>,
     commits: Arc<Mutex<HashSet<SessionId>>>,
 }
@@ -82,8 +84,25 @@ impl Data {
     pub fn new(parts: DataParts) -> Self {
         Self {
             parts: Arc::new(parts),
+            sites: None,
             uploads: Arc::default(),
             commits: Arc::default(),
+        }
+    }
+
+    /// The same, which acknowledges only after the sites that policies name.
+    #[must_use]
+    pub fn with_sites(self, sites: Arc<Sites>) -> Self {
+        Self {
+            sites: Some(sites),
+            ..self
+        }
+    }
+
+    async fn before_acknowledging(&self, pending: Pending<'_>) -> Result<()> {
+        match &self.sites {
+            Some(sites) => sites.before_acknowledging(pending).await,
+            None => Ok(()),
         }
     }
 
@@ -356,10 +375,17 @@ impl DataService for Data {
     ) -> Result<Response<pb::RenewLeaseResponse>, Status> {
         let peer = access::agent(&request)?;
         let renewed = async {
-            let session = self
-                .open_session(&peer, request.get_ref().session.as_ref())
-                .await?;
-            let ttl = self.parts.leases.renew(session.id)?;
+            let shown = request.get_ref().session.as_ref();
+            let ttl = match self
+                .open_session(&peer, shown)
+                .await
+                .and_then(|session| self.parts.leases.renew(session.id))
+            {
+                Err(_) if self.waits_for_sites(&self.shown_session(&peer, shown).await?)? => {
+                    limits::LEASE_TTL
+                }
+                ttl => ttl?,
+            };
             Ok(pb::RenewLeaseResponse {
                 lease_ttl_ms: millis(ttl),
             })

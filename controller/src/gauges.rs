@@ -101,6 +101,7 @@ impl Gauges {
         gauges.extend(of_sources(&view, self.catalog.now())?);
         if let Some(report) = &*self.report.lock() {
             gauges.extend(of_report(report));
+            gauges.extend(of_copies(report));
         }
         Ok(gauges)
     }
@@ -217,6 +218,43 @@ fn of_report(report: &Report) -> Vec<Gauge> {
             "store_reserve_bytes",
             "Free room below which a store takes no new data",
             of_stores(|store| store.reserve_bytes),
+        ),
+    ]
+}
+
+fn of_copies(report: &Report) -> Vec<Gauge> {
+    if report.copies.is_empty() {
+        return Vec::new();
+    }
+    let gauge = |name, help, value: fn(&holdfast_proto::v1::CopyStatus) -> u64| {
+        let values = report.copies.iter().map(|copy| {
+            (
+                vec![("site", copy.site.clone()), ("store", copy.name.clone())],
+                value(copy),
+            )
+        });
+        Gauge {
+            name,
+            help,
+            values: values.collect(),
+        }
+    };
+    vec![
+        gauge("copy_up", "1 while a further store takes copies", |copy| {
+            u64::from(copy.error.is_empty())
+        }),
+        gauge(
+            "copy_lag_seconds",
+            "Age of the oldest thing that a further store lacks",
+            |copy| copy.lag_ms.div_ceil(1000),
+        ),
+        gauge("copy_missing_bytes", "Bytes that a further store lacks", |copy| {
+            copy.missing_bytes
+        }),
+        Gauge::one(
+            "healed_objects",
+            "Objects put back from another store since the controller started",
+            report.healed,
         ),
     ]
 }

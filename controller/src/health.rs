@@ -2,6 +2,7 @@
 
 mod cluster;
 mod recoverable;
+mod sites;
 mod sources;
 
 pub(crate) use cluster::{CLOCK_OFFSET_MAX_MS, MESSAGES};
@@ -14,6 +15,7 @@ use crate::{
     error::Result,
     plans::Policies,
     raft::Catalog,
+    sites::Sites,
 };
 use holdfast_core::{SourceRef, UnixMillis, limits};
 use holdfast_proto::v1;
@@ -115,6 +117,12 @@ pub struct Counts {
 pub struct Report {
     /// The stores.
     pub stores: Vec<v1::StoreStatus>,
+    /// The stores that hold copies.
+    pub copies: Vec<v1::CopyStatus>,
+    /// How far 3-2-1-1-0 is met.
+    pub rule: Vec<v1::RulePart>,
+    /// Objects that were healed since the start.
+    pub healed: u64,
     /// Numbers.
     pub counts: Counts,
     /// What is wrong; what breaks a promise first.
@@ -132,6 +140,8 @@ pub struct Health {
     pub fleet: Arc<dyn Fleet>,
     /// The stores.
     pub maintenance: Arc<dyn Maintenance>,
+    /// The copies.
+    pub sites: Arc<Sites>,
     /// The controller's own.
     pub certificates: Arc<Certificates>,
     /// The duties.
@@ -161,6 +171,7 @@ impl Health {
         self.sources(&view, &policies, now, &mut report)?;
         self.waiting(&view, now, &mut report.concerns)?;
         self.cluster(&view, now, &mut report)?;
+        self.copies(&view, now, &mut report).await?;
         count_agents(&view, &mut report.counts)?;
         report.counts.scrubbed_at = view.scrub()?.finished_at;
         report.counts.failed_last_day = failed_jobs(&view, now)?;

@@ -33,6 +33,7 @@ pub mod plans;
 pub mod raft;
 pub mod serve;
 pub mod session;
+pub mod sites;
 pub mod upkeep;
 pub mod verify;
 

@@ -83,8 +83,8 @@ fn offline(path: &Path, stores: &[model::Store]) -> Error {
     let text = format!(
         "the store at {path} is offline: it holds no packs, but the backups of this cluster need those of its store (last at {}). \
          Mount the right disk, or correct `path`; to move a store, copy all of it first (cp -a). If it is lost for good, leave nothing in \
-         {path} but a file {MARKER} with the two lines `version = 1` and `id = \"{}\"`, start again, and run `holdfastctl verify`: the next \
-         backups then send everything anew",
+         {path} but a file {MARKER} with the two lines `version = 1` and `id = \"{}\"`, start again, and run `holdfastctl verify`: copies \
+         at other sites fill it again, and the next backups send anew what none of them has",
         places.join(" or "),
         id.unwrap_or_default(),
         path = path.display(),

@@ -25,6 +25,7 @@ use crate::{
     open_store::open_store,
     raft::{Catalog, Node, NodeOptions, node::SNAPSHOT_LOG_BYTES},
     session::{Leases, expire_leases},
+    sites::Sites,
     upkeep::Upkeep,
     verify::Verify,
 };
@@ -153,7 +154,8 @@ async fn assemble(
     stop: &CancellationToken,
 ) -> Result<(Routes, Vec<tokio::task::JoinHandle<()>>)> {
     let store_config = config.served_store()?;
-    let store = open_store(catalog, store_config).await?;
+    let sites = Sites::new(catalog.clone(), open_store(catalog, store_config).await?)?;
+    let store = sites.store();
     let index = Arc::new(ChunkIndex::open(
         &config.data_dir.join("index"),
         IndexOptions::default(),
@@ -183,7 +185,8 @@ async fn assemble(
         index: Arc::clone(&index),
         ingest: Arc::clone(&ingest),
         fleet: hub.clone(),
-    });
+    })
+    .with_sites(Arc::clone(&sites));
     let gc = Gc::new(catalog.clone(), Arc::clone(&store), Arc::clone(&index));
     // Backups are refused until a collection that a crash broke off has ended.
     gc.resume().await?;
@@ -197,6 +200,7 @@ async fn assemble(
     let scrub = Scrub::new(verify.clone());
     let copies = Copies::new(catalog.clone(), Arc::clone(&store));
     let upkeep = Upkeep {
+        sites: Arc::clone(&sites),
         copies: Arc::clone(&copies),
         catalog: catalog.clone(),
         store: Arc::clone(&store),
@@ -207,6 +211,7 @@ async fn assemble(
     let board = Board::default();
     let node = (config.node.id, config.address().to_owned());
     let health = Health {
+        sites: Arc::clone(&sites),
         catalog: catalog.clone(),
         fleet: hub.clone(),
         maintenance: Arc::new(upkeep),
@@ -247,6 +252,7 @@ async fn assemble(
         tokio::spawn(expire_leases(catalog.clone(), leases, stop.clone())),
         tokio::spawn(ingest.give_up_broken(stop.clone())),
         tokio::spawn(copies.keep(stop.clone())),
+        tokio::spawn(sites.run(verify.clone(), stop.clone())),
         tokio::spawn(verify.examine_suspected(stop.clone())),
     ];
     for duty in duties {

@@ -9,6 +9,7 @@ use crate::{
     index::ChunkIndex,
     ingest::Ingest,
     raft::Catalog,
+    sites::Sites,
     verify::Verify,
 };
 use bytes::Bytes;
@@ -28,6 +29,8 @@ pub struct Upkeep {
     pub catalog: Catalog,
     /// The store that is served.
     pub store: Arc<dyn Store>,
+    /// It and the further ones.
+    pub sites: Arc<Sites>,
     /// Its index.
     pub index: Arc<ChunkIndex>,
     /// Collects garbage.
@@ -157,7 +160,7 @@ impl Maintenance for Upkeep {
             store: Arc::clone(&self.store),
             index: Arc::clone(&self.index),
         };
-        verify.run(read_data)
+        self.sites.verify(verify, read_data)
     }
 }
 

@@ -16,6 +16,7 @@ mod lost;
 mod policy;
 mod retention;
 mod schedule;
+mod store;
 mod surge;
 #[cfg(test)]
 mod testing;
@@ -25,8 +26,9 @@ mod window;
 
 pub use length::{millis, words};
 pub use lost::{Known, lost_most};
-pub use policy::{Keep, Missed, Policy, PolicyError, STANDARD};
+pub use policy::{Keep, Missed, OnUnavailable, Policy, PolicyError, STANDARD};
 pub use retention::{Reason, Rules, Taken, plan};
 pub use schedule::{Due, Schedule, ScheduleError};
+pub use store::StoreDocument;
 pub use surge::Usual;
 pub use timetable::{Progress, Run, Timetable};

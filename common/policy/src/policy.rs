@@ -20,6 +20,8 @@ const SPREAD_MAX_MS: u64 = 24 * 3_600_000;
 const COUNT_MAX: u32 = 36_500;
 /// Whole snapshots that stay in any case, unless the policy says another number.
 const AT_LEAST: u32 = 3;
+/// How far a site may be behind, unless the policy says otherwise.
+const MAX_LAG_MS: u64 = 24 * 3_600_000;
 
 /// What a document says that it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +64,37 @@ pub struct Policy {
     /// Who is told of trouble: sections `[notify.NAME]` of controller.toml. Without it all of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notify: Option<Vec<Name>>,
+    /// Sites that hold copies, beside the primary one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<Name>,
+    /// Sites that have a backup, or WAL, before it is acknowledged.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub after: Vec<Name>,
+    /// What happens while one of those is away.
+    #[serde(default, skip_serializing_if = "OnUnavailable::is_wait")]
+    pub on_unavailable: OnUnavailable,
+    /// How far a site may be behind before that is a problem, such as 6h; a day without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_lag: Option<String>,
+}
+
+/// What happens while a site of `after` is away.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum OnUnavailable {
+    /// Nothing is acknowledged.
+    #[default]
+    Wait,
+    /// Backups are acknowledged without it, which is recorded and told.
+    Degrade,
+}
+
+impl OnUnavailable {
+    /// Whether nothing is acknowledged.
+    #[must_use]
+    pub fn is_wait(&self) -> bool {
+        *self == Self::Wait
+    }
 }
 
 /// What becomes of runs that could not begin.
@@ -153,6 +186,10 @@ impl Policy {
             window: None,
             missed: Missed::Run,
             notify: None,
+            sites: Vec::new(),
+            after: Vec::new(),
+            on_unavailable: OnUnavailable::Wait,
+            max_lag: None,
             test_restore: None,
             schedule: Some("0 1 * * *".into()),
             spread: Some("2h".into()),
@@ -197,7 +234,43 @@ impl Policy {
         }
         self.recovery()?;
         self.tests("UTC")?;
+        self.check_sites()?;
         self.rules().map(|_| ())
+    }
+
+    fn check_sites(&self) -> Result<(), PolicyError> {
+        if self.after.is_empty() && !self.on_unavailable.is_wait() {
+            return Err(setting(
+                "on_unavailable",
+                "degrade",
+                "has no effect without `after`",
+            ));
+        }
+        match &self.max_lag {
+            Some(text) if length::millis(text).is_none() => Err(setting(
+                "max_lag",
+                text,
+                "is no length of time, such as 30m, 6h or 8d",
+            )),
+            Some(text) if self.all_sites().next().is_none() => {
+                Err(setting("max_lag", text, "has no effect without `sites`"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The sites of `sites` and of `after`.
+    pub fn all_sites(&self) -> impl Iterator<Item = &Name> {
+        self.sites.iter().chain(&self.after)
+    }
+
+    /// How far a site may be behind, in milliseconds.
+    #[must_use]
+    pub fn max_lag_ms(&self) -> u64 {
+        self.max_lag
+            .as_deref()
+            .and_then(length::millis)
+            .unwrap_or(MAX_LAG_MS)
     }
 
     /// When runs begin, by the clock of the policy's time zone, or of that one where it has none.
@@ -334,7 +407,7 @@ fn age(name: &'static str, text: &str) -> Result<u64, PolicyError> {
     }
 }
 
-fn setting(setting: &'static str, text: &str, why: &'static str) -> PolicyError {
+pub(crate) fn setting(setting: &'static str, text: &str, why: &'static str) -> PolicyError {
     PolicyError::Setting {
         setting,
         text: text.to_owned(),

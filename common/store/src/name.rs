@@ -43,7 +43,7 @@ impl Area {
 pub struct ObjectName(String);
 
 /// What an object is, taken from its name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ObjectKind {
     /// A pack.
     Pack(PackId),
@@ -124,17 +124,23 @@ impl ObjectName {
     }
 }
 
+impl From<ObjectKind> for ObjectName {
+    fn from(kind: ObjectKind) -> Self {
+        match kind {
+            ObjectKind::Pack(id) => Self::pack(&id),
+            ObjectKind::Root(vault, snapshot) => Self::root(&vault, &snapshot),
+            ObjectKind::Key(vault, n) => Self::key(&vault, n),
+            ObjectKind::Catalog(ulid) => Self::catalog(ulid),
+        }
+    }
+}
+
 impl FromStr for ObjectName {
     type Err = StoreError;
 
     fn from_str(text: &str) -> Result<Self, StoreError> {
         // Only the one canonical spelling passes: it is made again from the parsed parts and compared.
-        let made = Self(text.to_owned()).kind().map(|kind| match kind {
-            ObjectKind::Pack(id) => Self::pack(&id),
-            ObjectKind::Root(vault, snapshot) => Self::root(&vault, &snapshot),
-            ObjectKind::Key(vault, n) => Self::key(&vault, n),
-            ObjectKind::Catalog(ulid) => Self::catalog(ulid),
-        });
+        let made = Self(text.to_owned()).kind().map(Self::from);
         made.filter(|name| name.0 == text)
             .ok_or_else(|| StoreError::BadName(text.chars().take(200).collect()))
     }

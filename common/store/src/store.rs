@@ -59,6 +59,12 @@ pub trait Store: Send + Sync {
     /// A whole object of at most `max` bytes. Errors: [`StoreError::NotFound`], [`StoreError::TooLarge`].
     async fn get(&self, name: &ObjectName, max: usize) -> Result<Bytes, StoreError>;
 
+    /// Puts an object back from a copy in another store, if it is damaged. True when it can be read whole now; false also where
+    /// there are no other stores.
+    async fn heal(&self, _name: &ObjectName) -> bool {
+        false
+    }
+
     /// The object's length, or `None` when it is not there.
     async fn head(&self, name: &ObjectName) -> Result<Option<u64>, StoreError>;
 

@@ -4,6 +4,7 @@ mod disaster;
 mod fleet;
 mod restore;
 mod snapshots;
+mod stores;
 mod watch;
 
 pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
@@ -12,6 +13,7 @@ pub(crate) use restore::{
     Action, FilesArgs, FindArgs, RecoverArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline,
 };
 pub(crate) use snapshots::{RetentionCommand, SnapshotCommand};
+pub(crate) use stores::StoreCommand;
 pub(crate) use watch::{NotifyCommand, StatusArgs};
 
 use crate::{
@@ -142,6 +144,9 @@ pub(crate) enum Command {
     /// Try whether those are reached who are told when something is wrong.
     #[command(subcommand)]
     Notify(NotifyCommand),
+    /// Look after stores that hold copies.
+    #[command(subcommand)]
+    Store(StoreCommand),
     /// Look for problems here and in the cluster; exits with 4 when there are any.
     Doctor(DoctorArgs),
     /// Free the space of what no snapshot needs any more.
@@ -272,6 +277,9 @@ pub(crate) enum Kind {
     /// When sources are backed up, and which snapshots stay.
     #[value(alias = "policy")]
     Policies,
+    /// Stores that hold copies, and how far they are behind.
+    #[value(alias = "store")]
+    Stores,
     /// The next backups of each source, and why one that is due waits.
     Schedule,
     /// What the controllers do by themselves, and how it goes.

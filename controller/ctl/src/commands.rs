@@ -26,6 +26,7 @@ mod retention;
 mod run_notes;
 mod snapshot;
 mod status;
+mod store;
 mod takeover;
 mod token;
 mod verify;
@@ -84,6 +85,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             let file = args.file.unwrap_or_else(|| PathBuf::from("-"));
             apply::diff(&connect(config_dir).await?, &file, args.output.output).await
         }
+        Command::Store(command) => store::run(&connect(config_dir).await?, command).await,
         Command::Address(command) => address::run(&connect(config_dir).await?, command).await,
         Command::Delete {
             kind,

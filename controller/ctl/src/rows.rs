@@ -9,6 +9,7 @@ mod limits;
 mod policy;
 mod snapshot;
 mod source;
+mod store;
 mod test_restore;
 
 pub(crate) use agent::AgentRow;
@@ -19,6 +20,7 @@ pub(crate) use journal::{JournalDescription, JournalFileRow, TailRow, TimelineRo
 pub(crate) use policy::{FateRow, PolicyRow, ScheduleRow, TaskRow};
 pub(crate) use snapshot::{ProblemRow, SnapshotRow, Stats};
 pub(crate) use source::SourceRow;
+pub(crate) use store::{Rule, StoreRow};
 pub(crate) use test_restore::{TestReportRow, TestSummaryRow};
 
 use crate::error::{Result, fault};

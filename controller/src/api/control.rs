@@ -7,6 +7,7 @@ mod lists;
 mod policies;
 mod renewal;
 mod status;
+mod stores;
 mod takeover;
 mod vaults;
 
@@ -414,6 +415,9 @@ control_service! {
     list_vaults: ListVaultsRequest -> ListVaultsResponse;
     create_token: CreateTokenRequest -> CreateTokenResponse;
     put_source: PutSourceRequest -> PutSourceResponse;
+    put_store: PutStoreRequest -> PutStoreResponse;
+    delete_store: DeleteStoreRequest -> DeleteStoreResponse;
+    prune_store: PruneStoreRequest -> PruneStoreResponse;
     put_address: PutAddressRequest -> PutAddressResponse;
     delete_agent: DeleteAgentRequest -> DeleteAgentResponse;
     delete_source: DeleteSourceRequest -> DeleteSourceResponse;

@@ -18,6 +18,7 @@ mod journal;
 mod journal_reset;
 mod policies;
 mod prune;
+mod replicas;
 mod requests;
 mod sessions;
 mod snapshots;
@@ -33,6 +34,7 @@ pub(crate) use gc::GC_BATCH;
 use super::{
     command::{Actor, Command, Proposal, Refusal, Reply},
     kv::{Read, Txn},
+    model::ReplicaChange,
     query::Queries,
 };
 use crate::error::{Error, Result};
@@ -170,6 +172,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
                 allow,
             },
         ),
+        Command::Replica(change) => replicas::change(cx, change),
         Command::AddStore { store, site, path } => identity::add_store(cx, *store, site, path),
         Command::PutSource {
             source,
@@ -376,6 +379,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
 fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
     match (&proposal.actor, &proposal.command) {
         (Actor::Admin(_), _) | (_, Command::Init { .. }) => true,
+        (_, Command::Replica(ReplicaChange::Degrade { .. } | ReplicaChange::CaughtUp { .. })) => true,
         (_, Command::UseToken { .. } | Command::DeleteByPolicy { .. } | Command::PruneJournal { .. }) => {
             !matches!(reply, Reply::Refused(_))
         }

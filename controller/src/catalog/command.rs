@@ -2,8 +2,8 @@
 
 use super::model::{
     Admin, AdminKey, Agent, FilesSpec, Job, JobOutcome, JobWork, JournalOutcome, Meta, PolicyChange,
-    PostgresSpec, Problem, RunStats, Scrub, Session, Snapshot, Source, Token, TokenRole, Told, WalRange,
-    is_zero,
+    PostgresSpec, Problem, ReplicaChange, RunStats, Scrub, Session, Snapshot, Source, Token, TokenRole, Told,
+    WalRange, is_zero,
 };
 use holdfast_core::{
     ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
@@ -417,6 +417,8 @@ pub enum Command {
         site: Name,
         path: String,
     },
+    /// Changes what is known of stores that hold copies.
+    Replica(ReplicaChange),
 }
 
 /// What became of one registration.

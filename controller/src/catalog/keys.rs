@@ -55,6 +55,10 @@ pub const PACK_DELETED: Table = 0x82;
 pub const PACK_DAMAGE: Table = 0x83;
 pub const PACK_CONDEMNED: Table = 0x84;
 pub const STORE: Table = 0x90;
+pub const REPLICA: Table = 0x91;
+pub const DEGRADED: Table = 0x92;
+pub const ROOT_FORGOTTEN: Table = 0x93;
+pub const LAST_FORGOTTEN: Table = 0x94;
 pub const AUDIT: Table = 0xa0;
 pub const AUDIT_HEAD: Table = 0xa1;
 pub const REQUEST: Table = 0xb0;
@@ -281,6 +285,24 @@ pub fn pack_condemned(id: PackId) -> Vec<u8> {
 #[must_use]
 pub fn store(id: StoreId) -> Vec<u8> {
     key(STORE, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn replica(name: &Name) -> Vec<u8> {
+    key(REPLICA, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn degraded(site: &Name, source: &SourceRef) -> Vec<u8> {
+    key(
+        DEGRADED,
+        &[site.as_str().as_bytes(), &[0], source.to_string().as_bytes()],
+    )
+}
+
+#[must_use]
+pub fn root_forgotten(id: SnapshotId) -> Vec<u8> {
+    key(ROOT_FORGOTTEN, &[id.as_bytes()])
 }
 
 #[must_use]

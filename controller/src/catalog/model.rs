@@ -6,6 +6,7 @@ mod cluster_restore;
 mod journal;
 mod packs;
 mod plans;
+mod replica;
 mod restore;
 mod snapshot;
 mod test_restore;
@@ -19,6 +20,7 @@ pub use journal::{
 };
 pub use packs::{ClockLeap, GcRun, Pack, Store};
 pub use plans::{PolicyChange, PolicyRecord, Retirement, Room, Scrub, SourcePlan, Told};
+pub use replica::{Degraded, ReplicaChange, ReplicaRecord, Watermark};
 pub use restore::{RestoreOptions, RestoreSpec};
 pub use snapshot::{Now, Snapshot, SnapshotState, WalRange};
 pub use test_restore::{

@@ -4,9 +4,9 @@ use super::{
     keys,
     kv::{Read, decode},
     model::{
-        Admin, Agent, Audit, ClockLeap, ClosedJournal, GcRun, Job, JournalFile, JournalPage, Meta, Pack,
-        PolicyRecord, Retirement, Room, Scrub, Session, Snapshot, SnapshotState, Source, SourcePlan, Store,
-        Token, Told, Vault, VaultUse,
+        Admin, Agent, Audit, ClockLeap, ClosedJournal, Degraded, GcRun, Job, JournalFile, JournalPage, Meta,
+        Pack, PolicyRecord, ReplicaRecord, Retirement, Room, Scrub, Session, Snapshot, SnapshotState, Source,
+        SourcePlan, Store, Token, Told, Vault, VaultUse,
     },
     store::CatalogStore,
 };
@@ -471,6 +471,21 @@ pub trait Queries: Read + Sized {
     /// All stores.
     fn stores(&self) -> Result<Vec<Store>> {
         self.all(&[keys::STORE])
+    }
+
+    /// The stores that hold copies.
+    fn replicas(&self) -> Result<Vec<ReplicaRecord>> {
+        self.all(&[keys::REPLICA])
+    }
+
+    /// Sources that were acknowledged without a site that has not caught up since.
+    fn degraded(&self) -> Result<Vec<Degraded>> {
+        self.all(&[keys::DEGRADED])
+    }
+
+    /// When a snapshot or page was forgotten for good, if there were stores with copies then.
+    fn root_forgotten_at(&self, id: SnapshotId) -> Result<Option<UnixMillis>> {
+        self.record(&keys::root_forgotten(id))
     }
 
     /// Audit records, newest first.

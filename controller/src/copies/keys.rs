@@ -64,7 +64,7 @@ pub(crate) async fn repair_keys(view: &CatalogView, store: &dyn Store) -> Result
             } else {
                 store.put(&name, object.clone()).await?;
             }
-            tracing::warn!(%name, "a key object was not in the store, or damaged, and was put back");
+            tracing::warn!(%name, store = %store.id(), "a key object was not in the store, or damaged, and was written");
             stored.insert(number, object);
             repaired.push(name);
         }

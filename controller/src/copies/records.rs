@@ -12,6 +12,7 @@ use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis, VaultId, limits::LI
 use holdfast_net::catalog_copy::{self, pack_mark};
 use serde::{Deserialize, Serialize};
 use std::{
+    collections::BTreeSet,
     convert::identity,
     hash::{DefaultHasher, Hash as _, Hasher as _},
 };
@@ -100,6 +101,29 @@ impl CatalogCopy {
             });
         }
         Ok(copy)
+    }
+
+    /// Without the snapshots, pages and packs of other vaults.
+    pub(super) fn only(mut self, view: &CatalogView, vaults: &BTreeSet<VaultId>) -> Result<Self> {
+        self.snapshots.retain(|snapshot| vaults.contains(&snapshot.vault));
+        for (source, pages) in std::mem::take(&mut self.pages) {
+            let newest = pages
+                .last()
+                .map(|id| view.journal_page(*id))
+                .transpose()?
+                .flatten();
+            if newest.is_some_and(|page| vaults.contains(&page.vault)) {
+                self.pages.push((source, pages));
+            }
+        }
+        for content in self
+            .contents
+            .iter_mut()
+            .filter(|content| !vaults.contains(&content.vault))
+        {
+            content.packs.clear();
+        }
+        Ok(self)
     }
 
     pub(super) fn seal(self) -> Result<Vec<u8>> {

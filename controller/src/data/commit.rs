@@ -12,6 +12,7 @@ use crate::{
         model::{RunStats, Session, SessionState, Snapshot},
     },
     error::{Error, Result},
+    sites::Pending,
 };
 use bytes::Bytes;
 use holdfast_core::{SessionId, limits};
@@ -52,7 +53,7 @@ impl Data {
             wal: wal.map(wire::wal_range).transpose()?,
         };
         if let Some(done) = self.committed_before(&session, snapshot.root_hash).await? {
-            return Ok(visible(&done));
+            return self.acknowledge(&session, &done, &root).await;
         }
         let mut is_stored = false;
         loop {
@@ -77,9 +78,38 @@ impl Data {
             snapshot.prev_root_hash = (clear.previous != [0; 32]).then_some(clear.previous);
             let made = self.make_visible(peer, &session, &root, as_of_index, snapshot.clone());
             if let Some(made) = made.await? {
-                return Ok(visible(&made));
+                return self.acknowledge(&session, &made, &root).await;
             }
             is_stored = true;
+        }
+    }
+
+    /// The snapshot is visible already: only its job waits for other sites.
+    async fn acknowledge(
+        &self,
+        session: &Session,
+        snapshot: &Snapshot,
+        root: &Bytes,
+    ) -> Result<pb::CommitResponse> {
+        self.before_acknowledging(Pending {
+            session,
+            id: snapshot.id,
+            root,
+            checked_at: snapshot.finished_at,
+        })
+        .await?;
+        Ok(visible(snapshot))
+    }
+
+    /// Whether a session's agent still waits for the answer to its commit: it would stop if it were told that the lease is over.
+    pub(super) fn waits_for_sites(&self, session: &Session) -> Result<bool> {
+        let job = self.parts.catalog.view().job(session.job)?;
+        let is_running = job.is_some_and(|job| !job.state.is_over() && job.attempt == session.attempt);
+        match &self.sites {
+            Some(sites) if is_running && session.state == SessionState::Committed => {
+                sites.delays(&session.source)
+            }
+            _ => Ok(false),
         }
     }
 

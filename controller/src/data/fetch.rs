@@ -124,7 +124,15 @@ impl Fetch {
             .blocking(move |index| index.locate(vault, &ids))
             .await?;
         for (id, places) in self.ids.iter().zip(&mut located) {
-            places.retain(|place| !self.avoid.contains(&(*id, place.pack)));
+            let avoided: Vec<Location> = places
+                .extract_if(.., |place| self.avoid.contains(&(*id, place.pack)))
+                .collect();
+            for place in avoided {
+                // A pack that was healed from another store is worth a second try.
+                if self.store.heal(&ObjectName::pack(&place.pack)).await {
+                    places.push(place);
+                }
+            }
         }
         let mut message = Message::default();
         if self.only_stored {
@@ -161,9 +169,17 @@ impl Fetch {
 
     /// Leaves the places that the store has: the index does not know of a pack that was lost or cut short.
     async fn drop_absent(&self, located: &mut [Vec<Location>]) -> Result<()> {
-        let mut lens: HashMap<PackId, u64> = located.iter().flatten().map(|place| (place.pack, 0)).collect();
+        let mut lens: HashMap<PackId, u64> = HashMap::new();
+        for place in located.iter().flatten() {
+            let needed = lens.entry(place.pack).or_default();
+            *needed = (u64::from(place.offset) + u64::from(place.len)).max(*needed);
+        }
         for (pack, len) in &mut lens {
-            *len = self.store.head(&ObjectName::pack(pack)).await?.unwrap_or(0);
+            let name = ObjectName::pack(pack);
+            let has = self.store.head(&name).await;
+            if !matches!(has, Ok(Some(has)) if has >= *len) && !self.store.heal(&name).await {
+                *len = has?.unwrap_or(0);
+            }
         }
         for places in located {
             places.retain(|place| lens[&place.pack] >= u64::from(place.offset) + u64::from(place.len));

@@ -12,6 +12,7 @@ use crate::{
         model::{Journal, JournalFile, JournalOutcome, Session, Source},
     },
     error::{Error, Result},
+    sites::Pending,
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, limits};
@@ -28,6 +29,9 @@ impl Data {
         request: pb::OpenJournalRequest,
     ) -> Result<pb::OpenJournalResponse> {
         let source = wire::source(request.source)?;
+        if let Some(sites) = &self.sites {
+            sites.check_reachable(&source)?;
+        }
         let command = Command::OpenJournal {
             session: SessionId::generate(),
             source: source.clone(),
@@ -103,6 +107,14 @@ impl Data {
                         ..pb::AppendJournalResponse::default()
                     });
                 }
+                // Before the entry: an agent takes whatever the journal has for acknowledged.
+                self.before_acknowledging(Pending {
+                    session: &session,
+                    id: page.id,
+                    root: &root,
+                    checked_at: self.parts.catalog.now(),
+                })
+                .await?;
             }
             let kept = self.keep_page(peer, &session, &root, as_of_index, page.clone());
             if let Some(answer) = kept.await? {

@@ -47,6 +47,12 @@ impl Verify {
                 } else {
                     self.glance(pack).await?
                 };
+                let found = match found {
+                    Some(found) if found.is_damaged && self.store.heal(&ObjectName::pack(&pack.id)).await => {
+                        self.glance(pack).await?
+                    }
+                    found => found,
+                };
                 let Some(found) = found else {
                     whole.extend(was_damaged.then_some(pack.id));
                     continue;

@@ -94,6 +94,9 @@ async fn operators_calls(connection: Connection, codes: &[Code]) -> Vec<String> 
         reset_journal: ResetJournalRequest,
         undelete_snapshot: UndeleteSnapshotRequest,
         gc: GcRequest,
+        put_store: PutStoreRequest,
+        delete_store: DeleteStoreRequest,
+        prune_store: PruneStoreRequest,
         check_recovery: CheckRecoveryRequest,
         verify_stores: VerifyStoresRequest,
     )

@@ -64,4 +64,6 @@ mod by_itself;
 #[cfg(debug_assertions)]
 mod left_alone;
 #[cfg(debug_assertions)]
+mod sites;
+#[cfg(debug_assertions)]
 mod years_pass;

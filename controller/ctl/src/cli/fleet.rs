@@ -15,6 +15,9 @@ pub(crate) enum DeleteKind {
     /// When sources are backed up, and which snapshots stay. Refused while one has it.
     #[value(alias = "policies")]
     Policy,
+    /// A store that holds copies. Its content stays.
+    #[value(alias = "stores")]
+    Store,
 }
 
 #[derive(Debug, Subcommand)]

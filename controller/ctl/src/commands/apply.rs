@@ -1,5 +1,6 @@
 //! `apply`, `diff`, `delete`: documents and the catalog.
 
+use super::store;
 use crate::{
     cli::DeleteKind,
     cluster::{Cluster, pages, request_id, retry, wire_source},
@@ -15,22 +16,38 @@ use holdfast_proto::v1;
 use serde::Serialize;
 use std::{collections::BTreeMap, io::Read as _, path::Path};
 
-/// What became of a document: of a source or of a policy.
+/// What became of a document.
 #[derive(Serialize)]
 struct Applied {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    source: Option<SourceRef>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    policy: Option<Name>,
+    #[serde(flatten)]
+    subject: Subject,
     /// `created`, `changed` or `unchanged`.
     outcome: &'static str,
 }
 
-/// The name of a document's subject, as one of both.
-fn names(document: &Document) -> (Option<SourceRef>, Option<Name>) {
-    match document {
-        Document::Source(source) => (Some(source.name.clone()), None),
-        Document::Policy(policy) => (None, Some(policy.name.clone())),
+/// What a document describes.
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Subject {
+    Source(SourceRef),
+    Policy(Name),
+    Store(Name),
+}
+
+impl Subject {
+    fn of(document: &Document) -> Self {
+        match document {
+            Document::Source(source) => Self::Source(source.name.clone()),
+            Document::Policy(policy) => Self::Policy(policy.name.clone()),
+            Document::Store(store) => Self::Store(store.name.clone()),
+        }
+    }
+
+    fn line(&self) -> String {
+        match self {
+            Self::Source(name) => format!("{name}\n"),
+            Self::Policy(name) | Self::Store(name) => format!("{name}\n"),
+        }
     }
 }
 
@@ -48,19 +65,11 @@ pub(super) async fn apply(cluster: &Cluster, file: &Path, format: Format) -> Res
         };
         deletes |=
             outcome != "unchanged" && matches!(&document, Document::Policy(policy) if policy.keep.is_some());
-        let (source, policy) = names(&document);
+        let subject = Subject::of(&document);
         match format {
             Format::Table | Format::Wide => output::report(&format!("{}: {outcome}\n", document.title())),
-            Format::Name => {
-                let source = source.map(|name| name.to_string());
-                let name = source.or(policy.map(|name| name.to_string()));
-                output::report(&format!("{}\n", name.unwrap_or_default()));
-            }
-            Format::Json | Format::Yaml => applied.push(Applied {
-                source,
-                policy,
-                outcome,
-            }),
+            Format::Name => output::report(&subject.line()),
+            Format::Json | Format::Yaml => applied.push(Applied { subject, outcome }),
         }
     }
     // Also where a later document was refused: those before it are in force.
@@ -80,6 +89,7 @@ pub(super) async fn apply(cluster: &Cluster, file: &Path, format: Format) -> Res
 async fn put(cluster: &Cluster, document: &Document) -> Result<&'static str> {
     let (created, changed) = match document {
         Document::Source(source) => put_source(cluster, source).await?,
+        Document::Store(document) => store::put(cluster, document).await?,
         Document::Policy(policy) => {
             let request = v1::PutPolicyRequest {
                 request_id: request_id(),
@@ -124,13 +134,11 @@ async fn put_source(cluster: &Cluster, document: &SourceDocument) -> Result<(boo
     Ok((answer.created, answer.changed))
 }
 
-/// What `apply` would do with a document: of a source or of a policy.
+/// What `apply` would do with a document.
 #[derive(Serialize)]
 struct Change {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    source: Option<SourceRef>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    policy: Option<Name>,
+    #[serde(flatten)]
+    subject: Subject,
     /// `created` or `changed`.
     change: &'static str,
     before: Option<serde_json::Value>,
@@ -154,6 +162,15 @@ pub(super) async fn diff(cluster: &Cluster, file: &Path, format: Format) -> Resu
             current.insert(document.title(), document);
         }
     }
+    if documents
+        .iter()
+        .any(|document| matches!(document, Document::Store(_)))
+    {
+        for row in store::list(cluster).await? {
+            let document = Document::Store(serde_json::from_value(row.document).map_err(lift_display)?);
+            current.insert(document.title(), document);
+        }
+    }
     let mut text = String::new();
     let mut changes = Vec::new();
     for document in documents {
@@ -163,10 +180,9 @@ pub(super) async fn diff(cluster: &Cluster, file: &Path, format: Format) -> Resu
             continue;
         }
         text.push_str(&difference);
-        let (source, policy) = names(&document);
+        let subject = Subject::of(&document);
         changes.push(Change {
-            source,
-            policy,
+            subject,
             change: if before.is_some() { "changed" } else { "created" },
             before: before.as_ref().map(json).transpose()?,
             after: json(&document)?,
@@ -177,13 +193,7 @@ pub(super) async fn diff(cluster: &Cluster, file: &Path, format: Format) -> Resu
         items: &changes,
     };
     output::report_as(&list, format, || match format {
-        Format::Name => changes
-            .iter()
-            .map(|change| match (&change.source, &change.policy) {
-                (Some(source), _) => format!("{source}\n"),
-                (None, policy) => policy.iter().map(|name| format!("{name}\n")).collect(),
-            })
-            .collect(),
+        Format::Name => changes.iter().map(|change| change.subject.line()).collect(),
         _ => text,
     })?;
     if changes.is_empty() {
@@ -198,6 +208,7 @@ fn json(document: &Document) -> Result<serde_json::Value> {
     match document {
         Document::Source(source) => serde_json::to_value(source.normal()?),
         Document::Policy(policy) => serde_json::to_value(policy),
+        Document::Store(store) => serde_json::to_value(store),
     }
     .map_err(lift_display)
 }
@@ -211,6 +222,8 @@ struct Deleted {
     agent: Option<Name>,
     #[serde(skip_serializing_if = "Option::is_none")]
     policy: Option<Name>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    store: Option<Name>,
     #[serde(skip_serializing_if = "Option::is_none")]
     kept_until: Option<String>,
     outcome: &'static str,
@@ -231,8 +244,9 @@ pub(super) async fn delete(
     }
     let mut kept_until = 0;
     let invalid = |error: holdfast_core::NameError| fault(ErrorKind::Invalid, format!("{name}: {error}"));
-    let (mut source, mut agent, mut policy) = (None, None, None);
+    let (mut source, mut agent, mut policy, mut store) = (None, None, None, None);
     match kind {
+        DeleteKind::Store => store::delete(cluster, store.insert(name.parse().map_err(invalid)?)).await?,
         DeleteKind::Source => {
             let known: SourceRef = name.parse().map_err(invalid)?;
             let request = v1::DeleteSourceRequest {
@@ -285,6 +299,7 @@ pub(super) async fn delete(
         source,
         agent,
         policy,
+        store,
         kept_until: output::time(kept_until),
         outcome: "deleted",
     };
@@ -296,6 +311,9 @@ pub(super) async fn delete(
             output::short_time(kept_until)
         ),
         DeleteKind::Agent => format!("agent {name}: deleted; its sources and snapshots stay\n"),
+        DeleteKind::Store => {
+            format!("store {name}: deleted; its content stays, and nothing is copied there any more\n")
+        }
         DeleteKind::Policy => format!("policy {name}: deleted\n"),
     })
 }

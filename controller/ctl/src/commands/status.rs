@@ -5,7 +5,7 @@ use crate::{
     cluster::Cluster,
     error::{Result, fault, lift},
     output::{self, Format, bytes, time},
-    rows::{id, optional_id},
+    rows::{Rule, StoreRow, id, optional_id},
 };
 use holdfast_core::{Clock as _, ClusterId, ErrorKind, StoreId, SystemClock};
 use holdfast_net::Fault;
@@ -27,6 +27,8 @@ pub(super) struct Status {
     pub(super) leader: u64,
     node: u64,
     pub(super) stores: Vec<Store>,
+    pub(super) copies: Vec<StoreRow>,
+    rule_3_2_1_1_0: Rule,
     agents: u64,
     pub(super) agents_connected: u64,
     sources: u64,
@@ -123,6 +125,8 @@ impl TryFrom<v1::StatusResponse> for Status {
             leader,
             node,
             stores,
+            copies,
+            rule,
             agents,
             agents_connected,
             sources,
@@ -153,6 +157,8 @@ impl TryFrom<v1::StatusResponse> for Status {
             catalog_hash,
             leader,
             node,
+            copies: copies.into_iter().map(StoreRow::from).collect(),
+            rule_3_2_1_1_0: rule.into(),
             stores: stores.into_iter().map(Store::try_from).collect::<Result<_>>()?,
             agents,
             agents_connected,
@@ -275,6 +281,8 @@ fn text(s: &Status, is_wide: bool) -> String {
             bytes(store.total_bytes),
         ));
     }
+    text.extend(s.copies.iter().map(StoreRow::line));
+    text.push_str(&s.rule_3_2_1_1_0.lines());
     text.push_str(&format!(
         "agents     {} of {} connected\n\
          sources    {}, of which {} have no snapshot yet and {} no schedule\n\

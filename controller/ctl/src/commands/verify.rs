@@ -29,6 +29,10 @@ const FINDINGS_LISTED: usize = 10_000;
 struct Report {
     findings: Vec<Finding>,
     findings_count: u64,
+    /// Put back from another store.
+    healed: u64,
+    /// What was checked of further stores.
+    copies: Vec<String>,
     packs: u64,
     pack_bytes: u64,
     objects: u64,
@@ -113,8 +117,15 @@ fn text(report: &Report, read_data: bool) -> String {
     } else {
         "structure only; --read-data reads every byte"
     };
+    let mut copies: String = report.copies.iter().map(|note| format!("{note}\n")).collect();
+    if report.healed > 0 {
+        copies.push_str(&format!(
+            "healed {} from another store\n",
+            count_of(report.healed, "damaged or missing object")
+        ));
+    }
     format!(
-        "{} packs ({}), {} other objects, {} snapshots, {} pages of WAL: {} nodes, {} chunks ({}); {how}: {} findings\n",
+        "{copies}{} packs ({}), {} other objects, {} snapshots, {} pages of WAL: {} nodes, {} chunks ({}); {how}: {} findings\n",
         report.packs,
         bytes(report.pack_bytes),
         report.objects,
@@ -159,6 +170,8 @@ async fn stores(cluster: &Cluster, read_data: bool, format: Format, report: &mut
         pack_bytes,
         objects,
         findings,
+        healed,
+        notes,
     } = summary.ok_or_else(|| {
         fault(
             ErrorKind::Unavailable,
@@ -166,6 +179,7 @@ async fn stores(cluster: &Cluster, read_data: bool, format: Format, report: &mut
         )
     })?;
     (report.packs, report.pack_bytes, report.objects) = (packs, pack_bytes, objects);
+    (report.healed, report.copies) = (healed, notes);
     report.findings_count = report.findings_count.max(findings);
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use super::{SourceDocument, mistakes};
 use crate::error::{invalid, lift_display};
-use holdfast_policy::Policy;
+use holdfast_policy::{Policy, StoreDocument};
 use serde::Deserialize;
 
 /// A document.
@@ -12,6 +12,8 @@ pub enum Document {
     Source(Box<SourceDocument>),
     /// When, and for how long it is kept.
     Policy(Box<Policy>),
+    /// Where copies are kept.
+    Store(Box<StoreDocument>),
 }
 
 impl Document {
@@ -20,6 +22,7 @@ impl Document {
     pub fn title(&self) -> String {
         match self {
             Self::Source(source) => format!("source {}", source.name),
+            Self::Store(store) => format!("store {}", store.name),
             Self::Policy(policy) => format!("policy {}", policy.name),
         }
     }
@@ -31,6 +34,7 @@ impl Document {
     pub fn to_yaml(&self) -> crate::error::Result<String> {
         match self {
             Self::Source(source) => source.to_yaml(),
+            Self::Store(store) => serde_norway::to_string(store).map_err(lift_display),
             Self::Policy(policy) => serde_norway::to_string(policy).map_err(lift_display),
         }
     }
@@ -41,6 +45,10 @@ impl Document {
 struct Kind {
     #[serde(default)]
     kind: Option<String>,
+}
+
+fn is_store(kind: &str) -> bool {
+    kind.eq_ignore_ascii_case("store")
 }
 
 fn is_policy(kind: &str) -> bool {
@@ -61,6 +69,8 @@ pub(super) fn read(text: &str) -> impl Iterator<Item = Result<Document, serde_no
         let kind = kinds.next().flatten().flatten().and_then(|kind| kind.kind);
         let document = if kind.as_deref().is_some_and(is_policy) {
             policy(part)
+        } else if kind.as_deref().is_some_and(is_store) {
+            store(part)
         } else {
             let source = Option::<SourceDocument>::deserialize(part);
             source
@@ -73,12 +83,17 @@ pub(super) fn read(text: &str) -> impl Iterator<Item = Result<Document, serde_no
     documents.flatten()
 }
 
+fn store(part: serde_norway::Deserializer<'_>) -> Result<Option<Document>, serde_norway::Error> {
+    let store = Option::<StoreDocument>::deserialize(part)?;
+    Ok(store.map(Box::new).map(Document::Store))
+}
+
 fn policy(part: serde_norway::Deserializer<'_>) -> Result<Option<Document>, serde_norway::Error> {
     let policy = Option::<Policy>::deserialize(part)?;
     Ok(policy.map(Box::new).map(Document::Policy))
 }
 
-/// What is no source once more, as a policy if it says that it is one: a mistake may have kept its kind from being looked at before.
+/// What is no source once more, as a policy or store if it says that it is one: a mistake may have kept its kind from being looked at before.
 fn as_policy(
     text: &str,
     number: usize,
@@ -91,6 +106,7 @@ fn as_policy(
     let part = serde_norway::Deserializer::from_str(text).nth(number);
     match part {
         Some(part) if variant.is_some_and(|(kind, _)| is_policy(kind)) => policy(part),
+        Some(part) if variant.is_some_and(|(kind, _)| is_store(kind)) => store(part),
         _ => Err(error),
     }
 }
@@ -105,6 +121,9 @@ pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
     for document in read(text) {
         let document = document.map_err(|error| mistakes::explain(text, &error))?;
         match &document {
+            Document::Store(store) => store
+                .check()
+                .map_err(|error| invalid(format!("store {}: {error}", store.name)))?,
             Document::Policy(policy) => policy
                 .check()
                 .map_err(|error| invalid(format!("policy {}: {error}", policy.name)))?,
@@ -120,10 +139,14 @@ pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
     }
     if documents.is_empty() {
         return Err(invalid("there is no document in this file")
-            .with_hint("a document begins with `kind: Source` or `kind: Policy`"));
+            .with_hint("a document begins with `kind: Source`, `kind: Policy` or `kind: Store`"));
     }
-    // Sources name policies: those are first, in whatever order they were written.
-    documents.sort_by_key(|document| matches!(document, Document::Source(_)));
+    // Sources name policies, which name sites: what is named is first, in whatever order they were written.
+    documents.sort_by_key(|document| match document {
+        Document::Store(_) => 0,
+        Document::Policy(_) => 1,
+        Document::Source(_) => 2,
+    });
     Ok(documents)
 }
 
@@ -137,7 +160,7 @@ pub(crate) mod tests {
         let documents = parse(text)?.into_iter();
         let sources = documents.filter_map(|document| match document {
             Document::Source(source) => Some(*source),
-            Document::Policy(_) => None,
+            Document::Policy(_) | Document::Store(_) => None,
         });
         Ok(sources.collect())
     }

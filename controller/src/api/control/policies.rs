@@ -100,6 +100,7 @@ impl Control {
                 "policy {name}: notify: controller.toml has no section [notify.{unknown}]; {known}"
             )));
         }
+        self.health.sites.check_policy(&policy)?;
         let command = Command::PutPolicy {
             name: policy.name,
             document,

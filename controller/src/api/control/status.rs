@@ -14,6 +14,9 @@ const WARNINGS_MAX: usize = 50;
 impl Control {
     pub(super) async fn status(&self, _: Actor, _: v1::StatusRequest) -> Result<v1::StatusResponse> {
         let Report {
+            copies,
+            rule,
+            healed: _,
             stores,
             counts,
             concerns,
@@ -36,6 +39,8 @@ impl Control {
             catalog_hash,
             leader: self.catalog.leader().map_or(0, |(node, _)| node),
             node: self.node.0,
+            copies,
+            rule,
             stores,
             agents: counts.agents,
             agents_connected: self.fleet.connected() as u64,

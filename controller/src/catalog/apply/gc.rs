@@ -108,6 +108,7 @@ pub(super) fn forget<R: Read>(
             );
         }
         cx.txn.delete(keys::snapshot(*id));
+        super::replicas::note_forgotten(cx, *id)?;
         // Until its root object is gone, which would count as one that only the store knows.
         cx.txn
             .put(keys::root_gone(snapshot.vault, *id), &(snapshot.vault, *id))?;

@@ -1,6 +1,8 @@
 //! Jobs: one winner per attempt, and an end for every job.
 
-use super::{Context, Outcome, cluster_restores, clusters, policies, refuse, sessions, test_restores};
+use super::{
+    Context, Outcome, cluster_restores, clusters, policies, refuse, replicas, sessions, test_restores,
+};
 use crate::catalog::{
     command::{Actor, Reply},
     keys,
@@ -199,7 +201,11 @@ pub(super) fn finish<R: Read>(
     if job.work == JobWork::Backup {
         match committed_outcome(cx, &job)? {
             // What the catalog holds counts, whatever the agent believes.
-            Some(committed) => {
+            Some(mut committed) => {
+                if !matches!(outcome.state, JobState::Succeeded | JobState::Partial) {
+                    committed =
+                        replicas::unacknowledged(cx, &job, committed, JobState::Failed, &outcome.error)?;
+                }
                 outcome = JobOutcome {
                     limits: outcome.limits,
                     ..committed
@@ -237,6 +243,8 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
         }
     }
     if let Some(committed) = committed_outcome(cx, &job)? {
+        let why: String = reason.chars().take(ERROR_MAX).collect();
+        let committed = replicas::unacknowledged(cx, &job, committed, JobState::Failed, &why)?;
         return end(cx, job, committed, reason);
     }
     let reason: String = reason.chars().take(ERROR_MAX).collect();
@@ -300,6 +308,8 @@ pub(super) fn cancel<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId) -> Outcome
         );
     }
     if let Some(committed) = committed_outcome(cx, &job)? {
+        let committed =
+            replicas::unacknowledged(cx, &job, committed, JobState::Cancelled, "the job was cancelled")?;
         return end(cx, job, committed, "its snapshot is visible");
     }
     let text = format!("cancelled by {}", cx.proposal.actor);

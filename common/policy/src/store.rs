@@ -1,0 +1,170 @@
+//! A further store as people describe it: where it is, and when and how fast it is filled.
+
+use crate::{
+    policy::{PolicyError, setting},
+    window::Window,
+};
+use holdfast_core::{Name, Size, UnixMillis};
+use jiff::tz::TimeZone;
+use serde::{Deserialize, Serialize};
+use std::ops::Not;
+
+/// Below this many bytes a second, one pack would take hours.
+const BANDWIDTH_MIN: u64 = 16 * 1024;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Kind {
+    Store,
+}
+
+/// A document of kind Store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StoreDocument {
+    kind: Kind,
+    /// Its name.
+    pub name: Name,
+    /// The site that it belongs to, which policies name.
+    pub site: Name,
+    /// Where it is, seen from the controller's host.
+    pub location: String,
+    /// A disk that is carried away: its absence is no fault.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub removable: bool,
+    /// It is kept in another building.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub offsite: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    medium: Option<Name>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    capacity: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    bandwidth: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    window: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    scrub: Option<bool>,
+}
+
+impl StoreDocument {
+    /// Whether everything in it can be acted upon.
+    ///
+    /// # Errors
+    /// What is wrong, in words for who wrote it.
+    pub fn check(&self) -> Result<(), PolicyError> {
+        self.check_location()?;
+        for (name, text, is_good, why) in [
+            (
+                "capacity",
+                &self.capacity,
+                self.capacity().is_some(),
+                "is no size, such as 500GiB or 2TiB",
+            ),
+            (
+                "bandwidth",
+                &self.bandwidth,
+                self.bandwidth().is_some(),
+                "is no rate of 16KiB/s or more, such as 20MiB/s",
+            ),
+            (
+                "window",
+                &self.window,
+                self.window().is_some(),
+                "is no part of a day, such as 22:00-06:00",
+            ),
+        ] {
+            if let (Some(text), false) = (text, is_good) {
+                return Err(setting(name, text, why));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_location(&self) -> Result<(), PolicyError> {
+        if !self.is_directory() || self.location.contains(char::is_control) {
+            return Err(setting("location", &self.location, "is no absolute path"));
+        }
+        Ok(())
+    }
+
+    /// Whether its location is a path.
+    #[must_use]
+    pub fn is_directory(&self) -> bool {
+        self.location.starts_with('/')
+    }
+
+    /// Whether it is of another kind than the primary store, which is a `disk`.
+    #[must_use]
+    pub fn is_other_medium(&self) -> bool {
+        match &self.medium {
+            Some(medium) => medium.as_str() != "disk",
+            None => self.removable || !self.is_directory(),
+        }
+    }
+
+    /// Whether all of it is read again each month.
+    #[must_use]
+    pub fn is_scrubbed(&self) -> bool {
+        self.scrub.unwrap_or(self.is_directory())
+    }
+
+    /// Most bytes that it is given.
+    #[must_use]
+    pub fn capacity(&self) -> Option<u64> {
+        bytes(self.capacity.as_deref()?)
+    }
+
+    /// Most bytes a second while it catches up.
+    #[must_use]
+    pub fn bandwidth(&self) -> Option<u64> {
+        bytes(self.bandwidth.as_deref()?.trim_end_matches("/s")).filter(|rate| *rate >= BANDWIDTH_MIN)
+    }
+
+    /// Whether it may catch up at that time, by the clock of that zone.
+    #[must_use]
+    pub fn is_open(&self, at: UnixMillis, zone: &str) -> bool {
+        self.window()
+            .is_none_or(|window| window.opens(at, &TimeZone::get(zone).unwrap_or(TimeZone::UTC)) <= at)
+    }
+
+    fn window(&self) -> Option<Window> {
+        Window::parse(self.window.as_deref()?)
+    }
+}
+
+fn bytes(text: &str) -> Option<u64> {
+    serde_json::from_value::<Size>(text.into())
+        .ok()
+        .map(|size| size.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with(key: &str, value: &str) -> StoreDocument {
+        let mut json = serde_json::json!({"kind": "Store", "name": "a", "site": "b", "location": "/c"});
+        json[key] = value.into();
+        serde_json::from_value(json).unwrap()
+    }
+
+    #[test]
+    fn wrong_settings_are_named() {
+        for (key, good, bad) in [
+            ("location", "/mnt/nas", "mnt/nas"),
+            ("capacity", "2TiB", "much"),
+            ("bandwidth", "20MiB/s", "0"),
+            ("window", "22:00-06:00", "night"),
+        ] {
+            with(key, good).check().unwrap();
+            assert!(with(key, bad).check().unwrap_err().to_string().starts_with(key));
+        }
+    }
+
+    #[test]
+    fn a_window_follows_the_wall_clock() {
+        let (store, hour) = (with("window", "22:00-06:00"), 3_600_000);
+        assert!(store.is_open((240 + 21) * hour, "Europe/Berlin"));
+        assert!(!store.is_open((240 + 21) * hour, "UTC"));
+    }
+}

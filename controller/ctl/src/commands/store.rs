@@ -1,0 +1,87 @@
+//! `store`, and what `apply`, `get` and `delete` do with stores.
+
+use crate::{
+    cli::StoreCommand,
+    cluster::{Cluster, request_id, retry},
+    error::{Result, lift_display},
+    output::{self, bytes, count_of},
+    rows::StoreRow,
+};
+use holdfast_core::Name;
+use holdfast_policy::StoreDocument;
+use holdfast_proto::v1;
+use serde::Serialize;
+
+#[derive(Serialize)]
+struct Pruned<'a> {
+    store: &'a Name,
+    deleted: bool,
+    roots: u64,
+    packs: u64,
+    bytes: u64,
+    listed: &'a [String],
+}
+
+pub(super) async fn run(cluster: &Cluster, command: StoreCommand) -> Result<()> {
+    let StoreCommand::Prune { name, yes, output } = command;
+    let request = v1::PruneStoreRequest {
+        name: name.to_string(),
+        confirmed: yes,
+    };
+    let found = cluster.control().prune_store(request).await?.into_inner();
+    let pruned = Pruned {
+        store: &name,
+        deleted: yes,
+        roots: found.roots,
+        packs: found.packs,
+        bytes: found.bytes,
+        listed: &found.listed,
+    };
+    output::report_as(&pruned, output.output, || {
+        let listed: String = found.listed.iter().map(|line| format!("{line}\n")).collect();
+        let what = format!(
+            "{} snapshots or pages of WAL and {} ({})",
+            found.roots,
+            count_of(found.packs, "pack"),
+            bytes(found.bytes)
+        );
+        match (found.roots + found.packs, yes) {
+            (0, _) => format!("store {name}: nothing to delete\n"),
+            (_, true) => format!("{listed}store {name}: deleted {what}\n"),
+            (_, false) => format!(
+                "{listed}store {name}: would delete {what}\nTo do so: holdfastctl store prune {name} --yes\n"
+            ),
+        }
+    })
+}
+
+/// Whether it was created, and whether changed.
+pub(super) async fn put(cluster: &Cluster, store: &StoreDocument) -> Result<(bool, bool)> {
+    let request = v1::PutStoreRequest {
+        request_id: request_id(),
+        document: serde_json::to_string(store).map_err(lift_display)?,
+    };
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.put_store(request).await }
+    });
+    let answer = answer.await?.into_inner();
+    Ok((answer.created, answer.changed))
+}
+
+pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
+    let request = v1::DeleteStoreRequest {
+        request_id: request_id(),
+        name: name.to_string(),
+    };
+    retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.delete_store(request).await }
+    })
+    .await?;
+    Ok(())
+}
+
+pub(super) async fn list(cluster: &Cluster) -> Result<Vec<StoreRow>> {
+    Ok(super::status::ask(cluster).await?.copies)
+}

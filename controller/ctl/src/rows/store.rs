@@ -1,0 +1,121 @@
+//! Stores that hold copies, and the rule 3-2-1-1-0.
+
+use crate::output::{Row, bytes};
+use holdfast_policy::words;
+use holdfast_proto::v1;
+use serde::Serialize;
+
+/// A store beside the primary one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct StoreRow {
+    name: String,
+    site: String,
+    location: String,
+    state: String,
+    error: Option<String>,
+    missing_objects: u64,
+    missing_bytes: u64,
+    lag_seconds: u64,
+    deletions_waiting: u64,
+    pub(crate) document: serde_json::Value,
+}
+
+impl From<v1::CopyStatus> for StoreRow {
+    fn from(wire: v1::CopyStatus) -> Self {
+        Self {
+            name: wire.name,
+            site: wire.site,
+            location: wire.location,
+            state: wire.state,
+            error: Some(wire.error).filter(|error| !error.is_empty()),
+            missing_objects: wire.missing_objects,
+            missing_bytes: wire.missing_bytes,
+            lag_seconds: wire.lag_ms.div_ceil(1000),
+            deletions_waiting: wire.deletions_waiting,
+            document: serde_json::from_str(&wire.document).unwrap_or_default(),
+        }
+    }
+}
+
+impl StoreRow {
+    /// Its line in `status`.
+    pub(crate) fn line(&self) -> String {
+        let lag = match self.missing_objects {
+            0 => String::new(),
+            _ => format!("; {} behind, {} to copy", self.lag(), bytes(self.missing_bytes)),
+        };
+        format!(
+            "copy       {} {} ({}): {}{lag}\n",
+            self.site, self.location, self.name, self.state
+        )
+    }
+
+    fn lag(&self) -> String {
+        words(self.lag_seconds.saturating_mul(1000))
+    }
+}
+
+impl Row for StoreRow {
+    const LIST: &'static str = "StoreList";
+    const COLUMNS: &'static [&'static str] =
+        &["NAME", "SITE", "STATE", "LAG", "MISSING", "LOCATION", "ERROR"];
+    const NARROW: usize = 6;
+
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name.clone(),
+            self.site.clone(),
+            self.state.clone(),
+            self.lag(),
+            bytes(self.missing_bytes),
+            self.location.clone(),
+            self.error.clone().unwrap_or_default(),
+        ]
+    }
+}
+
+/// How far the rule 3-2-1-1-0 is met by all sources.
+#[derive(Debug, Serialize)]
+pub(crate) struct Rule {
+    met: Vec<String>,
+    not_met: Vec<String>,
+    next_step: Option<String>,
+}
+
+impl From<Vec<v1::RulePart>> for Rule {
+    fn from(parts: Vec<v1::RulePart>) -> Self {
+        let named = |is_met| {
+            parts
+                .iter()
+                .filter(|part| part.is_met == is_met)
+                .map(|part| part.part.clone())
+                .collect()
+        };
+        Self {
+            met: named(true),
+            not_met: named(false),
+            next_step: parts
+                .iter()
+                .find(|part| !part.is_met)
+                .map(|part| part.next_step.clone()),
+        }
+    }
+}
+
+impl Rule {
+    /// Its lines in `status`.
+    pub(crate) fn lines(&self) -> String {
+        match &self.next_step {
+            Some(step) => format!(
+                "3-2-1-1-0  not met: {}\nnext step  {step}\n",
+                self.not_met.join(", ")
+            ),
+            None if self.met.is_empty() => String::new(),
+            None => "3-2-1-1-0  met\n".into(),
+        }
+    }
+}

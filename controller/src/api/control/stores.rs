@@ -1,0 +1,85 @@
+//! Further stores: their documents, and deletions that wait for an operator.
+
+use super::{Control, name_of, request_id_of, unexpected};
+use crate::{
+    api::wire::invalid,
+    catalog::{Actor, Command, Reply, model::ReplicaChange},
+    error::{Error, Result},
+};
+use holdfast_policy::StoreDocument;
+use holdfast_proto::v1;
+
+/// Longest document of a store, in bytes.
+const DOCUMENT_MAX: usize = 16 * 1024;
+
+impl Control {
+    pub(super) async fn put_store(
+        &self,
+        actor: Actor,
+        request: v1::PutStoreRequest,
+    ) -> Result<v1::PutStoreResponse> {
+        let v1::PutStoreRequest { request_id, document } = request;
+        if document.len() > DOCUMENT_MAX {
+            return Err(invalid(format!(
+                "a store's document has at most {DOCUMENT_MAX} bytes"
+            )));
+        }
+        let store: StoreDocument =
+            serde_json::from_str(&document).map_err(|error| invalid(error.to_string()))?;
+        store
+            .check()
+            .map_err(|error| invalid(format!("store {}: {error}", store.name)))?;
+        let id = self.health.sites.prepare(&store).await?;
+        match self
+            .change_store(
+                actor,
+                &request_id,
+                ReplicaChange::Put {
+                    name: store.name,
+                    id,
+                    document,
+                },
+            )
+            .await?
+        {
+            Reply::Put { created, changed } => Ok(v1::PutStoreResponse { created, changed }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(super) async fn delete_store(
+        &self,
+        actor: Actor,
+        request: v1::DeleteStoreRequest,
+    ) -> Result<v1::DeleteStoreResponse> {
+        let name = name_of(&request.name)?;
+        self.change_store(actor, &request.request_id, ReplicaChange::Delete { name })
+            .await?;
+        Ok(v1::DeleteStoreResponse {})
+    }
+
+    pub(super) async fn prune_store(
+        &self,
+        actor: Actor,
+        request: v1::PruneStoreRequest,
+    ) -> Result<v1::PruneStoreResponse> {
+        self.health
+            .sites
+            .prune(&name_of(&request.name)?, request.confirmed.then_some(actor))
+            .await
+    }
+
+    /// In a task of its own, so that the reconcilers follow the catalog also when the caller goes away.
+    async fn change_store(&self, actor: Actor, request: &[u8], change: ReplicaChange) -> Result<Reply> {
+        let (this, request) = (self.clone(), request_id_of(request)?);
+        let task = tokio::spawn(async move {
+            let reply = this
+                .catalog
+                .propose(actor, request, Command::Replica(change))
+                .await;
+            this.health.sites.reload()?;
+            reply
+        });
+        task.await.map_err(|error| Error::Internal(error.to_string()))?
+    }
+}

@@ -1,0 +1,74 @@
+//! Stores that hold copies, and how far they are known to be filled.
+
+use holdfast_core::{Name, SourceRef, StoreId, UnixMillis, VaultId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A store beside the primary one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaRecord {
+    /// Its name.
+    pub name: Name,
+    /// What its marker says.
+    pub id: StoreId,
+    /// Its settings, as JSON; see `holdfast_policy::StoreDocument`.
+    pub document: String,
+    /// Stands for its content while it cannot be listed.
+    pub marks: BTreeMap<VaultId, Watermark>,
+    /// The last day, counted from 1970, whose share of it was read again.
+    pub scrubbed_day: u64,
+}
+
+/// A moment up to which a store has all of a vault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Watermark {
+    /// It has the packs that were registered up to this entry.
+    pub index: u64,
+    /// It has the snapshots and pages from before this time.
+    pub time: UnixMillis,
+}
+
+/// Data of a source was acknowledged without a site that its policy names in `after`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Degraded {
+    /// The site.
+    pub site: Name,
+    /// The source.
+    pub source: SourceRef,
+    /// Its vault.
+    pub vault: VaultId,
+    /// When that first happened.
+    pub since: UnixMillis,
+}
+
+/// A change of these records.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are those of the records")]
+pub enum ReplicaChange {
+    /// Adds a store, or changes its settings.
+    Put {
+        name: Name,
+        id: StoreId,
+        document: String,
+    },
+    /// Forgets a store; its content stays.
+    Delete { name: Name },
+    /// Sets a watermark, or withdraws it.
+    Mark {
+        id: StoreId,
+        vault: VaultId,
+        mark: Option<Watermark>,
+    },
+    /// Notes how far a store was read again.
+    Scrubbed { id: StoreId, day: u64 },
+    /// For the audit trail: an operator confirmed deletions.
+    Prune { name: Name },
+    /// Notes an acknowledgement without a site.
+    Degrade {
+        site: Name,
+        source: SourceRef,
+        vault: VaultId,
+    },
+    /// That site has caught up.
+    CaughtUp { site: Name, source: SourceRef },
+}

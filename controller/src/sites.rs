@@ -1,0 +1,159 @@
+//! Copies in further stores. Backups arrive in the primary store; a reconciler for each further one copies what policies want there.
+//!
+//! **Architecture invariants.** What a store should hold is read from the catalog, never from the primary store; what it holds is
+//! read from its own listing. Keys are copied before packs, packs before roots, and only bytes whose hash the catalog knows. A copy
+//! is deleted only where the catalog has a tombstone for it or an operator says so. A damaged object is replaced, never removed.
+
+mod acknowledge;
+mod check;
+mod heal;
+mod location;
+mod object;
+mod placement;
+mod primary;
+mod prune;
+mod reconcile;
+mod replica;
+mod report;
+pub(crate) mod rule;
+mod transfer;
+
+pub(crate) use acknowledge::Pending;
+pub(crate) use placement::{Demand, Placement};
+pub(crate) use report::ReplicaReport;
+
+use crate::{
+    catalog::{Actor, Command, Queries as _, model::ReplicaChange},
+    error::{Error, Result},
+    raft::Catalog,
+    verify::Verify,
+};
+use holdfast_core::PackId;
+use holdfast_store::{ObjectKind, Store};
+use parking_lot::Mutex;
+use replica::Replica;
+use std::{
+    collections::{HashMap, HashSet},
+    sync::{Arc, atomic::AtomicU64},
+};
+use tokio::{sync::Notify, task::JoinSet};
+use tokio_util::sync::CancellationToken;
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+/// Objects in memory for one store at a time.
+const TRANSFERS: usize = 4;
+
+/// The primary store and all further ones.
+pub struct Sites {
+    catalog: Catalog,
+    primary: Arc<dyn Store>,
+    replicas: Mutex<Vec<Arc<Replica>>>,
+    reloaded: Notify,
+    /// A further store was listed: it may have what the primary one lacks.
+    listed: Notify,
+    healing: object::Locks,
+    /// Objects that the primary store lacks and did not take back, and where they are read instead.
+    bypassed: Mutex<HashMap<ObjectKind, Arc<Replica>>>,
+    /// Packs of which no whole copy was found, until they are examined.
+    suspects: Mutex<HashSet<PackId>>,
+    /// Objects that were replaced from another store since the start.
+    healed: AtomicU64,
+    /// Objects that the primary store lacks, while it is filled again.
+    to_refill: AtomicU64,
+}
+
+impl Sites {
+    /// The stores that the catalog knows; none of them is opened yet.
+    ///
+    /// # Errors
+    /// When the catalog cannot be read.
+    pub fn new(catalog: Catalog, primary: Arc<dyn Store>) -> Result<Arc<Self>> {
+        let sites = Self {
+            catalog,
+            primary,
+            replicas: Mutex::default(),
+            reloaded: Notify::new(),
+            listed: Notify::new(),
+            healing: object::Locks::default(),
+            bypassed: Mutex::default(),
+            suspects: Mutex::default(),
+            healed: AtomicU64::new(0),
+            to_refill: AtomicU64::new(0),
+        };
+        sites.reload()?;
+        Ok(Arc::new(sites))
+    }
+
+    /// The primary store, whose reads fall over to copies.
+    #[must_use]
+    pub fn store(self: &Arc<Self>) -> Arc<dyn Store> {
+        Arc::new(primary::Primary(Arc::clone(self)))
+    }
+
+    /// Keeps all stores filled until told to stop.
+    pub async fn run(self: Arc<Self>, verify: Verify, stop: CancellationToken) {
+        let reconcile = async {
+            loop {
+                let mut tasks = JoinSet::new();
+                for replica in self.replicas() {
+                    tasks.spawn(reconcile::run(Arc::clone(&self), replica, verify.clone()));
+                }
+                self.reloaded.notified().await;
+                tasks.shutdown().await;
+            }
+        };
+        stop.run_until_cancelled(futures::future::join(
+            reconcile,
+            self.keep_primary_filled(&verify),
+        ))
+        .await;
+    }
+
+    /// Follows a change of the stores' documents.
+    pub(crate) fn reload(&self) -> Result<()> {
+        let mut replicas = self.replicas.lock();
+        let mut next = Vec::new();
+        for record in self.catalog.view().replicas()? {
+            let document = serde_json::from_str(&record.document).map_err(|error| {
+                Error::corrupt(
+                    format!("the document of store {}", record.name),
+                    error.to_string(),
+                )
+            })?;
+            let same = replicas
+                .iter()
+                .find(|replica| replica.id == record.id && replica.document == document);
+            next.push(
+                same.cloned()
+                    .unwrap_or_else(|| Arc::new(Replica::new(record.id, document))),
+            );
+        }
+        // Reads try the nearest first.
+        next.sort_by_key(|replica| (!replica.document.is_directory(), replica.document.offsite));
+        *replicas = next;
+        self.reloaded.notify_one();
+        Ok(())
+    }
+
+    fn replicas(&self) -> Vec<Arc<Replica>> {
+        self.replicas.lock().clone()
+    }
+
+    fn has_replicas(&self) -> bool {
+        !self.replicas.lock().is_empty()
+    }
+
+    async fn note(&self, change: ReplicaChange) -> Result<()> {
+        self.catalog
+            .propose(Actor::System, None, Command::Replica(change))
+            .await
+            .map(drop)
+    }
+}
+
+/// Runs hashing, scans of the catalog and calls of the file system off the async threads.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| Error::Internal(error.to_string()))?
+}

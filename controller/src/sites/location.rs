@@ -1,0 +1,117 @@
+//! From a store's document to the store. One is made only when its document is first applied: from then on an empty location is a
+//! disk that is not mounted.
+
+use super::{Sites, blocking, placement::primary_sites};
+use crate::{
+    api::wire::invalid,
+    catalog::Queries as _,
+    copies::key_objects_in,
+    error::{Error, Result},
+};
+use holdfast_core::{ErrorKind, StoreId};
+use holdfast_policy::StoreDocument;
+use holdfast_store::{DirStore, MARKER, Store, StoreError};
+use std::{
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+/// Opens the store of that id. Another one at its location is not touched.
+pub(super) async fn open(document: &StoreDocument, id: StoreId) -> Result<Arc<dyn Store>> {
+    let path = PathBuf::from(&document.location);
+    blocking(move || {
+        expect(&DirStore::open_read_only(&path)?, id, &path)?;
+        Ok(Arc::new(DirStore::open(&path)?) as Arc<dyn Store>)
+    })
+    .await
+}
+
+fn expect(store: &dyn Store, id: StoreId, path: &Path) -> Result<()> {
+    if store.id() == id {
+        return Ok(());
+    }
+    let reason = format!("another store is there ({})", store.id());
+    Err(StoreError::Offline {
+        path: path.to_owned(),
+        reason,
+    }
+    .into())
+}
+
+/// The file system that a path is on.
+pub(super) fn device(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|metadata| metadata.dev())
+}
+
+impl Sites {
+    /// The id of the store that a document describes, which is made if it is new.
+    pub(crate) async fn prepare(&self, document: &StoreDocument) -> Result<StoreId> {
+        let (view, name) = (self.catalog.view(), &document.name);
+        if primary_sites(&view)?.contains(&document.site) {
+            return Err(invalid(format!(
+                "store {name}: site {} is that of the primary store; name another, such as standby",
+                document.site
+            )));
+        }
+        if let Some(known) = self
+            .replicas()
+            .iter()
+            .find(|replica| replica.document.name == *name)
+        {
+            if known.document.location != document.location {
+                open(document, known.id).await.map_err(|error| {
+                    invalid(format!(
+                        "{error}. To begin anew there, first: holdfastctl delete store {name}"
+                    ))
+                })?;
+            }
+            return Ok(known.id);
+        }
+        let store = create_or_open(document).await?;
+        let conflict = |why: &str| {
+            Error::refused(
+                ErrorKind::Conflict,
+                format!("{} {why}; choose an empty location", document.location),
+            )
+        };
+        if store.id() == self.primary.id() {
+            return Err(conflict("is the primary store, or has its marker"));
+        }
+        for vault in key_objects_in(&*store).await?.keys() {
+            if view.vault(*vault)?.is_none() {
+                return Err(conflict("holds backups of another cluster"));
+            }
+        }
+        Ok(store.id())
+    }
+}
+
+async fn create_or_open(document: &StoreDocument) -> Result<Arc<dyn Store>> {
+    let (path, is_removable) = (PathBuf::from(&document.location), document.removable);
+    Ok(Arc::new(blocking(move || directory(&path, is_removable)).await?))
+}
+
+fn directory(path: &Path, is_removable: bool) -> Result<DirStore> {
+    let refused = |why: &str| invalid(format!("{}: {why}", path.display()));
+    let real = path.canonicalize().map_err(|error| {
+        refused(&format!("{error}; mount the disk on the controller's host, and make this directory for the controller's user"))
+    })?;
+    if real.ancestors().skip(1).any(|above| above.join(MARKER).exists()) {
+        return Err(refused("it is inside another store"));
+    }
+    if real.join(MARKER).exists() {
+        return Ok(DirStore::open_read_only(path)?);
+    }
+    if is_removable && device(path) == device(Path::new("/")) {
+        return Err(refused(
+            "it is on the root file system; mount the removable disk first",
+        ));
+    }
+    DirStore::create(path, StoreId::generate()).map_err(|error| match error {
+        StoreError::Io { .. } => invalid(format!(
+            "{error}; the controller's user must own the directory, and its systemd unit needs it in ReadWritePaths="
+        )),
+        error => error.into(),
+    })
+}

@@ -1,0 +1,214 @@
+//! Packs and roots as the catalog knows them: enough to tell a whole copy from a damaged one.
+
+use super::blocking;
+use crate::{
+    catalog::{
+        CatalogView, Page, Queries as _, keys,
+        model::{JournalPage, Pack, Snapshot, Watermark},
+    },
+    error::Result,
+};
+use bytes::Bytes;
+use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, UnixMillis, VaultId, limits};
+use holdfast_repo::Root;
+use holdfast_store::{Area, ObjectKind, ObjectName, Store};
+use std::collections::HashMap;
+use tokio::sync::{Mutex, MutexGuard};
+
+/// The packs and roots of a store, with their lengths.
+pub(super) type Inventory = HashMap<ObjectKind, u64>;
+
+/// A pack, or the root of a snapshot or page.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Object {
+    pub kind: ObjectKind,
+    pub vault: VaultId,
+    pub len: u64,
+    pub hash: [u8; 32],
+    /// When the catalog got it.
+    pub at: UnixMillis,
+    /// Of packs: by which entry.
+    pub index: Option<u64>,
+}
+
+/// What a store has under an object's name.
+pub(super) enum Content {
+    Whole(Bytes),
+    /// Empty where it is missing or cannot be read.
+    Damaged(Bytes),
+}
+
+impl From<Pack> for Object {
+    fn from(pack: Pack) -> Self {
+        Self {
+            kind: ObjectKind::Pack(pack.id),
+            vault: pack.vault,
+            len: pack.len,
+            hash: pack.id.0,
+            at: pack.registered_at,
+            index: Some(pack.registered_index),
+        }
+    }
+}
+
+impl From<Snapshot> for Object {
+    fn from(of: Snapshot) -> Self {
+        Self::root(of.vault, of.id, of.root_len, of.root_hash, of.finished_at)
+    }
+}
+
+impl From<JournalPage> for Object {
+    fn from(of: JournalPage) -> Self {
+        Self::root(of.vault, of.id, of.root_len, of.root_hash, of.at)
+    }
+}
+
+impl Object {
+    fn root(vault: VaultId, id: SnapshotId, len: u64, hash: [u8; 32], at: UnixMillis) -> Self {
+        Self {
+            kind: ObjectKind::Root(vault, id),
+            vault,
+            len,
+            hash,
+            at,
+            index: None,
+        }
+    }
+
+    /// None where the catalog has no such object, or not any more.
+    pub fn find(view: &CatalogView, kind: ObjectKind) -> Result<Option<Self>> {
+        let found = match kind {
+            ObjectKind::Pack(id) => view.pack(id)?.map(Self::from),
+            ObjectKind::Root(_, id) => match view.snapshot(id)? {
+                Some(snapshot) => Some(snapshot.into()),
+                None => view.journal_page(id)?.map(Self::from),
+            },
+            ObjectKind::Key(..) | ObjectKind::Catalog(_) => None,
+        };
+        Ok(found.filter(|found| found.kind == kind))
+    }
+
+    pub fn name(&self) -> ObjectName {
+        self.kind.into()
+    }
+
+    pub fn is_in(&self, inventory: &Inventory) -> bool {
+        inventory.get(&self.kind) == Some(&self.len)
+    }
+
+    pub fn is_below(&self, mark: &Watermark) -> bool {
+        self.index
+            .map_or(self.at < mark.time, |index| index <= mark.index)
+    }
+
+    pub fn is_whole(&self, bytes: &[u8]) -> bool {
+        match self.kind {
+            // A pack ends with the hash of all before, which is its id.
+            ObjectKind::Pack(_) => bytes
+                .split_last_chunk::<32>()
+                .is_some_and(|(body, end)| *end == self.hash && *blake3::hash(body).as_bytes() == self.hash),
+            _ => Root::hash(bytes) == self.hash,
+        }
+    }
+
+    /// An error says that the store as a whole does not answer.
+    pub async fn read(self, store: &dyn Store) -> Result<Content> {
+        let bytes = match store.get(&self.name(), limits::PACK_MAX).await {
+            Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
+            bytes => bytes.unwrap_or_default(),
+        };
+        blocking(move || {
+            Ok(if self.is_whole(&bytes) {
+                Content::Whole(bytes)
+            } else {
+                Content::Damaged(bytes)
+            })
+        })
+        .await
+    }
+}
+
+/// Writes an object in place of whatever has its name.
+pub(super) async fn write(store: &dyn Store, kind: ObjectKind, bytes: Bytes) -> Result<()> {
+    let mut upload = store.begin_upload().await?;
+    upload.write(bytes).await?;
+    Ok(upload.replace(&kind.into()).await?)
+}
+
+pub(super) async fn list(store: &dyn Store) -> Result<Inventory> {
+    let mut inventory = Inventory::new();
+    for area in [Area::Roots, Area::Packs] {
+        let mut after = None;
+        loop {
+            let page = store.list(area, after.as_ref(), limits::LIST_PAGE).await?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.name.clone());
+            inventory.extend(
+                page.iter()
+                    .filter_map(|listed| Some((listed.name.kind()?, listed.len))),
+            );
+        }
+    }
+    Ok(inventory)
+}
+
+/// The wanted ones of all roots.
+pub(super) fn roots(view: &CatalogView, wanted: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
+    let mut roots = select(None, |after| view.snapshots(after, limits::LIST_PAGE), &wanted)?;
+    roots.extend(select(
+        None,
+        |after| view.journal_pages(after, limits::LIST_PAGE),
+        &wanted,
+    )?);
+    Ok(roots)
+}
+
+/// The wanted ones of a vault's packs that were registered after an entry, youngest first.
+pub(super) fn packs(
+    view: &CatalogView,
+    vault: VaultId,
+    after: u64,
+    wanted: impl Fn(&Object) -> bool,
+) -> Result<Vec<Object>> {
+    let from = Some(keys::pack(vault, after, u32::MAX));
+    let mut packs = select(
+        from,
+        |after| view.packs_of(vault, after, limits::LIST_PAGE),
+        wanted,
+    )?;
+    packs.reverse();
+    Ok(packs)
+}
+
+/// The wanted ones of all objects, packs first.
+pub(super) fn all(view: &CatalogView, wanted: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
+    let mut all = select(None, |after| view.packs(after, limits::LIST_PAGE), &wanted)?;
+    all.extend(roots(view, wanted)?);
+    Ok(all)
+}
+
+fn select<T: Into<Object>>(
+    mut after: Option<Vec<u8>>,
+    page: impl Fn(Option<&[u8]>) -> Result<Page<T>>,
+    wanted: impl Fn(&Object) -> bool,
+) -> Result<Vec<Object>> {
+    let mut found = Vec::new();
+    loop {
+        let page = page(after.as_deref())?;
+        found.extend(page.items.into_iter().map(Into::into).filter(&wanted));
+        after = page.next;
+        if after.is_none() {
+            return Ok(found);
+        }
+    }
+}
+
+/// Lets one task at a time work on an object.
+#[derive(Default)]
+pub(super) struct Locks([Mutex<()>; 32]);
+
+impl Locks {
+    pub async fn lock(&self, object: &Object) -> MutexGuard<'_, ()> {
+        self.0[usize::from(object.hash[0]) % self.0.len()].lock().await
+    }
+}

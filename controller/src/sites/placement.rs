@@ -1,0 +1,119 @@
+//! Which sites are to hold what. Sources of one vault share packs, so that a site that one of them names holds the whole vault.
+
+use super::Sites;
+use crate::{
+    api::wire::invalid,
+    catalog::{CatalogView, Queries as _, keys, model::Source},
+    error::{Error, Result},
+    plans::Policies,
+};
+use holdfast_core::{Name, SourceRef, VaultId};
+use holdfast_policy::Policy;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What policies want of one site.
+#[derive(Debug, Default, Clone)]
+pub(crate) struct Demand {
+    /// Its vaults, each with the shortest lag that a policy tolerates.
+    pub vaults: BTreeMap<VaultId, u64>,
+    /// Sources that wait while it is away.
+    pub waiting: BTreeSet<SourceRef>,
+}
+
+/// What policies want of each further site.
+#[derive(Debug, Default)]
+pub(crate) struct Placement {
+    pub sites: BTreeMap<Name, Demand>,
+}
+
+impl Placement {
+    pub fn read(view: &CatalogView) -> Result<Self> {
+        let (policies, mut placement) = (Policies::read(view)?, Self::default());
+        if policies
+            .iter()
+            .all(|policy| policy.policy.all_sites().next().is_none())
+        {
+            return Ok(placement);
+        }
+        let primary = primary_sites(view)?;
+        for Source { source, .. } in view.all(&[keys::SOURCE])? {
+            let policy = view
+                .source_plan(&source)?
+                .and_then(|plan| policies.get(&plan.policy));
+            let Some(policy) = policy.map(|policy| &policy.policy) else {
+                continue;
+            };
+            for vault in vaults_of(view, &source)? {
+                for site in policy.all_sites().filter(|site| !primary.contains(*site)) {
+                    let demand = placement.sites.entry(site.clone()).or_default();
+                    let lag = demand.vaults.entry(vault).or_insert(u64::MAX);
+                    *lag = policy.max_lag_ms().min(*lag);
+                    if policy.after.contains(site) && policy.on_unavailable.is_wait() {
+                        demand.waiting.insert(source.clone());
+                    }
+                }
+            }
+        }
+        Ok(placement)
+    }
+
+    pub fn vaults(&self, site: &Name) -> BTreeSet<VaultId> {
+        self.sites
+            .get(site)
+            .iter()
+            .flat_map(|demand| demand.vaults.keys().copied())
+            .collect()
+    }
+}
+
+/// The vault that a source's host writes to, and that of its newest snapshot.
+fn vaults_of(view: &CatalogView, source: &SourceRef) -> Result<BTreeSet<VaultId>> {
+    let agent = view.agent(&source.agent)?.or(view.deleted_agent(&source.agent)?);
+    let newest = view.snapshots_of(source, None, 1)?.items;
+    Ok(newest
+        .iter()
+        .map(|snapshot| snapshot.vault)
+        .chain(agent.map(|agent| agent.vault))
+        .collect())
+}
+
+pub(super) fn primary_sites(view: &CatalogView) -> Result<BTreeSet<Name>> {
+    Ok(view.stores()?.into_iter().map(|store| store.site).collect())
+}
+
+/// The policy of a source, if somebody applied it: the built-in one names no site.
+pub(super) fn policy_of(view: &CatalogView, source: &SourceRef) -> Result<Option<Policy>> {
+    let Some(plan) = view.source_plan(source)? else {
+        return Ok(None);
+    };
+    let policy = view
+        .policy(&plan.policy)?
+        .map(|record| Policy::from_json(&record.document));
+    match policy.transpose() {
+        Err(_) if view.replicas()?.is_empty() => Ok(None),
+        policy => {
+            policy.map_err(|error| Error::corrupt(format!("policy {}", plan.policy), error.to_string()))
+        }
+    }
+}
+
+impl Sites {
+    /// Refuses a policy that names a site without a store.
+    pub(crate) fn check_policy(&self, policy: &Policy) -> Result<()> {
+        let mut known = primary_sites(&self.catalog.view())?;
+        known.extend(
+            self.replicas()
+                .iter()
+                .map(|replica| replica.document.site.clone()),
+        );
+        let Some(unknown) = policy.all_sites().find(|site| !known.contains(*site)) else {
+            return Ok(());
+        };
+        let known: Vec<&str> = known.iter().map(Name::as_str).collect();
+        Err(invalid(format!(
+            "policy {}: no store is at site {unknown}; apply a document of kind Store first, or name one of: {}",
+            policy.name,
+            known.join(", ")
+        )))
+    }
+}

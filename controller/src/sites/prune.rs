@@ -1,0 +1,218 @@
+//! Deletion in further stores. It follows tombstones of the catalog, and only while the store has all that replaced the deleted packs
+//! and the primary store is sound. Deletions that gathered for more than a day wait for an operator: a disk that comes back may be
+//! wanted for just what was deleted.
+
+use super::{
+    DAY_MS, Placement, Sites, blocking,
+    object::{self, Object},
+    replica::Replica,
+};
+use crate::{
+    catalog::{
+        Actor, CatalogView, Command, Queries as _,
+        model::{ReplicaChange, Watermark},
+    },
+    error::{Error, Result},
+};
+use holdfast_core::{ErrorKind, HasKind as _, Name, UnixMillis, VaultId, limits};
+use holdfast_proto::v1;
+use holdfast_repo::{
+    RootClear,
+    pack::{HEADER_LEN, pack_vault},
+};
+use holdfast_store::{ObjectKind, Store};
+use std::{collections::BTreeSet, sync::Arc};
+
+/// Snapshots and pages that are named to the operator.
+const LISTED_MAX: usize = 200;
+
+/// What a store holds of its vaults, and the catalog does not.
+#[derive(Default)]
+struct Surplus {
+    /// With the time of their tombstones; none where the catalog never knew them.
+    roots: Vec<(ObjectKind, Option<UnixMillis>)>,
+    packs: Vec<(ObjectKind, u64)>,
+}
+
+impl Surplus {
+    fn find(view: &CatalogView, replica: &Replica, vaults: &BTreeSet<VaultId>) -> Result<Self> {
+        let (inventory, early) = {
+            let state = replica.state.lock();
+            (state.inventory.clone().unwrap_or_default(), state.early.clone())
+        };
+        let mut surplus = Self::default();
+        // Packs first: a root is forgotten before the packs below it are deleted.
+        for (kind, len) in &inventory {
+            if let ObjectKind::Pack(id) = kind
+                && view.pack_deleted_at(*id)?.is_some()
+            {
+                surplus.packs.push((*kind, *len));
+            }
+        }
+        for kind in inventory.into_keys() {
+            if let ObjectKind::Root(vault, id) = kind
+                && vaults.contains(&vault)
+                && !early.contains(&kind)
+                && Object::find(view, kind)?.is_none()
+            {
+                surplus.roots.push((kind, view.root_forgotten_at(id)?));
+            }
+        }
+        surplus.roots.sort_by_key(|(_, at)| *at);
+        Ok(surplus)
+    }
+
+    fn needs_confirmation(&self, now: UnixMillis) -> bool {
+        self.roots
+            .iter()
+            .any(|(_, at)| at.is_none_or(|at| now.abs_diff(at) > DAY_MS))
+    }
+
+    async fn delete(self, replica: &Replica, store: &dyn Store) -> Result<()> {
+        let mut kinds: Vec<ObjectKind> = self.roots.iter().map(|(kind, _)| *kind).collect();
+        kinds.extend(self.packs.iter().map(|(kind, _)| *kind));
+        for kind in kinds {
+            store.delete(&kind.into()).await?;
+            replica.state.lock().remove(kind);
+        }
+        replica.state.lock().deletions_waiting = 0;
+        Ok(())
+    }
+}
+
+impl Sites {
+    /// Deletes what needs no confirmation; false when that has to be tried again.
+    pub(super) async fn follow_deletions(
+        &self,
+        replica: &Arc<Replica>,
+        store: &dyn Store,
+        vaults: &BTreeSet<VaultId>,
+    ) -> Result<bool> {
+        let surplus = self.surplus(replica, store, vaults).await?;
+        if surplus.needs_confirmation(self.catalog.now()) {
+            replica.state.lock().deletions_waiting = surplus.roots.len() as u64;
+            return Ok(true);
+        }
+        let is_empty = surplus.roots.is_empty() && surplus.packs.is_empty();
+        if !is_empty && self.obstacle(replica, vaults, &surplus).await?.is_some() {
+            return Ok(false);
+        }
+        surplus.delete(replica, store).await?;
+        Ok(true)
+    }
+
+    /// Tells what waits to be deleted in a store, and deletes it when somebody confirms.
+    pub(crate) async fn prune(
+        &self,
+        name: &Name,
+        confirmed_by: Option<Actor>,
+    ) -> Result<v1::PruneStoreResponse> {
+        let replica = self
+            .replicas()
+            .into_iter()
+            .find(|replica| replica.document.name == *name);
+        let replica = replica
+            .ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no store {name}")))?;
+        let store = self.attach(&replica).await?;
+        let vaults = Placement::read(&self.catalog.read().await?)?.vaults(&replica.document.site);
+        let surplus = self.surplus(&replica, &*store, &vaults).await?;
+        let mut answer = v1::PruneStoreResponse {
+            listed: Vec::new(),
+            roots: surplus.roots.len() as u64,
+            packs: surplus.packs.len() as u64,
+            bytes: surplus.packs.iter().map(|(_, len)| len).sum(),
+        };
+        for (kind, forgotten_at) in surplus.roots.iter().take(LISTED_MAX) {
+            let note = if forgotten_at.is_some() {
+                ""
+            } else {
+                " (unknown to the catalog: this may be its only copy)"
+            };
+            answer.listed.push(describe(&*store, *kind).await + note);
+        }
+        if let Some(actor) = confirmed_by {
+            if let Some(why) = self.obstacle(&replica, &vaults, &surplus).await? {
+                return Err(Error::refused(
+                    ErrorKind::Conflict,
+                    format!("nothing is deleted in store {name}: {why}"),
+                ));
+            }
+            let command = Command::Replica(ReplicaChange::Prune { name: name.clone() });
+            self.catalog.propose(actor, None, command).await?;
+            surplus.delete(&replica, &*store).await?;
+        }
+        Ok(answer)
+    }
+
+    async fn surplus(
+        &self,
+        replica: &Arc<Replica>,
+        store: &dyn Store,
+        vaults: &BTreeSet<VaultId>,
+    ) -> Result<Surplus> {
+        let (view, replica, placed) = (self.catalog.view(), Arc::clone(replica), vaults.clone());
+        let mut surplus = blocking(move || Surplus::find(&view, &replica, &placed)).await?;
+        // A vault that no policy places here any more gets no rewritten packs, so that it must keep the old ones.
+        for (kind, len) in std::mem::take(&mut surplus.packs) {
+            let header = match store.get_range(&kind.into(), 0, HEADER_LEN).await {
+                Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
+                header => header.unwrap_or_default(),
+            };
+            if pack_vault(&header).is_ok_and(|vault| vaults.contains(&vault)) {
+                surplus.packs.push((kind, len));
+            }
+        }
+        Ok(surplus)
+    }
+
+    /// Why nothing may be deleted now.
+    async fn obstacle(
+        &self,
+        replica: &Arc<Replica>,
+        vaults: &BTreeSet<VaultId>,
+        surplus: &Surplus,
+    ) -> Result<Option<&'static str>> {
+        let view = self.catalog.view();
+        // What replaces a pack was registered before that was deleted.
+        let mut last = 0;
+        for (kind, _) in &surplus.packs {
+            if let ObjectKind::Pack(id) = kind {
+                last = last.max(view.pack_deleted_at(*id)?.unwrap_or(0));
+            }
+        }
+        let missing = self.missing(replica, vaults).await?;
+        if missing
+            .iter()
+            .any(|object| object.index.is_some_and(|index| index <= last))
+        {
+            return Ok(Some(
+                "it lacks packs that replace deleted ones; let it catch up first",
+            ));
+        }
+        let unsound = "the primary store lacks data; see `holdfastctl verify`";
+        if !view.damaged_packs(None)?.is_empty() {
+            return Ok(Some(unsound));
+        }
+        let mark = Watermark {
+            time: view.catalog_time()?,
+            index: view.applied_index(),
+        };
+        let Ok(primary) = object::list(&*self.primary).await else {
+            return Ok(Some(unsound));
+        };
+        let lacking =
+            blocking(move || object::all(&view, |object| object.is_below(&mark) && !object.is_in(&primary)))
+                .await?;
+        Ok((!lacking.is_empty()).then_some(unsound))
+    }
+}
+
+async fn describe(store: &dyn Store, kind: ObjectKind) -> String {
+    let name = kind.into();
+    let bytes = store.get(&name, limits::ROOT_MAX).await.unwrap_or_default();
+    match RootClear::decode(&bytes) {
+        Ok(root) if root.is_journal => format!("page {} of the WAL of {}", root.sequence, root.source),
+        Ok(root) => format!("snapshot {}@{}", root.source, root.snapshot),
+        Err(_) => name.to_string(),
+    }
+}

@@ -1,0 +1,227 @@
+//! One further store: opened while it is used, and listed before anything is believed of it.
+
+use super::{
+    DAY_MS, Sites, TRANSFERS, blocking, location,
+    object::{self, Content, Inventory, Locks, Object},
+};
+use crate::{
+    catalog::{CatalogView, Queries as _, model::ReplicaRecord},
+    error::{Error, Result},
+};
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef, StoreId, UnixMillis, VaultId};
+use holdfast_policy::StoreDocument;
+use holdfast_store::{ObjectKind, Store};
+use parking_lot::Mutex;
+use std::{
+    collections::{HashMap, HashSet},
+    path::Path,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+use tokio::sync::Semaphore;
+
+/// A store that does not open within this time is away.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+/// The last user of a directory may hold its lock for a moment longer.
+const LOCK_BACKOFF: Duration = Duration::from_millis(500);
+
+pub(super) struct Replica {
+    pub id: StoreId,
+    pub document: StoreDocument,
+    pub state: Mutex<State>,
+    pub locks: Locks,
+    pub transfers: Semaphore,
+    /// Held while the store is listed or gets keys.
+    pub maintenance: tokio::sync::Mutex<()>,
+    /// Weak, so that a disk can be unmounted whenever nothing is copied.
+    store: Arc<tokio::sync::Mutex<Option<Weak<dyn Store>>>>,
+}
+
+/// What this process knows of a store.
+#[derive(Default)]
+pub(super) struct State {
+    /// None before the first listing.
+    pub inventory: Option<Inventory>,
+    pub bytes: u64,
+    /// None when it has to be listed before it is used.
+    pub listed_at: Option<UnixMillis>,
+    /// The newest object. A store without it was emptied, or set back to an older state.
+    sentinel: Option<ObjectKind>,
+    /// Listed, but not whole.
+    pub damaged: HashSet<ObjectKind>,
+    /// Grows whenever objects may have been lost; the next three fields begin anew then.
+    pub epoch: u64,
+    /// It has each vault's packs up to this entry.
+    pub cursors: HashMap<VaultId, u64>,
+    /// Sources of which it has all earlier roots.
+    pub in_step: HashSet<SourceRef>,
+    /// It has this many key objects of the catalog.
+    pub keys: u64,
+    /// When each vault last got something.
+    pub written_at: HashMap<VaultId, UnixMillis>,
+    /// It has all, the copy of the catalog too, but for what came since the reconciler last looked.
+    pub is_settled: bool,
+    /// Roots that it got before the catalog did.
+    pub early: HashSet<ObjectKind>,
+    /// Why it cannot be reached.
+    pub away: Option<String>,
+    /// Why the reconciler's last round failed.
+    pub error: Option<String>,
+    pub deletions_waiting: u64,
+    /// Its file system is that of the primary store.
+    pub shares_disk: bool,
+}
+
+impl State {
+    pub fn add(&mut self, kind: ObjectKind, vault: VaultId, len: u64, now: UnixMillis) {
+        let before = self.inventory.as_mut().and_then(|all| all.insert(kind, len));
+        self.bytes = (self.bytes + len).saturating_sub(before.unwrap_or(0));
+        self.sentinel = Some(kind);
+        self.damaged.remove(&kind);
+        self.written_at.insert(vault, now);
+        self.is_settled = false;
+    }
+
+    pub fn remove(&mut self, kind: ObjectKind) {
+        let len = self.inventory.as_mut().and_then(|all| all.remove(&kind));
+        self.bytes = self.bytes.saturating_sub(len.unwrap_or(0));
+    }
+
+    pub fn note_damage(&mut self, kind: ObjectKind) {
+        if self.damaged.insert(kind) {
+            self.remove(kind);
+            self.next_epoch();
+        }
+    }
+
+    fn next_epoch(&mut self) {
+        self.epoch += 1;
+        self.cursors.clear();
+        self.in_step.clear();
+        self.keys = 0;
+        self.is_settled = false;
+    }
+}
+
+impl Replica {
+    pub fn new(id: StoreId, document: StoreDocument) -> Self {
+        Self {
+            id,
+            document,
+            state: Mutex::default(),
+            locks: Locks::default(),
+            transfers: Semaphore::new(TRANSFERS),
+            maintenance: tokio::sync::Mutex::default(),
+            store: Arc::default(),
+        }
+    }
+
+    pub fn has(&self, object: &Object) -> bool {
+        self.state
+            .lock()
+            .inventory
+            .as_ref()
+            .is_some_and(|all| object.is_in(all))
+    }
+
+    pub fn record(&self, view: &CatalogView) -> Result<Option<ReplicaRecord>> {
+        Ok(view.replicas()?.into_iter().find(|record| record.id == self.id))
+    }
+
+    /// Reads an object. One that is not whole counts as missing from then on, so that it is copied again.
+    pub async fn examine(&self, store: &dyn Store, object: Object) -> Result<Content> {
+        let is_expected = self.has(&object);
+        let content = object.read(store).await?;
+        if is_expected && matches!(content, Content::Damaged(_)) {
+            self.state.lock().note_damage(object.kind);
+        }
+        Ok(content)
+    }
+
+    pub fn note_away(&self, error: &Error) {
+        let mut state = self.state.lock();
+        state.listed_at = None;
+        if state.away.replace(error.to_string()).is_none() {
+            tracing::warn!(store = %self.document.name, %error, "a store is away");
+        }
+    }
+
+    pub async fn open(&self) -> Result<Arc<dyn Store>> {
+        let opened = async {
+            let mut slot = Arc::clone(&self.store).lock_owned().await;
+            if let Some(store) = slot.as_ref().and_then(Weak::upgrade) {
+                return Ok(store);
+            }
+            let (document, id) = (self.document.clone(), self.id);
+            // The task keeps the lock: a file server that hangs costs one thread, not one for each attempt.
+            let task = tokio::spawn(async move {
+                let store = match location::open(&document, id).await {
+                    Err(error) if error.kind() == ErrorKind::Conflict => {
+                        tokio::time::sleep(LOCK_BACKOFF).await;
+                        location::open(&document, id).await?
+                    }
+                    store => store?,
+                };
+                *slot = Some(Arc::downgrade(&store));
+                Ok(store)
+            });
+            task.await.map_err(|error| Error::Internal(error.to_string()))?
+        };
+        tokio::time::timeout(OPEN_TIMEOUT, opened)
+            .await
+            .unwrap_or_else(|_| {
+                Err(Error::refused(
+                    ErrorKind::Unavailable,
+                    format!("{} does not answer", self.document.location),
+                ))
+            })
+            .inspect_err(|error| self.note_away(error))
+    }
+}
+
+impl Sites {
+    /// Opens a store, and lists it if it was away, lacks its newest object, or was last listed a day ago.
+    pub(super) async fn attach(&self, replica: &Replica) -> Result<Arc<dyn Store>> {
+        let store = replica.open().await?;
+        self.refresh(replica, &*store)
+            .await
+            .inspect_err(|error| replica.note_away(error))?;
+        Ok(store)
+    }
+
+    async fn refresh(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
+        let _alone = replica.maintenance.lock().await;
+        let now = self.catalog.now();
+        let (listed_at, sentinel) = {
+            let state = replica.state.lock();
+            (state.listed_at, state.sentinel)
+        };
+        let is_intact = match sentinel {
+            Some(kind) => store.head(&kind.into()).await?.is_some(),
+            None => store.space().await.is_ok(),
+        };
+        if is_intact && listed_at.is_some_and(|at| now.abs_diff(at) < DAY_MS) {
+            return Ok(());
+        }
+        let (inventory, view) = (object::list(store).await?, self.catalog.view());
+        let places = [store, &*self.primary].map(|store| store.directory().map(Path::to_owned));
+        let (mut inventory, sentinel, shares_disk) = blocking(move || {
+            let newest = object::roots(&view, |root| root.is_in(&inventory))?
+                .into_iter()
+                .max_by_key(|root| root.at);
+            let sentinel = newest.map(|root| root.kind).or(inventory.keys().next().copied());
+            let [own, primary] = places.map(|place| location::device(&place?));
+            Ok((inventory, sentinel, own.is_some() && own == primary))
+        })
+        .await?;
+        let mut state = replica.state.lock();
+        inventory.retain(|kind, _| !state.damaged.contains(kind));
+        state.bytes = inventory.values().sum();
+        state.inventory = Some(inventory);
+        (state.listed_at, state.sentinel, state.away) = (Some(now), sentinel, None);
+        state.shares_disk = shares_disk;
+        state.next_epoch();
+        self.listed.notify_one();
+        Ok(())
+    }
+}

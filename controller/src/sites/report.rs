@@ -1,0 +1,117 @@
+//! What each further store lacks. It is counted from the catalog whenever somebody asks, so that a reconciler that hangs hides nothing.
+
+use super::{
+    Placement, Sites, blocking,
+    object::{self, Object},
+    replica::Replica,
+};
+use crate::error::Result;
+use holdfast_core::VaultId;
+use holdfast_policy::StoreDocument;
+use holdfast_proto::v1;
+use holdfast_store::ObjectKind;
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    sync::Arc,
+};
+
+/// The state of one further store.
+pub(crate) struct ReplicaReport {
+    pub document: StoreDocument,
+    pub status: v1::CopyStatus,
+    /// For each of its vaults, the age in milliseconds of the oldest thing that it lacks.
+    pub lags: BTreeMap<VaultId, u64>,
+    /// Snapshots and pages that it lacks.
+    pub missing_roots: HashSet<ObjectKind>,
+    pub is_away: bool,
+    /// Its file system is that of the primary store.
+    pub shares_disk: bool,
+}
+
+impl Sites {
+    /// What a store lacks of these vaults: by its listing, or, where it was not seen since the start, by its watermarks.
+    pub(super) async fn missing(
+        &self,
+        replica: &Arc<Replica>,
+        vaults: &BTreeSet<VaultId>,
+    ) -> Result<Vec<Object>> {
+        let (view, replica, vaults) = (self.catalog.view(), Arc::clone(replica), vaults.clone());
+        blocking(move || {
+            let marks = replica
+                .record(&view)?
+                .map(|record| record.marks)
+                .unwrap_or_default();
+            let is_listed = replica.state.lock().inventory.is_some();
+            let lacks = |object: &Object| {
+                if is_listed {
+                    !replica.has(object)
+                } else {
+                    !marks.get(&object.vault).is_some_and(|mark| object.is_below(mark))
+                }
+            };
+            let mut missing = object::roots(&view, |root| vaults.contains(&root.vault) && lacks(root))?;
+            for vault in &vaults {
+                let cursor = if is_listed {
+                    replica.state.lock().cursors.get(vault).copied()
+                } else {
+                    marks.get(vault).map(|mark| mark.index)
+                };
+                missing.extend(object::packs(&view, *vault, cursor.unwrap_or(0), lacks)?);
+            }
+            Ok(missing)
+        })
+        .await
+    }
+
+    pub(crate) async fn reports(&self, placement: &Placement) -> Result<Vec<ReplicaReport>> {
+        let mut reports = Vec::new();
+        for replica in self.replicas() {
+            let Some(record) = replica.record(&self.catalog.view())? else {
+                continue;
+            };
+            let document = replica.document.clone();
+            let vaults = placement.vaults(&document.site);
+            let (missing, now) = (self.missing(&replica, &vaults).await?, self.catalog.now());
+            let mut lags: BTreeMap<VaultId, u64> = vaults.iter().map(|vault| (*vault, 0)).collect();
+            for object in &missing {
+                let lag = lags.entry(object.vault).or_default();
+                *lag = now.saturating_sub(object.at).max(*lag).max(1);
+            }
+            let state = replica.state.lock();
+            let (word, error) = match (&state.away, &state.error) {
+                (Some(why), _) => ("away", why.as_str()),
+                (None, Some(why)) => ("failing", why.as_str()),
+                _ if state.listed_at.is_none() => ("checking", ""),
+                _ if vaults.is_empty() => ("unused", ""),
+                _ if missing.is_empty() && state.is_settled => ("ok", ""),
+                _ => ("copying", ""),
+            };
+            let status = v1::CopyStatus {
+                name: document.name.to_string(),
+                site: document.site.to_string(),
+                location: document.location.clone(),
+                document: record.document,
+                state: word.into(),
+                error: error.into(),
+                missing_objects: missing.len() as u64,
+                missing_bytes: missing.iter().map(|object| object.len).sum(),
+                lag_ms: lags.values().copied().max().unwrap_or(0),
+                deletions_waiting: state.deletions_waiting,
+            };
+            let missing_roots = missing
+                .iter()
+                .filter(|object| object.index.is_none())
+                .map(|root| root.kind)
+                .collect();
+            reports.push(ReplicaReport {
+                document,
+                status,
+                lags,
+                missing_roots,
+                is_away: state.away.is_some(),
+                shares_disk: state.shares_disk,
+            });
+        }
+        Ok(reports)
+    }
+}

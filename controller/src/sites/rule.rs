@@ -1,0 +1,121 @@
+//! The rule 3-2-1-1-0, judged from what is known: what is not known is not met.
+
+use super::{Placement, ReplicaReport};
+use crate::{
+    catalog::{
+        CatalogView, Queries as _, keys,
+        model::{Source, Verdict},
+    },
+    error::Result,
+};
+use holdfast_core::{UnixMillis, limits};
+use holdfast_proto::v1;
+use holdfast_store::ObjectKind;
+
+/// A test restore counts for so long.
+const TEST_AGE_MAX_MS: u64 = 90 * super::DAY_MS;
+
+/// The parts with what meets them, the cheapest step first.
+const PARTS: [(&str, &str); 5] = [
+    (
+        "0 errors",
+        "let `holdfastctl verify` and a test restore pass: holdfastctl verify SOURCE --test-restore",
+    ),
+    (
+        "3 copies",
+        "keep SOURCE in a store on another disk: apply a Store, and name its site in the policy's `sites`",
+    ),
+    (
+        "2 media",
+        "keep SOURCE on another medium too, such as a removable disk",
+    ),
+    (
+        "1 offline",
+        "copy SOURCE to a store with `removable: true`, and unplug it",
+    ),
+    (
+        "1 offsite",
+        "keep SOURCE in another building, in a store with `offsite: true`",
+    ),
+];
+
+/// Each part over all sources; none while there is no source.
+pub(crate) fn judge(
+    view: &CatalogView,
+    placement: &Placement,
+    stores: &[ReplicaReport],
+    is_primary_sound: bool,
+    now: UnixMillis,
+) -> Result<Vec<v1::RulePart>> {
+    let sources: Vec<Source> = view.all(&[keys::SOURCE])?;
+    if sources.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut parts = PARTS.map(|(part, _)| v1::RulePart {
+        part: part.into(),
+        is_met: true,
+        next_step: String::new(),
+    });
+    for source in sources {
+        let mut copies = Vec::new();
+        for store in stores {
+            if is_copy(view, placement, store, &source)? {
+                copies.push(store);
+            }
+        }
+        let is_tested = source.last_test.as_ref().is_some_and(|test| {
+            test.verdict == Verdict::Ok && now.saturating_sub(test.at) <= TEST_AGE_MAX_MS
+        });
+        let met = [
+            is_tested && is_primary_sound,
+            // The data on its host is the first.
+            copies.len() + usize::from(is_primary_sound) >= 2,
+            copies.iter().any(|store| store.document.is_other_medium()),
+            copies.iter().any(|store| store.is_away),
+            // A disk that is plugged in is here, wherever it is kept otherwise.
+            copies
+                .iter()
+                .any(|store| store.document.offsite && store.is_away == store.document.removable),
+        ];
+        for ((part, (_, step)), is_met) in parts.iter_mut().zip(PARTS).zip(met) {
+            if part.is_met && !is_met {
+                part.is_met = false;
+                part.next_step = step.replace("SOURCE", &source.source.to_string());
+            }
+        }
+    }
+    Ok(parts.into())
+}
+
+/// Whether a store has a snapshot of the source, lags no more than tolerated, and does not fail together with the primary store.
+fn is_copy(
+    view: &CatalogView,
+    placement: &Placement,
+    store: &ReplicaReport,
+    source: &Source,
+) -> Result<bool> {
+    let Some(demand) = placement.sites.get(&store.document.site) else {
+        return Ok(false);
+    };
+    if store.shares_disk || store.status.state == "checking" || (store.is_away && !store.document.removable) {
+        return Ok(false);
+    }
+    for limit in [1, limits::LIST_PAGE] {
+        for snapshot in view.snapshots_of(&source.source, None, limit)?.items {
+            let lags = store
+                .lags
+                .get(&snapshot.vault)
+                .zip(demand.vaults.get(&snapshot.vault));
+            if lags.is_none_or(|(lag, tolerated)| lag > tolerated) {
+                return Ok(false);
+            }
+            if !store
+                .missing_roots
+                .contains(&ObjectKind::Root(snapshot.vault, snapshot.id))
+            {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,86 @@
+//! What one store lost comes back from another.
+
+use super::*;
+
+fn contents(store: &Path) -> Vec<blake3::Hash> {
+    objects(store)
+        .iter()
+        .map(|name| blake3::hash(&fs::read(store.join(name)).unwrap()))
+        .collect()
+}
+
+#[test]
+fn restores_verify_and_the_scrub_heal() {
+    let (scenario, copy, id) = copied("heal");
+    let (cluster, primary) = (&scenario.cluster, scenario.cluster.store_dir());
+    let (names, whole) = (objects(&primary), contents(&primary));
+    names.iter().for_each(|name| flip(&primary.join(name), 50));
+    scenario.assert_restores(&id);
+    assert!(status(cluster).contains("were healed"));
+    let _ = cluster.ctl(["verify", "--read-data"]).ok();
+
+    let mut rng = seed::Rng::new(seed::of_run("damage"));
+    let packs = names.iter().filter(|name| name.starts_with("packs")).count();
+    for _ in 0..seed::count(12, 1000).div_ceil(packs) {
+        for name in &names {
+            let path = [&primary, &copy][rng.index(2)].join(name);
+            match rng.below(3) {
+                0 => fs::remove_file(path).unwrap(),
+                1 => fs::write(path, "cut").unwrap(),
+                _ => flip(&path, rng.below(100)),
+            }
+        }
+        let _ = cluster.ctl(["verify", "--read-data"]).ok();
+        wait_for(cluster, "copy", "ok");
+        assert_eq!((&contents(&primary), &contents(&copy)), (&whole, &whole));
+    }
+
+    let longest = names
+        .iter()
+        .max_by_key(|name| copy.join(name).metadata().unwrap().len())
+        .unwrap();
+    flip(&primary.join(longest), 20);
+    flip(&copy.join(longest), 80);
+    assert!(
+        cluster
+            .ctl(["verify", "--read-data"])
+            .ok()
+            .text()
+            .contains("healed")
+    );
+    assert_eq!((&contents(&primary), &contents(&copy)), (&whole, &whole));
+
+    flip(&copy.join(longest), 80);
+    set_clock(cluster, 31 * DAY);
+    wait::until("the scrub", || (contents(&copy) == whole).then_some(()));
+}
+
+#[test]
+fn a_lost_primary_store_takes_nothing_with_it_and_is_filled_again() {
+    let (mut scenario, copy, id) = copied("refill");
+    let (primary, drawer) = (scenario.cluster.store_dir(), copy.with_file_name("drawer"));
+    let (marker, whole) = (primary.join("holdfast-store.toml"), contents(&copy));
+    let text = fs::read(&marker).unwrap();
+    restart(&mut scenario.cluster);
+    rename(&primary, &copy.with_file_name("lost"));
+    scenario.assert_restores(&id);
+
+    // The worst order: the new disk is judged while the copy is away.
+    let cluster = &mut scenario.cluster;
+    cluster.kill_controller();
+    rename(&copy, &drawer);
+    fs::create_dir(&primary).unwrap();
+    fs::write(marker, text).unwrap();
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    assert_ne!(cluster.ctl(["verify"]).code, 0);
+    let _ = cluster.ctl(["gc"]);
+    rename(&drawer, &copy);
+    wait::until("a whole primary store", || {
+        (cluster.ctl(["status", "--check"]).code == 0).then_some(())
+    });
+    assert_eq!((&contents(&primary), &contents(&copy)), (&whole, &whole));
+    let _ = cluster.ctl(["verify", "--read-data"]).ok();
+    scenario.backup();
+    scenario.assert_all_restore();
+}
