@@ -28,6 +28,9 @@ pub struct StoreDocument {
     pub site: Name,
     /// Where it is, seen from the controller's host.
     pub location: String,
+    /// Of a bucket: the file on the controller's host that has its endpoint and keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials: Option<String>,
     /// A disk that is carried away: its absence is no fault.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub removable: bool,
@@ -81,10 +84,20 @@ impl StoreDocument {
     }
 
     fn check_location(&self) -> Result<(), PolicyError> {
-        if !self.is_directory() || self.location.contains(char::is_control) {
-            return Err(setting("location", &self.location, "is no absolute path"));
-        }
-        Ok(())
+        let is_bucket = ["s3://", "azure://"]
+            .iter()
+            .any(|scheme| self.location.starts_with(scheme));
+        let why = match &self.credentials {
+            _ if self.location.contains(char::is_control) || !(is_bucket || self.is_directory()) => {
+                "is none of /PATH, s3://BUCKET/PREFIX and azure://CONTAINER/PREFIX"
+            }
+            _ if is_bucket && self.removable => "cannot be `removable`",
+            None if !is_bucket => return Ok(()),
+            Some(_) if !is_bucket => "takes no `credentials`",
+            Some(file) if file.starts_with('/') => return Ok(()),
+            _ => "needs `credentials`: the absolute path of a file on the controller's host",
+        };
+        Err(setting("location", &self.location, why))
     }
 
     /// Whether its location is a path.

@@ -1,7 +1,7 @@
 //! A store in a directory: synced files, a marker that tells an empty store from an unmounted one.
 
 mod foreign;
-mod marker;
+pub(crate) mod marker;
 mod paths;
 mod upload;
 

@@ -55,6 +55,14 @@ pub enum StoreError {
         /// What was seen.
         reason: String,
     },
+    /// The service that holds the store does not answer, or refuses.
+    #[error("the store at {location} is not available: {reason}")]
+    Remote {
+        /// The store's URL.
+        location: String,
+        /// What was seen.
+        reason: String,
+    },
     /// It can be read, and takes nothing.
     #[error("the store at {path} takes no more data: {reason}")]
     NotWritable {
@@ -131,7 +139,7 @@ impl HasKind for StoreError {
             Self::TooLarge { .. } => ErrorKind::TooLarge,
             Self::BadName(_) => ErrorKind::Invalid,
             Self::NoSpace { .. } => ErrorKind::NoSpace,
-            Self::Offline { .. } => ErrorKind::Unavailable,
+            Self::Offline { .. } | Self::Remote { .. } => ErrorKind::Unavailable,
             Self::Conflict { .. } => ErrorKind::Conflict,
             Self::Version { .. } => ErrorKind::Unsupported,
             Self::Poisoned { .. } | Self::NotWritable { .. } | Self::Io { .. } => ErrorKind::Io,

@@ -11,6 +11,8 @@
     )
 )]
 
+#[cfg(feature = "buckets")]
+mod bucket;
 #[cfg(any(test, feature = "testing"))]
 pub mod contract;
 mod dir;
@@ -22,6 +24,8 @@ mod name;
 mod read;
 mod store;
 
+#[cfg(feature = "buckets")]
+pub use bucket::BucketStore;
 pub use dir::{DirStore, MARKER, is_foreign};
 pub use error::StoreError;
 pub use mem::MemStore;

@@ -10,7 +10,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, StoreId};
 use holdfast_policy::StoreDocument;
-use holdfast_store::{DirStore, MARKER, Store, StoreError};
+use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError};
 use std::{
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
@@ -20,6 +20,11 @@ use std::{
 /// Opens the store of that id. Another one at its location is not touched.
 pub(super) async fn open(document: &StoreDocument, id: StoreId) -> Result<Arc<dyn Store>> {
     let path = PathBuf::from(&document.location);
+    if let Some(file) = &document.credentials {
+        let store = BucketStore::open(&document.location, Path::new(file)).await?;
+        expect(&store, id, &path)?;
+        return Ok(Arc::new(store));
+    }
     blocking(move || {
         expect(&DirStore::open_read_only(&path)?, id, &path)?;
         Ok(Arc::new(DirStore::open(&path)?) as Arc<dyn Store>)
@@ -59,7 +64,9 @@ impl Sites {
             .iter()
             .find(|replica| replica.document.name == *name)
         {
-            if known.document.location != document.location {
+            if (&known.document.location, &known.document.credentials)
+                != (&document.location, &document.credentials)
+            {
                 open(document, known.id).await.map_err(|error| {
                     invalid(format!(
                         "{error}. To begin anew there, first: holdfastctl delete store {name}"
@@ -88,6 +95,12 @@ impl Sites {
 }
 
 async fn create_or_open(document: &StoreDocument) -> Result<Arc<dyn Store>> {
+    if let Some(file) = &document.credentials {
+        let store =
+            BucketStore::open_or_create(&document.location, Path::new(file), StoreId::generate()).await;
+        // Whoever applies the document is told at once, and does not try again.
+        return Ok(Arc::new(store.map_err(|error| invalid(error.to_string()))?));
+    }
     let (path, is_removable) = (PathBuf::from(&document.location), document.removable);
     Ok(Arc::new(blocking(move || directory(&path, is_removable)).await?))
 }

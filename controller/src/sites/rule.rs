@@ -27,7 +27,7 @@ const PARTS: [(&str, &str); 5] = [
     ),
     (
         "2 media",
-        "keep SOURCE on another medium too, such as a removable disk",
+        "keep SOURCE on another medium too, such as a removable disk or a bucket",
     ),
     (
         "1 offline",

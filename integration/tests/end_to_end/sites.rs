@@ -1,6 +1,7 @@
 //! Copies in further stores: each restores alone, heals the others, and loses nothing because another store did.
 
 mod after;
+mod buckets;
 mod deletion;
 mod healing;
 

@@ -26,6 +26,13 @@ struct Marker {
     id: StoreId,
 }
 
+/// What the marker of that store holds.
+pub(crate) fn text(id: StoreId) -> String {
+    format!(
+        "# This directory is a Holdfast store. Without this file it counts as offline; keep it.\nversion = {VERSION}\nid = \"{id}\"\n"
+    )
+}
+
 /// Makes the directories, then, last of all, the marker.
 pub(super) fn create(path: &Path, id: StoreId) -> Result<(), StoreError> {
     let failed = |doing| move |e| StoreError::io(doing, path, e);
@@ -40,11 +47,8 @@ pub(super) fn create(path: &Path, id: StoreId) -> Result<(), StoreError> {
         }
     }
     let temporary = path.join(TMP).join(MARKER);
-    let text = format!(
-        "# This directory is a Holdfast store. Without this file it counts as offline; keep it.\nversion = {VERSION}\nid = \"{id}\"\n"
-    );
     let mut file = File::create(&temporary).map_err(failed("writing the marker"))?;
-    file.write_all(text.as_bytes())
+    file.write_all(text(id).as_bytes())
         .and_then(|()| file.sync_all())
         .and_then(|()| Ok(rustix::fs::rename(&temporary, path.join(MARKER))?))
         .and_then(|()| sync_dir(path))
@@ -102,7 +106,7 @@ fn open_to_lock(path: &Path) -> io::Result<File> {
     }
 }
 
-fn parse(path: &Path, file: &File) -> Result<StoreId, StoreError> {
+pub(crate) fn parse(path: &Path, file: impl io::Read) -> Result<StoreId, StoreError> {
     let mut text = String::new();
     io::Read::read_to_string(&mut io::Read::take(file, MARKER_MAX), &mut text)
         .map_err(|e| StoreError::io("reading the marker", path.join(MARKER), e))?;

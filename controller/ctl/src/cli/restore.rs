@@ -189,9 +189,12 @@ fn timeline(text: &str) -> Result<Timeline, String> {
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
-    /// Store: a directory or file:// URL.
+    /// Store: a directory, file:// URL, s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX.
     #[arg(long)]
     pub(crate) from: String,
+    /// Of a bucket: the file with its endpoint and keys.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) credentials: Option<PathBuf>,
     /// The recovery kit.
     #[arg(long)]
     pub(crate) kit: PathBuf,

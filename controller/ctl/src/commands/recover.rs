@@ -15,7 +15,7 @@ use holdfast_restore::{
     postgres::{RecoverTo, RecoveryTarget},
     shown,
 };
-use holdfast_store::{DirStore, MARKER, Store as _, StoreError};
+use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError};
 use serde::Serialize;
 use std::{
     path::{Path, PathBuf},
@@ -108,7 +108,7 @@ impl Row for RecoveredRow {
 
 pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    let (recovery, _) = open(&args.from, &kit).await?;
+    let recovery = read(open_store(args).await?, &kit).await?;
     match (&args.snapshot, &args.to) {
         (Some(snapshot), Some(to)) => {
             let wanted = snapshot.parse().map_err(|e| {
@@ -169,12 +169,29 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
 
 /// Opens a store with a kit, and warns of what cannot be used.
 pub(super) async fn open(from: &str, kit: &RecoveryKit) -> Result<(Recovery, StoreId)> {
-    let path = location(from)?;
-    let store = DirStore::open_read_only(&path).map_err(|error| no_store(&path, error))?;
+    let store = open_directory(from)?;
     let id = store.id();
-    let recovery = Recovery::open(Arc::new(store), kit).await.map_err(lift)?;
+    Ok((read(store, kit).await?, id))
+}
+
+async fn read(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Recovery> {
+    let recovery = Recovery::open(store, kit).await.map_err(lift)?;
     findings::warn_refused(recovery.refused());
-    Ok((recovery, id))
+    Ok(recovery)
+}
+
+async fn open_store(args: &RecoverArgs) -> Result<Arc<dyn Store>> {
+    match &args.credentials {
+        Some(file) => Ok(Arc::new(BucketStore::open(&args.from, file).await.map_err(lift)?)),
+        None => open_directory(&args.from),
+    }
+}
+
+fn open_directory(from: &str) -> Result<Arc<dyn Store>> {
+    let path = location(from)?;
+    Ok(Arc::new(
+        DirStore::open_read_only(&path).map_err(|error| no_store(&path, error))?,
+    ))
 }
 
 async fn list(recovery: &Recovery, format: Format) -> Result<()> {
@@ -233,6 +250,13 @@ fn location(text: &str) -> Result<PathBuf> {
         None => text,
         Some(("file", path)) if path.starts_with('/') => path,
         Some(("file", _)) => return Err(invalid(format!("{text:?} is not a file URL: write file:///PATH"))),
+        Some(("s3" | "azure", _)) => {
+            return Err(fault(
+                ErrorKind::Unsupported,
+                "a bucket cannot be read without its endpoint and keys",
+            )
+            .with_hint("holdfastctl recover --from URL --credentials FILE"));
+        }
         Some((scheme, _)) => {
             return Err(fault(
                 ErrorKind::Unsupported,

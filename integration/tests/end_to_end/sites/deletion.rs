@@ -3,7 +3,7 @@
 use super::*;
 
 /// Replaces all data, backs it up, and collects the old snapshot on that day.
-fn replace(scenario: &mut Scenario, old: &str, day: u64) -> String {
+pub(super) fn replace(scenario: &mut Scenario, old: &str, day: u64) -> String {
     fs::remove_dir_all(scenario.root()).unwrap();
     fs::create_dir(scenario.root()).unwrap();
     for n in 0..30 {

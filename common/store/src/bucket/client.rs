@@ -1,0 +1,311 @@
+//! Signed requests to one bucket, bounded in time and length, and retried. Each of them may be carried out twice: a name never stands
+//! for other content, and what was deleted is never wanted again.
+
+use super::{
+    access::{Access, Service},
+    listing, s3,
+};
+use crate::StoreError;
+use bytes::Bytes;
+use holdfast_core::limits;
+use reqwest::{Certificate, Method, Url, redirect};
+use std::{collections::BTreeMap, error::Error, net::IpAddr, path::Path, sync::Arc, time::Duration};
+use tokio::time::timeout;
+
+/// Backoff before each further attempt, in milliseconds.
+const BACKOFF_MS: [u64; 5] = [50, 200, 500, 1500, 4000];
+/// Longest silence of the service.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// An upload that is slower, in bytes a second, counts as stuck.
+const UPLOAD_RATE_MIN: u64 = 16 * 1024;
+/// Longest answer that is neither object nor listing, in bytes.
+const ANSWER_MAX: usize = 64 * 1024;
+/// Longest code of an error, in characters.
+const CODE_MAX: usize = 64;
+
+pub(super) struct Client {
+    pub location: String,
+    pub access: Arc<Access>,
+    http: reqwest::Client,
+}
+
+#[derive(Clone)]
+pub(super) struct Request {
+    pub method: Method,
+    /// Its name within the store; none for the bucket itself.
+    pub object: Option<String>,
+    pub query: BTreeMap<&'static str, String>,
+    /// Names in lower case.
+    pub headers: BTreeMap<&'static str, String>,
+    pub body: Bytes,
+    /// Reading ends once an answer is longer.
+    pub max: usize,
+}
+
+pub(super) struct Answer {
+    pub status: u16,
+    /// Of the whole body, also where it was not read.
+    pub len: u64,
+    pub body: Bytes,
+}
+
+impl Request {
+    pub fn bucket(method: Method) -> Self {
+        Self {
+            method,
+            object: None,
+            query: BTreeMap::new(),
+            headers: BTreeMap::new(),
+            body: Bytes::new(),
+            max: ANSWER_MAX,
+        }
+    }
+
+    pub fn object(method: Method, name: &str) -> Self {
+        Self {
+            object: Some(name.into()),
+            ..Self::bucket(method)
+        }
+    }
+
+    pub fn put(name: &str, body: Bytes) -> Self {
+        Self {
+            body,
+            ..Self::object(Method::PUT, name)
+        }
+    }
+
+    pub fn header(mut self, name: &'static str, value: impl Into<String>) -> Self {
+        self.headers.insert(name, value.into());
+        self
+    }
+
+    /// Headers whose names begin so, in the form that both services sign.
+    pub fn header_lines(&self, prefix: &str) -> String {
+        let headers = self.headers.iter().filter(|(name, _)| name.starts_with(prefix));
+        headers
+            .flat_map(|(name, value)| [*name, ":", value.as_str(), "\n"])
+            .collect()
+    }
+
+    fn url(&self, access: &Access) -> Url {
+        let mut url = access.endpoint.clone();
+        let object = self
+            .object
+            .as_ref()
+            .map(|name| format!("/{}{name}", access.prefix));
+        url.set_path(&format!(
+            "{}/{}{}",
+            access.endpoint.path().trim_end_matches('/'),
+            access.bucket,
+            object.unwrap_or_default()
+        ));
+        let query: Vec<_> = self
+            .query
+            .iter()
+            .map(|(name, value)| format!("{name}={}", encode(value)))
+            .collect();
+        url.set_query((!query.is_empty()).then(|| query.join("&")).as_deref());
+        url
+    }
+}
+
+impl Answer {
+    /// The service's name for an error. Its message is left out: it may quote the request.
+    pub fn code(&self) -> String {
+        let code = listing::text(&String::from_utf8_lossy(&self.body), "Code").unwrap_or_default();
+        code.chars()
+            .filter(char::is_ascii_alphanumeric)
+            .take(CODE_MAX)
+            .collect()
+    }
+
+    fn is_transient(&self) -> bool {
+        match self.status {
+            408 | 429 | 500 | 502..=504 => true,
+            400 | 409 => matches!(
+                self.code().as_str(),
+                "RequestTimeout"
+                    | "IncompleteBody"
+                    | "XAmzContentSHA256Mismatch"
+                    | "ConditionalRequestConflict"
+            ),
+            _ => false,
+        }
+    }
+}
+
+impl Client {
+    pub async fn new(location: &str, credentials: &Path) -> Result<Self, StoreError> {
+        let (location, credentials) = (location.to_owned(), credentials.to_owned());
+        let task = tokio::task::spawn_blocking(move || {
+            let unusable = |reason| StoreError::Conflict {
+                path: location.clone().into(),
+                reason,
+            };
+            let access = Access::load(&location, &credentials).map_err(unusable)?;
+            let http = http_client(&access).map_err(|error| unusable(cause(&error)))?;
+            Ok(Self {
+                location,
+                access: Arc::new(access),
+                http,
+            })
+        });
+        task.await
+            .map_err(|_| StoreError::Worker("reading credentials"))?
+    }
+
+    pub fn error(&self, reason: impl Into<String>) -> StoreError {
+        StoreError::Remote {
+            location: self.location.clone(),
+            reason: reason.into(),
+        }
+    }
+
+    /// An error unless the answer is a success.
+    pub fn accept(&self, answer: Answer) -> Result<Answer, StoreError> {
+        if (200..300).contains(&answer.status) {
+            return Ok(answer);
+        }
+        let code = answer.code();
+        let hint = match (answer.status, code.as_str()) {
+            (_, "RequestTimeTooSkewed") => "; set this host's clock",
+            (_, "InvalidObjectState" | "BlobArchived") => "; objects in an archive tier cannot be read",
+            (300..=399, _) | (_, "AuthorizationHeaderMalformed") => {
+                "; check endpoint and region in the credentials file"
+            }
+            (401 | 403, _) => {
+                "; check the keys in the credentials file, and that they may list, read, write and delete there"
+            }
+            _ => "",
+        };
+        Err(self.error(format!("the service answered {} {code}{hint}", answer.status)))
+    }
+
+    pub async fn create_bucket(&self) -> Result<(), StoreError> {
+        let mut request = Request::bucket(Method::PUT);
+        match &self.access.service {
+            Service::S3(signer) if signer.region == s3::FIRST_REGION => {}
+            Service::S3(s3::Signer { region, .. }) => {
+                let constraint = format!("<LocationConstraint>{region}</LocationConstraint>");
+                request.body =
+                    format!("<CreateBucketConfiguration>{constraint}</CreateBucketConfiguration>").into();
+            }
+            Service::Azure(_) => request.query.extend([("restype", "container".into())]),
+        }
+        let answer = self.send(request).await?;
+        if matches!(
+            answer.code().as_str(),
+            "BucketAlreadyOwnedByYou" | "ContainerAlreadyExists"
+        ) {
+            return Ok(());
+        }
+        self.accept(answer).map(drop)
+    }
+
+    pub async fn send(&self, request: Request) -> Result<Answer, StoreError> {
+        let mut backoff = BACKOFF_MS.into_iter();
+        loop {
+            let outcome = self.attempt(request.clone()).await.map_err(|error| {
+                self.error(format!(
+                    "no answer from {}: {}",
+                    self.access.endpoint.authority(),
+                    cause(&*error)
+                ))
+            });
+            match backoff.next() {
+                Some(millis) if outcome.as_ref().map_or(true, Answer::is_transient) => {
+                    tokio::time::sleep(Duration::from_millis(millis)).await;
+                }
+                _ => return outcome,
+            }
+        }
+    }
+
+    async fn attempt(&self, mut request: Request) -> Result<Answer, Box<dyn Error + Send + Sync>> {
+        let (access, http) = (Arc::clone(&self.access), self.http.clone());
+        let (max, now) = (request.max, jiff::Timestamp::try_from(holdfast_core::now())?);
+        let limit = IDLE_TIMEOUT + Duration::from_secs(request.body.len() as u64 / UPLOAD_RATE_MIN);
+        // Signing hashes the body.
+        let signed = tokio::task::spawn_blocking(move || {
+            if request.method == Method::PUT {
+                request
+                    .headers
+                    .insert("content-length", request.body.len().to_string());
+            }
+            let url = request.url(&access);
+            let authorization = match &access.service {
+                Service::S3(signer) => signer.sign(&mut request, &url, now),
+                Service::Azure(signer) => signer.sign(&mut request, &url, now),
+            };
+            let builder = http
+                .request(request.method, url)
+                .header("authorization", authorization)
+                .body(request.body);
+            request
+                .headers
+                .into_iter()
+                .fold(builder, |builder, (name, value)| builder.header(name, value))
+        });
+        let signed = signed.await?;
+        let mut response = timeout(limit, signed.send()).await??;
+        let max = if response.status().is_success() {
+            max
+        } else {
+            ANSWER_MAX
+        };
+        let announced = response
+            .headers()
+            .get("content-length")
+            .and_then(|len| len.to_str().ok()?.parse().ok());
+        let mut body = Vec::with_capacity(max.min(limits::PACK_MAX).min(announced.unwrap_or(0)));
+        while body.len() <= max {
+            let Some(chunk) = timeout(IDLE_TIMEOUT, response.chunk()).await?? else {
+                break;
+            };
+            body.extend_from_slice(&chunk);
+        }
+        Ok(Answer {
+            status: response.status().as_u16(),
+            len: announced.unwrap_or(body.len()) as u64,
+            body: body.into(),
+        })
+    }
+}
+
+fn http_client(access: &Access) -> reqwest::Result<reqwest::Client> {
+    let mut builder = reqwest::Client::builder()
+        .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
+        .redirect(redirect::Policy::none())
+        .connect_timeout(limits::CONNECT_TIMEOUT);
+    let host = access
+        .endpoint
+        .host_str()
+        .unwrap_or_default()
+        .trim_matches(['[', ']']);
+    if host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback()) {
+        builder = builder.no_proxy();
+    }
+    match &access.ca {
+        Some(pem) => builder.tls_certs_only(Certificate::from_pem_bundle(pem.as_bytes())?),
+        None if access.endpoint.scheme() == "http" => builder.tls_certs_only([]),
+        None => builder,
+    }
+    .build()
+}
+
+/// The innermost reason, such as "Connection refused".
+fn cause(mut error: &dyn Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
+}
+
+fn encode(text: &str) -> String {
+    let encoded = text.bytes().map(|byte| match byte {
+        b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    });
+    encoded.collect()
+}

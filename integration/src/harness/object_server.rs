@@ -1,0 +1,216 @@
+//! Servers of S3 and Azure Blob Storage on loopback, and a proxy that makes their requests fail.
+
+use super::{Process, free_port};
+use crate::{seed::Rng, wait};
+use std::{
+    fs,
+    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    net::{TcpListener, TcpStream},
+    os::unix::fs::PermissionsExt as _,
+    path::PathBuf,
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+};
+
+/// One server with its data.
+pub struct ObjectServer {
+    _process: Process,
+    dir: tempfile::TempDir,
+    scheme: &'static str,
+    /// Where it listens.
+    pub port: u16,
+    /// Whether it refuses wrong keys; moto does not.
+    pub checks_keys: bool,
+}
+
+impl ObjectServer {
+    /// The secret key of every server.
+    pub const SECRET: &str = "b25seSBmb3IgdGVzdHMgb2YgaG9sZGZhc3Qh";
+
+    /// MinIO where it is installed, otherwise moto.
+    #[must_use]
+    pub fn s3() -> Self {
+        let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+        let has_minio =
+            std::env::split_paths(&std::env::var_os("PATH").unwrap()).any(|dir| dir.join("minio").exists());
+        let mut command = Command::new(if has_minio { "minio" } else { "moto_server" });
+        if has_minio {
+            command
+                .args([
+                    "server",
+                    "data",
+                    "--quiet",
+                    "--certs-dir",
+                    "certs",
+                    "--address",
+                    &format!("127.0.0.1:{port}"),
+                ])
+                .envs([
+                    ("MINIO_ROOT_USER", "tester"),
+                    ("MINIO_ROOT_PASSWORD", Self::SECRET),
+                ])
+                .envs([
+                    ("MINIO_UPDATE", "off"),
+                    ("MINIO_BROWSER", "off"),
+                    ("MINIO_CALLHOME_ENABLE", "off"),
+                ]);
+        } else {
+            command
+                .args(["-H", "127.0.0.1", "-p", &port.to_string()])
+                .env("AWS_EC2_METADATA_DISABLED", "true");
+        }
+        Self::start("s3", command, dir, port, has_minio)
+    }
+
+    /// Azurite.
+    #[must_use]
+    pub fn azure() -> Self {
+        let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+        let mut command = Command::new("azurite-blob");
+        command
+            .args([
+                "--silent",
+                "--disableTelemetry",
+                "--inMemoryPersistence",
+                "--blobHost",
+                "127.0.0.1",
+                "--blobPort",
+                &port.to_string(),
+            ])
+            .env("AZURITE_ACCOUNTS", format!("tester:{}", Self::SECRET));
+        Self::start("azure", command, dir, port, true)
+    }
+
+    fn start(
+        scheme: &'static str,
+        mut command: Command,
+        dir: tempfile::TempDir,
+        port: u16,
+        checks_keys: bool,
+    ) -> Self {
+        command.current_dir(dir.path());
+        let process = Process::start(scheme, command, None);
+        wait::until("the object server", || {
+            assert!(process.exited().is_none(), "{}", process.tail(20));
+            let answer = exchange(
+                port,
+                b"GET / HTTP/1.1\r\nhost: 127.0.0.1\r\nconnection: close\r\n\r\n",
+            )
+            .ok()?;
+            answer.get(9).filter(|class| **class != b'5').map(drop)
+        });
+        Self {
+            _process: process,
+            dir,
+            scheme,
+            port,
+            checks_keys,
+        }
+    }
+
+    /// The location of a store there.
+    #[must_use]
+    pub fn location(&self, prefix: &str) -> String {
+        format!("{}://backups/{prefix}", self.scheme)
+    }
+
+    /// Writes a credentials file that reaches it through a port: its own, or a proxy's.
+    #[must_use]
+    pub fn credentials(&self, port: u16, secret: &str) -> PathBuf {
+        let text = match self.scheme {
+            "s3" => format!(
+                "endpoint = 'http://127.0.0.1:{port}'\naccess_key_id = 'tester'\nsecret_access_key = '{secret}'\n"
+            ),
+            _ => {
+                format!("endpoint = 'http://127.0.0.1:{port}/tester'\naccount = 'tester'\nkey = '{secret}'\n")
+            }
+        };
+        let path = self.dir.path().join(format!("{port}.toml"));
+        fs::write(&path, text).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        path
+    }
+
+    /// The port of a proxy at which every third request fails, as long as `faults` can be counted down.
+    #[must_use]
+    pub fn faulty_proxy(&self, seed: u64, faults: Arc<AtomicUsize>) -> u16 {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (own, port, mut rng) = (listener.local_addr().unwrap().port(), self.port, Rng::new(seed));
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let strikes = rng.below(3) == 0
+                    && faults
+                        .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
+                        .is_ok();
+                let fault = strikes.then(|| FAULTS[rng.index(FAULTS.len())]);
+                thread::spawn(move || relay(&client, port, fault));
+            }
+        });
+        own
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Fault {
+    Status(u16),
+    RequestCut,
+    AnswerCut,
+    AnswerLost,
+}
+
+const FAULTS: [Fault; 5] = [
+    Fault::Status(503),
+    Fault::Status(429),
+    Fault::RequestCut,
+    Fault::AnswerCut,
+    Fault::AnswerLost,
+];
+
+/// Passes one request on.
+fn relay(mut client: &TcpStream, port: u16, fault: Option<Fault>) -> io::Result<()> {
+    let (mut reader, mut request, mut len) = (BufReader::new(client), Vec::new(), 0);
+    for line in reader
+        .by_ref()
+        .lines()
+        .map_while(Result::ok)
+        .take_while(|line| !line.is_empty())
+    {
+        len = line
+            .strip_prefix("content-length: ")
+            .map_or(len, |len| len.parse().unwrap());
+        write!(request, "{line}\r\n")?;
+    }
+    request.extend(b"connection: close\r\n\r\n");
+    reader.take(len).read_to_end(&mut request)?;
+    match fault {
+        None => client.write_all(&exchange(port, &request)?),
+        Some(Fault::Status(status)) => write!(
+            client,
+            "HTTP/1.1 {status} Slow Down\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
+        ),
+        Some(Fault::RequestCut) => {
+            // Within the body: a server that checks no signature would carry out half a head.
+            let sent = if len == 0 {
+                0
+            } else {
+                request.len() - (len as usize).div_ceil(2)
+            };
+            TcpStream::connect(("127.0.0.1", port))?.write_all(&request[..sent])
+        }
+        Some(Fault::AnswerCut) => {
+            exchange(port, &request).and_then(|answer| client.write_all(&answer[..answer.len() * 3 / 4]))
+        }
+        Some(Fault::AnswerLost) => exchange(port, &request).map(drop),
+    }
+}
+
+fn exchange(port: u16, request: &[u8]) -> io::Result<Vec<u8>> {
+    let (mut server, mut answer) = (TcpStream::connect(("127.0.0.1", port))?, Vec::new());
+    server.write_all(request)?;
+    server.read_to_end(&mut answer)?;
+    Ok(answer)
+}
