@@ -64,6 +64,9 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             )
             .await
         }
+        Command::Recover(args) if args.rebuild.rebuild => {
+            recover::rebuild::run(context::directory(config_dir)?, &args).await
+        }
         Command::Recover(args) => recover::run(&args).await,
         Command::Completion { shell } => manual::completion(shell),
         Command::Man(args) => manual::man(&args),

@@ -4,6 +4,7 @@ mod after;
 mod buckets;
 mod deletion;
 mod healing;
+mod rebuild;
 
 use holdfast_integration::{
     harness::{Cluster, Options, Output, free_port, restored_root, source_document},

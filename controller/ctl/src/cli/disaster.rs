@@ -24,3 +24,19 @@ pub(crate) struct TakeoverArgs {
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
+
+#[derive(Debug, Args)]
+pub(crate) struct RebuildArgs {
+    /// Found a controller on this machine, and fill its primary store from this one.
+    #[arg(long, conflicts_with_all = ["list", "snapshot", "to", "paths"], requires_all = ["address", "controller_dir", "new_kit"])]
+    pub(crate) rebuild: bool,
+    /// With --rebuild: where agents and admins reach the new controller (HOST or HOST:PORT).
+    #[arg(long, requires = "rebuild")]
+    pub(crate) address: Option<String>,
+    /// With --rebuild: directory for its configuration and identity.
+    #[arg(long, requires = "rebuild")]
+    pub(crate) controller_dir: Option<PathBuf>,
+    /// With --rebuild: file for the new recovery kit; must not exist.
+    #[arg(long, requires = "rebuild")]
+    pub(crate) new_kit: Option<PathBuf>,
+}

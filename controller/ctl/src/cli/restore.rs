@@ -201,8 +201,10 @@ pub(crate) struct RecoverArgs {
     /// List the snapshots that the store holds.
     #[arg(long, conflicts_with_all = ["snapshot", "to"])]
     pub(crate) list: bool,
+    #[command(flatten)]
+    pub(crate) rebuild: super::disaster::RebuildArgs,
     /// Snapshot to restore.
-    #[arg(required_unless_present = "list", requires = "to")]
+    #[arg(required_unless_present_any = ["list", "rebuild"], requires = "to")]
     pub(crate) snapshot: Option<String>,
     /// Directory to restore to.
     #[arg(long)]

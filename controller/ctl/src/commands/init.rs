@@ -2,6 +2,8 @@
 
 mod layout;
 
+pub(super) use layout::Layout;
+
 use crate::{
     cli::InitArgs,
     context::Context,
@@ -17,7 +19,7 @@ use holdfast_net::{
     pki::{RootCa, TlsIdentity},
     seed::{ClusterSeed, ControllerIdentity},
 };
-use layout::{Layout, SERVICE_USER};
+use layout::SERVICE_USER;
 use std::{
     fs,
     net::IpAddr,
@@ -28,6 +30,11 @@ use std::{
 const CONFIG_MODE: u32 = 0o644;
 
 pub(super) fn run(config_dir: PathBuf, args: &InitArgs) -> Result<()> {
+    found(config_dir, args, "holdfastctl token create HOST --out HOST.token")
+}
+
+/// `then` is the command that is due once the controller runs.
+pub(super) fn found(config_dir: PathBuf, args: &InitArgs, then: &str) -> Result<()> {
     let address = with_port(&args.address).map_err(lift)?;
     let layout = Layout::of(&args.controller_dir)?;
     refuse_leftovers(&config_dir, &layout, &args.recovery_kit)?;
@@ -50,12 +57,12 @@ pub(super) fn run(config_dir: PathBuf, args: &InitArgs) -> Result<()> {
         let _ = fs::remove_file(&args.recovery_kit);
     })?;
     let has_user = !layout.is_of_service() || layout.give_to_service()?;
-    report(args, &layout, &context, has_user, is_written);
+    report(args, &layout, &context, has_user, is_written, then);
     Ok(())
 }
 
 /// Never overwrites keys: whatever they protect would be lost.
-fn refuse_leftovers(config_dir: &Path, layout: &Layout, kit: &Path) -> Result<()> {
+pub(super) fn refuse_leftovers(config_dir: &Path, layout: &Layout, kit: &Path) -> Result<()> {
     let conflict = |what: String, hint: &str| Err(fault(ErrorKind::Conflict, what).with_hint(hint));
     if Context::exists(config_dir) {
         return conflict(
@@ -202,7 +209,7 @@ fn config(layout: &Layout, address: &str) -> Result<String> {
     ))
 }
 
-fn report(args: &InitArgs, layout: &Layout, context: &Context, has_user: bool, is_written: bool) {
+fn report(args: &InitArgs, layout: &Layout, context: &Context, has_user: bool, is_written: bool, then: &str) {
     let config = layout.config();
     let run = match (layout.is_of_service(), has_user) {
         (false, _) => format!("holdfast-controller run --config {}", config.display()),
@@ -234,7 +241,7 @@ fn report(args: &InitArgs, layout: &Layout, context: &Context, has_user: bool, i
          It will listen:      {listens}\n\
          \n\
          Next: {run}\n\
-         Then: holdfastctl token create HOST --out HOST.token\n\
+         Then: {then}\n\
          Once a year, with the recovery kit: holdfastctl admin renew --kit FILE (`holdfastctl status` tells when)",
         context.cluster_name,
         context.cluster,

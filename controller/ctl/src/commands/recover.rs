@@ -1,6 +1,7 @@
 //! `recover`: everything back from one store and the recovery kit, with no controller.
 
 pub(super) mod findings;
+pub(super) mod rebuild;
 
 use super::restore;
 use crate::{

@@ -1,6 +1,6 @@
 //! Where the first controller's files go: into one directory, or for the shipped service to where its unit looks for them.
 
-use crate::error::{Result, io};
+use crate::error::{Result, invalid, io};
 use holdfast_core::Accounts;
 use holdfast_net::{Fault, durable};
 use std::{
@@ -20,7 +20,7 @@ const CONFIG_MAX: usize = 1 << 20;
 
 /// The directories of a controller.
 #[derive(Debug)]
-pub(super) struct Layout {
+pub(crate) struct Layout {
     pub(super) config_dir: PathBuf,
     /// Data and store, unless a configuration says otherwise.
     pub(super) state_dir: PathBuf,
@@ -29,7 +29,7 @@ pub(super) struct Layout {
 
 impl Layout {
     /// With the configuration in that directory.
-    pub(super) fn of(controller_dir: &Path) -> Result<Self> {
+    pub(crate) fn of(controller_dir: &Path) -> Result<Self> {
         let config_dir =
             std::path::absolute(controller_dir).map_err(io("find the controller's directory"))?;
         let state_dir = if config_dir == Path::new(SERVICE_CONFIG_DIR) {
@@ -55,6 +55,50 @@ impl Layout {
         self.config_dir.join("controller.toml")
     }
 
+    /// The primary store's directory.
+    pub(crate) fn store(&self) -> Result<PathBuf> {
+        let config = self.config();
+        if !config.exists() {
+            return Ok(self.state_dir.join("store"));
+        }
+        let path = table_in(&config)
+            .and_then(|table| Some(PathBuf::from(table.get("store")?.get(0)?.get("path")?.as_str()?)));
+        path.filter(|path| path.is_absolute()).ok_or_else(|| {
+            invalid(format!(
+                "{} has no [[store]] with an absolute path",
+                config.display()
+            ))
+        })
+    }
+
+    /// Makes the service's user the owner of a store that root has just filled.
+    pub(crate) fn give_store_to_service(&self, store: &Path) -> Result<()> {
+        if !self.is_of_service() {
+            return Ok(());
+        }
+        let Some((uid, gid)) = service_account()? else {
+            return Ok(());
+        };
+        let failed = || io(format!("make {SERVICE_USER} the owner of {}", store.display()));
+        // A directory after its content, so that its new owner cannot put links in the way.
+        let mut left = vec![(store.canonicalize().map_err(failed())?, true)];
+        while let Some((path, is_unread)) = left.pop() {
+            if !is_unread {
+                lchown(&path, Some(uid), Some(gid)).map_err(failed())?;
+                continue;
+            }
+            let entries = fs::read_dir(&path).map_err(failed())?;
+            left.push((path, false));
+            for entry in entries {
+                let entry = entry.map_err(failed())?;
+                if !holdfast_store::is_foreign(&entry.file_name()) {
+                    left.push((entry.path(), entry.file_type().map_err(failed())?.is_dir()));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Whether the shipped unit finds them.
     pub(super) fn is_of_service(&self) -> bool {
         self.config_dir == Path::new(SERVICE_CONFIG_DIR)
@@ -75,11 +119,7 @@ impl Layout {
     /// Makes the service's user the owner of what it must read and write. Says whether there is such a user; the unit gives it the
     /// state directory, too, when it first starts.
     pub(super) fn give_to_service(&self) -> Result<bool> {
-        let number = |accounts: &str| {
-            let found = Accounts::read(accounts).map_err(io(format!("read {accounts}")))?;
-            Ok::<_, Fault>(found.number(SERVICE_USER.as_bytes()))
-        };
-        let (Some(uid), Some(gid)) = (number(Accounts::USERS)?, number(Accounts::GROUPS)?) else {
+        let Some((uid, gid)) = service_account()? else {
             return Ok(false);
         };
         let named = |path: &Path| io(format!("make {SERVICE_USER} the owner of {}", path.display()));
@@ -100,10 +140,22 @@ impl Layout {
     }
 }
 
+fn service_account() -> Result<Option<(u32, u32)>> {
+    let number = |accounts: &str| {
+        let found = Accounts::read(accounts).map_err(io(format!("read {accounts}")))?;
+        Ok::<_, Fault>(found.number(SERVICE_USER.as_bytes()))
+    };
+    Ok(number(Accounts::USERS)?.zip(number(Accounts::GROUPS)?))
+}
+
+fn table_in(config: &Path) -> Option<toml::Table> {
+    let bytes = durable::read(config, CONFIG_MAX).ok()?;
+    std::str::from_utf8(&bytes).ok()?.parse().ok()
+}
+
 /// What a configuration says of the identity.
 fn identity_in(config: &Path) -> Option<PathBuf> {
-    let bytes = durable::read(config, CONFIG_MAX).ok()?;
-    let table: toml::Table = std::str::from_utf8(&bytes).ok()?.parse().ok()?;
+    let table = table_in(config)?;
     let dir = PathBuf::from(table.get("identity_dir")?.as_str()?);
     dir.is_absolute().then_some(dir)
 }

@@ -1,0 +1,175 @@
+//! `recover --rebuild`: founds a controller whose primary store is filled from a store that survived. That one is only read, and keeps
+//! an id of its own, so that it can hold the new cluster's copies.
+
+use super::{open_store, read};
+use crate::{
+    cli::{InitArgs, RecoverArgs},
+    commands::init::{self, Layout},
+    error::{Result, fault, invalid, lift, lift_display},
+    output::{bytes, count_of},
+};
+use holdfast_core::{ErrorKind, HasKind as _, StoreId, limits, message};
+use holdfast_net::{catalog_copy::COPY_MAX, client::with_port, kit::RecoveryKit};
+
+use holdfast_store::{Area, DirStore, Listed, Store};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use tokio::task::JoinSet;
+
+/// Objects that are copied at a time.
+const TRANSFERS: usize = 8;
+/// Progress is told after so many bytes.
+const PROGRESS_BYTES: u64 = 1 << 30;
+
+pub(in crate::commands) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
+    let new = &args.rebuild;
+    let (Some(address), Some(new_kit), Some(controller_dir)) =
+        (&new.address, &new.new_kit, &new.controller_dir)
+    else {
+        return Err(invalid(
+            "--rebuild needs --address, --new-kit and --controller-dir",
+        ));
+    };
+    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
+    let founding = InitArgs {
+        name: kit.cluster_name.clone(),
+        address: with_port(address).map_err(lift)?,
+        recovery_kit: new_kit.clone(),
+        controller_dir: controller_dir.clone(),
+        admin: "admin".parse().map_err(lift_display)?,
+        controller: "ctl1".parse().map_err(lift_display)?,
+    };
+    let layout = Layout::of(controller_dir)?;
+    init::refuse_leftovers(&config_dir, &layout, new_kit)?;
+
+    let from = open_store(args).await?;
+    let recovery = read(Arc::clone(&from), &kit).await?;
+    if recovery.vaults().next().is_none() {
+        return Err(fault(
+            ErrorKind::NotFound,
+            "the store holds no keys that this kit opens",
+        ));
+    }
+    let path = layout.store()?;
+    let unreadable = copy(&from, &primary_store(&path, from.id())?).await?;
+    layout.give_store_to_service(&path)?;
+    let takeover = format!(
+        "holdfastctl takeover --from {} --kit {}",
+        quoted(&path),
+        quoted(&args.kit)
+    );
+    init::found(config_dir, &founding, &takeover)?;
+    match unreadable {
+        0 => Ok(()),
+        count => Err(fault(
+            ErrorKind::Findings,
+            format!("{} could not be read", count_of(count, "object")),
+        )
+        .with_hint("go on as said above: `takeover` names what is affected")),
+    }
+}
+
+/// A new store, or the one of an earlier attempt: its id follows from that of its origin.
+fn primary_store(path: &Path, origin: StoreId) -> Result<DirStore> {
+    let id = StoreId(u128::from_be_bytes(origin.0).wrapping_add(1).to_be_bytes());
+    match DirStore::open_read_only(path) {
+        Ok(there) if there.id() == id => DirStore::open(path),
+        _ => DirStore::create(path, id),
+    }
+    .map_err(lift)
+}
+
+/// Copies what is not there yet, damaged objects too: most of such a pack is good. Returns how many could not be read.
+async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
+    let mut missing = Vec::new();
+    // Roots are listed before their packs, and copied after them.
+    for area in [Area::Catalog, Area::Roots, Area::Packs, Area::Keys] {
+        let mut after = None;
+        loop {
+            let page = from
+                .list(area, after.as_ref(), limits::LIST_PAGE)
+                .await
+                .map_err(lift)?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.name.clone());
+            for listed in page {
+                if to.head(&listed.name).await.map_err(lift)? != Some(listed.len) {
+                    missing.push(listed);
+                }
+            }
+        }
+    }
+    let total = missing
+        .iter()
+        .fold(0_u64, |sum, listed| sum.saturating_add(listed.len));
+    let (free, place) = (to.space().await.map_err(lift)?.free, to.path().display());
+    if total > free {
+        return Err(fault(
+            ErrorKind::NoSpace,
+            format!(
+                "{} are to be copied, and {place} has {} free",
+                bytes(total),
+                bytes(free)
+            ),
+        )
+        .with_hint("mount a larger disk there"));
+    }
+    message!(
+        "Copying {} to {place}. If this is interrupted, the same command goes on.",
+        bytes(total)
+    );
+    let (mut tasks, mut done, mut unreadable) = (JoinSet::new(), 0, 0);
+    loop {
+        while tasks.len() < TRANSFERS
+            && let Some(listed) = missing.pop()
+        {
+            tasks.spawn(copy_object(Arc::clone(from), to.clone(), listed));
+        }
+        let Some(copied) = tasks.join_next().await else {
+            return Ok(unreadable);
+        };
+        let Some(len) = copied.map_err(lift_display)?? else {
+            unreadable += 1;
+            continue;
+        };
+        done += len;
+        if done % PROGRESS_BYTES < len {
+            message!("{} of {}", bytes(done), bytes(total));
+        }
+    }
+}
+
+/// Its length; none where it alone cannot be read.
+async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Result<Option<u64>> {
+    let max = if listed.name.area() == Area::Catalog {
+        COPY_MAX
+    } else {
+        limits::PACK_MAX
+    };
+    let body = match from.get(&listed.name, max).await {
+        Ok(body) => body,
+        Err(error) if error.kind() == ErrorKind::Unavailable || error.is_denied() => return Err(lift(error)),
+        Err(error) => {
+            message!("warning: {error}");
+            return Ok(None);
+        }
+    };
+    let mut upload = to.begin_upload().await.map_err(lift)?;
+    upload.write(body).await.map_err(lift)?;
+    upload.replace(&listed.name).await.map_err(lift)?;
+    Ok(Some(listed.len))
+}
+
+/// As one word of a shell.
+fn quoted(path: &Path) -> String {
+    let text = path.display().to_string();
+    if text
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte))
+    {
+        return text;
+    }
+    format!("'{}'", text.replace('\'', "'\\''"))
+}

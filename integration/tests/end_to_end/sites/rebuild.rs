@@ -1,0 +1,116 @@
+//! From one bucket and the kit to a controller that runs, and a database at a point in time.
+
+use super::{buckets::bucket_document, *};
+use holdfast_integration::harness::{
+    ObjectServer, Server,
+    archiving::{self, Archiving},
+};
+
+#[test]
+fn a_bucket_and_the_kit_found_a_controller() {
+    let (bucket, mut world) = (ObjectServer::s3(), Archiving::start(""));
+    let (location, credentials) = (
+        bucket.location("prod"),
+        bucket.credentials(bucket.port, ObjectServer::SECRET),
+    );
+    let document = bucket_document(&location, &credentials);
+    world.cluster.apply(&format!(
+        "{document}---\nkind: Policy\nname: p\nafter: [standby]\n---\nkind: Source\nname: db1/main\npolicy: p\npostgres: {{fast_checkpoint: true}}\n"
+    ));
+    world.server.execute("CREATE TABLE t (n int)");
+    let _ = world.cluster.backup(archiving::SOURCE).ok();
+    wait_for(&world.cluster, "cloud", "ok");
+    world.server.execute("INSERT INTO t VALUES (1)");
+    let at = world.server.query("SELECT to_json(clock_timestamp()) #>> '{}'");
+    world.server.execute("INSERT INTO t VALUES (2)");
+    world.archive_all();
+
+    let cluster = &mut world.cluster;
+    cluster.kill_agent(archiving::AGENT);
+    cluster.kill_controller();
+    let (dir, primary) = (cluster.controller_dir(), cluster.store_dir());
+    for lost in [
+        &primary,
+        &cluster.data_dir(),
+        &dir.join("identity"),
+        &cluster.config_dir(),
+        &cluster.agent(archiving::AGENT).state_dir,
+    ] {
+        fs::remove_dir_all(lost).unwrap();
+    }
+    let from = [&location, "--credentials", credentials.to_str().unwrap()];
+    let rebuild = |kit| {
+        recover(
+            cluster,
+            &from,
+            &[
+                "--rebuild",
+                "--address",
+                cluster.address(),
+                "--new-kit",
+                kit,
+                "--controller-dir",
+                dir.to_str().unwrap(),
+            ],
+        )
+    };
+    // An attempt that fails late is taken up again.
+    assert_ne!(rebuild("kit.txt/new.txt").code, 0);
+    fs::write(primary.join(&objects(&primary)[0]), "cut").unwrap();
+    let told = rebuild("new.txt").ok().stderr;
+    assert_ne!(rebuild("newer.txt").code, 0);
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    let next = told
+        .lines()
+        .find_map(|line| line.strip_prefix("Then: holdfastctl "))
+        .unwrap();
+    let _ = cluster.ctl(next.split(' ')).ok();
+    cluster.apply(&document);
+    wait_for(cluster, "cloud", "ok");
+    let _ = cluster
+        .ctl([
+            "token",
+            "create",
+            archiving::AGENT,
+            "--replace",
+            "--out",
+            "again.token",
+        ])
+        .ok();
+    cluster.rejoin_agent(
+        archiving::AGENT,
+        &cluster.dir().join("again.token"),
+        &[world.server.data()],
+    );
+    cluster.start_agent(archiving::AGENT, None);
+    cluster.wait_connected(archiving::AGENT);
+
+    let to = world.path("restored");
+    let _ = world
+        .cluster
+        .ctl([
+            "restore",
+            archiving::SOURCE,
+            "--at",
+            &at,
+            "--to",
+            to.to_str().unwrap(),
+        ])
+        .ok();
+    let mut server = Server::at(&to, &world.path("restored.socket"));
+    server.start();
+    wait::until("the target", || {
+        let is_over = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE true END";
+        (server.query(is_over) == "t").then_some(())
+    });
+    assert_eq!(server.number("SELECT count(*) FROM t"), 1);
+    server.stop();
+    let before = world.cluster.pack_bytes();
+    let _ = world.cluster.backup(archiving::SOURCE).ok();
+    assert!(
+        world.cluster.pack_bytes() - before < before / 4,
+        "the next backup is incremental"
+    );
+    let _ = world.cluster.ctl(["verify", "--read-data"]).ok();
+}
