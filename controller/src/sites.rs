@@ -11,6 +11,7 @@ mod location;
 mod object;
 mod placement;
 mod primary;
+mod protect;
 mod prune;
 mod reconcile;
 mod replica;

@@ -37,6 +37,9 @@ pub struct StoreDocument {
     /// It is kept in another building.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub offsite: bool,
+    /// Snapshots can be protected there, by S3 Object Lock.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub object_lock: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     medium: Option<Name>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -90,6 +93,9 @@ impl StoreDocument {
         let why = match &self.credentials {
             _ if self.location.contains(char::is_control) || !(is_bucket || self.is_directory()) => {
                 "is none of /PATH, s3://BUCKET/PREFIX and azure://CONTAINER/PREFIX"
+            }
+            _ if self.object_lock && !self.location.starts_with("s3://") => {
+                "has no `object_lock`: only S3 does"
             }
             _ if is_bucket && self.removable => "cannot be `removable`",
             None if !is_bucket => return Ok(()),

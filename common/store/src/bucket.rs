@@ -4,7 +4,10 @@ mod access;
 mod azure;
 mod client;
 mod listing;
+mod lock;
 mod s3;
+
+pub use lock::Unlocked;
 
 use crate::{Area, Finished, Listed, MARKER, ObjectName, Space, Store, StoreError, Upload, dir::marker};
 use async_trait::async_trait;
@@ -35,16 +38,21 @@ impl BucketStore {
         Self::over(Client::new(location, credentials).await?).await
     }
 
-    /// The same, but where there is nothing a store of that id is made, and its bucket too.
+    /// The same, but where there is nothing a store of that id is made, and its bucket too. `object_lock` demands a bucket that can lock.
     ///
     /// # Errors
     /// As [`Self::open`]; [`StoreError::Conflict`] when other things lie there.
-    pub async fn open_or_create(location: &str, credentials: &Path, id: StoreId) -> Result<Self, StoreError> {
+    pub async fn open_or_create(
+        location: &str,
+        credentials: &Path,
+        id: StoreId,
+        object_lock: bool,
+    ) -> Result<Self, StoreError> {
         let client = Client::new(location, credentials).await?;
         let answer = client.send(Request::object(Method::GET, MARKER)).await?;
         if answer.status == 404 {
             if matches!(answer.code().as_str(), "NoSuchBucket" | "ContainerNotFound") {
-                client.create_bucket().await?;
+                client.create_bucket(object_lock).await?;
             }
             // Consoles make an empty object for each folder.
             let page = listing::page(&client, "", None, None).await?;
@@ -55,6 +63,9 @@ impl BucketStore {
                 });
             }
             put_new(&client, MARKER, marker::text(id).into()).await?;
+        }
+        if object_lock {
+            lock::check_enabled(&client).await?;
         }
         Self::over(client).await
     }
@@ -188,6 +199,19 @@ impl Store for BucketStore {
         after: Option<&ObjectName>,
         limit: usize,
     ) -> Result<Vec<Listed>, StoreError> {
+        if let Some(versions) = &self.client.versions {
+            let from = after.map_or(area.dir(), ObjectName::as_str).to_owned();
+            let objects = versions.range(from..).filter_map(|(name, version)| {
+                Some(Listed {
+                    name: name.parse().ok()?,
+                    len: version.len,
+                })
+            });
+            return Ok(objects
+                .filter(|listed| listed.name.area() == area && Some(&listed.name) > after)
+                .take(limit)
+                .collect());
+        }
         let cursor = self.cursor.lock().clone();
         let mut token = cursor
             .filter(|(last, _)| Some(last) == after && last.area() == area)

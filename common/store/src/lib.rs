@@ -25,7 +25,7 @@ mod read;
 mod store;
 
 #[cfg(feature = "buckets")]
-pub use bucket::BucketStore;
+pub use bucket::{BucketStore, Unlocked};
 pub use dir::{DirStore, MARKER, is_foreign};
 pub use error::StoreError;
 pub use mem::MemStore;

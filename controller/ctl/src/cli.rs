@@ -13,7 +13,7 @@ pub(crate) use restore::{
     Action, FilesArgs, FindArgs, RecoverArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline,
 };
 pub(crate) use snapshots::{RetentionCommand, SnapshotCommand};
-pub(crate) use stores::StoreCommand;
+pub(crate) use stores::{ProtectArgs, StoreCommand};
 pub(crate) use watch::{NotifyCommand, StatusArgs};
 
 use crate::{

@@ -189,6 +189,9 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             let hold = snapshot::Hold { reason, until };
             snapshot::hold(&connect(config_dir).await?, &snapshot, &hold, output.output).await
         }
+        Command::Snapshot(SnapshotCommand::Protect(args)) => {
+            store::protect(&connect(config_dir).await?, &args).await
+        }
         Command::Snapshot(SnapshotCommand::Release { snapshot, output }) => {
             let none = snapshot::Hold::default();
             snapshot::hold(&connect(config_dir).await?, &snapshot, &none, output.output).await

@@ -418,6 +418,7 @@ control_service! {
     put_store: PutStoreRequest -> PutStoreResponse;
     delete_store: DeleteStoreRequest -> DeleteStoreResponse;
     prune_store: PruneStoreRequest -> PruneStoreResponse;
+    protect_snapshot: ProtectSnapshotRequest -> ProtectSnapshotResponse;
     put_address: PutAddressRequest -> PutAddressResponse;
     delete_agent: DeleteAgentRequest -> DeleteAgentResponse;
     delete_source: DeleteSourceRequest -> DeleteSourceResponse;

@@ -96,8 +96,13 @@ impl Sites {
 
 async fn create_or_open(document: &StoreDocument) -> Result<Arc<dyn Store>> {
     if let Some(file) = &document.credentials {
-        let store =
-            BucketStore::open_or_create(&document.location, Path::new(file), StoreId::generate()).await;
+        let store = BucketStore::open_or_create(
+            &document.location,
+            Path::new(file),
+            StoreId::generate(),
+            document.object_lock,
+        )
+        .await;
         // Whoever applies the document is told at once, and does not try again.
         return Ok(Arc::new(store.map_err(|error| invalid(error.to_string()))?));
     }

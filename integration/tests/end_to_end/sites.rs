@@ -4,6 +4,7 @@ mod after;
 mod buckets;
 mod deletion;
 mod healing;
+mod locks;
 mod rebuild;
 
 use holdfast_integration::{

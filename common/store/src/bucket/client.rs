@@ -3,7 +3,9 @@
 
 use super::{
     access::{Access, Service},
-    listing, s3,
+    listing,
+    lock::Version,
+    s3,
 };
 use crate::StoreError;
 use bytes::Bytes;
@@ -26,6 +28,8 @@ const CODE_MAX: usize = 64;
 pub(super) struct Client {
     pub location: String,
     pub access: Arc<Access>,
+    /// The versions that requests mean, where not the current ones.
+    pub versions: Option<BTreeMap<String, Version>>,
     http: reqwest::Client,
 }
 
@@ -46,6 +50,8 @@ pub(super) struct Answer {
     pub status: u16,
     /// Of the whole body, also where it was not read.
     pub len: u64,
+    /// The end of the object's lock, if nobody can lift that.
+    pub locked_until: Option<jiff::Timestamp>,
     pub body: Bytes,
 }
 
@@ -148,6 +154,7 @@ impl Client {
             Ok(Self {
                 location,
                 access: Arc::new(access),
+                versions: None,
                 http,
             })
         });
@@ -182,8 +189,11 @@ impl Client {
         Err(self.error(format!("the service answered {} {code}{hint}", answer.status)))
     }
 
-    pub async fn create_bucket(&self) -> Result<(), StoreError> {
+    pub async fn create_bucket(&self, object_lock: bool) -> Result<(), StoreError> {
         let mut request = Request::bucket(Method::PUT);
+        if object_lock {
+            request = request.header("x-amz-bucket-object-lock-enabled", "true");
+        }
         match &self.access.service {
             Service::S3(signer) if signer.region == s3::FIRST_REGION => {}
             Service::S3(s3::Signer { region, .. }) => {
@@ -203,7 +213,14 @@ impl Client {
         self.accept(answer).map(drop)
     }
 
-    pub async fn send(&self, request: Request) -> Result<Answer, StoreError> {
+    pub async fn send(&self, mut request: Request) -> Result<Answer, StoreError> {
+        if let Some(version) = request
+            .object
+            .as_ref()
+            .and_then(|name| self.versions.as_ref()?.get(name))
+        {
+            request.query.insert("versionId", version.id.clone());
+        }
         let mut backoff = BACKOFF_MS.into_iter();
         loop {
             let outcome = self.attempt(request.clone()).await.map_err(|error| {
@@ -265,7 +282,11 @@ impl Client {
             };
             body.extend_from_slice(&chunk);
         }
+        let header = |name| response.headers().get(name)?.to_str().ok();
+        let lock = header("x-amz-object-lock-retain-until-date")
+            .filter(|_| header("x-amz-object-lock-mode") == Some("COMPLIANCE"));
         Ok(Answer {
+            locked_until: lock.and_then(|date| date.parse().ok()),
             status: response.status().as_u16(),
             len: announced.unwrap_or(body.len()) as u64,
             body: body.into(),

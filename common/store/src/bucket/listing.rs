@@ -9,7 +9,7 @@ use holdfast_core::limits;
 use reqwest::Method;
 
 /// Longest page, in bytes.
-const PAGE_MAX: usize = 8 << 20;
+pub(super) const PAGE_MAX: usize = 8 << 20;
 
 pub(super) struct Page {
     /// Names within the store, and lengths.

@@ -195,6 +195,9 @@ pub(crate) struct RecoverArgs {
     /// Of a bucket: the file with its endpoint and keys.
     #[arg(long, value_name = "FILE")]
     pub(crate) credentials: Option<PathBuf>,
+    /// Of a bucket with Object Lock: read the protected versions, whatever was deleted or overwritten.
+    #[arg(long, requires = "credentials")]
+    pub(crate) locked: bool,
     /// The recovery kit.
     #[arg(long)]
     pub(crate) kit: PathBuf,

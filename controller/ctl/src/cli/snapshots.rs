@@ -40,6 +40,8 @@ pub(crate) enum SnapshotCommand {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Lock a snapshot in the buckets that have Object Lock, so that nobody can delete it there before a date.
+    Protect(super::ProtectArgs),
 }
 
 #[derive(Debug, Subcommand)]

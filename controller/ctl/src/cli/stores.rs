@@ -1,7 +1,7 @@
 //! Stores that hold copies.
 
 use super::OutputArgs;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use holdfast_core::Name;
 
 #[derive(Debug, Subcommand)]
@@ -16,4 +16,18 @@ pub(crate) enum StoreCommand {
         #[command(flatten)]
         output: OutputArgs,
     },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ProtectArgs {
+    /// The snapshot's id.
+    pub(crate) snapshot: String,
+    /// When the lock ends, such as 2027-12-31T00:00:00Z.
+    #[arg(long, value_name = "TIME")]
+    pub(crate) until: String,
+    /// Lock it; this cannot be undone.
+    #[arg(long)]
+    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
 }

@@ -16,7 +16,7 @@ use holdfast_restore::{
     postgres::{RecoverTo, RecoveryTarget},
     shown,
 };
-use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError};
+use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError, Unlocked};
 use serde::Serialize;
 use std::{
     path::{Path, PathBuf},
@@ -183,6 +183,11 @@ async fn read(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Recovery> {
 
 async fn open_store(args: &RecoverArgs) -> Result<Arc<dyn Store>> {
     match &args.credentials {
+        Some(file) if args.locked => Ok(Arc::new(
+            BucketStore::open_versions(&args.from, file, Unlocked::Oldest)
+                .await
+                .map_err(lift)?,
+        )),
         Some(file) => Ok(Arc::new(BucketStore::open(&args.from, file).await.map_err(lift)?)),
         None => open_directory(&args.from),
     }

@@ -1,13 +1,14 @@
-//! `store`, and what `apply`, `get` and `delete` do with stores.
+//! `store`, `snapshot protect`, and what `apply`, `get` and `delete` do with stores.
 
 use crate::{
-    cli::StoreCommand,
-    cluster::{Cluster, request_id, retry},
-    error::{Result, lift_display},
+    address::snapshot_id,
+    cli::{ProtectArgs, StoreCommand},
+    cluster::{Cluster, bytes_of, request_id, retry},
+    error::{Result, invalid, lift_display},
     output::{self, bytes, count_of},
     rows::StoreRow,
 };
-use holdfast_core::Name;
+use holdfast_core::{Name, SnapshotId};
 use holdfast_policy::StoreDocument;
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -52,6 +53,46 @@ pub(super) async fn run(cluster: &Cluster, command: StoreCommand) -> Result<()> 
                 "{listed}store {name}: would delete {what}\nTo do so: holdfastctl store prune {name} --yes\n"
             ),
         }
+    })
+}
+
+#[derive(Serialize)]
+struct Protected<'a> {
+    snapshot: SnapshotId,
+    until: Option<String>,
+    stores: &'a [String],
+    bytes: u64,
+}
+
+pub(super) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()> {
+    let (snapshot, until) = (
+        snapshot_id(&args.snapshot)?.1,
+        super::snapshot::time_of("--until", &args.until)?,
+    );
+    let request = v1::ProtectSnapshotRequest {
+        snapshot: bytes_of(snapshot.as_bytes()),
+        until,
+        confirmed: args.yes,
+    };
+    let locked = cluster.control().protect_snapshot(request).await?.into_inner();
+    let what = format!(
+        "{} in {} until {}",
+        bytes(locked.bytes),
+        locked.stores.join(", "),
+        output::short_time(until)
+    );
+    if !args.yes {
+        return Err(invalid(format!("this would lock {what}, and nobody can undo it"))
+            .with_hint("to do so, add --yes"));
+    }
+    let protected = Protected {
+        snapshot,
+        until: output::time(until),
+        stores: &locked.stores,
+        bytes: locked.bytes,
+    };
+    output::report_as(&protected, args.output.output, || {
+        format!("snapshot {snapshot}: protected; locked {what}\n")
     })
 }
 

@@ -2,7 +2,7 @@
 
 use super::{Control, name_of, request_id_of, unexpected};
 use crate::{
-    api::wire::invalid,
+    api::wire::{id, invalid},
     catalog::{Actor, Command, Reply, model::ReplicaChange},
     error::{Error, Result},
 };
@@ -66,6 +66,21 @@ impl Control {
         self.health
             .sites
             .prune(&name_of(&request.name)?, request.confirmed.then_some(actor))
+            .await
+    }
+
+    pub(super) async fn protect_snapshot(
+        &self,
+        actor: Actor,
+        request: v1::ProtectSnapshotRequest,
+    ) -> Result<v1::ProtectSnapshotResponse> {
+        self.health
+            .sites
+            .protect(
+                id(&request.snapshot)?,
+                request.until,
+                request.confirmed.then_some(actor),
+            )
             .await
     }
 

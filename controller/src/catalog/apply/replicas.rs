@@ -29,7 +29,7 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
             record.marks.extend(mark.map(|mark| (*vault, mark)));
         })?,
         ReplicaChange::Scrubbed { id, day } => update(cx, *id, |record| record.scrubbed_day = *day)?,
-        ReplicaChange::Prune { .. } => {}
+        ReplicaChange::Prune { .. } | ReplicaChange::Protected { .. } => {}
         ReplicaChange::Degrade { site, source, vault } => {
             let record = Degraded {
                 site: site.clone(),
@@ -131,6 +131,14 @@ pub(super) fn describe(change: &ReplicaChange) -> (&'static str, String) {
     match change {
         ReplicaChange::Put { name, .. } => ("store.put", name.to_string()),
         ReplicaChange::Delete { name } => ("store.delete", name.to_string()),
+        ReplicaChange::Protected { snapshot, until } => {
+            let until =
+                jiff::Timestamp::from_millisecond(until.cast_signed()).unwrap_or(jiff::Timestamp::MAX);
+            (
+                "snapshot.protect",
+                format!("{snapshot} until {}", until.strftime("%Y-%m-%dT%H:%M:%SZ")),
+            )
+        }
         ReplicaChange::Prune { name } => ("store.prune", name.to_string()),
         ReplicaChange::Mark { id, .. } | ReplicaChange::Scrubbed { id, .. } => ("store.note", id.to_string()),
         ReplicaChange::Degrade { site, source, .. } => ("site.degrade", format!("{site}: {source}")),

@@ -1,6 +1,6 @@
 //! Stores that hold copies, and how far they are known to be filled.
 
-use holdfast_core::{Name, SourceRef, StoreId, UnixMillis, VaultId};
+use holdfast_core::{Name, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -63,6 +63,8 @@ pub enum ReplicaChange {
     Scrubbed { id: StoreId, day: u64 },
     /// For the audit trail: an operator confirmed deletions.
     Prune { name: Name },
+    /// For the audit trail: all locks of a snapshot were read back.
+    Protected { snapshot: SnapshotId, until: UnixMillis },
     /// Notes an acknowledgement without a site.
     Degrade {
         site: Name,

@@ -35,7 +35,7 @@ async fn names(store: &BucketStore) -> Vec<PathBuf> {
 async fn keeps_the_contract(server: &ObjectServer) {
     let credentials = server.credentials(server.port, ObjectServer::SECRET);
     let create = async |prefix| {
-        BucketStore::open_or_create(&server.location(prefix), &credentials, StoreId::generate()).await
+        BucketStore::open_or_create(&server.location(prefix), &credentials, StoreId::generate(), false).await
     };
     let store = create("a/b").await.unwrap();
     contract::run(&store).await;
