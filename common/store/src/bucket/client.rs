@@ -11,7 +11,17 @@ use crate::StoreError;
 use bytes::Bytes;
 use holdfast_core::limits;
 use reqwest::{Certificate, Method, Url, redirect};
-use std::{collections::BTreeMap, error::Error, net::IpAddr, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    error::Error,
+    net::IpAddr,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Duration,
+};
 use tokio::time::timeout;
 
 /// Backoff before each further attempt, in milliseconds.
@@ -22,6 +32,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const UPLOAD_RATE_MIN: u64 = 16 * 1024;
 /// Longest answer that is neither object nor listing, in bytes.
 const ANSWER_MAX: usize = 64 * 1024;
+/// A refusal is put down to the clocks where they differ by more seconds than this.
+const SKEW_MAX: u64 = 300;
 /// Longest code of an error, in characters.
 const CODE_MAX: usize = 64;
 
@@ -31,6 +43,8 @@ pub(super) struct Client {
     /// The versions that requests mean, where not the current ones.
     pub versions: Option<BTreeMap<String, Version>>,
     http: reqwest::Client,
+    /// Seconds by which the service's clock is ahead: it refuses requests whose date is far from its own.
+    skew: AtomicI64,
 }
 
 #[derive(Clone)]
@@ -156,6 +170,7 @@ impl Client {
                 access: Arc::new(access),
                 versions: None,
                 http,
+                skew: AtomicI64::new(0),
             })
         });
         task.await
@@ -241,7 +256,9 @@ impl Client {
 
     async fn attempt(&self, mut request: Request) -> Result<Answer, Box<dyn Error + Send + Sync>> {
         let (access, http) = (Arc::clone(&self.access), self.http.clone());
-        let (max, now) = (request.max, jiff::Timestamp::try_from(holdfast_core::now())?);
+        let (max, skew) = (request.max, self.skew.load(Ordering::Relaxed));
+        let own = || jiff::Timestamp::try_from(holdfast_core::now()).map(jiff::Timestamp::as_second);
+        let now = jiff::Timestamp::from_second(own()? + skew)?;
         let limit = IDLE_TIMEOUT + Duration::from_secs(request.body.len() as u64 / UPLOAD_RATE_MIN);
         // Signing hashes the body.
         let signed = tokio::task::spawn_blocking(move || {
@@ -266,6 +283,16 @@ impl Client {
         });
         let signed = signed.await?;
         let mut response = timeout(limit, signed.send()).await??;
+        if response.status().as_u16() == 403
+            && let Some(date) = response.headers().get("date").and_then(|date| date.to_str().ok())
+            && let Ok(date) = jiff::fmt::rfc2822::parse(date)
+        {
+            let found = date.timestamp().as_second() - own()?;
+            if found.abs_diff(skew) > SKEW_MAX {
+                self.skew.store(found, Ordering::Relaxed);
+                return Err("its clock differs from this host's".into());
+            }
+        }
         let max = if response.status().is_success() {
             max
         } else {
