@@ -16,12 +16,15 @@ use crate::{
 };
 use bytes::Bytes;
 use holdfast_core::{SessionId, limits};
-use holdfast_net::trace::current_traceparent;
+use holdfast_net::{retry::Backoff, trace::current_traceparent};
 use holdfast_proto::v1 as pb;
 use holdfast_repo::{Root, RootClear};
 use holdfast_store::ObjectName;
 use parking_lot::Mutex;
-use std::{collections::HashSet, sync::Arc};
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+/// Longest backoff while a snapshot waits for a site.
+const SITE_BACKOFF: Duration = Duration::from_secs(5);
 
 impl Data {
     pub(super) async fn commit_snapshot(
@@ -40,7 +43,7 @@ impl Data {
             wal,
         } = request;
         let session = self.shown_session(peer, session.as_ref()).await?;
-        let _alone = Committing::begin(&self.commits, session.id)?;
+        let alone = Committing::begin(&self.commits, session.id)?;
         let mut snapshot = NewSnapshot {
             root_hash: Root::hash(&root),
             root_len: root.len() as u64,
@@ -53,6 +56,7 @@ impl Data {
             wal: wal.map(wire::wal_range).transpose()?,
         };
         if let Some(done) = self.committed_before(&session, snapshot.root_hash).await? {
+            drop(alone);
             return self.acknowledge(&session, &done, &root).await;
         }
         let mut is_stored = false;
@@ -78,6 +82,7 @@ impl Data {
             snapshot.prev_root_hash = (clear.previous != [0; 32]).then_some(clear.previous);
             let made = self.make_visible(peer, &session, &root, as_of_index, snapshot.clone());
             if let Some(made) = made.await? {
+                drop(alone);
                 return self.acknowledge(&session, &made, &root).await;
             }
             is_stored = true;
@@ -91,20 +96,32 @@ impl Data {
         snapshot: &Snapshot,
         root: &Bytes,
     ) -> Result<pb::CommitResponse> {
-        self.before_acknowledging(Pending {
-            session,
-            id: snapshot.id,
-            root,
-            checked_at: snapshot.finished_at,
-        })
-        .await?;
-        Ok(visible(snapshot))
+        let mut backoff = Backoff::within(limits::INTERRUPTION_MAX).at_most(SITE_BACKOFF);
+        // The waiting is done here: agents soon give up on a controller that refuses.
+        loop {
+            let pending = Pending {
+                session,
+                id: snapshot.id,
+                root,
+                checked_at: snapshot.finished_at,
+            };
+            let Err(error) = self.before_acknowledging(pending).await else {
+                return Ok(visible(snapshot));
+            };
+            if !self.is_running(session)? || !backoff.pause().await {
+                return Err(error);
+            }
+        }
+    }
+
+    fn is_running(&self, session: &Session) -> Result<bool> {
+        let job = self.parts.catalog.view().job(session.job)?;
+        Ok(job.is_some_and(|job| !job.state.is_over() && job.attempt == session.attempt))
     }
 
     /// Whether a session's agent still waits for the answer to its commit: it would stop if it were told that the lease is over.
     pub(super) fn waits_for_sites(&self, session: &Session) -> Result<bool> {
-        let job = self.parts.catalog.view().job(session.job)?;
-        let is_running = job.is_some_and(|job| !job.state.is_over() && job.attempt == session.attempt);
+        let is_running = self.is_running(session)?;
         match &self.sites {
             Some(sites) if is_running && session.state == SessionState::Committed => {
                 sites.delays(&session.source)

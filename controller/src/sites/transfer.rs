@@ -13,7 +13,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use holdfast_core::{ErrorKind, UnixMillis, VaultId, limits};
+use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, VaultId, limits};
 use holdfast_store::{Finished, ObjectKind, Store};
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -187,7 +187,16 @@ impl<'a> Transfer<'a> {
                 "its `capacity` is used up: raise it",
             ));
         }
-        object::write(&*self.store, kind, bytes).await?;
+        object::write(&*self.store, kind, bytes)
+            .await
+            .map_err(|error| match error.kind() {
+                // Deleting snapshots, which helps the primary store, frees nothing in a store that is behind.
+                ErrorKind::NoSpace => Error::refused(
+                    ErrorKind::NoSpace,
+                    "it is full: give it room, or replace it by a larger one",
+                ),
+                _ => error,
+            })?;
         self.replica
             .state
             .lock()
