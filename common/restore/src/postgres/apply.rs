@@ -117,7 +117,8 @@ pub(super) fn run(
         renumbered,
         report: RestoreReport::default(),
     };
-    if request.checks_space && !options.dry_run {
+    let checks_content = plan.begin == Begin::Replace && !request.accept_loss;
+    if (request.checks_space || checks_content) && !options.dry_run {
         let counting = RestoreOptions {
             dry_run: true,
             on_removal: OnRemoval::default(),
@@ -128,7 +129,24 @@ pub(super) fn run(
             options: &counting,
             ..work.clone()
         };
-        space::check(counting.coming(opener)?, replaced(&plan)?)?;
+        let coming = counting.coming(opener)?;
+        if checks_content
+            && counting
+                .report
+                .problems
+                .listed
+                .iter()
+                .any(|problem| problem.kind == holdfast_core::ErrorKind::Corrupt)
+        {
+            return Err(RestoreError::Target {
+                target: plan.dir.display().to_string(),
+                reason: "the store lacks content of this backup (--dry-run names it), so the cluster stays as it is; choose another \
+                     snapshot, or --accept-loss to try with what its own files still hold",
+            });
+        }
+        if request.checks_space {
+            space::check(coming, replaced(&plan)?)?;
+        }
     }
     let mut wal_aside = None;
     let complete = if options.dry_run {
