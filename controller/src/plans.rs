@@ -5,7 +5,7 @@ pub mod retired;
 mod wal;
 
 use retention::why_nothing_goes;
-pub use retention::{Fate, RetentionPlan, retention};
+pub use retention::{Fate, RetentionPlan, lost, retention};
 pub use wal::{WalPlan, wal};
 
 use crate::{

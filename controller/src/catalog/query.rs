@@ -190,9 +190,17 @@ pub trait Queries: Read + Sized {
         self.record(&keys::agent_deleted(name))
     }
 
+    /// What was decided when a host of that name was deleted last, also if there is one again.
+    fn last_retirement(&self, agent: &Name) -> Result<Option<Retirement>> {
+        self.record(&keys::retirement(agent))
+    }
+
     /// How long a source is kept whose hosts are all deleted; none while one is there, and where it is kept for ever.
     fn retirement(&self, source: &SourceRef) -> Result<Option<Retirement>> {
-        let Some(retirement) = self.record(&keys::retirement(&source.agent))? else {
+        let Some(retirement) = self
+            .last_retirement(&source.agent)?
+            .filter(|kept| kept.until != 0)
+        else {
             return Ok(None);
         };
         for agent in self.source(source)?.iter().flat_map(Source::agents) {

@@ -90,10 +90,15 @@ impl Duty for TestRestores {
     }
 }
 
+/// The snapshot that a restore would take.
 fn newest(view: &CatalogView, source: &Source) -> Result<Option<Snapshot>> {
     let page = view.snapshots_of(&source.source, None, limits::LIST_PAGE)?;
     let counts = |snapshot: &Snapshot| {
         snapshot.state == SnapshotState::Visible && (!snapshot.partial || source.files.is_some())
     };
-    Ok(page.items.into_iter().find(counts))
+    let all: Vec<Snapshot> = page.items.into_iter().filter(counts).collect();
+    let lost = crate::plans::lost(&all, None);
+    Ok(all
+        .into_iter()
+        .find(|snapshot| source.files.is_none() || !lost.contains(&snapshot.id)))
 }

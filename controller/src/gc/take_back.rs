@@ -287,13 +287,9 @@ impl Gc {
             hold: String::new(),
             hold_until: 0,
             held_at: None,
-            is_brought_back: false,
-            // Whoever asked for it, only the newer catalog knew.
-            policy: self
-                .catalog
-                .view()
-                .source_plan(&root.source)?
-                .map(|plan| plan.policy),
+            // Who asked for it, and whether it was held, only the newer catalog knew: no rule deletes it.
+            is_brought_back: true,
+            policy: None,
             finished_counted: 0,
             deleted_counted: 0,
             job: JobId([0; 16]),

@@ -238,11 +238,26 @@ impl<'t> Run<'t> {
             allow: Vec::new(),
             version: String::new(),
         };
-        let policy = copy
+        let mut policy = copy
             .plans
             .iter()
             .find(|plan| plan.0 == *name)
             .map(|plan| plan.1.clone());
+        if let Some(old) = copy
+            .policies
+            .iter()
+            .find(|old| Some(&old.name) == policy.as_ref())
+            && view
+                .policy(&old.name)?
+                .is_some_and(|new| new.document != old.document)
+            && view.source(name)?.is_none()
+        {
+            self.note(format!(
+                "{name} has no policy, since {} says something else here than it did: give it one",
+                old.name
+            ));
+            policy = None;
+        }
         let (had_agent, had_source) = (view.agent(&name.agent)?.is_some(), view.source(name)?.is_some());
         let is_taken = self
             .propose(Command::TakeOverSource {
@@ -309,11 +324,7 @@ impl<'t> Run<'t> {
 
     /// What the root says, with what only the old catalog knew. That one counted time by another clock: periods begin anew.
     fn record(&self, found: &Found) -> Result<Snapshot> {
-        // Somebody may have asked for it by hand.
-        let bare = Snapshot {
-            policy: None,
-            ..self.gc.record_of(found)?
-        };
+        let bare = self.gc.record_of(found)?;
         let is_same = |old: &&&Snapshot| {
             (old.root_hash, old.root_len, old.vault, &old.source, old.sequence)
                 == (

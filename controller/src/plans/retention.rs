@@ -76,7 +76,7 @@ pub(super) fn why_nothing_goes(view: &CatalogView, visible: &[Snapshot]) -> Resu
 
 /// Snapshots that lost most of the files which the ones before had, save those of a time in which that was meant: they take no place of
 /// older ones.
-fn lost(newest_first: &[Snapshot], meant: Option<(UnixMillis, UnixMillis)>) -> HashSet<SnapshotId> {
+pub fn lost(newest_first: &[Snapshot], meant: Option<(UnixMillis, UnixMillis)>) -> HashSet<SnapshotId> {
     let mut known = Known::default();
     let oldest_first = newest_first.iter().rev();
     let lost = oldest_first.filter(|snapshot| {
@@ -137,6 +137,9 @@ pub fn retention(
         .flat_map(Source::agents)
         .all(|agent| matches!(view.agent(agent), Ok(None)));
     let retirement = view.retirement(source)?;
+    let former = view
+        .last_retirement(&source.agent)?
+        .filter(|kept| !kept.is_over(now));
     let waits = why_nothing_goes(view, &visible)?;
     let takes_all = policy.policy.keep.as_ref().is_some_and(|keep| keep.manual);
     let is_ruled =
@@ -167,10 +170,20 @@ pub fn retention(
                 .map(|reason| reason.as_str().to_owned())
                 .collect()
         } else if snapshot.is_brought_back {
-            vec!["brought back by hand".into()]
+            vec!["brought back by hand, or from the store".into()]
         } else {
             vec!["asked for by hand".into()]
         };
+        if let Some(kept) = former.filter(|kept| stays.is_empty() && snapshot.finished_at <= kept.at.date) {
+            let until = if kept.until == 0 {
+                "somebody deletes it".into()
+            } else {
+                day(kept.until)
+            };
+            stays.push(format!(
+                "of the host that had this name before: kept until {until}"
+            ));
+        }
         if stays.is_empty() {
             stays.extend(waits.clone());
         }

@@ -361,6 +361,24 @@ fn snapshots_of_a_deleted_host_stay_until_the_date_that_is_shown() {
 }
 
 #[test]
+fn a_new_host_of_the_same_name_ends_no_date() {
+    let mut nights = Nights::begin(&format!("{NIGHTLY}keep: {{daily: 3}}\n"));
+    nights.night("1");
+    nights.night("2");
+    nights.cluster.kill_agent("web1");
+    nights.json(&["delete", "agent", "web1", "--keep-until", "forever"]);
+    fs::remove_dir_all(&nights.cluster.agent("web1").state_dir).unwrap();
+    fs::remove_file(&nights.cluster.agent("web1").config).unwrap();
+    let root = nights.root();
+    nights.cluster.join_agent("web1", &[&root]);
+    nights
+        .cluster
+        .apply(&format!("{NIGHTLY}keep: {{last: 1, at_least: 1}}\n"));
+    let plan = nights.json(&["retention", "plan", SOURCE]).to_string();
+    assert!(plan.contains("had this name before"), "{plan}");
+}
+
+#[test]
 fn files_are_restored_as_a_test_and_the_verdict_is_kept() {
     let mut nights = Nights::begin(&format!("{NIGHTLY}test_restore: '0 6 * * *'\n"));
     let (root, scratch) = (nights.root(), nights.cluster.dir().join("scratch"));

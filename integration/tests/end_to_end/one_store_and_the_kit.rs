@@ -219,9 +219,14 @@ fn a_new_controller_takes_the_old_store_over() {
     scenario.cluster.kill_controller();
     fs::remove_dir_all(scenario.cluster.store_dir().join("catalog")).unwrap();
     let old_kit = found_anew(&mut scenario.cluster);
+    let refused = with_kit(&scenario.cluster, &old_kit, &["takeover"]).expect_code(4);
     assert!(
-        with_kit(&scenario.cluster, &old_kit, &["takeover"])
-            .ok()
+        refused.stderr.contains("--accept-loss") && refused.text().is_empty(),
+        "{refused:?}"
+    );
+    assert!(
+        with_kit(&scenario.cluster, &old_kit, &["takeover", "--accept-loss"])
+            .expect_code(4)
             .text()
             .contains("apply")
     );

@@ -42,6 +42,7 @@ impl Recovery {
     pub fn missing_roots(&self) -> Gaps {
         let mut gaps = Gaps::default();
         let Some(inventory) = &self.inventory else {
+            gaps.lacks_catalog = !self.hashes.is_empty();
             return gaps;
         };
         let refused: HashSet<SnapshotId> = self

@@ -21,6 +21,9 @@ pub(crate) struct TakeoverArgs {
     /// The recovery kit of the cluster that made the backups.
     #[arg(long)]
     pub(crate) kit: PathBuf,
+    /// Also when the store is not complete: what is left of its missing snapshots is then collected as garbage.
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }

@@ -48,6 +48,9 @@ pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
             "the store holds no keys, so that there is nothing to take over",
         ));
     }
+    if !args.accept_loss {
+        findings::verdict(&[], &gaps).map_err(|fault| fault.with_hint("nothing was taken over: complete the store from another copy; --accept-loss gives up what is missing, holds included"))?;
+    }
     let (parts, skipped) = parts(cluster, &recovery, &kit).await?;
     let taken = cluster
         .control()

@@ -69,17 +69,14 @@ pub(super) fn delete<R: Read>(
 }
 
 fn keep<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, until: UnixMillis) -> Outcome {
-    if until == 0 {
-        cx.txn.delete(keys::retirement(name));
-    } else if until <= cx.now {
+    if until != 0 && until <= cx.now {
         return refuse(
             ErrorKind::Invalid,
             "--keep-until names a time that is over; choose a later one",
         );
-    } else {
-        let at = snapshots::now(cx)?;
-        cx.txn.put(keys::retirement(name), &Retirement { at, until })?;
     }
+    let at = snapshots::now(cx)?;
+    cx.txn.put(keys::retirement(name), &Retirement { at, until })?;
     Ok(Reply::Done)
 }
 

@@ -87,7 +87,7 @@ impl PolicyChange {
 pub struct Retirement {
     /// When that was decided.
     pub at: Now,
-    /// Until when.
+    /// Until when; 0 = for ever.
     pub until: UnixMillis,
 }
 
@@ -95,7 +95,7 @@ impl Retirement {
     /// Whether that time has passed, by the date and by the count.
     #[must_use]
     pub fn is_over(self, now: Now) -> bool {
-        now.since(self.at) >= self.until.saturating_sub(self.at.date)
+        self.until != 0 && now.since(self.at) >= self.until.saturating_sub(self.at.date)
     }
 }
 
