@@ -153,8 +153,11 @@ fn begin_restore(cluster: &Cluster, root: &Path, to: &Path) -> (JoinHandle<Outpu
     let _ = cluster.backup(SOURCE).ok();
     cluster.apply_limits(SOURCE, root, "{bandwidth: 1MiB/s}");
     let restoring = cluster.ctl_beside(&["restore", SOURCE, "--agent", AGENT, "--to", to.to_str().unwrap()]);
-    let large = restored_root(to, root).join("large");
-    wait::until("the large file to be begun", || large.exists().then_some(()));
+    let restored = restored_root(to, root);
+    wait::until("the large file to be begun", || {
+        let mut there = fs::read_dir(&restored).ok()?.flatten();
+        there.find(|entry| entry.metadata().is_ok_and(|stat| stat.len() == 40 << 20))
+    });
     let jobs = cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
     let job = jobs.iter().find(|job| job["kind"] == "restore").unwrap();
     (restoring, job["id"].as_str().unwrap().to_string())

@@ -14,7 +14,7 @@ use std::{
 };
 
 /// The last one to let go of it completes it, or removes it unless every byte was written. A large one that
-/// was interrupted stays as far as it came, and so does one that is written over.
+/// was interrupted in place stays as far as it came, and so does one that is written over.
 pub(super) struct BigFile {
     pub(super) file: OwnedFd,
     pub(super) dir: Arc<Dir>,
@@ -167,7 +167,8 @@ impl BigFile {
     fn give_up(&self) {
         let shown = shown(&self.dir.path.path_of(&self.name));
         // With what was there before, or resumable: another restore in place finds what is right in it.
-        let resumable = !(self.has_failed() || self.dir.target.is_cluster && self.is_beside());
+        let resumable =
+            self.dir.target.rewrite && !(self.has_failed() || self.dir.target.is_cluster && self.is_beside());
         if (self.is_rewritten() && !self.is_beside()) || (resumable && self.size > REWRITE_MIN) {
             tracing::debug!(path = %shown, "an incomplete file stays, to be completed by the next restore in place");
             if !self.is_rewritten() || *self.begun.lock() {

@@ -490,6 +490,14 @@ async fn gaps_leave_no_cluster_that_starts() {
     assert!(!done.complete && done.report.problems.count == 1);
     assert!(!request.dir.join("global/pg_control").exists() && !request.dir.join("backup_label").exists());
     assert!(request.dir.join(".holdfast-restore").exists());
+
+    // A cluster that works does not give way to it.
+    let mut world = World::new().await;
+    world.run(Some("x"), false).await.unwrap();
+    (world.snapshot, world.backup) = (snapshot, backup);
+    let refusal = world.run(Some("x"), true).await.unwrap_err().to_string();
+    assert!(refusal.contains("lacks content"), "{refusal}");
+    assert!(world.has("global/pg_control"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
