@@ -60,6 +60,7 @@ pub struct WalSurvey {
     tablespaces: Vec<MadeTablespace>,
     limits: Option<StandbyLimits>,
     commits: Option<(Commit, Commit)>,
+    last_chained_commit: Option<Lsn>,
 }
 
 impl WalSurvey {
@@ -107,6 +108,12 @@ impl WalSurvey {
         self.commits
     }
 
+    /// The last commit that names the record before it as its predecessor, which leftovers in a recycled segment do not.
+    #[must_use]
+    pub fn last_chained_commit(&self) -> Option<Lsn> {
+        self.last_chained_commit
+    }
+
     /// Whether the first replayed record names the record before it as its predecessor.
     #[must_use]
     pub fn is_chained(&self) -> bool {
@@ -143,6 +150,9 @@ impl WalSurvey {
                     .reduce(StandbyLimits::highest);
             }
             Some(kind) if is_commit(kind) => {
+                if record.previous() == previous {
+                    self.last_chained_commit = Some(Lsn(record.at));
+                }
                 if let Some(at) = record
                     .time_at(0)
                     .and_then(|micros| UnixMillis::try_from(micros / 1000).ok())

@@ -325,3 +325,37 @@ fn what_a_restored_server_archives_later_is_recovered_with_it() {
     world.0.server.kill();
     world.assert_elsewhere("latest", 40);
 }
+
+#[test]
+fn replay_that_ends_at_a_damaged_record_is_no_success() {
+    let mut world = World::start();
+    world.rows(21, 30);
+    let damaged = world.wal().join(world.segment());
+    world.rows(31, 40);
+    world.0.server.kill();
+    let mut bytes = fs::read(&damaged).unwrap();
+    // The checksum of its first record.
+    bytes[60] ^= 0xff;
+    fs::write(&damaged, bytes).unwrap();
+    let options = world.options();
+    let done = world.restore(&["--start", "--server-options", &options]);
+    world.assert_rows(20);
+    let said = done.expect_code(1).stderr;
+    assert!(said.contains("lacks committed transactions"), "{said}");
+}
+
+#[test]
+fn a_second_recovery_does_not_reuse_the_timeline_of_the_first() {
+    let mut world = World::start();
+    for timeline in ["00000002", "00000003"] {
+        world.0.server.kill();
+        let _ = world.restore_to(&["--lsn", &world.1]).ok();
+        world.start_again(15, 15);
+        let segment = world
+            .0
+            .server
+            .query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
+        assert!(segment.starts_with(timeline), "{segment}");
+    }
+    world.0.server.stop();
+}

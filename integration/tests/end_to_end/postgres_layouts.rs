@@ -185,3 +185,26 @@ fn a_server_is_known_by_its_directory_whatever_its_number_is() {
     fs::write(&file, own).unwrap();
     assert!(refused.expect_code(11).stderr.contains("a server runs there"));
 }
+
+#[test]
+fn a_restore_over_a_copy_leaves_the_tablespace_of_the_original_alone() {
+    let mut world = backed_up();
+    let (space, copy) = (world.path("space"), world.path("copy"));
+    Server::make_dir(&space);
+    world.server.execute(&format!(
+        "CREATE TABLESPACE shared LOCATION '{}'",
+        space.display()
+    ));
+    world.server.execute("ALTER TABLE t SET TABLESPACE shared");
+    world.archive_all();
+    world.server.stop();
+    let mut copying = Command::new("cp");
+    copying.arg("-a").arg(world.server.data()).arg(&copy);
+    let _ = Output::of(copying).ok();
+    // Only the running server shows whose tablespace it is.
+    fs::remove_file(copy.join("postmaster.opts")).unwrap();
+    world.server.start();
+    let said = restore(&world, &copy, &["--in-place"]).0.expect_code(11).stderr;
+    assert!(said.contains("runs in another directory"), "{said}");
+    assert_eq!(world.server.number(SUM), 1);
+}

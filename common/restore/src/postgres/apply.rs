@@ -496,8 +496,8 @@ impl Work<'_> {
         };
         wal_placing::place(opener, &to.journal, way, wal, &mut placed)?;
         if let Some(old) = old_wal {
-            if let Some(timeline) = way.history {
-                placed(old.copy_history(timeline, wal)?)?;
+            for timeline in &way.histories {
+                placed(old.copy_history(*timeline, wal)?)?;
             }
             for segment in way.taken_over.iter() {
                 placed(old.copy(segment, wal)?)?;

@@ -2,7 +2,7 @@
 
 use super::space::{self, Lack};
 use holdfast_core::{ErrorKind, HasKind};
-use holdfast_postgres::{PgError, SystemId, TimelineId};
+use holdfast_postgres::{Lsn, PgError, SystemId, TimelineId};
 use std::path::PathBuf;
 
 /// What a server says when its WAL ends before it has seen that its target is behind it.
@@ -99,13 +99,24 @@ pub enum PostgresError {
         /// Its path.
         dir: String,
     },
-    /// Another server writes where `pg_wal` leads.
-    #[error("{wal} leads to the WAL of a server that runs in another directory (process {pid})")]
-    WalInUse {
+    /// Another cluster has its WAL or a tablespace where a link leads.
+    #[error("{link} leads to the files of {user}")]
+    LinkInUse {
         /// Its path.
-        wal: String,
-        /// The process.
-        pid: i32,
+        link: String,
+        /// The other cluster, in words.
+        user: String,
+    },
+    /// A server was promoted before the end of its WAL.
+    #[error(
+        "the restored server lacks committed transactions: replay ended at {at}, but the WAL has commits up to {commit}; it is damaged \
+         where replay ended, or belongs to another history than the backup"
+    )]
+    EndedEarly {
+        /// Where replay ended.
+        at: Lsn,
+        /// The last commit.
+        commit: Lsn,
     },
     /// Only the operator knows which of two timelines is production.
     #[error("two timelines went on side by side since {since}: {older} and {younger}")]
@@ -356,7 +367,14 @@ impl PostgresError {
                 "end them first (ps -fu postgres shows them); if there are none, remove postmaster.pid"
             }
             Self::Changed { .. } => "if it is to be replaced nevertheless, run the same command again",
-            Self::WalInUse { .. } => "remove that link, or let it lead to a directory of this cluster's own",
+            Self::LinkInUse { .. } => {
+                "remove that link, or let it lead to a directory of this cluster's own; give a tablespace another place with \
+                 --tablespace NAME=DIR"
+            }
+            Self::EndedEarly { .. } => {
+                "the server runs and takes writes: stop it, unless that state will do. Its log names the record that it could not read; \
+                 try another snapshot: SOURCE@SNAPSHOT --latest"
+            }
             Self::SideBySide { .. } => {
                 "say which one is production: restore with --timeline NUMBER (the lower one if a standby was promoted for a test, the \
                  higher one if the old primary lived on after a failover)"
@@ -436,7 +454,7 @@ impl PostgresError {
 impl HasKind for PostgresError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::Bad(_) | Self::File { .. } => ErrorKind::Corrupt,
+            Self::Bad(_) | Self::File { .. } | Self::EndedEarly { .. } => ErrorKind::Corrupt,
             Self::MovedPart { .. } => ErrorKind::Partial,
             Self::Way(error) => error.kind(),
             Self::WalMissing { .. }
@@ -455,7 +473,7 @@ impl HasKind for PostgresError {
             | Self::Running { .. }
             | Self::Sessions { .. }
             | Self::Changed { .. }
-            | Self::WalInUse { .. }
+            | Self::LinkInUse { .. }
             | Self::SideBySide { .. }
             | Self::NoAccount { .. }
             | Self::Busy { .. }

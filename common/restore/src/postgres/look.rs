@@ -6,7 +6,7 @@ use super::{
     marker::{self, Marker},
     plan::{Holds, Looked, LookedAt, TablespaceTarget},
     process::{has_sessions, is_running, server_using},
-    wal_dir,
+    shared_links, wal_dir,
 };
 use crate::{RestoreError, Result, allowed::real as resolve, target_dir};
 use holdfast_postgres::{CONTROL_FILE_LEN, ControlFile};
@@ -37,14 +37,7 @@ pub(super) fn look(request: &Request, tablespaces: &[TablespaceTarget]) -> Resul
             running(dir.as_fd(), &request.dir)?,
         ),
     };
-    // A copy of a data directory has its origin's link.
-    if let (None, Some(dir)) = (running, &dir)
-        && let Ok(wal) = wal_dir::follow(dir.as_fd(), wal_dir::NAME)
-        && let Some(pid) = server_using(wal.as_fd(), wal_dir::NAME, None)
-    {
-        let wal = request.dir.join(wal_dir::NAME).display().to_string();
-        return Err(PostgresError::WalInUse { wal, pid }.into());
-    }
+    let mut sent_elsewhere = Vec::new();
     let mut found = Vec::with_capacity(tablespaces.len());
     for target in tablespaces {
         let real_dir = real(&target.dir)?;
@@ -54,11 +47,17 @@ pub(super) fn look(request: &Request, tablespaces: &[TablespaceTarget]) -> Resul
         };
         let link = dir.as_ref().and_then(|dir| link(dir.as_fd(), target.oid));
         let is_linked = link.is_some_and(|link| real(&link).is_ok_and(|link| link == real_dir));
+        if !is_linked {
+            sent_elsewhere.push(target.oid);
+        }
         found.push(LookedAt {
             dir: real_dir,
             is_empty,
             is_linked,
         });
+    }
+    if let (None, Some(dir)) = (running, &dir) {
+        shared_links::refuse(dir.as_fd(), &request.dir, &sent_elsewhere)?;
     }
     Ok(Looked {
         dir: real(&request.dir)?,

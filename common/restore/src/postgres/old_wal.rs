@@ -213,6 +213,14 @@ impl OldWal {
         self.dirs.iter().find_map(|dir| dir.histories.get(&timeline))
     }
 
+    /// The timelines of which any directory has a history.
+    pub(super) fn timelines(&self) -> BTreeSet<TimelineId> {
+        self.dirs
+            .iter()
+            .flat_map(|dir| dir.histories.keys().copied())
+            .collect()
+    }
+
     /// When the last of these segments was written to.
     ///
     /// # Errors

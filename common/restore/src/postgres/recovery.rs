@@ -65,8 +65,8 @@ pub struct Way {
     pub reaches: Option<Segment>,
     /// That one, where not all of it belongs to the way.
     pub(super) part: Option<LastPart>,
-    /// The timeline whose history only the cluster has that is replaced.
-    pub(super) history: Option<TimelineId>,
+    /// Timelines whose histories go into `pg_wal` from the cluster that is replaced.
+    pub(super) histories: Vec<TimelineId>,
     /// Files of the journal that go into `pg_wal`.
     pub files: Vec<String>,
     /// Their bytes.
@@ -138,7 +138,7 @@ pub(super) fn find(
     if let Some(part) = own_part {
         known.add_own_part(part, manifest.stop_lsn);
     }
-    let mut history = None;
+    let mut histories = Vec::new();
     let mut old = Sorted::default();
     if let Some(old_wal) = &mut old_wal {
         // A timeline that nobody archived is only followed by those who name it.
@@ -147,7 +147,7 @@ pub(super) fn find(
             && let Some(found) = old_wal.history(timeline)
         {
             known.histories.insert(timeline, found.clone());
-            history = Some(timeline);
+            histories.push(timeline);
         }
         old = old_wal.sort(opener, journal, &known)?;
         for segment in old_wal.follows() {
@@ -174,6 +174,12 @@ pub(super) fn find(
         histories: &known.histories,
     };
     let plan = plan_wal(range, archive, target, timeline).map_err(of_archive)?;
+    // A promotion must not take the number of a timeline that was given up unarchived: there may be backups of it. A standby would
+    // follow such a history.
+    if let (Some(old_wal), RecoveryMode::Primary) = (old_wal, to.recovery.mode) {
+        let used = old_wal.timelines().into_iter();
+        histories.extend(used.filter(|id| *id > plan.timeline && !known.histories.contains_key(id)));
+    }
     let on_way = on_way(&plan, target, &own);
     let all = on_way.iter().chain(&own);
     let found = target::find(opener, to, &plan, all, wal, (manifest, cancel))?;
@@ -220,7 +226,7 @@ pub(super) fn find(
         timeline: plan.timeline,
         reaches: needed.reaches,
         part: needed.part,
-        history,
+        histories,
         bytes: files
             .iter()
             .filter_map(|name| Some(journal.files().get(name)?.len))

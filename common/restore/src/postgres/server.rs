@@ -7,6 +7,7 @@
 use super::{
     DataDir, PostgresError,
     process::is_running,
+    replay_end,
     run_as::{Network, RunAs},
     start_log::{LOG, StartLog, TAIL},
 };
@@ -14,6 +15,7 @@ use crate::{RestoreError, Result};
 use holdfast_core::limits::PG_HISTORY_MAX;
 use holdfast_postgres::{Branch, CONTROL_FILE_LEN, ControlFile, DbState, Lsn, TimelineHistory, TimelineId};
 use std::{
+    collections::BTreeSet,
     env,
     io::Read as _,
     os::unix::process::CommandExt as _,
@@ -94,7 +96,7 @@ pub enum ServerState {
 ///
 /// # Errors
 /// When its programs are not on this machine, or it ended: then with what it printed last; `Interrupted` when `looked` gives
-/// false, and the server goes on.
+/// false, and `Corrupt` when replay ended before the last commit: then the server goes on.
 pub fn start(start: &Start, mut looked: impl FnMut(Lsn) -> bool) -> Result<Started> {
     let dir = &DataDir::open(&start.dir)?;
     if start.for_others {
@@ -103,7 +105,8 @@ pub fn start(start: &Start, mut looked: impl FnMut(Lsn) -> bool) -> Result<Start
     let owner = dir.owner();
     let bin = programs(start.major, owner).ok_or(PostgresError::NoPrograms { major: start.major })?;
     let log = start.dir.join(LOG);
-    let before = newest_history(dir)?;
+    let before = histories(dir)?;
+    let last_commit = replay_end::last_commit(dir, control_file(dir)?.wal_segment_size)?;
     let logs = StartLog::before_start(dir);
     let mut waiter = launch(start, &bin, owner, &log)?;
     let mut failed = false;
@@ -116,7 +119,7 @@ pub fn start(start: &Start, mut looked: impl FnMut(Lsn) -> bool) -> Result<Start
         match (is_waiting.is_some(), state_of(dir)?) {
             // They call themselves ready as soon as they answer queries.
             (true, Some(State::Ready)) if control.state == DbState::InProduction => {
-                return ready(dir, &control, before, log);
+                return replay_end::check(ready(dir, &control, &before, log)?, last_commit);
             }
             (true, Some(State::Ready | State::Standby)) if start.until == Until::Reading => {
                 return Ok(Started {
@@ -272,9 +275,14 @@ fn control_file(dir: &DataDir) -> Result<ControlFile> {
 }
 
 /// A server that takes writes: if it was promoted, its timeline's history says where.
-fn ready(dir: &DataDir, control: &ControlFile, before: Option<TimelineId>, log: PathBuf) -> Result<Started> {
+fn ready(
+    dir: &DataDir,
+    control: &ControlFile,
+    before: &BTreeSet<TimelineId>,
+    log: PathBuf,
+) -> Result<Started> {
     // A promoted server makes its first checkpoint a little later; what lay there before is of others.
-    let new = newest_history(dir)?.filter(|timeline| Some(*timeline) > before);
+    let new = histories(dir)?.difference(before).max().copied();
     let (timeline, left) = match new {
         Some(timeline) => (timeline, history(dir, timeline)?),
         None => (control.checkpoint.timeline, None),
@@ -288,14 +296,14 @@ fn ready(dir: &DataDir, control: &ControlFile, before: Option<TimelineId>, log: 
     })
 }
 
-/// The newest timeline of which there is a history.
-fn newest_history(dir: &DataDir) -> Result<Option<TimelineId>> {
+/// The timelines of which there is a history. A promotion takes the first free number, which need not be the highest.
+fn histories(dir: &DataDir) -> Result<BTreeSet<TimelineId>> {
     let names = dir.wal()?.names("")?;
     let timelines = names.iter().filter_map(|name| {
         let digits = name.strip_suffix(".history").filter(|digits| digits.len() == 8)?;
         TimelineId::new(u32::from_str_radix(digits, 16).ok()?)
     });
-    Ok(timelines.max())
+    Ok(timelines.collect())
 }
 
 /// Where a timeline left the one before it.
@@ -383,14 +391,14 @@ mod tests {
         let write = |name: &str, text: &str| std::fs::write(wal.join(name), text).unwrap();
         let timeline = |number| TimelineId::new(number).unwrap();
         let dir = &DataDir::open(temporary.path()).unwrap();
-        assert_eq!(newest_history(dir).unwrap(), None);
+        assert_eq!(histories(dir).unwrap().pop_last(), None);
         write("00000002.history", "1\t0/3000000\tno recovery target specified\n");
         write(
             "0000000A.history",
             "1\t0/3000000\tx\n2\t0/5000148\tbefore 2026-11-27\n",
         );
         write("x.history", "");
-        assert_eq!(newest_history(dir).unwrap(), Some(timeline(10)));
+        assert_eq!(histories(dir).unwrap().pop_last(), Some(timeline(10)));
         let left = history(dir, timeline(10)).unwrap().unwrap();
         assert_eq!(left.reason, "before 2026-11-27");
         assert_eq!(left.left_at.to_string(), "0/5000148");
