@@ -83,15 +83,17 @@ pub fn wal(view: &CatalogView, source: &Source, policy: &Compiled, now: Now) -> 
             let known = timelines.entry(timeline.to_owned()).or_insert_with(|| Timeline {
                 begin: position.to_owned(),
                 is_alive: false,
+                last_at: 0,
             });
             known.is_alive |= is_recent(file.at);
+            known.last_at = known.last_at.max(file.at);
             if position < known.begin.as_str() {
                 position.clone_into(&mut known.begin);
             }
         }
         true
     })?;
-    let needed = Needed::of(&snapshots, window.unwrap_or(u64::MAX), timelines);
+    let needed = Needed::of(&snapshots, window.unwrap_or(u64::MAX), &timelines);
     // The WAL of a deleted host follows its last snapshot.
     let has_expired = snapshots.is_empty() && view.retirement(name)?.is_some_and(|kept| kept.is_over(now));
     if needed.is_none() && !has_expired {
@@ -166,6 +168,8 @@ struct Timeline {
     begin: String,
     /// Something came lately.
     is_alive: bool,
+    /// When its last file came.
+    last_at: u64,
 }
 
 type Timelines = BTreeMap<String, Timeline>;
@@ -174,15 +178,15 @@ type Timelines = BTreeMap<String, Timeline>;
 struct Needed {
     /// Of this timeline all from a position on.
     from: (String, String),
-    /// Later ones, as long as something comes of them.
-    timelines: Timelines,
+    /// Later ones, up to this one. Controllers cannot read histories, so each may be an ancestor of it.
+    last_timeline: String,
     /// And what is between these, for each snapshot.
     ranges: Vec<(String, String)>,
 }
 
 impl Needed {
     /// None where something of it is not known: then all stays.
-    fn of(newest_first: &[Snapshot], window: u64, timelines: Timelines) -> Option<Self> {
+    fn of(newest_first: &[Snapshot], window: u64, timelines: &Timelines) -> Option<Self> {
         let mut ranges = Vec::with_capacity(newest_first.len());
         for snapshot in newest_first {
             let wal = snapshot.wal.as_ref()?;
@@ -193,22 +197,33 @@ impl Needed {
         let mut base = newest_first
             .iter()
             .position(|snapshot| is_good(snapshot) && spans(snapshot, newest, window));
-        let from = loop {
+        // Silence alone does not end a timeline: its server may be idle or lost. A backup must have passed it since.
+        let (_, reached) = place(&newest.wal.as_ref()?.last)?;
+        let current = timelines.iter().rev().find(|(_, known)| {
+            known.is_alive || known.last_at >= newest.started_at || known.begin.as_str() >= reached
+        });
+        let (from, last_timeline) = loop {
             let at = base.unwrap_or(newest_first.len() - 1);
-            let (timeline, first) = place(&ranges[at].0)?;
-            // After a recovery to an older moment a later timeline begins before this snapshot: an older one leads there.
+            let (timeline, last) = place(&ranges[at].1)?;
+            let since = &ranges[..=at];
+            let lowest = place(since.iter().map(|range| range.0.as_str()).min()?)?;
+            let (highest, _) = place(since.iter().map(|range| range.1.as_str()).max()?)?;
+            let highest = current.map_or(highest, |(name, _)| highest.max(name.as_str()));
+            // After a recovery to an older moment a later timeline begins before this snapshot's end: an older one leads there.
             let is_before = |(later, known): (&String, &Timeline)| {
-                later.as_str() > timeline && known.is_alive && known.begin.as_str() < first
+                later.as_str() > timeline && later.as_str() <= highest && known.begin.as_str() <= last
             };
+            // Nor does a snapshot of a promoted standby lead to the earlier timeline on which backups went on.
+            let is_aside = lowest.0 < timeline || timelines.iter().any(is_before);
             let older = newest_first.iter().skip(at + 1).position(is_good);
-            match older.filter(|_| timelines.iter().any(is_before)) {
+            match older.filter(|_| is_aside) {
                 Some(older) => base = Some(at + 1 + older),
-                None => break (timeline.to_owned(), first.to_owned()),
+                None => break ((lowest.0.to_owned(), lowest.1.to_owned()), highest.to_owned()),
             }
         };
         Some(Self {
             from,
-            timelines,
+            last_timeline,
             ranges,
         })
     }
@@ -221,7 +236,7 @@ impl Needed {
         let is_reached = match timeline.cmp(self.from.0.as_str()) {
             Ordering::Less => false,
             Ordering::Equal => position >= self.from.1.as_str(),
-            Ordering::Greater => self.timelines.get(timeline).is_some_and(|known| known.is_alive),
+            Ordering::Greater => timeline <= self.last_timeline.as_str(),
         };
         let segment = segment_of(file).unwrap_or_default();
         let mut ranges = self.ranges.iter();

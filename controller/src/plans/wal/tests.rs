@@ -49,6 +49,7 @@ fn timelines(all: &[(u32, u32, bool)]) -> Timelines {
         let known = Timeline {
             begin: format!("{:08X}{begin:08X}", 0),
             is_alive: *is_alive,
+            last_at: 0,
         };
         (format!("{timeline:08X}"), known)
     });
@@ -56,7 +57,7 @@ fn timelines(all: &[(u32, u32, bool)]) -> Timelines {
 }
 
 fn kept(newest_first: &[Snapshot], window_days: u64, all: &[(u32, u32, bool)], timeline: u32) -> Vec<u32> {
-    let needed = Needed::of(newest_first, window_days.saturating_mul(DAY), timelines(all)).unwrap();
+    let needed = Needed::of(newest_first, window_days.saturating_mul(DAY), &timelines(all)).unwrap();
     let is_kept = |segment: &u32| needed.has(&format!("{timeline:08X}{:08X}{segment:08X}", 0));
     (0..100).filter(is_kept).collect()
 }
@@ -117,7 +118,7 @@ fn a_standby_that_was_promoted_as_a_test_holds_nothing_for_long() {
         [50].into_iter().chain(70..100).collect::<Vec<_>>()
     );
     assert!(kept(&nightly, 7, &dead, 2).is_empty());
-    let needed = Needed::of(&nightly, 7 * DAY, timelines(&dead)).unwrap();
+    let needed = Needed::of(&nightly, 7 * DAY, &timelines(&dead)).unwrap();
     assert!(needed.has("00000002.history"));
     assert!(!needed.has("000000010000000000000020.00000028.backup"));
 }
@@ -126,8 +127,8 @@ fn a_standby_that_was_promoted_as_a_test_holds_nothing_for_long() {
 fn nothing_goes_where_a_backup_does_not_say_what_it_needs() {
     let mut all = [snapshot(90, 1, 80, 82), snapshot(30, 1, 20, 22)];
     all[1].wal = None;
-    assert!(Needed::of(&all, DAY, Timelines::new()).is_none());
-    assert!(Needed::of(&[], DAY, Timelines::new()).is_none());
+    assert!(Needed::of(&all, DAY, &Timelines::new()).is_none());
+    assert!(Needed::of(&[], DAY, &Timelines::new()).is_none());
 }
 
 #[test]
@@ -147,4 +148,57 @@ fn a_closed_journal_stays_until_later_ones_cover_the_window_or_its_snapshots_are
     ] {
         assert_eq!(is_needed(Generation::FIRST, &newest_first, window), stays);
     }
+}
+
+#[test]
+fn a_silent_timeline_between_two_failovers_stays() {
+    let all = [(1, 0, false), (2, 30, false), (3, 50, true)];
+    let backups = [snapshot(90, 3, 80, 80), snapshot(60, 1, 20, 20)];
+    for window in [7, u64::MAX] {
+        assert_eq!(kept(&backups, window, &all, 2).len(), 100);
+        assert_eq!(kept(&backups[1..], window, &all, 2).len(), 100);
+    }
+    // It goes once the window begins behind it.
+    let later = [snapshot(120, 3, 90, 90), backups[0].clone(), backups[1].clone()];
+    assert!(kept(&later, 7, &all, 2).is_empty());
+}
+
+#[test]
+fn the_newest_timeline_stays_when_its_server_falls_silent() {
+    let all = [(1, 0, false), (2, 30, false)];
+    let backups = [snapshot(70, 2, 40, 40), snapshot(60, 1, 20, 20)];
+    assert_eq!(kept(&backups, u64::MAX, &all, 2).len(), 100);
+    assert_eq!(kept(&backups[1..], 7, &all, 2).len(), 100);
+    // Also one that began with a recovery to before the newest backup.
+    let mut recovered = timelines(&all);
+    recovered.get_mut("00000002").unwrap().last_at = 75 * DAY;
+    let backups = [snapshot(70, 1, 40, 40), snapshot(60, 1, 20, 20)];
+    let needed = Needed::of(&backups, DAY, &recovered).unwrap();
+    assert!(needed.has("000000020000000000000020"));
+}
+
+#[test]
+fn a_backup_of_a_standby_that_was_promoted_as_a_test_costs_production_no_wal() {
+    let all = [(1, 0, true), (2, 30, false)];
+    let backups = [
+        snapshot(90, 1, 80, 80),
+        snapshot(70, 2, 35, 35),
+        snapshot(60, 1, 20, 20),
+    ];
+    assert_eq!(kept(&backups, 7, &all, 1), (20..100).collect::<Vec<_>>());
+    assert_eq!(
+        kept(&backups[..2], u64::MAX, &all, 1),
+        (80..100).collect::<Vec<_>>()
+    );
+}
+
+#[test]
+fn a_failover_to_a_moment_within_a_backup_keeps_the_way_from_the_one_before() {
+    let all = [(1, 0, false), (2, 41, true)];
+    let backups = [
+        snapshot(90, 2, 80, 80),
+        snapshot(70, 1, 40, 42),
+        snapshot(60, 1, 20, 20),
+    ];
+    assert_eq!(kept(&backups, 7, &all, 1), (20..100).collect::<Vec<_>>());
 }
