@@ -209,6 +209,11 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
     let is_due = now.saturating_sub(backup.finished_at) > FIRST_FILE_MS;
     // A server whose file is refused sends no later one, whatever backups are taken meanwhile.
     let stuck = refused.filter(|(_, since)| archive.last_at <= Some(*since));
+    // A promoted standby whose `archive_command` leads elsewhere: only the server tells of its timeline.
+    let unseen =
+        server.last_archived.as_deref().and_then(parse).filter(|segment| {
+            segment.timeline() > alive && !timelines.periods.contains_key(&segment.timeline())
+        });
     let limit = match (on_the_way, stuck) {
         _ if server.is_other_cluster => Limit::OtherCluster,
         _ if archive.last_at.is_none() && (is_due || server.is_archiving_off || on_the_way.is_some()) => {
@@ -217,7 +222,7 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
         (_, Some((_, since))) => Limit::Refused(*since),
         (Some(limit), None) => limit,
         (None, None) if server.is_archiving_off => Limit::ArchivingOff,
-        (None, None) => Limit::EndOfArchive,
+        (None, None) => unseen.map_or(Limit::EndOfArchive, Limit::Gap),
     };
     let split = timelines.split(backup.finished_at.min(now.saturating_sub(SPLIT_MS)));
     Some(Recoverable { until, limit, split })

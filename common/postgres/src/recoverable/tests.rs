@@ -117,3 +117,11 @@ fn time_shows_an_empty_archive_and_ends_a_split_that_a_backup_followed() {
             .is_some()
     );
 }
+
+#[test]
+fn a_promoted_server_whose_wal_never_arrives_is_a_gap() {
+    let mut archive = archive(&[(1, 255, 11)]);
+    archive.server.last_archived = Some(name(2, 258));
+    let found = judge(&archive, 20);
+    assert_eq!((found.until, found.limit), (11, Limit::Gap(segment(2, 258))));
+}
