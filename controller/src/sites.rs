@@ -30,6 +30,7 @@ use crate::{
     verify::Verify,
 };
 use holdfast_core::PackId;
+use holdfast_policy::StoreDocument;
 use holdfast_store::{ObjectKind, Store};
 use parking_lot::Mutex;
 use replica::Replica;
@@ -115,19 +116,17 @@ impl Sites {
         let mut replicas = self.replicas.lock();
         let mut next = Vec::new();
         for record in self.catalog.view().replicas()? {
-            let document = serde_json::from_str(&record.document).map_err(|error| {
+            let document: StoreDocument = serde_json::from_str(&record.document).map_err(|error| {
                 Error::corrupt(
                     format!("the document of store {}", record.name),
                     error.to_string(),
                 )
             })?;
-            let same = replicas
-                .iter()
-                .find(|replica| replica.id == record.id && replica.document == document);
-            next.push(
-                same.cloned()
-                    .unwrap_or_else(|| Arc::new(Replica::new(record.id, document))),
-            );
+            next.push(match replicas.iter().find(|replica| replica.id == record.id) {
+                Some(known) if known.document == document => Arc::clone(known),
+                Some(known) => Arc::new(known.with_document(document)),
+                None => Arc::new(Replica::new(record.id, document)),
+            });
         }
         // Reads try the nearest first.
         next.sort_by_key(|replica| (!replica.document.is_directory(), replica.document.offsite));

@@ -1,4 +1,4 @@
-//! Deletion in further stores. It follows tombstones of the catalog, and only while the store has all that replaced the deleted packs
+//! Deletion in further stores. It follows tombstones of the catalog, and only while the store has all that replaced what was deleted
 //! and the primary store is sound. Deletions that gathered for more than a day wait for an operator: a disk that comes back may be
 //! wanted for just what was deleted.
 
@@ -94,7 +94,7 @@ impl Sites {
             return Ok(true);
         }
         let is_empty = surplus.roots.is_empty() && surplus.packs.is_empty();
-        if !is_empty && self.obstacle(replica, vaults, &surplus).await?.is_some() {
+        if !is_empty && self.obstacle(replica, store, vaults, &surplus).await?.is_some() {
             return Ok(false);
         }
         surplus.delete(replica, store).await?;
@@ -131,7 +131,7 @@ impl Sites {
             answer.listed.push(describe(&*store, *kind).await + note);
         }
         if let Some(actor) = confirmed_by {
-            if let Some(why) = self.obstacle(&replica, &vaults, &surplus).await? {
+            if let Some(why) = self.obstacle(&replica, &*store, &vaults, &surplus).await? {
                 return Err(Error::refused(
                     ErrorKind::Conflict,
                     format!("nothing is deleted in store {name}: {why}"),
@@ -169,6 +169,7 @@ impl Sites {
     async fn obstacle(
         &self,
         replica: &Arc<Replica>,
+        store: &dyn Store,
         vaults: &BTreeSet<VaultId>,
         surplus: &Surplus,
     ) -> Result<Option<&'static str>> {
@@ -180,21 +181,22 @@ impl Sites {
                 last = last.max(view.pack_deleted_at(*id)?.unwrap_or(0));
             }
         }
-        let missing = self.missing(replica, vaults).await?;
-        if missing
-            .iter()
-            .any(|object| object.index.is_some_and(|index| index <= last))
-        {
-            return Ok(Some(
-                "it lacks packs that replace deleted ones; let it catch up first",
-            ));
+        // What replaces a snapshot was finished before that was forgotten.
+        let now = view.catalog_time()?;
+        let forgotten = surplus.roots.iter().map(|(_, at)| at.unwrap_or(now)).max();
+        let is_needed = move |object: &Object| {
+            object.index.is_some_and(|index| index <= last) || forgotten.is_some_and(|at| object.at <= at)
+        };
+        let behind = "it lacks snapshots or packs that replace deleted ones; let it catch up first";
+        if self.missing(replica, vaults).await?.iter().any(is_needed) {
+            return Ok(Some(behind));
         }
         let unsound = "the primary store lacks data; see `holdfastctl verify`";
         if !view.damaged_packs(None)?.is_empty() {
             return Ok(Some(unsound));
         }
         let mark = Watermark {
-            time: view.catalog_time()?,
+            time: now,
             index: view.applied_index(),
         };
         let Ok(primary) = object::list(&*self.primary).await else {
@@ -203,7 +205,20 @@ impl Sites {
         let lacking =
             blocking(move || object::all(&view, |object| object.is_below(&mark) && !object.is_in(&primary)))
                 .await?;
-        Ok((!lacking.is_empty()).then_some(unsound))
+        if !lacking.is_empty() {
+            return Ok(Some(unsound));
+        }
+        // The inventory may be a day old. This comes last, since listing a bucket costs money.
+        let listed = object::list(store).await?;
+        let (view, vaults) = (self.catalog.view(), vaults.clone());
+        let is_gone = move |object: &Object| {
+            vaults.contains(&object.vault) && is_needed(object) && !object.is_in(&listed)
+        };
+        if blocking(move || object::all(&view, is_gone)).await?.is_empty() {
+            return Ok(None);
+        }
+        replica.state.lock().listed_at = None;
+        Ok(Some(behind))
     }
 }
 

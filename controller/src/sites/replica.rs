@@ -116,6 +116,18 @@ impl Replica {
         }
     }
 
+    /// The same store with other settings. Its damage stays known: no listing would show it again.
+    pub fn with_document(&self, document: StoreDocument) -> Self {
+        let state = State {
+            damaged: self.state.lock().damaged.clone(),
+            ..State::default()
+        };
+        Self {
+            state: Mutex::new(state),
+            ..Self::new(self.id, document)
+        }
+    }
+
     pub fn has(&self, object: &Object) -> bool {
         self.state
             .lock()

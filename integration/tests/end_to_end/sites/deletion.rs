@@ -11,6 +11,12 @@ pub(super) fn replace(scenario: &mut Scenario, old: &str, day: u64) -> String {
     }
     scenario.look();
     let new = scenario.backup();
+    collect(scenario, old, day);
+    new
+}
+
+/// Deletes a snapshot, and collects it on that day.
+fn collect(scenario: &Scenario, old: &str, day: u64) {
     let _ = scenario.cluster.ctl(["snapshot", "delete", old]).ok();
     set_clock(&scenario.cluster, day * DAY);
     wait::until("the collection", || {
@@ -21,7 +27,6 @@ pub(super) fn replace(scenario: &mut Scenario, old: &str, day: u64) -> String {
                 .any(|name| name.ends_with(old)))
         .then_some(())
     });
-    new
 }
 
 #[test]
@@ -62,4 +67,48 @@ fn deletions_follow_at_once_or_wait_for_a_yes() {
     assert_eq!(objects(&copy), objects(&primary));
     let _ = recover(cluster, &["copy"], &["--list"]).ok();
     assert_recovers(&scenario, &["copy"], &third);
+}
+
+fn assert_prune_is_refused(cluster: &Cluster) {
+    let refused = cluster.ctl(["store", "prune", "copy", "--yes"]);
+    assert!(
+        refused.code != 0 && refused.stderr.contains("catch up"),
+        "{refused:?}"
+    );
+}
+
+#[test]
+fn a_full_store_keeps_its_last_snapshot() {
+    let (mut scenario, copy, first) = copied("last");
+    scenario
+        .cluster
+        .apply(&(store_document("copy", &copy) + "capacity: 1KiB\n"));
+    // Nothing changed, so that the old packs stay in use.
+    scenario.backup();
+    collect(&scenario, &first, 20);
+    assert_prune_is_refused(&scenario.cluster);
+    assert_recovers(&scenario, &["copy"], &first);
+}
+
+#[test]
+fn nothing_is_deleted_in_favour_of_packs_that_vanished() {
+    let (mut scenario, copy, first) = copied("vanished");
+    let (before, drawer) = (objects(&copy), copy.with_file_name("drawer"));
+    rename(&copy, &drawer);
+    replace(&mut scenario, &first, 20);
+    let cluster = &scenario.cluster;
+    set_clock(cluster, 22 * DAY);
+    rename(&drawer, &copy);
+    wait_for(cluster, "copy", "ok");
+    // So that the packs cannot be copied again.
+    cluster.apply(&(store_document("copy", &copy) + "capacity: 1KiB\n"));
+    wait_for(cluster, "copy", "ok");
+    for name in objects(&copy) {
+        if name.starts_with("packs") && !before.contains(&name) {
+            fs::remove_file(copy.join(name)).unwrap();
+        }
+    }
+    assert_prune_is_refused(cluster);
+    wait_for(cluster, "copy", "failing");
+    assert_recovers(&scenario, &["copy"], &first);
 }

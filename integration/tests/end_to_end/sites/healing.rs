@@ -84,3 +84,20 @@ fn a_lost_primary_store_takes_nothing_with_it_and_is_filled_again() {
     scenario.backup();
     scenario.assert_all_restore();
 }
+
+#[test]
+fn damage_stays_known_when_the_settings_of_a_store_change() {
+    let (scenario, copy, id) = copied("settings");
+    let cluster = &scenario.cluster;
+    cluster.apply(&(store_document("copy", &copy) + "capacity: 1KiB\n"));
+    wait_for(cluster, "copy", "ok");
+    let paths = objects(&copy).into_iter().map(|name| copy.join(name));
+    let pack = paths.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    let whole = fs::read(&pack).unwrap();
+    flip(&pack, 50);
+    assert_ne!(cluster.ctl(["verify", "--read-data"]).code, 0);
+    cluster.apply(&store_document("copy", &copy));
+    wait_for(cluster, "copy", "ok");
+    assert_eq!(blake3::hash(&fs::read(&pack).unwrap()), blake3::hash(&whole));
+    assert_recovers(&scenario, &["copy"], &id);
+}
