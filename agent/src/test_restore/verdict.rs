@@ -126,7 +126,10 @@ pub fn is_of_snapshot(error: &RestoreError) -> bool {
         RestoreError::Postgres(PostgresError::NotRecovered { said, .. }) => !is_of_this_machine(said),
         RestoreError::Postgres(error) => matches!(
             error,
-            PostgresError::Bad(_) | PostgresError::File { .. } | PostgresError::WalMissing { .. }
+            PostgresError::Bad(_)
+                | PostgresError::File { .. }
+                | PostgresError::WalMissing { .. }
+                | PostgresError::EndedEarly { .. }
         ),
         _ => false,
     }

@@ -192,8 +192,15 @@ pub fn retention(
         }
         Fate { snapshot, stays }
     });
-    Ok(RetentionPlan {
-        fates: fates.collect(),
-        history,
-    })
+    let mut fates: Vec<Fate> = fates.collect();
+    let is_archived = view
+        .source(source)?
+        .is_some_and(|source| source.journal.is_some());
+    if let Ok(Some(window)) = policy.policy.recovery()
+        && is_archived
+        && !is_retired
+    {
+        super::wal::keep_bases(&mut fates, u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
+    }
+    Ok(RetentionPlan { fates, history })
 }

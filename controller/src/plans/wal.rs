@@ -1,6 +1,6 @@
 //! Which archived WAL a source's policy does not want any more.
 
-use super::{Compiled, why_nothing_goes};
+use super::{Compiled, Fate, why_nothing_goes};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
@@ -125,15 +125,52 @@ fn is_needed(closed: Generation, newest_first: &[Snapshot], window: u64) -> bool
     !is_covered && newest_first.iter().any(|snapshot| generation(snapshot) == closed)
 }
 
+/// Keeps the snapshots that recovery to every moment of the window begins with, where no other rule does: in each journal one from before
+/// the window or else the first, and the one that will follow it there.
+pub(super) fn keep_bases(newest_first: &mut [Fate], window: u64) {
+    let mut good: Vec<&mut Fate> = newest_first
+        .iter_mut()
+        .filter(|fate| is_good(&fate.snapshot))
+        .collect();
+    let Some(newest) = good.first().map(|fate| fate.snapshot.clone()) else {
+        return;
+    };
+    let is_old = |fate: &Fate| age(&fate.snapshot, &newest) >= window;
+    let generation = |fate: &Fate| Generation::of_snapshot(fate.snapshot.sequence);
+    for journal in good.chunk_by_mut(|a, b| generation(a) == generation(b)) {
+        let base = journal
+            .iter()
+            .position(|fate| is_old(fate))
+            .unwrap_or(journal.len() - 1);
+        let next = journal[..base]
+            .iter()
+            .rposition(|fate| age(&journal[base].snapshot, &fate.snapshot) >= window);
+        // WAL stays from the newest old one on, whichever rule keeps that.
+        if journal[base..].iter().all(|fate| fate.stays.is_empty()) {
+            for at in [Some(base), next].into_iter().flatten() {
+                journal[at]
+                    .stays
+                    .push("recovery within the window begins with it".into());
+            }
+        }
+        if is_old(journal[base]) {
+            return;
+        }
+    }
+}
+
 fn is_good(snapshot: &Snapshot) -> bool {
     snapshot.state == SnapshotState::Visible && !snapshot.partial
 }
 
 /// Whether the window fits between two snapshots, by both clocks.
 fn spans(base: &Snapshot, newest: &Snapshot, window: u64) -> bool {
-    let age = newest.finished_at.saturating_sub(base.finished_at);
-    let counted = newest.finished_counted.saturating_sub(base.finished_counted);
-    age.min(counted) >= window.saturating_add(RESTORE_MS)
+    age(base, newest) >= window.saturating_add(RESTORE_MS)
+}
+
+fn age(base: &Snapshot, newest: &Snapshot) -> u64 {
+    let by_date = newest.finished_at.saturating_sub(base.finished_at);
+    by_date.min(newest.finished_counted.saturating_sub(base.finished_counted))
 }
 
 fn each_file(

@@ -213,11 +213,18 @@ pub(super) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome:
                 .note(cx.now, outcome.stats.bytes_new, outcome.stats.bytes);
             plan.failures = 0;
             plan.error.clear();
+            // A job whose agent or controller went away ends long after its snapshot.
+            let snapshot = outcome
+                .snapshot
+                .map(|id| cx.txn.snapshot(id))
+                .transpose()?
+                .flatten();
+            let at = snapshot.map_or(cx.now, |snapshot| snapshot.finished_at);
             if !has_lost {
-                plan.saved_at = cx.now;
+                plan.saved_at = at;
             }
             if outcome.state == JobState::Succeeded && !has_lost {
-                plan.whole_at = cx.now;
+                plan.whole_at = at;
             }
         }
         JobState::Failed | JobState::Interrupted if is_planned => {

@@ -202,3 +202,25 @@ fn a_failover_to_a_moment_within_a_backup_keeps_the_way_from_the_one_before() {
     ];
     assert_eq!(kept(&backups, 7, &all, 1), (20..100).collect::<Vec<_>>());
 }
+
+#[test]
+fn the_window_has_a_base_although_the_rules_keep_only_the_last() {
+    let mut fates: Vec<Fate> = Vec::new();
+    for day in 1..=60 {
+        fates.iter_mut().for_each(|fate| fate.stays.clear());
+        fates.insert(
+            0,
+            Fate {
+                snapshot: snapshot(day, 1, 1, 1),
+                stays: vec!["last".into()],
+            },
+        );
+        keep_bases(&mut fates, 14 * DAY);
+        fates.retain(|fate| !fate.stays.is_empty());
+        let reach = day - fates.last().unwrap().snapshot.sequence;
+        assert!(
+            fates.len() <= 3 && (14.min(day - 1)..28).contains(&reach),
+            "day {day}: {reach}"
+        );
+    }
+}
