@@ -31,6 +31,8 @@ impl Nights {
         let root = nights.root();
         fs::create_dir_all(&root).unwrap();
         nights.cluster.add_agent("web1", &[&root]);
+        // At eight in the morning, so that no planned run comes between two steps, whenever the test runs.
+        nights.pass((DAY + 8 * HOUR - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY);
         let source = source_document(SOURCE, &root, &[]) + "policy: nightly\n";
         nights.cluster.apply(&format!("{policy}---\n{source}"));
         nights
