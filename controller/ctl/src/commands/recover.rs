@@ -19,6 +19,7 @@ use holdfast_restore::{
 use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError, Unlocked};
 use serde::Serialize;
 use std::{
+    io::IsTerminal as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -207,7 +208,12 @@ async fn list(recovery: &Recovery, format: Format) -> Result<()> {
         row.incomplete = gaps.as_ref().is_ok_and(|gaps| gaps.incomplete.contains(&row.id));
     }
     output::print(&output::rows(&rows, format)?)?;
-    if let Some(at) = recovery.catalog_time() {
+    // Scripts hear nothing of a store that is whole.
+    let is_whole = gaps.as_ref().is_ok_and(|gaps| *gaps == Default::default());
+    if let Some(at) = recovery
+        .catalog_time()
+        .filter(|_| !is_whole || std::io::stderr().is_terminal())
+    {
         message!(
             "note: the newest copy of the catalog in this store is of {}",
             short_time(at)
