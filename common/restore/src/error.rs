@@ -129,6 +129,11 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
+    /// Whether the store as a whole is away: nothing may be called damaged or missing for that.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(self, Self::Store(error) if error.is_outage())
+    }
+
     /// Says below which path it happened, unless that is known.
     pub(crate) fn at(self, path: &[u8]) -> Self {
         match self {

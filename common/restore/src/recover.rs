@@ -110,6 +110,9 @@ impl Recovery {
                 continue;
             };
             if let Err(error) = this.root(&listed.name, &keys, snapshot).await {
+                if error.is_outage() {
+                    return Err(error);
+                }
                 let len = this
                     .inventory
                     .as_ref()
@@ -232,6 +235,7 @@ impl Recovery {
             };
             let (bytes, outcome) = match self.store.get(&listed.name, KEY_OBJECT_MAX).await {
                 Ok(bytes) => (bytes.to_vec(), self.key(&bytes, vault, kit)),
+                Err(error) if error.is_outage() => return Err(error.into()),
                 Err(error) => (Vec::new(), Err(error.into())),
             };
             let Err(error) = outcome else { continue };

@@ -117,6 +117,12 @@ impl StoreError {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::PermissionDenied)
     }
 
+    /// Whether the store as a whole is away, which says nothing of any object.
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        self.kind() == ErrorKind::Unavailable
+    }
+
     /// Whether a file server has forgotten an open file.
     pub(crate) fn is_stale(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::StaleNetworkFileHandle)

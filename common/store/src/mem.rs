@@ -13,6 +13,8 @@ pub struct MemStore {
     id: StoreId,
     capacity: u64,
     objects: Arc<Mutex<BTreeMap<ObjectName, Bytes>>>,
+    /// Reads before it goes away; none for no end.
+    reads_left: Arc<Mutex<Option<u64>>>,
 }
 
 impl MemStore {
@@ -23,6 +25,7 @@ impl MemStore {
             id,
             capacity,
             objects: Arc::default(),
+            reads_left: Arc::default(),
         }
     }
 
@@ -31,11 +34,22 @@ impl MemStore {
         self.objects.lock().insert(name.clone(), body);
     }
 
+    /// Lets it go away after so many reads, as a service would.
+    pub fn go_away_after(&self, reads: u64) {
+        *self.reads_left.lock() = Some(reads);
+    }
+
     fn used(objects: &BTreeMap<ObjectName, Bytes>) -> u64 {
         objects.values().map(|body| body.len() as u64).sum()
     }
 
     fn object(&self, name: &ObjectName) -> Result<Bytes, StoreError> {
+        if let Some(left) = &mut *self.reads_left.lock() {
+            *left = left.checked_sub(1).ok_or_else(|| StoreError::Remote {
+                location: "memory".into(),
+                reason: "it went away".into(),
+            })?;
+        }
         self.objects
             .lock()
             .get(name)

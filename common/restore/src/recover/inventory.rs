@@ -70,7 +70,9 @@ impl Recovery {
     pub(super) async fn newest_inventory(&mut self, kit: &RecoveryKit) -> Result<Option<Inventory>> {
         // No restore depends on a copy, so that it goes on where none can be listed.
         let copies = match self.list(Area::Catalog).await {
-            Err(RestoreError::Store(error)) if error.is_denied() => return Err(error.into()),
+            Err(RestoreError::Store(error)) if error.is_denied() || error.is_outage() => {
+                return Err(error.into());
+            }
             copies => copies.unwrap_or_default(),
         };
         for listed in copies.iter().rev() {
@@ -81,6 +83,7 @@ impl Recovery {
                         .push(Refused::new(&listed.name, Cause::Unreadable, &error.into()));
                     continue;
                 }
+                Err(error) if error.is_outage() => return Err(error.into()),
                 Err(_) => continue,
             };
             if let Ok(records) = catalog_copy::open(&bytes, &kit.recovery_key)

@@ -13,7 +13,7 @@ use holdfast_core::{
     limits::{LIST_PAGE, PACK_MAX},
 };
 use holdfast_repo::pack::{HEADER_LEN, PackDirectory, PackEntry, TRAILER_LEN, Trailer, pack_vault};
-use holdfast_store::{Area, ObjectKind, ObjectName, Store, StoreError};
+use holdfast_store::{Area, ObjectKind, ObjectName, Store};
 use std::{collections::HashMap, sync::Arc};
 use tokio::sync::OnceCell;
 
@@ -151,9 +151,9 @@ impl StoreSource {
         Ok(has)
     }
 
-    async fn salvaged(&self) -> &Index {
+    async fn salvaged(&self) -> Result<&Index> {
         self.salvaged
-            .get_or_init(|| async {
+            .get_or_try_init(|| async {
                 tracing::warn!("blobs are missing from the packs' directories: every pack is searched");
                 let mut index = Index::default();
                 let mut read = stream::iter(self.packs.iter().copied().enumerate())
@@ -162,27 +162,28 @@ impl StoreSource {
                 while let Some((at, outcome)) = read.next().await {
                     match outcome {
                         Ok(directory) => index.add(at, &directory.entries),
+                        Err(error) if error.is_outage() => return Err(error),
                         Err(error) => {
                             tracing::warn!(pack = %self.packs[at].0, %error, "a pack cannot be read");
                         }
                     }
                 }
-                index
+                Ok(index)
             })
             .await
     }
 
     /// The blob from the first place that can be read and is not to be avoided.
     async fn fetch_one(&self, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>> {
-        if let Some(found) = self.read_from(&self.index, id, bad).await {
+        if let Some(found) = self.read_from(&self.index, id, bad).await? {
             return Ok(Some(found));
         }
         // What may not be read is not missing.
         self.has(&id).await?;
-        Ok(self.read_from(self.salvaged().await, id, bad).await)
+        self.read_from(self.salvaged().await?, id, bad).await
     }
 
-    async fn read_from(&self, index: &Index, id: ChunkId, bad: &[PackId]) -> Option<Fetched> {
+    async fn read_from(&self, index: &Index, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>> {
         for location in index.all(&id) {
             let pack = self.packs[location.pack as usize].0;
             if bad.contains(&pack) {
@@ -194,11 +195,12 @@ impl StoreSource {
                 .get_range(&name, location.offset.into(), location.len as usize)
                 .await
             {
-                Ok(blob) => return Some((blob, Some(pack))),
+                Ok(blob) => return Ok(Some((blob, Some(pack)))),
+                Err(error) if error.is_outage() => return Err(error.into()),
                 Err(error) => tracing::warn!(chunk = %id, %error, "a copy of a blob cannot be read"),
             }
         }
-        None
+        Ok(None)
     }
 }
 
@@ -246,7 +248,7 @@ impl BlobSource for StoreSource {
         let mut answers: Vec<Option<Fetched>> = vec![None; ids.len()];
         let mut reads = stream::iter(runs.into_iter().map(|run| self.read_run(run))).buffer_unordered(4);
         while let Some(found) = reads.next().await {
-            found
+            found?
                 .into_iter()
                 .for_each(|(at, fetched)| answers[at] = Some(fetched));
         }
@@ -278,9 +280,9 @@ fn joins(run: &Run, next: Location) -> bool {
 
 impl StoreSource {
     /// What a run holds; nothing when it cannot be read, and then its blobs are tried one by one.
-    async fn read_run(&self, run: Run) -> Vec<(usize, Fetched)> {
+    async fn read_run(&self, run: Run) -> Result<Vec<(usize, Fetched)>> {
         let Some(first) = run.first().map(|(_, location)| *location) else {
-            return Vec::new();
+            return Ok(Vec::new());
         };
         let start = u64::from(first.offset);
         let end = run
@@ -294,16 +296,17 @@ impl StoreSource {
             .get_range(&ObjectName::pack(&pack), start, (end - start) as usize)
             .await
         {
-            Ok(bytes) => run
+            Ok(bytes) => Ok(run
                 .into_iter()
                 .map(|(at, location)| {
                     let from = (u64::from(location.offset) - start) as usize;
                     (at, (bytes.slice(from..from + location.len as usize), Some(pack)))
                 })
-                .collect(),
+                .collect()),
+            Err(error) if error.is_outage() => Err(error.into()),
             Err(error) => {
                 tracing::warn!(%pack, %error, "a part of a pack cannot be read");
-                Vec::new()
+                Ok(Vec::new())
             }
         }
     }
@@ -322,13 +325,15 @@ async fn directory(store: &dyn Store, id: PackId, len: u64, vault: VaultId) -> R
         Ok(Some(directory)) => Ok(Contents::Whole(directory)),
         Ok(None) => Ok(Contents::Foreign),
         Err(RestoreError::Store(error)) if error.is_denied() => Ok(Contents::Denied),
-        Err(RestoreError::Store(error @ StoreError::Offline { .. })) => Err(error.into()),
+        Err(error) if error.is_outage() => Err(error),
         Err(error) => {
             tracing::warn!(pack = %id, %error, "a pack's directory is damaged");
-            let found = salvage(store, id).await;
-            Ok(Contents::Salvaged(
-                found.unwrap_or(PackDirectory { entries: Vec::new() }),
-            ))
+            match salvage(store, id).await {
+                Err(error) if error.is_outage() => Err(error),
+                found => Ok(Contents::Salvaged(
+                    found.unwrap_or(PackDirectory { entries: Vec::new() }),
+                )),
+            }
         }
     }
 }

@@ -93,6 +93,30 @@ async fn store_and_kit_bring_everything_back() {
 }
 
 #[tokio::test]
+async fn an_outage_at_any_read_is_not_called_damage() {
+    let cluster = Cluster::new();
+    let (_, store, _) = stored(&cluster).await;
+    for reads in 0..100 {
+        store.go_away_after(reads);
+        let to = tempfile::tempdir().unwrap();
+        let attempt = async {
+            let found = Recovery::open(Arc::new(store.clone()), &cluster.kit).await?;
+            assert_eq!(found.refused(), []);
+            restore(&found.snapshot(ID).await?, to.path(), RestoreOptions::default()).await
+        };
+        match attempt.await {
+            Err(error) => assert_eq!(
+                error.kind(),
+                ErrorKind::Unavailable,
+                "after {reads} reads: {error}"
+            ),
+            Ok(_) => return assert_same(&to.path().join("t"), &dir([("f", file("content"))])),
+        }
+    }
+    panic!("it never restored");
+}
+
+#[tokio::test]
 async fn forged_roots_are_refused_and_reported() {
     let cluster = Cluster::new();
     let (repo, store, root) = stored(&cluster).await;
