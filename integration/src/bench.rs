@@ -1,5 +1,6 @@
 //! Holdfast beside its peers on the same data, in the same run, on the same disk: ratios count.
 
+pub mod copies;
 pub mod daily;
 pub mod limits;
 pub mod load;

@@ -7,7 +7,7 @@
     reason = "tests and measurements tell what they saw"
 )]
 
-use holdfast_integration::bench::{daily, load, postgres, replay, run};
+use holdfast_integration::bench::{copies, daily, load, postgres, replay, run};
 use std::{path::PathBuf, time::Duration};
 
 fn number<T: std::str::FromStr>(name: &str, default: T) -> anyhow::Result<T> {
@@ -38,6 +38,9 @@ fn main() -> anyhow::Result<()> {
         time: Duration::from_secs(60 * number("HOLDFAST_BENCH_MINUTES", 60)?),
         json: directory("HOLDFAST_BENCH_JSON", "/var/tmp/holdfast-bench.json"),
     };
+    if plan.data.iter().any(|name| name == "copies") {
+        return copies::run(&plan);
+    }
     if plan.data.iter().any(|name| name == "daily") {
         return daily::run(&plan);
     }

@@ -7,7 +7,7 @@ use std::{
     io::{self, BufRead as _, BufReader, Read as _, Write as _},
     net::{TcpListener, TcpStream},
     os::unix::fs::PermissionsExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Command,
     sync::{
         Arc,
@@ -110,6 +110,12 @@ impl ObjectServer {
             port,
             checks_keys,
         }
+    }
+
+    /// Where MinIO keeps its data.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// The location of a store there.
