@@ -11,7 +11,7 @@ pub(crate) use partial::PartialCopies;
 pub use records::CatalogCopy;
 
 use crate::{
-    catalog::{Queries as _, model::Meta},
+    catalog::{Actor, Command, Queries as _, model::Meta},
     error::{Error, Result},
     raft::Catalog,
 };
@@ -35,6 +35,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(3600);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// How much longer the task rests than it worked.
 const REST: u32 = 10;
+/// Largest value of a 48-bit field in a copy's name.
+const FIELD_MAX: u64 = (1 << 48) - 1;
 
 /// The keeper of one store's key objects and copies.
 pub struct Copies {
@@ -150,7 +152,40 @@ impl Copies {
         Ok(repaired)
     }
 
+    /// Pauses retention if the newest copy knows more audit records than the catalog does: holds and changes of policies may be lost.
+    pub(crate) async fn detect_rollback(&self) -> Result<()> {
+        let view = self.catalog.view();
+        let (Some(meta), None) = (view.meta()?, view.retention_paused_at()?) else {
+            return Ok(());
+        };
+        let newest = self
+            .list()
+            .await?
+            .into_iter()
+            .rfind(|(number, _)| *number as u32 == tag(&meta));
+        if newest.map_or(0, |(number, _)| audited_of(number)) > self.audited()? {
+            tracing::warn!("the catalog is older than its copy in the store; retention is paused");
+            self.catalog
+                .propose(Actor::System, None, Command::PauseRetention)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// The sequence number of the newest audit record.
+    fn audited(&self) -> Result<u64> {
+        Ok(self
+            .catalog
+            .view()
+            .audit(None, 1)?
+            .items
+            .first()
+            .map_or(0, |record| record.sequence))
+    }
+
     async fn write(&self, tag: u32) -> Result<Vec<ObjectName>> {
+        // A virtual machine can be rolled back without a restart.
+        self.detect_rollback().await?;
         let (view, now) = (self.catalog.view(), self.catalog.now());
         let sealed = tokio::task::spawn_blocking(move || CatalogCopy::of(&view, now)?.seal());
         let bytes = Bytes::from(
@@ -162,11 +197,11 @@ impl Copies {
     }
 
     async fn put_twice(&self, tag: u32, bytes: Bytes) -> Result<Vec<ObjectName>> {
-        let now = self.catalog.now();
+        let (now, audited) = (self.catalog.now(), self.audited()?);
         let mut number = self.list().await?.last().map_or(0, |(number, _)| *number);
         let mut names = Vec::new();
         for _ in 0..TWICE {
-            number = next_number(number, now, tag);
+            number = next_number(number, now, audited, tag);
             let name = ObjectName::catalog(number.to_be_bytes());
             self.store.put(&name, bytes.clone()).await?;
             if self.store.get(&name, COPY_MAX).await? != bytes {
@@ -220,10 +255,15 @@ fn tag(meta: &Meta) -> u32 {
     (u128::from_be_bytes(*meta.cluster.as_bytes()) as u32) ^ (meta.founded_at as u32)
 }
 
-/// The ULID of the next copy: of that time, and after the last one whatever the clock said then.
-fn next_number(last: u128, now: u64, tag: u32) -> u128 {
-    let after = (last | u128::from(u32::MAX)).saturating_add(1);
-    after.max(u128::from(now) << 80) | u128::from(tag)
+/// The ULID of the next copy: 48 bits of time, later than the last one whatever the clock said then, 48 of the audit trail's length,
+/// and the tag.
+fn next_number(last: u128, now: u64, audited: u64, tag: u32) -> u128 {
+    let time = now.max((last >> 80) as u64 + 1).min(FIELD_MAX);
+    (u128::from(time) << 80) | (u128::from(audited & FIELD_MAX) << 32) | u128::from(tag)
+}
+
+fn audited_of(number: u128) -> u64 {
+    (number >> 32) as u64 & FIELD_MAX
 }
 
 #[cfg(test)]
@@ -234,8 +274,8 @@ mod tests {
     fn a_new_copy_is_the_last_by_name_also_after_a_clock_that_was_ahead() {
         let mut last = 0;
         for (now, tag) in [(5, 7), (5, 7), (9000, 7), (6, 7), (6, 1)] {
-            let next = next_number(last, now, tag);
-            assert!(next > last && next as u32 == tag);
+            let next = next_number(last, now, 10_000 - now, tag);
+            assert!(next > last && next as u32 == tag && audited_of(next) == 10_000 - now);
             last = next;
         }
     }

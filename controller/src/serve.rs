@@ -199,6 +199,10 @@ async fn assemble(
     let collect = Collect::new(gc.clone());
     let scrub = Scrub::new(verify.clone());
     let copies = Copies::new(catalog.clone(), Arc::clone(&store));
+    // Before the duties begin. It is tried again with each copy, whose failure `status` tells.
+    if let Err(error) = copies.detect_rollback().await {
+        tracing::warn!(%error, "the catalog could not be compared with its copies");
+    }
     let upkeep = Upkeep {
         sites: Arc::clone(&sites),
         copies: Arc::clone(&copies),

@@ -8,7 +8,9 @@ mod acknowledge;
 mod check;
 mod heal;
 mod location;
+mod locks;
 mod object;
+mod ownership;
 mod placement;
 mod primary;
 mod protect;
@@ -29,7 +31,7 @@ use crate::{
     raft::Catalog,
     verify::Verify,
 };
-use holdfast_core::PackId;
+use holdfast_core::{ErrorKind, Name, PackId};
 use holdfast_policy::StoreDocument;
 use holdfast_store::{ObjectKind, Store};
 use parking_lot::Mutex;
@@ -98,6 +100,7 @@ impl Sites {
             loop {
                 let mut tasks = JoinSet::new();
                 for replica in self.replicas() {
+                    tasks.spawn(locks::keep_renewed(Arc::clone(&self), Arc::clone(&replica)));
                     tasks.spawn(reconcile::run(Arc::clone(&self), replica, verify.clone()));
                 }
                 self.reloaded.notified().await;
@@ -114,8 +117,8 @@ impl Sites {
     /// Follows a change of the stores' documents.
     pub(crate) fn reload(&self) -> Result<()> {
         let mut replicas = self.replicas.lock();
-        let mut next = Vec::new();
-        for record in self.catalog.view().replicas()? {
+        let (view, mut next) = (self.catalog.view(), Vec::new());
+        for record in view.replicas()? {
             let document: StoreDocument = serde_json::from_str(&record.document).map_err(|error| {
                 Error::corrupt(
                     format!("the document of store {}", record.name),
@@ -125,7 +128,7 @@ impl Sites {
             next.push(match replicas.iter().find(|replica| replica.id == record.id) {
                 Some(known) if known.document == document => Arc::clone(known),
                 Some(known) => Arc::new(known.with_document(document)),
-                None => Arc::new(Replica::new(record.id, document)),
+                None => Arc::new(Replica::load(&view, record.id, document)?),
             });
         }
         // Reads try the nearest first.
@@ -137,6 +140,14 @@ impl Sites {
 
     fn replicas(&self) -> Vec<Arc<Replica>> {
         self.replicas.lock().clone()
+    }
+
+    fn replica(&self, name: &Name) -> Result<Arc<Replica>> {
+        let found = self
+            .replicas()
+            .into_iter()
+            .find(|replica| replica.document.name == *name);
+        found.ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no store {name}")))
     }
 
     fn has_replicas(&self) -> bool {

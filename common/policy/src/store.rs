@@ -1,16 +1,20 @@
 //! A further store as people describe it: where it is, and when and how fast it is filled.
 
 use crate::{
+    length,
     policy::{PolicyError, setting},
     window::Window,
 };
 use holdfast_core::{Name, Size, UnixMillis};
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
-use std::ops::Not;
+use std::ops::{Not, RangeInclusive};
 
 /// Below this many bytes a second, one pack would take hours.
 const BANDWIDTH_MIN: u64 = 16 * 1024;
+/// Days of `lock_for`. A shorter lock would lapse in a brief outage; a longer one is taken for a typing error.
+const LOCK_DAYS: RangeInclusive<u64> = 1..=366;
+const DAY_MS: u64 = 24 * 3600 * 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Kind {
@@ -41,6 +45,8 @@ pub struct StoreDocument {
     #[serde(default, skip_serializing_if = "Not::not")]
     pub object_lock: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    lock_for: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     medium: Option<Name>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     capacity: Option<String>,
@@ -60,6 +66,18 @@ impl StoreDocument {
     pub fn check(&self) -> Result<(), PolicyError> {
         self.check_location()?;
         for (name, text, is_good, why) in [
+            (
+                "lock_for",
+                &self.lock_for,
+                self.object_lock,
+                "needs `object_lock: true`",
+            ),
+            (
+                "lock_for",
+                &self.lock_for,
+                self.lock_period().is_some(),
+                "is no length of time from 1d to 366d",
+            ),
             (
                 "capacity",
                 &self.capacity,
@@ -125,6 +143,12 @@ impl StoreDocument {
     #[must_use]
     pub fn is_scrubbed(&self) -> bool {
         self.scrub.unwrap_or(self.is_directory())
+    }
+
+    /// Milliseconds for which everything in it is locked.
+    #[must_use]
+    pub fn lock_period(&self) -> Option<u64> {
+        length::millis(self.lock_for.as_deref()?).filter(|period| LOCK_DAYS.contains(&(period / DAY_MS)))
     }
 
     /// Most bytes that it is given.

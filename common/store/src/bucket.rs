@@ -6,17 +6,23 @@ mod client;
 mod listing;
 mod lock;
 mod s3;
+mod versions;
+mod xml;
 
-pub use lock::Unlocked;
-
-use crate::{Area, Finished, Listed, MARKER, ObjectName, Space, Store, StoreError, Upload, dir::marker};
+use crate::{
+    Area, Finished, Listed, MARKER, ObjectName, Owner, Space, Store, StoreError, Upload, dir::marker,
+    owner::OWNER,
+};
 use async_trait::async_trait;
 use bytes::Bytes;
 use client::{Answer, Client, Request};
-use holdfast_core::StoreId;
+use holdfast_core::{ClusterId, StoreId};
 use parking_lot::Mutex;
 use reqwest::Method;
-use std::{path::Path, sync::Arc};
+use std::{
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+};
 
 /// Most pages that one listing reads.
 const PAGES_MAX: usize = 100_000;
@@ -70,6 +76,22 @@ impl BucketStore {
         Self::over(client).await
     }
 
+    /// From now on it waits some minutes for a service that is away, for callers that would have to begin anew.
+    #[must_use]
+    pub fn patient(self) -> Self {
+        self.client.is_patient.store(true, Ordering::Relaxed);
+        self
+    }
+
+    /// Writes the owner file, which is never locked.
+    ///
+    /// # Errors
+    /// [`StoreError::Remote`] when the service does not answer or refuses.
+    pub async fn set_owner(&self, cluster: ClusterId) -> Result<(), StoreError> {
+        let request = Request::put(OWNER, format!("{cluster}\n").into());
+        self.client.accept(self.client.send(request).await?).map(drop)
+    }
+
     async fn over(client: Client) -> Result<Self, StoreError> {
         Ok(Self {
             id: read_marker(&client).await?,
@@ -90,6 +112,13 @@ impl BucketStore {
         let answer = self.client.send(request).await?;
         match answer.status {
             404 => self.check_online().await.map(|()| None),
+            // A version under somebody else's encryption key.
+            _ if self.client.versions.is_some()
+                && answer.is_refusal()
+                && answer.code() != "InvalidObjectState" =>
+            {
+                self.check_online().await.map(|()| None)
+            }
             416 => Ok(Some(answer)),
             _ => self.client.accept(answer).map(Some),
         }
@@ -113,11 +142,13 @@ async fn put_new(client: &Client, name: &str, body: Bytes) -> Result<Finished, S
     if there.status != 404 {
         return client.accept(there).map(|_| Finished::AlreadyThere);
     }
-    let mut answer = client
-        .send(Request::put(name, body.clone()).header("if-none-match", "*"))
-        .await?;
+    let mut answer = lock::upload(
+        client,
+        Request::put(name, body.clone()).header("if-none-match", "*"),
+    )
+    .await?;
     if answer.status == 501 {
-        answer = client.send(Request::put(name, body)).await?;
+        answer = lock::upload(client, Request::put(name, body)).await?;
     }
     if answer.status == 412 || answer.code() == "BlobAlreadyExists" {
         return Ok(Finished::AlreadyThere);
@@ -129,6 +160,17 @@ async fn put_new(client: &Client, name: &str, body: Bytes) -> Result<Finished, S
 impl Store for BucketStore {
     fn id(&self) -> StoreId {
         self.id
+    }
+
+    async fn owner(&self) -> Result<Owner, StoreError> {
+        let request = Request {
+            max: Owner::FILE_MAX,
+            ..Request::object(Method::GET, OWNER)
+        };
+        Ok(self
+            .read(request)
+            .await?
+            .map_or(Owner::Nobody, |answer| Owner::parse(&answer.body)))
     }
 
     async fn begin_upload(&self) -> Result<Box<dyn Upload>, StoreError> {
@@ -200,17 +242,7 @@ impl Store for BucketStore {
         limit: usize,
     ) -> Result<Vec<Listed>, StoreError> {
         if let Some(versions) = &self.client.versions {
-            let from = after.map_or(area.dir(), ObjectName::as_str).to_owned();
-            let objects = versions.range(from..).filter_map(|(name, version)| {
-                Some(Listed {
-                    name: name.parse().ok()?,
-                    len: version.len,
-                })
-            });
-            return Ok(objects
-                .filter(|listed| listed.name.area() == area && Some(&listed.name) > after)
-                .take(limit)
-                .collect());
+            return Ok(versions.list(area, after, limit));
         }
         let cursor = self.cursor.lock().clone();
         let mut token = cursor
@@ -250,7 +282,9 @@ impl Store for BucketStore {
         for _ in 0..PAGES_MAX {
             let page = listing::page(&self.client, "", None, token.as_deref()).await?;
             let names = page.objects.into_iter().map(|(name, _)| name);
-            strays.extend(names.filter(|name| name != MARKER && name.parse::<ObjectName>().is_err()));
+            strays.extend(
+                names.filter(|name| name != MARKER && name != OWNER && name.parse::<ObjectName>().is_err()),
+            );
             token = page.next;
             if strays.len() >= limit || token.is_none() {
                 break;
@@ -303,7 +337,7 @@ impl Upload for BucketUpload {
     }
 
     async fn replace(self: Box<Self>, name: &ObjectName) -> Result<(), StoreError> {
-        let answer = self.client.send(Request::put(name.as_str(), self.body())).await?;
+        let answer = lock::upload(&self.client, Request::put(name.as_str(), self.body())).await?;
         self.client.accept(answer).map(drop)
     }
 

@@ -8,13 +8,18 @@ mod upload;
 pub use foreign::is_foreign;
 pub use marker::MARKER;
 
-use crate::{Area, Listed, ObjectName, Space, Store, StoreError, Upload};
+use crate::{Area, Listed, ObjectName, Owner, Space, Store, StoreError, Upload, owner::OWNER};
 use async_trait::async_trait;
 use bytes::Bytes;
-use holdfast_core::StoreId;
+use holdfast_core::{ClusterId, StoreId};
 use paths::Paths;
 use rustix::fs::StatVfsMountFlags;
-use std::{fs::File, io, path::Path, sync::Arc};
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::Path,
+    sync::Arc,
+};
 
 /// A store in a directory. Cheap to clone; all blocking work is done off the async threads.
 #[derive(Clone)]
@@ -85,6 +90,20 @@ impl DirStore {
         &self.paths.root
     }
 
+    /// Writes the owner file.
+    ///
+    /// # Errors
+    /// When the store takes no data.
+    pub async fn set_owner(&self, cluster: ClusterId) -> Result<(), StoreError> {
+        const DOING: &str = "writing the owner file";
+        self.blocking(DOING, move |paths| {
+            paths.check_writable()?;
+            marker::write_file(&paths.root, OWNER, &format!("{cluster}\n"))
+                .map_err(|e| StoreError::io(DOING, &paths.root, e))
+        })
+        .await
+    }
+
     async fn blocking<T: Send + 'static>(
         &self,
         doing: &'static str,
@@ -105,6 +124,20 @@ impl Store for DirStore {
 
     fn directory(&self) -> Option<&Path> {
         Some(&self.paths.root)
+    }
+
+    async fn owner(&self) -> Result<Owner, StoreError> {
+        const DOING: &str = "reading the owner file";
+        self.blocking(DOING, |paths| {
+            let (path, mut bytes) = (paths.root.join(OWNER), Vec::new());
+            match File::open(&path).and_then(|file| file.take(Owner::FILE_MAX as u64).read_to_end(&mut bytes))
+            {
+                Ok(_) => Ok(Owner::parse(&bytes)),
+                Err(e) if e.kind() == io::ErrorKind::NotFound => paths.check_online().map(|()| Owner::Nobody),
+                Err(e) => Err(StoreError::io(DOING, path, e)),
+            }
+        })
+        .await
     }
 
     async fn begin_upload(&self) -> Result<Box<dyn Upload>, StoreError> {

@@ -21,14 +21,16 @@ mod error;
 pub mod fault;
 mod mem;
 mod name;
+mod owner;
 mod read;
 mod store;
 
 #[cfg(feature = "buckets")]
-pub use bucket::{BucketStore, Unlocked};
+pub use bucket::BucketStore;
 pub use dir::{DirStore, MARKER, is_foreign};
 pub use error::StoreError;
 pub use mem::MemStore;
 pub use name::{Area, ObjectKind, ObjectName};
+pub use owner::Owner;
 pub use read::{Location, read_places};
 pub use store::{Finished, Listed, Space, Store, Upload};

@@ -1,6 +1,6 @@
 //! The trait that every store implements.
 
-use crate::{Area, ObjectName, StoreError};
+use crate::{Area, ObjectName, Owner, StoreError};
 use async_trait::async_trait;
 use bytes::Bytes;
 use holdfast_core::StoreId;
@@ -41,6 +41,11 @@ pub trait Store: Send + Sync {
     /// Its directory, for who may be able to read it there: nobody else knows whether that is the same host.
     fn directory(&self) -> Option<&std::path::Path> {
         None
+    }
+
+    /// Who may write and delete here, as of now. Only further stores have an owner.
+    async fn owner(&self) -> Result<Owner, StoreError> {
+        Ok(Owner::Nobody)
     }
 
     /// Writes an object whose bytes are known. Durable when it returns; an object that exists stays as it is.

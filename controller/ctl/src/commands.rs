@@ -199,6 +199,9 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Retention(RetentionCommand::Plan { source, output }) => {
             retention::plan(&connect(config_dir).await?, &source, output.output).await
         }
+        Command::Retention(RetentionCommand::Resume { output }) => {
+            retention::resume(&connect(config_dir).await?, output.output).await
+        }
         Command::Retention(RetentionCommand::Accept { source, output }) => {
             retention::accept(&connect(config_dir).await?, &source, output.output).await
         }

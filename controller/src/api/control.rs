@@ -418,6 +418,7 @@ control_service! {
     put_store: PutStoreRequest -> PutStoreResponse;
     delete_store: DeleteStoreRequest -> DeleteStoreResponse;
     prune_store: PruneStoreRequest -> PruneStoreResponse;
+    claim_store: ClaimStoreRequest -> ClaimStoreResponse;
     protect_snapshot: ProtectSnapshotRequest -> ProtectSnapshotResponse;
     put_address: PutAddressRequest -> PutAddressResponse;
     delete_agent: DeleteAgentRequest -> DeleteAgentResponse;
@@ -446,6 +447,7 @@ control_service! {
     list_schedule: ListScheduleRequest -> ListScheduleResponse;
     plan_retention: PlanRetentionRequest -> PlanRetentionResponse;
     accept_change: AcceptChangeRequest -> AcceptChangeResponse;
+    resume_retention: ResumeRetentionRequest -> ResumeRetentionResponse;
     test_channels: TestChannelsRequest -> TestChannelsResponse;
     list_tasks: ListTasksRequest -> ListTasksResponse;
     check_recovery: CheckRecoveryRequest -> CheckRecoveryResponse;

@@ -221,6 +221,8 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             until,
         } => snapshots::hold(cx, *snapshot, reason, *until),
         Command::AcceptChange { source } => policies::accept(cx, source),
+        Command::PauseRetention => policies::pause_retention(cx),
+        Command::ResumeRetention => policies::resume_retention(cx),
         Command::NoteScrub { scrub } => policies::note_scrub(cx, scrub),
         Command::TestPlanned {
             job,
@@ -378,7 +380,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
 /// of strangers with tokens that are not valid: they could fill the trail.
 fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
     match (&proposal.actor, &proposal.command) {
-        (Actor::Admin(_), _) | (_, Command::Init { .. }) => true,
+        (Actor::Admin(_), _) | (_, Command::Init { .. } | Command::PauseRetention) => true,
         (_, Command::Replica(ReplicaChange::Degrade { .. } | ReplicaChange::CaughtUp { .. })) => true,
         (_, Command::UseToken { .. } | Command::DeleteByPolicy { .. } | Command::PruneJournal { .. }) => {
             !matches!(reply, Reply::Refused(_))

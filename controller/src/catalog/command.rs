@@ -419,6 +419,10 @@ pub enum Command {
     },
     /// Changes what is known of stores that hold copies.
     Replica(ReplicaChange),
+    /// The catalog was rolled back, and may lack holds: nothing is deleted automatically.
+    PauseRetention,
+    /// An operator has checked holds and policies.
+    ResumeRetention,
 }
 
 /// What became of one registration.

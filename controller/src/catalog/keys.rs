@@ -26,6 +26,7 @@ pub const COUNTED: Table = 0x14;
 pub const ROOM: Table = 0x15;
 pub const TOLD: Table = 0x16;
 pub const SCRUB: Table = 0x17;
+pub const RETENTION_PAUSE: Table = 0x18;
 pub const VAULT: Table = 0x20;
 pub const VAULT_KEY: Table = 0x21;
 pub const VAULT_NAME: Table = 0x22;
@@ -59,6 +60,7 @@ pub const REPLICA: Table = 0x91;
 pub const DEGRADED: Table = 0x92;
 pub const ROOT_FORGOTTEN: Table = 0x93;
 pub const LAST_FORGOTTEN: Table = 0x94;
+pub const REPLICA_DAMAGE: Table = 0x95;
 pub const AUDIT: Table = 0xa0;
 pub const AUDIT_HEAD: Table = 0xa1;
 pub const REQUEST: Table = 0xb0;
@@ -290,6 +292,11 @@ pub fn store(id: StoreId) -> Vec<u8> {
 #[must_use]
 pub fn replica(name: &Name) -> Vec<u8> {
     key(REPLICA, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn replica_damage(store: StoreId, object: &str) -> Vec<u8> {
+    key(REPLICA_DAMAGE, &[store.as_bytes(), object.as_bytes()])
 }
 
 #[must_use]

@@ -481,6 +481,11 @@ pub trait Queries: Read + Sized {
         self.all(&[keys::STORE])
     }
 
+    /// Since when nothing is deleted automatically.
+    fn retention_paused_at(&self) -> Result<Option<UnixMillis>> {
+        self.record(&[keys::RETENTION_PAUSE])
+    }
+
     /// The stores that hold copies.
     fn replicas(&self) -> Result<Vec<ReplicaRecord>> {
         self.all(&[keys::REPLICA])

@@ -3,7 +3,7 @@
 use crate::{
     catalog::{
         CatalogView, Page, Queries as _,
-        model::{Agent, Meta, PolicyRecord, Snapshot, Source, Vault},
+        model::{Agent, Meta, PolicyRecord, ReplicaRecord, Snapshot, Source, Vault},
     },
     check::lift,
     error::{Error, Result},
@@ -45,6 +45,8 @@ pub struct CatalogCopy {
     pub policies: Vec<PolicyRecord>,
     /// The policy of each source that has one.
     pub plans: Vec<(SourceRef, Name)>,
+    /// The further stores.
+    pub replicas: Vec<ReplicaRecord>,
     /// Pages that hold the archived WAL of each source.
     pages: Vec<(SourceRef, Vec<SnapshotId>)>,
     contents: Vec<VaultContent>,
@@ -69,6 +71,7 @@ impl CatalogCopy {
             vaults: view.vaults()?,
             written_at: now,
             policies: view.policies()?,
+            replicas: view.replicas()?,
             ..Self::default()
         };
         for Source { source, journal, .. } in &copy.sources {
@@ -163,6 +166,9 @@ impl Fingerprint {
         for vault in view.vaults()? {
             vault.key_objects.hash(&mut urgent);
             view.vault_use(vault.id)?.bytes.hash(&mut routine);
+        }
+        for replica in view.replicas()? {
+            replica.document.hash(&mut urgent);
         }
         for policy in view.policies()? {
             policy.changed_at.hash(&mut urgent);

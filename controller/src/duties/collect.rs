@@ -1,7 +1,7 @@
 //! Frees the room of what was deleted, beside backups.
 
 use crate::{
-    catalog::Actor,
+    catalog::{Actor, Queries as _},
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     gc::{Gc, GcOptions},
@@ -49,7 +49,7 @@ impl Duty for Collect {
 
     async fn step(&mut self, leading: &Leading) -> Result<Next> {
         let now = leading.now();
-        if now < self.next_at {
+        if now < self.next_at || leading.view().retention_paused_at()?.is_some() {
             return Ok(Next::idle(LOOK));
         }
         let anyway_at = *self.anyway_at.get_or_insert(now + BETWEEN_MS);

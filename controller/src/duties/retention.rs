@@ -38,6 +38,9 @@ impl Duty for Retention {
 
     async fn step(&mut self, leading: &Leading) -> Result<Next> {
         let (view, now) = (leading.view(), leading.now());
+        if view.retention_paused_at()?.is_some() {
+            return Ok(Next::idle(LOOK));
+        }
         let policies = Policies::read(&view)?;
         let mut deleted = Vec::new();
         let mut after = None;

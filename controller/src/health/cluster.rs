@@ -60,6 +60,12 @@ impl Health {
             );
             concerns.push(Concern::new("unknown", "", text));
         }
+        if let Some(since) = view.retention_paused_at()? {
+            let text = "retention is paused: the controller's state was rolled back, so later holds and changes of policies are lost";
+            let concern = Concern::new("rollback", "", text)
+                .helps("set them again, then: holdfastctl retention resume");
+            concerns.push(Concern { since, ..concern });
+        }
         if let Some(concern) = admins_end(view, now)? {
             concerns.push(concern);
         }

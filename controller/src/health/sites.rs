@@ -102,6 +102,9 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
     if !status.error.is_empty() && !is_carried_away {
         concerns.push(concern("copy", &status.error).broken());
     }
+    if let Some(error) = &store.lock_error {
+        concerns.push(concern("locks", &format!("its locks are not renewed: {error}")).broken());
+    }
     if store.lags.is_empty() {
         let remedy = format!("add `sites: [{}]` to the policy of a source", status.site);
         concerns.push(quiet(concern("unused", "nothing is copied to it").helps(remedy)));

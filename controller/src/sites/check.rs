@@ -52,13 +52,14 @@ impl Sites {
         let mut findings = Vec::new();
         for replica in self.replicas() {
             let store = format!("store {}", replica.document.name);
-            match self.verify_copy(&replica, read_data).await {
+            let verified = self.verify_copy(&replica, read_data).await;
+            match self.record_damage(&replica).await.and(verified) {
                 Ok((checked, 0)) => notes.push(format!("{store}: {checked} objects checked")),
                 Ok((_, lost)) => findings.push(finding(
                     store,
                     format!("{lost} objects are damaged or missing, and whole in no other store"),
                 )),
-                Err(_) if replica.document.removable && replica.state.lock().away.is_some() => {
+                Err(_) if replica.document.removable && replica.state.lock().is_unreachable() => {
                     notes.push(format!("{store}: away, not checked"));
                 }
                 Err(error) => findings.push(finding(

@@ -64,7 +64,7 @@ impl Sites {
 
     async fn read_copy(&self, object: Object, mut damaged: Bytes) -> Result<Option<(Bytes, Arc<Replica>)>> {
         for replica in self.replicas() {
-            if replica.state.lock().away.is_some() {
+            if replica.state.lock().is_unreachable() {
                 continue;
             }
             let Ok(store) = replica.open().await else { continue };

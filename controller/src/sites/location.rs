@@ -8,33 +8,69 @@ use crate::{
     copies::key_objects_in,
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, StoreId};
+use holdfast_core::{ClusterId, ErrorKind, StoreId};
 use holdfast_policy::StoreDocument;
-use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError};
+use holdfast_store::{BucketStore, DirStore, MARKER, Owner, Store, StoreError};
 use std::{
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-/// Opens the store of that id. Another one at its location is not touched.
-pub(super) async fn open(document: &StoreDocument, id: StoreId) -> Result<Arc<dyn Store>> {
-    let path = PathBuf::from(&document.location);
-    if let Some(file) = &document.credentials {
-        let store = BucketStore::open(&document.location, Path::new(file)).await?;
-        expect(&store, id, &path)?;
-        return Ok(Arc::new(store));
+/// Opens the store of that id, and claims it if it has no owner. Another store at its location is not touched, and the directory of
+/// another cluster is not locked.
+pub(super) async fn open(
+    document: &StoreDocument,
+    id: StoreId,
+    cluster: ClusterId,
+) -> Result<Arc<dyn Store>> {
+    let store = find(document, id).await?;
+    let owner = store.owner().await?;
+    // A store that is full can still be read and pruned.
+    if owner == Owner::Nobody
+        && let Err(error) = claim(document, id, cluster).await
+    {
+        tracing::debug!(store = %document.name, %error, "the owner file could not be written");
     }
-    blocking(move || {
-        expect(&DirStore::open_read_only(&path)?, id, &path)?;
-        Ok(Arc::new(DirStore::open(&path)?) as Arc<dyn Store>)
-    })
-    .await
+    if document.is_directory() && owner.admits(cluster) {
+        return Ok(Arc::new(lock_directory(document, id).await?));
+    }
+    Ok(store)
 }
 
-fn expect(store: &dyn Store, id: StoreId, path: &Path) -> Result<()> {
+/// Writes the owner file of the store of that id.
+pub(super) async fn claim(document: &StoreDocument, id: StoreId, cluster: ClusterId) -> Result<()> {
+    match &document.credentials {
+        Some(file) => Ok(bucket(document, file, id).await?.set_owner(cluster).await?),
+        None => Ok(lock_directory(document, id).await?.set_owner(cluster).await?),
+    }
+}
+
+/// The store of that id; a directory only for reading.
+async fn find(document: &StoreDocument, id: StoreId) -> Result<Arc<dyn Store>> {
+    if let Some(file) = &document.credentials {
+        return Ok(Arc::new(bucket(document, file, id).await?));
+    }
+    let path = PathBuf::from(&document.location);
+    Ok(Arc::new(
+        blocking(move || expect(DirStore::open_read_only(&path)?, id, &path)).await?,
+    ))
+}
+
+async fn bucket(document: &StoreDocument, credentials: &str, id: StoreId) -> Result<BucketStore> {
+    let store =
+        BucketStore::open_locking(&document.location, Path::new(credentials), document.lock_period()).await?;
+    expect(store, id, Path::new(&document.location))
+}
+
+async fn lock_directory(document: &StoreDocument, id: StoreId) -> Result<DirStore> {
+    let path = PathBuf::from(&document.location);
+    blocking(move || expect(DirStore::open(&path)?, id, &path)).await
+}
+
+fn expect<S: Store>(store: S, id: StoreId, path: &Path) -> Result<S> {
     if store.id() == id {
-        return Ok(());
+        return Ok(store);
     }
     let reason = format!("another store is there ({})", store.id());
     Err(StoreError::Offline {
@@ -67,11 +103,19 @@ impl Sites {
             if (&known.document.location, &known.document.credentials)
                 != (&document.location, &document.credentials)
             {
-                open(document, known.id).await.map_err(|error| {
+                find(document, known.id).await.map_err(|error| {
                     invalid(format!(
                         "{error}. To begin anew there, first: holdfastctl delete store {name}"
                     ))
                 })?;
+            }
+            if let (Some(file), true) = (
+                &document.credentials,
+                document.object_lock && !known.document.object_lock,
+            ) {
+                let checked =
+                    async { Ok::<_, Error>(bucket(document, file, known.id).await?.check_locks().await?) };
+                checked.await.map_err(|error| invalid(error.to_string()))?;
             }
             return Ok(known.id);
         }

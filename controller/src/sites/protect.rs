@@ -2,8 +2,9 @@
 //! they restore the snapshot whatever garbage collection rewrites later, and no lock has to be renewed.
 
 use super::{
-    DAY_MS, Placement, Sites, TRANSFERS, blocking,
-    object::{self, Content, Object},
+    DAY_MS, Placement, Sites, blocking,
+    locks::Locker,
+    object::{self, Object},
     replica::Replica,
     transfer::Transfer,
 };
@@ -13,14 +14,11 @@ use crate::{
         Actor, Command, Queries as _,
         model::{ReplicaChange, Snapshot, SnapshotState},
     },
-    copies::key_objects_in,
     error::{Error, Result},
 };
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId, limits};
+use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId};
 use holdfast_proto::v1;
-use holdfast_store::{Area, BucketStore, ObjectName, Unlocked};
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 /// A longer lock is taken for a mistyped year: it could never be lifted.
 const YEARS_MAX: u64 = 30;
@@ -115,38 +113,9 @@ impl Sites {
             .copied()
             .collect();
         transfer.vault(vault, roots, u64::MAX).await?;
-        let catalog_copies = transfer
-            .store
-            .list(Area::Catalog, None, limits::LIST_PAGE)
-            .await?;
-        let document = &replica.document;
-        let credentials = Path::new(document.credentials.as_deref().unwrap_or_default());
-        let bucket = &BucketStore::open_versions(&document.location, credentials, Unlocked::Newest).await?;
-        let damaged = |what: &str| {
-            let why = "the snapshot is not protected; run `holdfastctl verify --read-data`, and try again";
-            Error::corrupt(format!("{what} in store {}", document.name), why)
-        };
-
-        bucket.lock(None, until).await?;
-        let stored = key_objects_in(bucket).await?.remove(&vault).unwrap_or_default();
-        for key in self.catalog.view().key_objects(vault)? {
-            let (number, _) = stored
-                .iter()
-                .find(|(_, bytes)| **bytes == key)
-                .ok_or_else(|| damaged("a key object"))?;
-            bucket
-                .lock(Some(&ObjectName::key(&vault, *number)), until)
-                .await?;
-        }
-        for copy in catalog_copies {
-            bucket.lock(Some(&copy.name), until).await?;
-        }
-        let locks = stream::iter(objects).map(|object| async move {
-            match object.read(bucket).await? {
-                Content::Whole(_) => Ok(bucket.lock(Some(&object.name()), until).await?),
-                Content::Damaged(_) => Err(damaged(object.name().as_str())),
-            }
-        });
-        locks.buffer_unordered(TRANSFERS).try_collect().await
+        Locker::open(self, replica, &*transfer.store)
+            .await?
+            .lock(objects, until)
+            .await
     }
 }

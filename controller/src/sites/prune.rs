@@ -25,6 +25,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 /// Snapshots and pages that are named to the operator.
 const LISTED_MAX: usize = 200;
+const BEHIND: &str = "it lacks snapshots or packs that replace deleted ones; let it catch up first. If it is too full for that, add \
+    --make-room: it may then restore nothing until it has caught up";
+const UNSOUND: &str = "the primary store lacks data; see `holdfastctl verify`";
 
 /// What a store holds of its vaults, and the catalog does not.
 #[derive(Default)]
@@ -72,6 +75,7 @@ impl Surplus {
         let mut kinds: Vec<ObjectKind> = self.roots.iter().map(|(kind, _)| *kind).collect();
         kinds.extend(self.packs.iter().map(|(kind, _)| *kind));
         for kind in kinds {
+            replica.check_owner(store).await?;
             store.delete(&kind.into()).await?;
             replica.state.lock().remove(kind);
         }
@@ -101,18 +105,15 @@ impl Sites {
         Ok(true)
     }
 
-    /// Tells what waits to be deleted in a store, and deletes it when somebody confirms.
+    /// Tells what waits to be deleted in a store, and deletes it when somebody confirms. With `makes_room` that does not wait for
+    /// the store to catch up, which a full one never would.
     pub(crate) async fn prune(
         &self,
         name: &Name,
         confirmed_by: Option<Actor>,
+        makes_room: bool,
     ) -> Result<v1::PruneStoreResponse> {
-        let replica = self
-            .replicas()
-            .into_iter()
-            .find(|replica| replica.document.name == *name);
-        let replica = replica
-            .ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no store {name}")))?;
+        let replica = self.replica(name)?;
         let store = self.attach(&replica).await?;
         let vaults = Placement::read(&self.catalog.read().await?)?.vaults(&replica.document.site);
         let surplus = self.surplus(&replica, &*store, &vaults).await?;
@@ -131,7 +132,12 @@ impl Sites {
             answer.listed.push(describe(&*store, *kind).await + note);
         }
         if let Some(actor) = confirmed_by {
-            if let Some(why) = self.obstacle(&replica, &*store, &vaults, &surplus).await? {
+            let obstacle = if makes_room {
+                (!self.is_primary_sound().await?).then_some(UNSOUND)
+            } else {
+                self.obstacle(&replica, &*store, &vaults, &surplus).await?
+            };
+            if let Some(why) = obstacle {
                 return Err(Error::refused(
                     ErrorKind::Conflict,
                     format!("nothing is deleted in store {name}: {why}"),
@@ -165,6 +171,23 @@ impl Sites {
         Ok(surplus)
     }
 
+    /// Whether the primary store lists all that the catalog knows, and has no known damage.
+    async fn is_primary_sound(&self) -> Result<bool> {
+        let view = self.catalog.view();
+        if !view.damaged_packs(None)?.is_empty() {
+            return Ok(false);
+        }
+        let mark = Watermark {
+            time: view.catalog_time()?,
+            index: view.applied_index(),
+        };
+        let Ok(primary) = object::list(&*self.primary).await else {
+            return Ok(false);
+        };
+        let is_lacking = move |object: &Object| object.is_below(&mark) && !object.is_in(&primary);
+        Ok(blocking(move || object::all(&view, is_lacking)).await?.is_empty())
+    }
+
     /// Why nothing may be deleted now.
     async fn obstacle(
         &self,
@@ -187,26 +210,11 @@ impl Sites {
         let is_needed = move |object: &Object| {
             object.index.is_some_and(|index| index <= last) || forgotten.is_some_and(|at| object.at <= at)
         };
-        let behind = "it lacks snapshots or packs that replace deleted ones; let it catch up first";
         if self.missing(replica, vaults).await?.iter().any(is_needed) {
-            return Ok(Some(behind));
+            return Ok(Some(BEHIND));
         }
-        let unsound = "the primary store lacks data; see `holdfastctl verify`";
-        if !view.damaged_packs(None)?.is_empty() {
-            return Ok(Some(unsound));
-        }
-        let mark = Watermark {
-            time: now,
-            index: view.applied_index(),
-        };
-        let Ok(primary) = object::list(&*self.primary).await else {
-            return Ok(Some(unsound));
-        };
-        let lacking =
-            blocking(move || object::all(&view, |object| object.is_below(&mark) && !object.is_in(&primary)))
-                .await?;
-        if !lacking.is_empty() {
-            return Ok(Some(unsound));
+        if !self.is_primary_sound().await? {
+            return Ok(Some(UNSOUND));
         }
         // The inventory may be a day old. This comes last, since listing a bucket costs money.
         let listed = object::list(store).await?;
@@ -218,7 +226,7 @@ impl Sites {
             return Ok(None);
         }
         replica.state.lock().listed_at = None;
-        Ok(Some(behind))
+        Ok(Some(BEHIND))
     }
 }
 

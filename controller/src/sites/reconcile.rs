@@ -66,6 +66,7 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
     loop {
         applied.borrow_and_update();
         let outcome = reconciler.round().await;
+        let outcome = outcome.and(sites.record_damage(&replica).await);
         let suspects = std::mem::take(&mut *sites.suspects.lock());
         suspects.into_iter().for_each(|pack| verify.index.suspect(pack));
         let is_away = replica.state.lock().away.is_some();

@@ -5,12 +5,15 @@ use super::{
     object::{self, Content, Inventory, Locks, Object},
 };
 use crate::{
-    catalog::{CatalogView, Queries as _, model::ReplicaRecord},
+    catalog::{
+        CatalogView, Queries as _, keys,
+        model::{ReplicaChange, ReplicaRecord},
+    },
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef, StoreId, UnixMillis, VaultId};
+use holdfast_core::{ClusterId, ErrorKind, HasKind as _, SourceRef, StoreId, UnixMillis, VaultId};
 use holdfast_policy::StoreDocument;
-use holdfast_store::{ObjectKind, Store};
+use holdfast_store::{ObjectKind, ObjectName, Store};
 use parking_lot::Mutex;
 use std::{
     collections::{HashMap, HashSet},
@@ -24,9 +27,13 @@ use tokio::sync::Semaphore;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The last user of a directory may hold its lock for a moment longer.
 const LOCK_BACKOFF: Duration = Duration::from_millis(500);
+/// Damaged objects in one entry of the catalog.
+const DAMAGE_BATCH: usize = 512;
 
 pub(super) struct Replica {
     pub id: StoreId,
+    /// The cluster of this controller.
+    pub cluster: ClusterId,
     pub document: StoreDocument,
     pub state: Mutex<State>,
     pub locks: Locks,
@@ -65,6 +72,10 @@ pub(super) struct State {
     pub early: HashSet<ObjectKind>,
     /// Why it cannot be reached.
     pub away: Option<String>,
+    /// It counts as away because another cluster owns it; it can be read.
+    pub is_foreign: bool,
+    /// Why the last renewal of locks failed.
+    pub lock_error: Option<String>,
     /// Why the reconciler's last round failed.
     pub error: Option<String>,
     pub deletions_waiting: u64,
@@ -73,6 +84,10 @@ pub(super) struct State {
 }
 
 impl State {
+    pub fn is_unreachable(&self) -> bool {
+        self.away.is_some() && !self.is_foreign
+    }
+
     pub fn add(&mut self, kind: ObjectKind, vault: VaultId, len: u64, now: UnixMillis) {
         let before = self.inventory.as_mut().and_then(|all| all.insert(kind, len));
         self.bytes = (self.bytes + len).saturating_sub(before.unwrap_or(0));
@@ -104,11 +119,23 @@ impl State {
 }
 
 impl Replica {
-    pub fn new(id: StoreId, document: StoreDocument) -> Self {
+    /// A store with the damage that the catalog has recorded of it.
+    pub fn load(view: &CatalogView, id: StoreId, document: StoreDocument) -> Result<Self> {
+        let meta = view
+            .meta()?
+            .ok_or_else(|| Error::Unavailable("the cluster is not founded".into()))?;
+        Ok(Self::new(id, meta.cluster, document, recorded_damage(view, id)?))
+    }
+
+    fn new(id: StoreId, cluster: ClusterId, document: StoreDocument, damaged: HashSet<ObjectKind>) -> Self {
         Self {
             id,
+            cluster,
             document,
-            state: Mutex::default(),
+            state: Mutex::new(State {
+                damaged,
+                ..State::default()
+            }),
             locks: Locks::default(),
             transfers: Semaphore::new(TRANSFERS),
             maintenance: tokio::sync::Mutex::default(),
@@ -118,14 +145,7 @@ impl Replica {
 
     /// The same store with other settings. Its damage stays known: no listing would show it again.
     pub fn with_document(&self, document: StoreDocument) -> Self {
-        let state = State {
-            damaged: self.state.lock().damaged.clone(),
-            ..State::default()
-        };
-        Self {
-            state: Mutex::new(state),
-            ..Self::new(self.id, document)
-        }
+        Self::new(self.id, self.cluster, document, self.state.lock().damaged.clone())
     }
 
     pub fn has(&self, object: &Object) -> bool {
@@ -158,19 +178,24 @@ impl Replica {
         }
     }
 
+    /// The next user opens it anew.
+    pub async fn close(&self) {
+        *self.store.lock().await = None;
+    }
+
     pub async fn open(&self) -> Result<Arc<dyn Store>> {
         let opened = async {
             let mut slot = Arc::clone(&self.store).lock_owned().await;
             if let Some(store) = slot.as_ref().and_then(Weak::upgrade) {
                 return Ok(store);
             }
-            let (document, id) = (self.document.clone(), self.id);
+            let (document, id, cluster) = (self.document.clone(), self.id, self.cluster);
             // The task keeps the lock: a file server that hangs costs one thread, not one for each attempt.
             let task = tokio::spawn(async move {
-                let store = match location::open(&document, id).await {
+                let store = match location::open(&document, id, cluster).await {
                     Err(error) if error.kind() == ErrorKind::Conflict => {
                         tokio::time::sleep(LOCK_BACKOFF).await;
-                        location::open(&document, id).await?
+                        location::open(&document, id, cluster).await?
                     }
                     store => store?,
                 };
@@ -187,11 +212,48 @@ impl Replica {
                     format!("{} does not answer", self.document.location),
                 ))
             })
-            .inspect_err(|error| self.note_away(error))
+            .inspect_err(|error| {
+                self.state.lock().is_foreign = false;
+                self.note_away(error);
+            })
     }
 }
 
+fn recorded_damage(view: &CatalogView, id: StoreId) -> Result<HashSet<ObjectKind>> {
+    let names: Vec<String> = view.all(&keys::replica_damage(id, ""))?;
+    Ok(names
+        .iter()
+        .filter_map(|name| name.parse::<ObjectName>().ok()?.kind())
+        .collect())
+}
+
 impl Sites {
+    /// Records which objects of a store are damaged, since no listing after a restart would show that.
+    pub(super) async fn record_damage(&self, replica: &Replica) -> Result<()> {
+        let view = self.catalog.view();
+        let recorded = recorded_damage(&view, replica.id)?;
+        let known = {
+            let damaged = &mut replica.state.lock().damaged;
+            damaged.retain(|kind| !matches!(Object::find(&view, *kind), Ok(None)));
+            damaged.clone()
+        };
+        for (kinds, is_damaged) in [(&known - &recorded, true), (&recorded - &known, false)] {
+            let names: Vec<_> = kinds
+                .into_iter()
+                .map(|kind| ObjectName::from(kind).to_string())
+                .collect();
+            for objects in names.chunks(DAMAGE_BATCH) {
+                self.note(ReplicaChange::Damage {
+                    id: replica.id,
+                    objects: objects.to_vec(),
+                    is_damaged,
+                })
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Opens a store, and lists it if it was away, lacks its newest object, or was last listed a day ago.
     pub(super) async fn attach(&self, replica: &Replica) -> Result<Arc<dyn Store>> {
         let store = replica.open().await?;
@@ -203,6 +265,7 @@ impl Sites {
 
     async fn refresh(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
         let _alone = replica.maintenance.lock().await;
+        replica.check_owner(store).await?;
         let now = self.catalog.now();
         let (listed_at, sentinel) = {
             let state = replica.state.lock();

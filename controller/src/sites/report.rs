@@ -24,6 +24,8 @@ pub(crate) struct ReplicaReport {
     /// Snapshots and pages that it lacks.
     pub missing_roots: HashSet<ObjectKind>,
     pub is_away: bool,
+    /// Why its locks are not renewed.
+    pub lock_error: Option<String>,
     /// Its file system is that of the primary store.
     pub shares_disk: bool,
 }
@@ -79,6 +81,7 @@ impl Sites {
             }
             let state = replica.state.lock();
             let (word, error) = match (&state.away, &state.error) {
+                (Some(why), _) if state.is_foreign => ("foreign", why.as_str()),
                 (Some(why), _) => ("away", why.as_str()),
                 (None, Some(why)) => ("failing", why.as_str()),
                 _ if state.listed_at.is_none() => ("checking", ""),
@@ -97,6 +100,11 @@ impl Sites {
                 missing_bytes: missing.iter().map(|object| object.len).sum(),
                 lag_ms: lags.values().copied().max().unwrap_or(0),
                 deletions_waiting: state.deletions_waiting,
+                locked_until: if record.locked_until > now {
+                    record.locked_until
+                } else {
+                    0
+                },
             };
             let missing_roots = missing
                 .iter()
@@ -108,7 +116,8 @@ impl Sites {
                 status,
                 lags,
                 missing_roots,
-                is_away: state.away.is_some(),
+                is_away: state.is_unreachable(),
+                lock_error: state.lock_error.clone().filter(|_| !state.is_foreign),
                 shares_disk: state.shares_disk,
             });
         }

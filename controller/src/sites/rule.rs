@@ -31,7 +31,7 @@ const PARTS: [(&str, &str); 5] = [
     ),
     (
         "1 offline",
-        "copy SOURCE to a store with `removable: true`, and unplug it",
+        "copy SOURCE to a bucket with `lock_for`, or to a store with `removable: true` and unplug it",
     ),
     (
         "1 offsite",
@@ -71,7 +71,9 @@ pub(crate) fn judge(
             // The data on its host is the first.
             copies.len() + usize::from(is_primary_sound) >= 2,
             copies.iter().any(|store| store.document.is_other_medium()),
-            copies.iter().any(|store| store.is_away),
+            copies
+                .iter()
+                .any(|store| store.is_away || store.status.locked_until > now),
             // A disk that is plugged in is here, wherever it is kept otherwise.
             copies
                 .iter()
@@ -97,7 +99,10 @@ fn is_copy(
     let Some(demand) = placement.sites.get(&store.document.site) else {
         return Ok(false);
     };
-    if store.shares_disk || store.status.state == "checking" || (store.is_away && !store.document.removable) {
+    if store.shares_disk
+        || matches!(store.status.state.as_str(), "checking" | "foreign")
+        || (store.is_away && !store.document.removable)
+    {
         return Ok(false);
     }
     for limit in [1, limits::LIST_PAGE] {

@@ -184,7 +184,7 @@ impl<'a> Transfer<'a> {
         {
             return Err(Error::refused(
                 ErrorKind::NoSpace,
-                "its `capacity` is used up: raise it",
+                "its `capacity` is used up: raise it, or see `holdfastctl store prune`",
             ));
         }
         object::write(&*self.store, kind, bytes)
@@ -193,7 +193,7 @@ impl<'a> Transfer<'a> {
                 // Deleting snapshots, which helps the primary store, frees nothing in a store that is behind.
                 ErrorKind::NoSpace => Error::refused(
                     ErrorKind::NoSpace,
-                    "it is full: give it room, or replace it by a larger one",
+                    "it is full: give it room, or see `holdfastctl store prune`",
                 ),
                 _ => error,
             })?;

@@ -97,6 +97,8 @@ async fn operators_calls(connection: Connection, codes: &[Code]) -> Vec<String> 
         put_store: PutStoreRequest,
         delete_store: DeleteStoreRequest,
         prune_store: PruneStoreRequest,
+        claim_store: ClaimStoreRequest,
+        resume_retention: ResumeRetentionRequest,
         protect_snapshot: ProtectSnapshotRequest,
         check_recovery: CheckRecoveryRequest,
         verify_stores: VerifyStoresRequest,

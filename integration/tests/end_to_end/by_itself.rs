@@ -432,3 +432,47 @@ fn files_are_restored_as_a_test_and_the_verdict_is_kept() {
     assert!(warnings(&nights).contains("test restore"));
     assert_eq!(fs::read_dir(&scratch).unwrap().count(), 0);
 }
+
+#[test]
+fn retention_pauses_after_a_rollback_that_lost_a_hold() {
+    let mut nights = Nights::begin(&format!("{NIGHTLY}keep: {{daily: 1, at_least: 1}}\n"));
+    nights.night("1");
+    let held = nights.snapshots()[0]["id"].as_str().unwrap().to_owned();
+    let (state, saved) = (nights.cluster.data_dir(), nights.cluster.dir().join("saved"));
+    let is_paused = |nights: &Nights| nights.cluster.ctl(["status"]).text().contains("retention resume");
+    nights.cluster.stop_controller();
+    assert!(
+        std::process::Command::new("cp")
+            .arg("-a")
+            .args([&state, &saved])
+            .status()
+            .unwrap()
+            .success()
+    );
+    nights.cluster.start_controller(None);
+    nights.cluster.wait_ready();
+    assert!(!is_paused(&nights));
+    let hold = ["snapshot", "hold", &held, "--reason", "audit"];
+    let _ = nights.cluster.ctl(hold).ok();
+    // It waits for the catalog's copy.
+    let _ = nights.cluster.ctl(["doctor"]);
+
+    nights.cluster.stop_controller();
+    fs::remove_dir_all(&state).unwrap();
+    rustix::fs::rename(&saved, &state).unwrap();
+    nights.cluster.start_controller(None);
+    nights.cluster.wait_ready();
+    for night in ["2", "3", "4"] {
+        nights.night(night);
+    }
+    assert!(is_paused(&nights));
+    assert_eq!(nights.snapshots().len(), 4);
+
+    let _ = nights.cluster.ctl(hold).ok();
+    assert_eq!(nights.json(&["retention", "resume"])["was_paused"], true);
+    nights.restart_controller();
+    wait::until("old snapshots to go", || {
+        (nights.snapshots().len() == 2).then_some(())
+    });
+    assert_eq!(nights.restored(&format!("{SOURCE}@{held}")), "1");
+}

@@ -3,13 +3,15 @@
 
 use super::{
     access::{Access, Service},
-    listing,
-    lock::Version,
     s3,
+    versions::Versions,
+    xml::Document,
 };
 use crate::StoreError;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use holdfast_core::limits;
+use holdfast_core::{UnixMillis, limits};
+use md5::{Digest as _, Md5};
 use reqwest::{Certificate, Method, Url, redirect};
 use std::{
     collections::BTreeMap,
@@ -18,7 +20,7 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicI64, Ordering},
+        atomic::{AtomicBool, AtomicI64, Ordering},
     },
     time::Duration,
 };
@@ -26,13 +28,15 @@ use tokio::time::timeout;
 
 /// Backoff before each further attempt, in milliseconds.
 const BACKOFF_MS: [u64; 5] = [50, 200, 500, 1500, 4000];
+/// Backoff after that for a patient client: five minutes.
+const PATIENT_MS: [u64; 30] = [10_000; 30];
 /// Longest silence of the service.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// An upload that is slower, in bytes a second, counts as stuck.
 const UPLOAD_RATE_MIN: u64 = 16 * 1024;
 /// Longest answer that is neither object nor listing, in bytes.
 const ANSWER_MAX: usize = 64 * 1024;
-/// A refusal is put down to the clocks where they differ by more seconds than this.
+/// The service's clock is followed once it differs by more seconds than this.
 const SKEW_MAX: u64 = 300;
 /// Longest code of an error, in characters.
 const CODE_MAX: usize = 64;
@@ -41,7 +45,13 @@ pub(super) struct Client {
     pub location: String,
     pub access: Arc<Access>,
     /// The versions that requests mean, where not the current ones.
-    pub versions: Option<BTreeMap<String, Version>>,
+    pub versions: Option<Versions>,
+    /// Milliseconds for which each upload is locked.
+    pub lock_period: Option<u64>,
+    /// A lock was set and read back with these keys.
+    pub can_lock: AtomicBool,
+    /// Whether outages are waited for.
+    pub is_patient: AtomicBool,
     http: reqwest::Client,
     /// Seconds by which the service's clock is ahead: it refuses requests whose date is far from its own.
     skew: AtomicI64,
@@ -58,6 +68,10 @@ pub(super) struct Request {
     pub body: Bytes,
     /// Reading ends once an answer is longer.
     pub max: usize,
+    /// S3 takes locks only with `Content-MD5` or a newer checksum, which not all services know.
+    pub needs_md5: bool,
+    /// Milliseconds for which the uploaded object is locked.
+    pub lock_period: Option<u64>,
 }
 
 pub(super) struct Answer {
@@ -78,6 +92,8 @@ impl Request {
             headers: BTreeMap::new(),
             body: Bytes::new(),
             max: ANSWER_MAX,
+            needs_md5: false,
+            lock_period: None,
         }
     }
 
@@ -133,11 +149,18 @@ impl Request {
 impl Answer {
     /// The service's name for an error. Its message is left out: it may quote the request.
     pub fn code(&self) -> String {
-        let code = listing::text(&String::from_utf8_lossy(&self.body), "Code").unwrap_or_default();
+        let Some(Document::Error { code }) = Document::parse(&self.body) else {
+            return String::new();
+        };
         code.chars()
             .filter(char::is_ascii_alphanumeric)
             .take(CODE_MAX)
             .collect()
+    }
+
+    /// Whether the service is there, and will not do this.
+    pub fn is_refusal(&self) -> bool {
+        (400..=405).contains(&self.status) && !self.is_transient()
     }
 
     fn is_transient(&self) -> bool {
@@ -147,6 +170,8 @@ impl Answer {
                 self.code().as_str(),
                 "RequestTimeout"
                     | "IncompleteBody"
+                    | "BadDigest"
+                    | "Md5Mismatch"
                     | "XAmzContentSHA256Mismatch"
                     | "ConditionalRequestConflict"
             ),
@@ -169,12 +194,21 @@ impl Client {
                 location,
                 access: Arc::new(access),
                 versions: None,
+                can_lock: AtomicBool::new(false),
+                is_patient: AtomicBool::new(false),
+                lock_period: None,
                 http,
                 skew: AtomicI64::new(0),
             })
         });
         task.await
             .map_err(|_| StoreError::Worker("reading credentials"))?
+    }
+
+    /// The time by the service's clock, within some minutes.
+    pub fn now(&self) -> UnixMillis {
+        let skew = self.skew.load(Ordering::Relaxed).saturating_mul(1000);
+        holdfast_core::unix_millis(holdfast_core::now()).saturating_add_signed(skew)
     }
 
     pub fn error(&self, reason: impl Into<String>) -> StoreError {
@@ -193,6 +227,7 @@ impl Client {
         let hint = match (answer.status, code.as_str()) {
             (_, "RequestTimeTooSkewed") => "; set this host's clock",
             (_, "InvalidObjectState" | "BlobArchived") => "; objects in an archive tier cannot be read",
+            (_, "InvalidRequest") => "; if the bucket has a default retention, remove it and use `lock_for`",
             (300..=399, _) | (_, "AuthorizationHeaderMalformed") => {
                 "; check endpoint and region in the credentials file"
             }
@@ -232,11 +267,15 @@ impl Client {
         if let Some(version) = request
             .object
             .as_ref()
-            .and_then(|name| self.versions.as_ref()?.get(name))
+            .and_then(|name| self.versions.as_ref()?.chosen(name))
         {
-            request.query.insert("versionId", version.id.clone());
+            request.query.entry("versionId").or_insert(version);
         }
-        let mut backoff = BACKOFF_MS.into_iter();
+        let patient = self.is_patient.load(Ordering::Relaxed).then_some(PATIENT_MS);
+        let mut backoff = BACKOFF_MS
+            .into_iter()
+            .chain(patient.into_iter().flatten())
+            .enumerate();
         loop {
             let outcome = self.attempt(request.clone()).await.map_err(|error| {
                 self.error(format!(
@@ -246,7 +285,13 @@ impl Client {
                 ))
             });
             match backoff.next() {
-                Some(millis) if outcome.as_ref().map_or(true, Answer::is_transient) => {
+                Some((retry, millis)) if outcome.as_ref().map_or(true, Answer::is_transient) => {
+                    if retry == BACKOFF_MS.len() {
+                        tracing::warn!(
+                            store = self.location,
+                            "the service is away; waiting some minutes for it"
+                        );
+                    }
                     tokio::time::sleep(Duration::from_millis(millis)).await;
                 }
                 _ => return outcome,
@@ -260,12 +305,26 @@ impl Client {
         let own = || jiff::Timestamp::try_from(holdfast_core::now()).map(jiff::Timestamp::as_second);
         let now = jiff::Timestamp::from_second(own()? + skew)?;
         let limit = IDLE_TIMEOUT + Duration::from_secs(request.body.len() as u64 / UPLOAD_RATE_MIN);
+        // From the time that is signed: where that is wrong, the service refuses the lock too.
+        if let Some(period) = request.lock_period {
+            let until = now.checked_add(Duration::from_millis(period))?;
+            request = request
+                .header("x-amz-object-lock-mode", "COMPLIANCE")
+                .header("x-amz-object-lock-retain-until-date", until.to_string());
+        }
         // Signing hashes the body.
         let signed = tokio::task::spawn_blocking(move || {
             if request.method == Method::PUT {
                 request
                     .headers
                     .insert("content-length", request.body.len().to_string());
+            }
+            // Azure's signature does not cover the body.
+            if request.needs_md5 || (matches!(access.service, Service::Azure(_)) && !request.body.is_empty())
+            {
+                request
+                    .headers
+                    .insert("content-md5", STANDARD.encode(Md5::digest(&request.body)));
             }
             let url = request.url(&access);
             let authorization = match &access.service {
@@ -283,14 +342,15 @@ impl Client {
         });
         let signed = signed.await?;
         let mut response = timeout(limit, signed.send()).await??;
-        if response.status().as_u16() == 403
-            && let Some(date) = response.headers().get("date").and_then(|date| date.to_str().ok())
+        if let Some(date) = response.headers().get("date").and_then(|date| date.to_str().ok())
             && let Ok(date) = jiff::fmt::rfc2822::parse(date)
         {
             let found = date.timestamp().as_second() - own()?;
             if found.abs_diff(skew) > SKEW_MAX {
                 self.skew.store(found, Ordering::Relaxed);
-                return Err("its clock differs from this host's".into());
+                if response.status().as_u16() == 403 {
+                    return Err("its clock differs from this host's".into());
+                }
             }
         }
         let max = if response.status().is_success() {
@@ -313,7 +373,12 @@ impl Client {
         let lock = header("x-amz-object-lock-retain-until-date")
             .filter(|_| header("x-amz-object-lock-mode") == Some("COMPLIANCE"));
         Ok(Answer {
-            locked_until: lock.and_then(|date| date.parse().ok()),
+            // Older versions of Ceph send an HTTP date.
+            locked_until: lock.and_then(|date| {
+                date.parse()
+                    .ok()
+                    .or_else(|| Some(jiff::fmt::rfc2822::parse(date).ok()?.timestamp()))
+            }),
             status: response.status().as_u16(),
             len: announced.unwrap_or(body.len()) as u64,
             body: body.into(),

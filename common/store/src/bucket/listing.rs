@@ -1,8 +1,9 @@
-//! One page of a bucket's listing, and the little XML that it takes.
+//! One page of a bucket's listing.
 
 use super::{
     access::Service,
     client::{Client, Request},
+    xml::{Document, decode_key},
 };
 use crate::StoreError;
 use holdfast_core::limits;
@@ -33,18 +34,12 @@ pub(super) async fn page(
     );
     let query = &mut request.query;
     query.insert("prefix", format!("{base}{prefix}"));
-    let tags = match client.access.service {
+    match client.access.service {
         Service::S3(_) => {
             query.insert("list-type", "2".into());
+            query.insert("encoding-type", "url".into());
             let start = after.map(|after| ("start-after", format!("{base}{after}")));
             query.extend(token.map(|token| ("continuation-token", token.into())).or(start));
-            [
-                "ListBucketResult",
-                "Contents",
-                "Key",
-                "Size",
-                "NextContinuationToken",
-            ]
         }
         Service::Azure(_) => {
             query.extend([
@@ -53,53 +48,44 @@ pub(super) async fn page(
                 ("maxresults", limits::LIST_PAGE.to_string()),
             ]);
             query.extend(token.map(|token| ("marker", token.into())));
-            [
-                "EnumerationResults",
-                "Blob",
-                "Name",
-                "Content-Length",
-                "NextMarker",
-            ]
         }
-    };
+    }
     query.retain(|_, value| !value.is_empty());
     let answer = client.accept(client.send(request).await?)?;
-    parse(&String::from_utf8_lossy(&answer.body), base, tags)
-        .ok_or_else(|| client.error("its listing is cut short, or is none"))
+    parse(&answer.body, base).ok_or_else(|| client.error("its listing is cut short, or is none"))
 }
 
-fn parse(xml: &str, base: &str, [root, item, name, len, next]: [&str; 5]) -> Option<Page> {
-    xml.trim_end().strip_suffix(&format!("</{root}>"))?;
-    let object = |xml: &str| {
-        Some((
-            text(xml, name)?.strip_prefix(base)?.to_owned(),
-            text(xml, len)?.parse().ok()?,
-        ))
+fn parse(body: &[u8], base: &str) -> Option<Page> {
+    let is_token = |token: &String| !token.is_empty();
+    let (objects, next): (Vec<_>, _) = match Document::parse(body)? {
+        Document::ListBucketResult {
+            contents,
+            is_truncated,
+            next_continuation_token: token,
+        } => (
+            contents
+                .into_iter()
+                .map(|object| (decode_key(&object.key), object.size))
+                .collect(),
+            if is_truncated {
+                Some(token.filter(is_token)?)
+            } else {
+                None
+            },
+        ),
+        Document::EnumerationResults { blobs, next_marker } => (
+            blobs
+                .items
+                .into_iter()
+                .map(|blob| (blob.name, blob.properties.len))
+                .collect(),
+            next_marker.filter(is_token),
+        ),
+        _ => return None,
     };
-    let objects = xml
-        .split(&format!("<{item}>"))
-        .skip(1)
-        .map(object)
-        .collect::<Option<_>>()?;
-    let next = text(xml, next).filter(|token| !token.is_empty());
-    (next.is_some() || text(xml, "IsTruncated").as_deref() != Some("true")).then_some(Page { objects, next })
-}
-
-/// The text of the first element of that name.
-pub(super) fn text(xml: &str, tag: &str) -> Option<String> {
-    let (text, _) = xml.split_once(&format!("<{tag}>"))?.1.split_once('<')?;
-    let entities = [
-        ("&lt;", "<"),
-        ("&gt;", ">"),
-        ("&quot;", "\""),
-        ("&apos;", "'"),
-        ("&amp;", "&"),
-    ];
-    Some(
-        entities
-            .iter()
-            .fold(text.to_owned(), |text, (entity, character)| {
-                text.replace(entity, character)
-            }),
-    )
+    let relative = |(name, len): (String, u64)| Some((name.strip_prefix(base)?.to_owned(), len));
+    Some(Page {
+        objects: objects.into_iter().map(relative).collect::<Option<_>>()?,
+        next,
+    })
 }

@@ -1,98 +1,109 @@
-//! S3 Object Lock. A lock keeps a version, not a name: whoever may write can put garbage or a delete marker above it, but nothing
-//! below. So the oldest locked version of a name is the one that counts.
+//! S3 Object Lock, in compliance mode. A lock counts once it was read back.
 
 use super::{
-    BucketStore, PAGES_MAX,
+    BucketStore,
     access::Service,
-    client::{Client, Request},
-    listing::{PAGE_MAX, text},
+    client::{Answer, Client, Request},
+    xml::Document,
 };
 use crate::{MARKER, ObjectName, StoreError};
-use aws_lc_rs::digest;
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use holdfast_core::UnixMillis;
 use jiff::Timestamp;
 use reqwest::Method;
-use std::{collections::BTreeMap, path::Path};
-
-/// Which version of an object is read where none is locked.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unlocked {
-    /// The first, which no intruder wrote.
-    Oldest,
-    /// The last, which may have healed the others.
-    Newest,
-}
-
-#[derive(Clone)]
-pub(super) struct Version {
-    pub id: String,
-    pub len: u64,
-}
+use std::{path::Path, sync::atomic::Ordering};
 
 impl BucketStore {
-    /// Opens a store to read one version of each object, whatever was deleted or written over it.
+    /// Opens a store in which each upload is locked for `period` milliseconds, in compliance mode.
     ///
     /// # Errors
-    /// As [`Self::open`], and where the bucket has no Object Lock.
-    pub async fn open_versions(
+    /// As [`Self::open`].
+    pub async fn open_locking(
         location: &str,
         credentials: &Path,
-        unlocked: Unlocked,
+        period: Option<u64>,
     ) -> Result<Self, StoreError> {
         let mut client = Client::new(location, credentials).await?;
-        check_enabled(&client).await?;
-        let mut chosen = BTreeMap::new();
-        for (name, versions) in versions(&client).await? {
-            let mut choice = if unlocked == Unlocked::Newest {
-                versions.first()
-            } else {
-                versions.last()
-            };
-            if versions.len() > 1 {
-                for version in versions.iter().rev() {
-                    if locked_until(&client, &name, &version.id).await?.is_some() {
-                        choice = Some(version);
-                        break;
-                    }
-                }
-            }
-            chosen.extend(choice.map(|version| (name, version.clone())));
-        }
-        client.versions = Some(chosen);
+        client.lock_period = period;
         Self::over(client).await
     }
 
-    /// Locks the version that [`Self::open_versions`] chose of an object, or of the marker, in compliance mode, and reads the lock
-    /// back. A longer one stays.
+    /// Checks that the bucket has Object Lock.
+    ///
+    /// # Errors
+    /// [`StoreError::Remote`] where it has not.
+    pub async fn check_locks(&self) -> Result<(), StoreError> {
+        check_enabled(&self.client).await
+    }
+
+    /// The time by the service's clock, within some minutes.
+    #[must_use]
+    pub fn now(&self) -> UnixMillis {
+        self.client.now()
+    }
+
+    /// Whether the chosen version of an object has a lock, even an expired one.
+    ///
+    /// # Errors
+    /// [`StoreError::Remote`] when the service does not answer or refuses.
+    pub async fn was_locked(&self, name: &ObjectName) -> Result<bool, StoreError> {
+        let answer = self.read(Request::object(Method::HEAD, name.as_str())).await?;
+        Ok(answer.is_some_and(|answer| answer.locked_until.is_some()))
+    }
+
+    /// Locks the chosen version of an object, or of the marker. A longer one stays.
     ///
     /// # Errors
     /// [`StoreError::Remote`] unless the lock is confirmed.
     pub async fn lock(&self, name: Option<&ObjectName>, until: UnixMillis) -> Result<(), StoreError> {
-        let (client, name) = (&*self.client, name.map_or(MARKER, ObjectName::as_str));
-        let version = client.versions.as_ref().and_then(|versions| versions.get(name));
-        let version = version.ok_or_else(|| client.error(format!("it has no version of {name}")))?;
-        let until = Timestamp::from_second(until.div_ceil(1000).cast_signed())
-            .map_err(|error| client.error(error.to_string()))?;
-        if locked_until(client, name, &version.id).await? >= Some(until) {
-            return Ok(());
-        }
-        let body = format!(
-            "<Retention><Mode>COMPLIANCE</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>"
-        );
-        let checksum = STANDARD.encode(digest::digest(&digest::SHA256, body.as_bytes()));
-        let mut request = Request::put(name, body.into())
-            .header("x-amz-sdk-checksum-algorithm", "SHA256")
-            .header("x-amz-checksum-sha256", checksum);
-        request.query.insert("retention", String::new());
-        client.accept(client.send(request).await?)?;
-        if locked_until(client, name, &version.id).await? < Some(until) {
-            return Err(client.error(format!(
-                "the lock of {name} does not read back; the keys need s3:GetObjectRetention"
-            )));
-        }
-        Ok(())
+        extend(&self.client, name.map_or(MARKER, ObjectName::as_str), until).await
     }
+}
+
+async fn extend(client: &Client, name: &str, until: UnixMillis) -> Result<(), StoreError> {
+    let until = Timestamp::from_second(until.div_ceil(1000).cast_signed())
+        .map_err(|error| client.error(error.to_string()))?;
+    if locked_until(client, name).await? >= Some(until) {
+        return Ok(());
+    }
+    let body =
+        format!("<Retention><Mode>COMPLIANCE</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>");
+    let mut request = Request {
+        needs_md5: true,
+        ..Request::put(name, body.into())
+    };
+    request.query.insert("retention", String::new());
+    client.accept(client.send(request).await?)?;
+    if locked_until(client, name).await? < Some(until) {
+        return Err(unconfirmed(client, name));
+    }
+    Ok(())
+}
+
+/// Sends an upload with the store's lock, if it has one, and reads that back.
+pub(super) async fn upload(client: &Client, mut request: Request) -> Result<Answer, StoreError> {
+    let Some(period) = client.lock_period else {
+        return client.send(request).await;
+    };
+    // On the marker first: each failed attempt below leaves a version that is billed and cannot be deleted.
+    if !client.can_lock.load(Ordering::Relaxed) {
+        if locked_until(client, MARKER).await?.is_none() {
+            extend(client, MARKER, client.now() + period).await?;
+        }
+        client.can_lock.store(true, Ordering::Relaxed);
+    }
+    let name = request.object.clone().unwrap_or_default();
+    (request.lock_period, request.needs_md5) = (Some(period), true);
+    let answer = client.send(request).await?;
+    if (200..300).contains(&answer.status) && locked_until(client, &name).await?.is_none() {
+        return Err(unconfirmed(client, &name));
+    }
+    Ok(answer)
+}
+
+fn unconfirmed(client: &Client, name: &str) -> StoreError {
+    client.error(format!(
+        "the lock of {name} does not read back; the keys need s3:GetObjectRetention"
+    ))
 }
 
 pub(super) async fn check_enabled(client: &Client) -> Result<(), StoreError> {
@@ -101,12 +112,9 @@ pub(super) async fn check_enabled(client: &Client) -> Result<(), StoreError> {
         request.query.insert("object-lock", String::new());
         let answer = client.send(request).await?;
         if answer.status != 404
-            && text(
-                &String::from_utf8_lossy(&client.accept(answer)?.body),
-                "ObjectLockEnabled",
-            )
-            .as_deref()
-                == Some("Enabled")
+            && let Some(Document::ObjectLockConfiguration { object_lock_enabled }) =
+                Document::parse(&client.accept(answer)?.body)
+            && object_lock_enabled.as_deref() == Some("Enabled")
         {
             return Ok(());
         }
@@ -114,51 +122,8 @@ pub(super) async fn check_enabled(client: &Client) -> Result<(), StoreError> {
     Err(client.error("there is no bucket with S3 Object Lock enabled"))
 }
 
-async fn locked_until(client: &Client, name: &str, version: &str) -> Result<Option<Timestamp>, StoreError> {
-    let mut request = Request::object(Method::HEAD, name);
-    request.query.insert("versionId", version.into());
-    Ok(client.accept(client.send(request).await?)?.locked_until)
-}
-
-/// The versions of the store's objects and of its marker, newest first.
-async fn versions(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreError> {
-    let (prefix, mut all) = (&client.access.prefix, BTreeMap::<_, Vec<_>>::new());
-    let mut request = Request {
-        max: PAGE_MAX,
-        ..Request::bucket(Method::GET)
-    };
-    request
-        .query
-        .extend([("versions", String::new()), ("prefix", prefix.clone())]);
-    let broken = || client.error("its list of versions is cut short, or is none");
-    for _ in 0..PAGES_MAX {
-        let answer = client.accept(client.send(request.clone()).await?)?;
-        let xml = String::from_utf8_lossy(&answer.body);
-        let (xml, _) = xml
-            .rsplit_once("VersionsResult>")
-            .filter(|(_, rest)| rest.trim().is_empty())
-            .ok_or_else(broken)?;
-        for item in xml.split("<Version>").skip(1) {
-            let field = |tag| text(item, tag).ok_or_else(broken);
-            if let Some(name) = field("Key")?.strip_prefix(prefix)
-                && (name == MARKER || name.parse::<ObjectName>().is_ok())
-            {
-                let version = Version {
-                    id: field("VersionId")?,
-                    len: field("Size")?.parse().map_err(|_| broken())?,
-                };
-                all.entry(name.to_owned()).or_default().push(version);
-            }
-        }
-        if text(xml, "IsTruncated").as_deref() != Some("true") {
-            return Ok(all);
-        }
-        for (key, tag) in [
-            ("key-marker", "NextKeyMarker"),
-            ("version-id-marker", "NextVersionIdMarker"),
-        ] {
-            request.query.insert(key, text(xml, tag).ok_or_else(broken)?);
-        }
-    }
-    Err(broken())
+async fn locked_until(client: &Client, name: &str) -> Result<Option<Timestamp>, StoreError> {
+    Ok(client
+        .accept(client.send(Request::object(Method::HEAD, name)).await?)?
+        .locked_until)
 }

@@ -18,7 +18,7 @@ pub(super) const TMP: &str = "tmp";
 /// Locked beside the marker where nobody else could read that if it were locked alone.
 pub(super) const LOCK: &str = "holdfast-store.lock";
 const VERSION: u32 = 1;
-const MARKER_MAX: u64 = 64 * 1024;
+pub(crate) const MARKER_MAX: u64 = 64 * 1024;
 
 #[derive(Deserialize)]
 struct Marker {
@@ -46,14 +46,19 @@ pub(super) fn create(path: &Path, id: StoreId) -> Result<(), StoreError> {
             _ => {}
         }
     }
-    let temporary = path.join(TMP).join(MARKER);
-    let mut file = File::create(&temporary).map_err(failed("writing the marker"))?;
-    file.write_all(text(id).as_bytes())
-        .and_then(|()| file.sync_all())
-        .and_then(|()| Ok(rustix::fs::rename(&temporary, path.join(MARKER))?))
-        .and_then(|()| sync_dir(path))
+    write_file(path, MARKER, &text(id))
         .and_then(|()| path.canonicalize()?.parent().map_or(Ok(()), sync_dir))
         .map_err(failed("writing the marker"))
+}
+
+/// Writes or replaces a small file at the top of a store, durably.
+pub(super) fn write_file(path: &Path, name: &str, text: &str) -> io::Result<()> {
+    let temporary = path.join(TMP).join(name);
+    let mut file = File::create(&temporary)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    rustix::fs::rename(&temporary, path.join(name))?;
+    sync_dir(path)
 }
 
 /// What keeps other processes from serving a store, for as long as it is not dropped.

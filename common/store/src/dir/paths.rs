@@ -258,7 +258,8 @@ impl Paths {
                     .join(&path)
                     .symlink_metadata()
                     .is_ok_and(|meta| meta.is_dir());
-                let known_file = path == MARKER || path == LOCK || path.parse::<ObjectName>().is_ok();
+                let known_file = [MARKER, LOCK, crate::owner::OWNER].contains(&&*path)
+                    || path.parse::<ObjectName>().is_ok();
                 let leaf = path.rsplit('/').next().unwrap_or_default();
                 if path == TMP || is_foreign(leaf.as_ref()) || (!is_dir && known_file) {
                     continue;

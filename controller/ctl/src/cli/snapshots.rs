@@ -53,6 +53,11 @@ pub(crate) enum RetentionCommand {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Let rules delete again after the controller's state was rolled back. Check holds and policies first.
+    Resume {
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// Show which snapshots of a source would be deleted now, and why each other one stays.
     Plan {
         /// Source, for example web1/uploads.

@@ -6,6 +6,13 @@ use holdfast_core::Name;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
+    /// Take a store from the cluster that owns it, which then stops copying and deleting there.
+    Claim {
+        /// The store.
+        name: Name,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// List the snapshots that were deleted while a store was away, and with --yes delete them there too.
     Prune {
         /// The store.
@@ -13,6 +20,9 @@ pub(crate) enum StoreCommand {
         /// Delete them; this cannot be undone.
         #[arg(long)]
         yes: bool,
+        /// Delete them before the store has caught up. It may restore nothing until it has.
+        #[arg(long, requires = "yes")]
+        make_room: bool,
         #[command(flatten)]
         output: OutputArgs,
     },

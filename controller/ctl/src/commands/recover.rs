@@ -1,6 +1,7 @@
 //! `recover`: everything back from one store and the recovery kit, with no controller.
 
 pub(super) mod findings;
+mod locked;
 pub(super) mod rebuild;
 
 use super::restore;
@@ -16,7 +17,7 @@ use holdfast_restore::{
     postgres::{RecoverTo, RecoveryTarget},
     shown,
 };
-use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError, Unlocked};
+use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError};
 use serde::Serialize;
 use std::{
     io::IsTerminal as _,
@@ -110,7 +111,7 @@ impl Row for RecoveredRow {
 
 pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    let recovery = read(open_store(args).await?, &kit).await?;
+    let recovery = read(open_store(args, &kit).await?, &kit).await?;
     match (&args.snapshot, &args.to) {
         (Some(snapshot), Some(to)) => {
             let wanted = snapshot.parse().map_err(|e| {
@@ -182,14 +183,12 @@ async fn read(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Recovery> {
     Ok(recovery)
 }
 
-async fn open_store(args: &RecoverArgs) -> Result<Arc<dyn Store>> {
+async fn open_store(args: &RecoverArgs, kit: &RecoveryKit) -> Result<Arc<dyn Store>> {
     match &args.credentials {
-        Some(file) if args.locked => Ok(Arc::new(
-            BucketStore::open_versions(&args.from, file, Unlocked::Oldest)
-                .await
-                .map_err(lift)?,
+        Some(file) if args.locked => Ok(locked::open(&args.from, file, kit).await?),
+        Some(file) => Ok(Arc::new(
+            BucketStore::open(&args.from, file).await.map_err(lift)?.patient(),
         )),
-        Some(file) => Ok(Arc::new(BucketStore::open(&args.from, file).await.map_err(lift)?)),
         None => open_directory(&args.from),
     }
 }

@@ -1,4 +1,4 @@
-//! `retention plan` and `accept`.
+//! `retention plan`, `accept` and `resume`.
 
 use crate::{
     cluster::{Cluster, request_id, retry, wire_source},
@@ -59,5 +59,25 @@ pub(super) async fn accept(cluster: &Cluster, source: &SourceRef, format: Format
         } else {
             format!("source {source}: nothing of it was in doubt\n")
         }
+    })
+}
+
+/// Ends the pause after a rollback.
+pub(super) async fn resume(cluster: &Cluster, format: Format) -> Result<()> {
+    let request = v1::ResumeRetentionRequest {
+        request_id: request_id(),
+    };
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.resume_retention(request).await }
+    });
+    let was_paused = answer.await?.into_inner().was_paused;
+    let text = if was_paused {
+        "retention resumed\n"
+    } else {
+        "retention was not paused\n"
+    };
+    report_as(&serde_json::json!({ "was_paused": was_paused }), format, || {
+        text.into()
     })
 }

@@ -5,7 +5,7 @@ use crate::{
     cli::{ProtectArgs, StoreCommand},
     cluster::{Cluster, bytes_of, request_id, retry},
     error::{Result, invalid, lift_display},
-    output::{self, bytes, count_of},
+    output::{self, Format, bytes, count_of},
     rows::StoreRow,
 };
 use holdfast_core::{Name, SnapshotId};
@@ -24,21 +24,45 @@ struct Pruned<'a> {
 }
 
 pub(super) async fn run(cluster: &Cluster, command: StoreCommand) -> Result<()> {
-    let StoreCommand::Prune { name, yes, output } = command;
+    match command {
+        StoreCommand::Claim { name, output } => claim(cluster, &name, output.output).await,
+        StoreCommand::Prune {
+            name,
+            yes,
+            make_room,
+            output,
+        } => prune(cluster, &name, yes, make_room, output.output).await,
+    }
+}
+
+async fn claim(cluster: &Cluster, name: &Name, format: Format) -> Result<()> {
+    cluster
+        .control()
+        .claim_store(v1::ClaimStoreRequest {
+            name: name.to_string(),
+        })
+        .await?;
+    output::report_as(&serde_json::json!({ "store": name }), format, || {
+        format!("store {name}: this cluster owns it\n")
+    })
+}
+
+async fn prune(cluster: &Cluster, name: &Name, yes: bool, make_room: bool, format: Format) -> Result<()> {
     let request = v1::PruneStoreRequest {
         name: name.to_string(),
         confirmed: yes,
+        make_room,
     };
     let found = cluster.control().prune_store(request).await?.into_inner();
     let pruned = Pruned {
-        store: &name,
+        store: name,
         deleted: yes,
         roots: found.roots,
         packs: found.packs,
         bytes: found.bytes,
         listed: &found.listed,
     };
-    output::report_as(&pruned, output.output, || {
+    output::report_as(&pruned, format, || {
         let listed: String = found.listed.iter().map(|line| format!("{line}\n")).collect();
         let what = format!(
             "{} snapshots or pages of WAL and {} ({})",

@@ -29,6 +29,7 @@ struct Report<'a> {
     left: u64,
     agents_to_join: &'a [String],
     sources_to_apply: &'a [String],
+    stores: &'a [String],
 }
 
 pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
@@ -71,6 +72,7 @@ pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
             &taken.agents
         },
         sources_to_apply: &taken.bare_sources,
+        stores: &taken.stores,
     };
     output::report_as(&report, args.output.output, || report.text())?;
     // What this cluster wrote is not for the old kit.
@@ -187,6 +189,12 @@ impl Report<'_> {
             text.push_str(&format!(
                 "  holdfastctl token create {agent} --replace --out {agent}.token\n"
             ));
+        }
+        if !self.stores.is_empty() {
+            text.push_str("Then: check `holdfastctl get stores`. Unless this is a drill, claim those that are `foreign`:\n");
+        }
+        for store in self.stores {
+            text.push_str(&format!("  holdfastctl store claim {store}\n"));
         }
         if !self.sources_to_apply.is_empty() {
             text.push_str(&format!("Then: apply the documents of these sources again, with their policies; the store has no copy of them: {}\n", self.sources_to_apply.join(", ")));

@@ -1,6 +1,6 @@
 //! Stores that hold copies, and the rule 3-2-1-1-0.
 
-use crate::output::{Row, bytes};
+use crate::output::{Row, bytes, time};
 use holdfast_policy::words;
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -17,6 +17,7 @@ pub(crate) struct StoreRow {
     missing_bytes: u64,
     lag_seconds: u64,
     deletions_waiting: u64,
+    locked_until: Option<String>,
     pub(crate) document: serde_json::Value,
 }
 
@@ -32,6 +33,7 @@ impl From<v1::CopyStatus> for StoreRow {
             missing_bytes: wire.missing_bytes,
             lag_seconds: wire.lag_ms.div_ceil(1000),
             deletions_waiting: wire.deletions_waiting,
+            locked_until: time(wire.locked_until),
             document: serde_json::from_str(&wire.document).unwrap_or_default(),
         }
     }
@@ -44,8 +46,13 @@ impl StoreRow {
             0 => String::new(),
             _ => format!("; {} behind, {} to copy", self.lag(), bytes(self.missing_bytes)),
         };
+        let lock = self
+            .locked_until
+            .as_ref()
+            .map(|until| format!("; locked until {until}"))
+            .unwrap_or_default();
         format!(
-            "copy       {} {} ({}): {}{lag}\n",
+            "copy       {} {} ({}): {}{lag}{lock}\n",
             self.site, self.location, self.name, self.state
         )
     }

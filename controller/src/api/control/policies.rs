@@ -234,6 +234,24 @@ impl Control {
         })
     }
 
+    pub(super) async fn resume_retention(
+        &self,
+        actor: Actor,
+        request: v1::ResumeRetentionRequest,
+    ) -> Result<v1::ResumeRetentionResponse> {
+        let request = request_id_of(&request.request_id)?;
+        match self
+            .catalog
+            .propose(actor, request, Command::ResumeRetention)
+            .await?
+        {
+            Reply::Count(count) => Ok(v1::ResumeRetentionResponse {
+                was_paused: count > 0,
+            }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     pub(super) async fn accept_change(
         &self,
         actor: Actor,

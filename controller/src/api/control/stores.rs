@@ -58,6 +58,15 @@ impl Control {
         Ok(v1::DeleteStoreResponse {})
     }
 
+    pub(super) async fn claim_store(
+        &self,
+        actor: Actor,
+        request: v1::ClaimStoreRequest,
+    ) -> Result<v1::ClaimStoreResponse> {
+        self.health.sites.claim(actor, &name_of(&request.name)?).await?;
+        Ok(v1::ClaimStoreResponse {})
+    }
+
     pub(super) async fn prune_store(
         &self,
         actor: Actor,
@@ -65,7 +74,11 @@ impl Control {
     ) -> Result<v1::PruneStoreResponse> {
         self.health
             .sites
-            .prune(&name_of(&request.name)?, request.confirmed.then_some(actor))
+            .prune(
+                &name_of(&request.name)?,
+                request.confirmed.then_some(actor),
+                request.make_room,
+            )
             .await
     }
 

@@ -63,7 +63,10 @@ impl Control {
             takeover.copy = rmp_serde::from_slice(&records)
                 .map_err(|error| invalid(format!("the copy of the old catalog cannot be read: {error}")))?;
         }
-        self.maintenance.take_over(actor, takeover).await
+        let stores = std::mem::take(&mut takeover.copy.replicas);
+        let mut answer = self.maintenance.take_over(actor.clone(), takeover).await?;
+        answer.stores = self.health.sites.take_over(&actor, stores).await?;
+        Ok(answer)
     }
 }
 

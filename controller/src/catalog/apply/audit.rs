@@ -130,6 +130,8 @@ fn describe(command: &Command) -> (&'static str, String) {
             snapshot.to_string(),
         ),
         Command::AcceptChange { source } => ("source.accept", source.to_string()),
+        Command::PauseRetention => ("retention.pause", String::new()),
+        Command::ResumeRetention => ("retention.resume", String::new()),
         Command::NoteScrub { scrub } => ("store.scrub", format!("{} packs", scrub.done)),
         Command::TestPlanned { source, snapshot, .. } => ("test-restore.run", format!("{source}@{snapshot}")),
         Command::NoteTold { told } => ("people.tell", told.len().to_string()),

@@ -268,6 +268,17 @@ pub(super) fn accept<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
     Ok(Reply::Count(count))
 }
 
+pub(super) fn pause_retention<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
+    cx.txn.put(vec![keys::RETENTION_PAUSE], &cx.now)?;
+    Ok(Reply::Done)
+}
+
+pub(super) fn resume_retention<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
+    let was_paused = cx.txn.retention_paused_at()?.is_some();
+    cx.txn.delete(vec![keys::RETENTION_PAUSE]);
+    Ok(Reply::Count(was_paused.into()))
+}
+
 /// Notes once a day how much room the stores have.
 pub(super) fn tick<R: Read>(cx: &mut Context<'_, '_, R>, free: Option<u64>) -> Outcome {
     let Some(free) = free else { return Ok(Reply::Done) };

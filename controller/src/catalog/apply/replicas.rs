@@ -29,7 +29,26 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
             record.marks.extend(mark.map(|mark| (*vault, mark)));
         })?,
         ReplicaChange::Scrubbed { id, day } => update(cx, *id, |record| record.scrubbed_day = *day)?,
-        ReplicaChange::Prune { .. } | ReplicaChange::Protected { .. } => {}
+        ReplicaChange::Locked { id, document, until } => update(cx, *id, |record| {
+            if record.document == *document {
+                record.locked_until = *until;
+            }
+        })?,
+        ReplicaChange::Damage {
+            id,
+            objects,
+            is_damaged,
+        } => {
+            for object in objects {
+                let key = keys::replica_damage(*id, object);
+                if *is_damaged {
+                    cx.txn.put(key, object)?;
+                } else {
+                    cx.txn.delete(key);
+                }
+            }
+        }
+        ReplicaChange::Claim { .. } | ReplicaChange::Prune { .. } | ReplicaChange::Protected { .. } => {}
         ReplicaChange::Degrade { site, source, vault } => {
             let record = Degraded {
                 site: site.clone(),
@@ -65,12 +84,22 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document:
         document: document.to_owned(),
         marks: before.map_or_else(BTreeMap::new, |before| before.marks.clone()),
         scrubbed_day: before.map_or(cx.now / DAY_MS, |before| before.scrubbed_day),
+        // Another `lock_for` may lock new objects for less, or not at all.
+        locked_until: before
+            .filter(|before| lock_of(&before.document) == lock_of(document))
+            .map_or(0, |before| before.locked_until),
     };
     cx.txn.put(keys::replica(name), &record)?;
     Ok(Reply::Put {
         created: before.is_none(),
         changed: before != Some(&record),
     })
+}
+
+/// What of a document decides about locks. Untyped, so that every version reads the same out of it.
+fn lock_of(document: &str) -> [serde_json::Value; 2] {
+    let document: serde_json::Value = serde_json::from_str(document).unwrap_or_default();
+    ["location", "lock_for"].map(|name| document[name].clone())
 }
 
 fn update<R: Read>(
@@ -140,7 +169,11 @@ pub(super) fn describe(change: &ReplicaChange) -> (&'static str, String) {
             )
         }
         ReplicaChange::Prune { name } => ("store.prune", name.to_string()),
-        ReplicaChange::Mark { id, .. } | ReplicaChange::Scrubbed { id, .. } => ("store.note", id.to_string()),
+        ReplicaChange::Claim { name } => ("store.claim", name.to_string()),
+        ReplicaChange::Mark { id, .. }
+        | ReplicaChange::Locked { id, .. }
+        | ReplicaChange::Damage { id, .. }
+        | ReplicaChange::Scrubbed { id, .. } => ("store.note", id.to_string()),
         ReplicaChange::Degrade { site, source, .. } => ("site.degrade", format!("{site}: {source}")),
         ReplicaChange::CaughtUp { site, source } => ("site.caught-up", format!("{site}: {source}")),
     }

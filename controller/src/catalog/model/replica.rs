@@ -17,6 +17,9 @@ pub struct ReplicaRecord {
     pub marks: BTreeMap<VaultId, Watermark>,
     /// The last day, counted from 1970, whose share of it was read again.
     pub scrubbed_day: u64,
+    /// All of it is locked at least until then; 0 where that is not known.
+    #[serde(default, skip_serializing_if = "super::is_zero")]
+    pub locked_until: UnixMillis,
 }
 
 /// A moment up to which a store has all of a vault.
@@ -73,4 +76,18 @@ pub enum ReplicaChange {
     },
     /// That site has caught up.
     CaughtUp { site: Name, source: SourceRef },
+    /// For the audit trail: an operator made this cluster the store's owner.
+    Claim { name: Name },
+    /// All locks were renewed under this document, and read back.
+    Locked {
+        id: StoreId,
+        document: String,
+        until: UnixMillis,
+    },
+    /// These objects of a store are damaged, or not any more.
+    Damage {
+        id: StoreId,
+        objects: Vec<String>,
+        is_damaged: bool,
+    },
 }

@@ -34,8 +34,9 @@ async fn names(store: &BucketStore) -> Vec<PathBuf> {
 
 async fn keeps_the_contract(server: &ObjectServer) {
     let credentials = server.credentials(server.port, ObjectServer::SECRET);
+    let is_s3 = server.location("").starts_with("s3");
     let create = async |prefix| {
-        BucketStore::open_or_create(&server.location(prefix), &credentials, StoreId::generate(), false).await
+        BucketStore::open_or_create(&server.location(prefix), &credentials, StoreId::generate(), is_s3).await
     };
     let store = create("a/b").await.unwrap();
     contract::run(&store).await;
@@ -61,6 +62,13 @@ async fn keeps_the_contract(server: &ObjectServer) {
     }
     written.sort();
     assert_eq!(names(&store).await, written);
+    if is_s3 {
+        let versions = BucketStore::open_versions(&server.location("a/b"), &credentials)
+            .await
+            .unwrap();
+        let listed = names(&versions).await;
+        assert!(written.iter().all(|name| listed.contains(name)));
+    }
 }
 
 fn holds_a_copy_through_faults(server: &ObjectServer) {

@@ -112,3 +112,25 @@ fn nothing_is_deleted_in_favour_of_packs_that_vanished() {
     wait_for(cluster, "copy", "failing");
     assert_recovers(&scenario, &["copy"], &first);
 }
+
+#[test]
+fn a_full_store_catches_up_once_room_is_made() {
+    let (mut scenario, copy, first) = copied("room");
+    let used: u64 = objects(&copy)
+        .iter()
+        .map(|name| copy.join(name).metadata().unwrap().len())
+        .sum();
+    scenario.cluster.apply(&format!(
+        "{}capacity: {}KiB\n",
+        store_document("copy", &copy),
+        used / 1024
+    ));
+    let second = replace(&mut scenario, &first, 20);
+    let cluster = &scenario.cluster;
+    assert_prune_is_refused(cluster);
+    let _ = cluster
+        .ctl(["store", "prune", "copy", "--yes", "--make-room"])
+        .ok();
+    wait_for(cluster, "copy", "ok");
+    assert_recovers(&scenario, &["copy"], &second);
+}

@@ -86,9 +86,9 @@ fn a_lost_primary_store_takes_nothing_with_it_and_is_filled_again() {
 }
 
 #[test]
-fn damage_stays_known_when_the_settings_of_a_store_change() {
-    let (scenario, copy, id) = copied("settings");
-    let cluster = &scenario.cluster;
+fn damage_stays_known_through_a_restart_and_new_settings() {
+    let (mut scenario, copy, id) = copied("settings");
+    let cluster = &mut scenario.cluster;
     cluster.apply(&(store_document("copy", &copy) + "capacity: 1KiB\n"));
     wait_for(cluster, "copy", "ok");
     let paths = objects(&copy).into_iter().map(|name| copy.join(name));
@@ -96,6 +96,8 @@ fn damage_stays_known_when_the_settings_of_a_store_change() {
     let whole = fs::read(&pack).unwrap();
     flip(&pack, 50);
     assert_ne!(cluster.ctl(["verify", "--read-data"]).code, 0);
+    restart(cluster);
+    wait_for(cluster, "copy", "failing");
     cluster.apply(&store_document("copy", &copy));
     wait_for(cluster, "copy", "ok");
     assert_eq!(blake3::hash(&fs::read(&pack).unwrap()), blake3::hash(&whole));

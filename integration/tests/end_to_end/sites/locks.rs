@@ -6,6 +6,10 @@ use std::process::Command;
 
 /// A signed request to the test's own bucket, and its answer.
 fn request(server: &ObjectServer, method: &str, path: &str) -> String {
+    request_with(server, method, path, &[])
+}
+
+fn request_with(server: &ObjectServer, method: &str, path: &str, headers: &[&str]) -> String {
     let mut curl = Command::new("curl");
     curl.args([
         "-s",
@@ -18,10 +22,39 @@ fn request(server: &ObjectServer, method: &str, path: &str) -> String {
     ])
     .args(["-u", &format!("tester:{}", ObjectServer::SECRET), "-X", method])
     .arg(format!("http://127.0.0.1:{}/backups{path}", server.port));
+    curl.args(headers.iter().flat_map(|header| ["-H", header]));
     if method == "PUT" {
         curl.args(["-H", "content-type: text/plain", "-d", "garbage"]);
     }
     Output::of(curl).ok().text()
+}
+
+/// Does to every version all that the keys allow.
+fn delete_and_overwrite(server: &ObjectServer, locks_garbage: bool) {
+    for (number, version) in request(server, "GET", "?versions=")
+        .split("<Version>")
+        .skip(1)
+        .enumerate()
+    {
+        let field = |tag| version.split_once(tag).unwrap().1.split_once('<').unwrap().0;
+        let path = format!("/{}", field("<Key>"));
+        request(
+            server,
+            "DELETE",
+            &format!("{path}?versionId={}", field("<VersionId>")),
+        );
+        request(server, ["PUT", "DELETE"][number % 2], &path);
+        // Locked too, and on MinIO older than the genuine one.
+        let locked = [
+            "content-md5: yOjfiVwsrhZrrQJ/3xUzWw==",
+            "x-amz-object-lock-mode: COMPLIANCE",
+            "x-amz-object-lock-retain-until-date: 2099-01-01T00:00:00Z",
+            "x-minio-source-mtime: 2020-01-01T00:00:00Z",
+        ];
+        if locks_garbage {
+            assert_eq!(request_with(server, "PUT", &path, &locked), "");
+        }
+    }
 }
 
 #[test]
@@ -65,20 +98,7 @@ fn a_protected_snapshot_outlives_deletion_and_overwriting() {
     wait_for(&scenario.cluster, "cloud", "ok");
     scenario.cluster.kill_controller();
 
-    for (number, version) in request(&server, "GET", "?versions=")
-        .split("<Version>")
-        .skip(1)
-        .enumerate()
-    {
-        let field = |tag| version.split_once(tag).unwrap().1.split_once('<').unwrap().0;
-        let path = format!("/{}", field("<Key>"));
-        request(
-            &server,
-            "DELETE",
-            &format!("{path}?versionId={}", field("<VersionId>")),
-        );
-        request(&server, ["PUT", "DELETE"][number % 2], &path);
-    }
+    delete_and_overwrite(&server, false);
     let from = [
         &location,
         "--credentials",
@@ -92,4 +112,60 @@ fn a_protected_snapshot_outlives_deletion_and_overwriting() {
         "{listed}"
     );
     assert_recovers(&scenario, &from, &protected);
+}
+
+#[test]
+fn lock_for_locks_every_backup_and_renews_at_half_time() {
+    let (server, mut scenario) = (ObjectServer::s3(), scenario("lock_for"));
+    let (location, credentials) = (
+        server.location("prod"),
+        server.credentials(server.port, ObjectServer::SECRET),
+    );
+    let document = bucket_document(&location, &credentials) + "object_lock: true\n";
+    scenario.cluster.apply(&document);
+    set_policy(&scenario, "sites: [standby]");
+    let before = scenario.backup();
+    let cluster = &scenario.cluster;
+    assert!(wait_for(cluster, "cloud", "ok")["locked_until"].is_null());
+    assert!(
+        try_apply(cluster, &format!("{document}lock_for: 3000d\n"))
+            .stderr
+            .contains("366d")
+    );
+    cluster.apply(&format!("{document}lock_for: 30d\n"));
+    let recorded = || row(cluster, "cloud")["locked_until"].as_str().map(str::to_owned);
+    let pack = objects(&cluster.store_dir()).remove(0);
+    let at_service = || {
+        let answer = request(&server, "GET", &format!("/prod/{}?retention=", pack.display()));
+        answer
+            .split_once("<RetainUntilDate>")
+            .map(|(_, date)| date[..19].to_owned())
+    };
+    let first = wait::until("the locks", recorded);
+    let first_at_service = at_service();
+    assert!(!status(cluster).contains("1 offline"));
+
+    set_clock(cluster, 16 * DAY);
+    let renewed = wait::until("the renewal", || recorded().filter(|until| *until > first));
+
+    assert!(at_service() > first_at_service);
+    assert!(
+        at_service().unwrap()[..10] < renewed[..10],
+        "locks go by the service's clock"
+    );
+
+    scenario.change();
+    let after = scenario.backup();
+    wait_for(&scenario.cluster, "cloud", "ok");
+    scenario.cluster.kill_controller();
+    delete_and_overwrite(&server, true);
+    let from = [
+        &location,
+        "--credentials",
+        credentials.to_str().unwrap(),
+        "--locked",
+    ];
+    let _ = recover(&scenario.cluster, &from, &["--list"]).ok();
+    assert_recovers(&scenario, &from, &before);
+    assert_recovers(&scenario, &from, &after);
 }

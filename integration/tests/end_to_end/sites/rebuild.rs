@@ -66,7 +66,8 @@ fn a_bucket_and_the_kit_found_a_controller() {
         .find_map(|line| line.strip_prefix("Then: holdfastctl "))
         .unwrap();
     let _ = cluster.ctl(next.split(' ')).ok();
-    cluster.apply(&document);
+    wait_for(cluster, "cloud", "foreign");
+    let _ = cluster.ctl(["store", "claim", "cloud"]).ok();
     wait_for(cluster, "cloud", "ok");
     let _ = cluster
         .ctl([
@@ -113,4 +114,48 @@ fn a_bucket_and_the_kit_found_a_controller() {
         "the next backup is incremental"
     );
     let _ = world.cluster.ctl(["verify", "--read-data"]).ok();
+}
+
+#[test]
+fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
+    let (mut old, copy, first) = copied("claim");
+    let mut new = Cluster::init(Options::default());
+    let mut cp = std::process::Command::new("cp");
+    cp.arg("-aT").arg(old.cluster.store_dir()).arg(new.store_dir());
+    old.cluster.stop_controller();
+    let _ = Output::of(cp).ok();
+    old.cluster.start_controller(None);
+    new.start_controller(None);
+    new.wait_ready();
+    let (from, kit) = (new.store_dir(), old.cluster.kit());
+    let taken = new
+        .ctl([
+            "takeover",
+            "--from",
+            from.to_str().unwrap(),
+            "--kit",
+            kit.to_str().unwrap(),
+        ])
+        .ok();
+    assert!(taken.text().contains("store claim copy"), "{taken:?}");
+    wait_for(&new, "copy", "foreign");
+
+    old.cluster.wait_ready();
+    old.cluster.wait_connected("web1");
+    old.change();
+    let second = old.backup();
+    wait_for(&old.cluster, "copy", "ok");
+    assert_ne!(new.ctl(["store", "prune", "copy", "--yes"]).code, 0);
+
+    wait::until("a moment at which the old controller has not locked it", || {
+        (new.ctl(["store", "claim", "copy"]).code == 0).then_some(())
+    });
+    assert_eq!(wait_for(&new, "copy", "ok")["deletions_waiting"], 1);
+    let before = objects(&copy);
+    deletion::replace(&mut old, &first, 20);
+    wait_for(&old.cluster, "copy", "foreign");
+    let _ = old.cluster.ctl(["status", "--check"]).expect_code(4);
+    assert_eq!(objects(&copy), before);
+    assert_recovers(&old, &["copy"], &first);
+    assert_recovers(&old, &["copy"], &second);
 }

@@ -1,7 +1,7 @@
 //! `recover --rebuild`: founds a controller whose primary store is filled from a store that survived. That one is only read, and keeps
 //! an id of its own, so that it can hold the new cluster's copies.
 
-use super::{open_store, read};
+use super::{locked::longest, open_store, read};
 use crate::{
     cli::{InitArgs, RecoverArgs},
     commands::init::{self, Layout},
@@ -9,7 +9,7 @@ use crate::{
     output::{bytes, count_of},
 };
 use holdfast_core::{ErrorKind, HasKind as _, StoreId, limits, message};
-use holdfast_net::{catalog_copy::COPY_MAX, client::with_port, kit::RecoveryKit};
+use holdfast_net::{client::with_port, kit::RecoveryKit};
 
 use holdfast_store::{Area, DirStore, Listed, Store};
 use std::{
@@ -20,6 +20,8 @@ use tokio::task::JoinSet;
 
 /// Objects that are copied at a time.
 const TRANSFERS: usize = 8;
+/// Newest copies of the catalog that are taken along; a locked bucket keeps all of the last weeks.
+const CATALOG_COPIES: usize = 32;
 /// Progress is told after so many bytes.
 const PROGRESS_BYTES: u64 = 1 << 30;
 
@@ -44,7 +46,7 @@ pub(in crate::commands) async fn run(config_dir: PathBuf, args: &RecoverArgs) ->
     let layout = Layout::of(controller_dir)?;
     init::refuse_leftovers(&config_dir, &layout, new_kit)?;
 
-    let from = open_store(args).await?;
+    let from = open_store(args, &kit).await?;
     let recovery = read(Arc::clone(&from), &kit).await?;
     if recovery.vaults().next().is_none() {
         return Err(fault(
@@ -86,7 +88,7 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
     let mut missing = Vec::new();
     // Roots are listed before their packs, and copied after them.
     for area in [Area::Catalog, Area::Roots, Area::Packs, Area::Keys] {
-        let mut after = None;
+        let (mut after, mut objects) = (None, Vec::new());
         loop {
             let page = from
                 .list(area, after.as_ref(), limits::LIST_PAGE)
@@ -94,10 +96,14 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
                 .map_err(lift)?;
             let Some(last) = page.last() else { break };
             after = Some(last.name.clone());
-            for listed in page {
-                if to.head(&listed.name).await.map_err(lift)? != Some(listed.len) {
-                    missing.push(listed);
-                }
+            objects.extend(page);
+        }
+        if area == Area::Catalog {
+            objects.drain(..objects.len().saturating_sub(CATALOG_COPIES));
+        }
+        for listed in objects {
+            if to.head(&listed.name).await.map_err(lift)? != Some(listed.len) {
+                missing.push(listed);
             }
         }
     }
@@ -143,12 +149,7 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
 
 /// Its length; none where it alone cannot be read.
 async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Result<Option<u64>> {
-    let max = if listed.name.area() == Area::Catalog {
-        COPY_MAX
-    } else {
-        limits::PACK_MAX
-    };
-    let body = match from.get(&listed.name, max).await {
+    let body = match from.get(&listed.name, longest(&listed.name)).await {
         Ok(body) => body,
         Err(error) if error.kind() == ErrorKind::Unavailable || error.is_denied() => return Err(lift(error)),
         Err(error) => {

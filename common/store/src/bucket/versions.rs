@@ -1,0 +1,212 @@
+//! Reading past deletions and overwrites. A lock keeps a version, not a name: whoever may write can add other versions and lock them,
+//! on some services with an earlier date too. So where a name has several, its content decides.
+
+use super::{
+    BucketStore, PAGES_MAX,
+    client::{Client, Request},
+    listing::PAGE_MAX,
+    lock::check_enabled,
+    xml::{Document, decode_key},
+};
+use crate::{Area, Listed, MARKER, ObjectName, StoreError, dir::marker};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
+use reqwest::Method;
+use std::{collections::BTreeMap, path::Path};
+
+/// Names whose locks are asked for at a time.
+const LOOKUPS: usize = 32;
+
+#[derive(Clone)]
+struct Version {
+    id: String,
+    len: u64,
+}
+
+/// The candidates for each name, oldest first. Requests mean the first.
+pub(super) struct Versions(Mutex<BTreeMap<String, Vec<Version>>>);
+
+impl Versions {
+    pub fn chosen(&self, name: &str) -> Option<String> {
+        Some(self.0.lock().get(name)?.first()?.id.clone())
+    }
+
+    pub fn list(&self, area: Area, after: Option<&ObjectName>, limit: usize) -> Vec<Listed> {
+        let (all, from) = (
+            self.0.lock(),
+            after.map_or(area.dir(), ObjectName::as_str).to_owned(),
+        );
+        all.range(from..)
+            .filter_map(|(name, versions)| {
+                Some(Listed {
+                    name: name.parse().ok()?,
+                    len: versions.first()?.len,
+                })
+            })
+            .filter(|listed| listed.name.area() == area && Some(&listed.name) > after)
+            .take(limit)
+            .collect()
+    }
+}
+
+impl BucketStore {
+    /// Opens a store to read the oldest version of each object, until another one is chosen.
+    ///
+    /// # Errors
+    /// As [`Self::open`], and where the bucket has no Object Lock.
+    pub async fn open_versions(location: &str, credentials: &Path) -> Result<Self, StoreError> {
+        let mut client = Client::new(location, credentials).await?;
+        check_enabled(&client).await?;
+        client.versions = Some(Versions(Mutex::new(list(&client).await?)));
+        let is_marker = |bytes: &[u8]| marker::parse(Path::new(location), bytes).is_ok();
+        choose(&client, MARKER, marker::MARKER_MAX as usize, is_marker).await?;
+        Self::over(client).await
+    }
+
+    /// How many versions of an object are candidates.
+    #[must_use]
+    pub fn version_count(&self, name: &ObjectName) -> usize {
+        candidates(&self.client, name.as_str()).len()
+    }
+
+    /// Drops unlocked versions where there is a locked one, and returns the objects that still have several.
+    ///
+    /// # Errors
+    /// [`StoreError::Remote`] when the service does not answer.
+    pub async fn prefer_locked(&self) -> Result<Vec<ObjectName>, StoreError> {
+        let lookups = stream::iter(self.ambiguous()).map(|name| async move {
+            let mut locked = Vec::new();
+            for version in candidates(&self.client, name.as_str()) {
+                let answer = self
+                    .client
+                    .send(request(Method::HEAD, name.as_str(), &version))
+                    .await?;
+                if !answer.is_refusal() && self.client.accept(answer)?.locked_until.is_some() {
+                    locked.push(version);
+                }
+            }
+            if !locked.is_empty() {
+                narrow(&self.client, name.as_str(), locked);
+            }
+            Ok::<_, StoreError>(())
+        });
+        lookups.buffer_unordered(LOOKUPS).try_collect::<()>().await?;
+        Ok(self.ambiguous())
+    }
+
+    /// Downloads versions of at most `max` bytes until one is genuine, and reads that one from then on. False where none is.
+    ///
+    /// # Errors
+    /// [`StoreError::Remote`] when the service does not answer.
+    pub async fn choose(
+        &self,
+        name: &ObjectName,
+        max: usize,
+        is_genuine: impl Fn(&[u8]) -> bool,
+    ) -> Result<bool, StoreError> {
+        choose(&self.client, name.as_str(), max, is_genuine).await
+    }
+
+    fn ambiguous(&self) -> Vec<ObjectName> {
+        let Some(all) = &self.client.versions else {
+            return Vec::new();
+        };
+        all.0
+            .lock()
+            .iter()
+            .filter(|(_, versions)| versions.len() > 1)
+            .filter_map(|(name, _)| name.parse().ok())
+            .collect()
+    }
+}
+
+async fn choose(
+    client: &Client,
+    name: &str,
+    max: usize,
+    is_genuine: impl Fn(&[u8]) -> bool,
+) -> Result<bool, StoreError> {
+    for version in candidates(client, name) {
+        if version.len > max as u64 {
+            continue;
+        }
+        let answer = client
+            .send(Request {
+                max,
+                ..request(Method::GET, name, &version)
+            })
+            .await?;
+        if !answer.is_refusal() && is_genuine(&client.accept(answer)?.body) {
+            narrow(client, name, vec![version]);
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn request(method: Method, name: &str, version: &Version) -> Request {
+    let mut request = Request::object(method, name);
+    request.query.insert("versionId", version.id.clone());
+    request
+}
+
+fn candidates(client: &Client, name: &str) -> Vec<Version> {
+    client
+        .versions
+        .as_ref()
+        .and_then(|all| all.0.lock().get(name).cloned())
+        .unwrap_or_default()
+}
+
+fn narrow(client: &Client, name: &str, to: Vec<Version>) {
+    if let Some(all) = &client.versions {
+        all.0.lock().insert(name.into(), to);
+    }
+}
+
+/// The versions of the store's objects and of its marker, oldest first.
+async fn list(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreError> {
+    let (prefix, mut all) = (&client.access.prefix, BTreeMap::<_, Vec<_>>::new());
+    let mut request = Request {
+        max: PAGE_MAX,
+        ..Request::bucket(Method::GET)
+    };
+    request.query.extend([
+        ("versions", String::new()),
+        ("prefix", prefix.clone()),
+        ("encoding-type", "url".into()),
+    ]);
+    let broken = || client.error("its list of versions is cut short, or is none");
+    for _ in 0..PAGES_MAX {
+        let answer = client.accept(client.send(request.clone()).await?)?;
+        let Some(Document::ListVersionsResult {
+            version: items,
+            is_truncated,
+            next_key_marker,
+            next_version_id_marker,
+        }) = Document::parse(&answer.body)
+        else {
+            return Err(broken());
+        };
+        for item in items {
+            if let Some(name) = decode_key(&item.key).strip_prefix(prefix)
+                && (name == MARKER || name.parse::<ObjectName>().is_ok())
+            {
+                let version = Version {
+                    id: item.version_id.ok_or_else(broken)?,
+                    len: item.size,
+                };
+                all.entry(name.to_owned()).or_default().push(version);
+            }
+        }
+        if !is_truncated {
+            all.values_mut().for_each(|versions| versions.reverse());
+            return Ok(all);
+        }
+        request.query.extend([
+            ("key-marker", decode_key(&next_key_marker.ok_or_else(broken)?)),
+            ("version-id-marker", next_version_id_marker.ok_or_else(broken)?),
+        ]);
+    }
+    Err(broken())
+}

@@ -1,0 +1,104 @@
+//! The XML documents that S3 and Azure answer with, reduced to the fields that are used.
+
+use serde::Deserialize;
+
+/// A document, by the name of its root element.
+#[derive(Deserialize)]
+#[serde(rename_all_fields = "PascalCase")]
+pub(super) enum Document {
+    Error {
+        code: String,
+    },
+    ListBucketResult {
+        #[serde(default)]
+        contents: Vec<Object>,
+        is_truncated: bool,
+        next_continuation_token: Option<String>,
+    },
+    #[serde(alias = "ListObjectVersionsResult")]
+    ListVersionsResult {
+        #[serde(default)]
+        version: Vec<Object>,
+        is_truncated: bool,
+        next_key_marker: Option<String>,
+        next_version_id_marker: Option<String>,
+    },
+    ObjectLockConfiguration {
+        object_lock_enabled: Option<String>,
+    },
+    EnumerationResults {
+        blobs: Blobs,
+        next_marker: Option<String>,
+    },
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Object {
+    pub key: String,
+    pub size: u64,
+    pub version_id: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Blobs {
+    #[serde(default, rename = "Blob")]
+    pub items: Vec<Blob>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Blob {
+    pub name: String,
+    pub properties: Properties,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Properties {
+    #[serde(rename = "Content-Length")]
+    pub len: u64,
+}
+
+impl Document {
+    /// None for a truncated document, and for any other, such as a proxy's login page.
+    pub fn parse(body: &[u8]) -> Option<Self> {
+        quick_xml::de::from_str(&String::from_utf8_lossy(body)).ok()
+    }
+}
+
+/// A key as `encoding-type=url` has it: XML cannot hold every key. Those of a store are the same where a service ignores that.
+pub(super) fn decode_key(key: &str) -> String {
+    percent_encoding::percent_decode_str(&key.replace('+', " "))
+        .decode_utf8_lossy()
+        .into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VERSIONS: &str = "\u{feff}<?xml version=\"1.0\"?>\n<ListVersionsResult xmlns=\"x\"><IsTruncated>false</IsTruncated>\
+        <Version><Key>a&#38;b</Key><Size>1</Size></Version><DeleteMarker><Key>c</Key></DeleteMarker>\
+        <Version><Key>c</Key><Owner><ID/></Owner><Size>2</Size></Version></ListVersionsResult>";
+
+    #[test]
+    fn versions_are_read_between_delete_markers() {
+        let Some(Document::ListVersionsResult { version, .. }) = Document::parse(VERSIONS.as_bytes()) else {
+            panic!("not parsed");
+        };
+        let found: Vec<_> = version
+            .iter()
+            .map(|item| (item.key.as_str(), item.size))
+            .collect();
+        assert_eq!(found, [("a&b", 1), ("c", 2)]);
+    }
+
+    #[test]
+    fn truncated_and_foreign_documents_are_refused() {
+        for len in 0..VERSIONS.len() {
+            assert!(Document::parse(&VERSIONS.as_bytes()[..len]).is_none(), "{len}");
+        }
+        assert!(Document::parse(b"<html><body>Sign in</body></html>").is_none());
+        assert!(Document::parse(format!("<Error>{}", "<a>".repeat(100_000)).as_bytes()).is_none());
+    }
+}

@@ -1,0 +1,84 @@
+//! `recover --locked`: finds the genuine version of each object in a bucket that somebody else wrote to.
+
+use crate::error::{Result, lift};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_core::limits;
+use holdfast_net::{
+    catalog_copy,
+    kit::RecoveryKit,
+    sealed::{self, SealedKind},
+};
+use holdfast_repo::{
+    Root,
+    pack::{PackDirectory, pack_vault},
+};
+use holdfast_restore::Recovery;
+use holdfast_store::{Area, BucketStore, ObjectKind, ObjectName};
+use std::{path::Path, sync::Arc};
+
+/// Objects that are downloaded at a time.
+const TRANSFERS: usize = 8;
+
+pub(super) async fn open(location: &str, credentials: &Path, kit: &RecoveryKit) -> Result<Arc<BucketStore>> {
+    let bucket = Arc::new(
+        BucketStore::open_versions(location, credentials)
+            .await
+            .map_err(lift)?
+            .patient(),
+    );
+    let ambiguous = bucket.prefer_locked().await.map_err(lift)?;
+    let (roots, others): (Vec<_>, Vec<_>) =
+        ambiguous.into_iter().partition(|name| name.area() == Area::Roots);
+    choose(&bucket, others, kit, None).await?;
+    // Roots are judged by the keys that were chosen above.
+    if !roots.is_empty() {
+        let recovery = Recovery::open(bucket.clone(), kit).await.map_err(lift)?;
+        choose(&bucket, roots, kit, Some(&recovery)).await?;
+    }
+    Ok(bucket)
+}
+
+/// An object without a genuine version stays as it is: recovery names it as damaged.
+async fn choose(
+    bucket: &BucketStore,
+    names: Vec<ObjectName>,
+    kit: &RecoveryKit,
+    recovery: Option<&Recovery>,
+) -> Result<()> {
+    let choices = stream::iter(names).map(|name| async move {
+        let judge = |bytes: &[u8]| {
+            name.kind()
+                .is_some_and(|kind| is_genuine(kind, bytes, kit, recovery))
+        };
+        bucket.choose(&name, longest(&name), judge).await.map(drop)
+    });
+    choices
+        .buffer_unordered(TRANSFERS)
+        .try_collect()
+        .await
+        .map_err(lift)
+}
+
+/// Most bytes of an object of that name.
+pub(super) fn longest(name: &ObjectName) -> usize {
+    match name.area() {
+        Area::Catalog => catalog_copy::COPY_MAX,
+        _ => limits::PACK_MAX,
+    }
+}
+
+fn is_genuine(kind: ObjectKind, bytes: &[u8], kit: &RecoveryKit, recovery: Option<&Recovery>) -> bool {
+    match kind {
+        ObjectKind::Pack(id) => pack_vault(bytes)
+            .and_then(|vault| PackDirectory::verify(bytes, id, vault))
+            .is_ok(),
+        ObjectKind::Catalog(_) => catalog_copy::open(bytes, &kit.recovery_key).is_ok(),
+        ObjectKind::Key(vault, _) => kit.trusted_signers().is_ok_and(|trusted| {
+            sealed::open(bytes, &kit.recovery_key, &trusted, vault, SealedKind::VaultKeys).is_ok()
+        }),
+        ObjectKind::Root(vault, id) => recovery
+            .and_then(|recovery| recovery.vaults().find(|found| found.keys.vault() == vault))
+            .and_then(|found| Root::open(bytes, &found.keys).ok())
+            .is_some_and(|root| root.clear.snapshot == id),
+    }
+}
