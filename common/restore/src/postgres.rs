@@ -17,6 +17,8 @@ mod confine;
 mod data_dir;
 mod error;
 mod files;
+mod known;
+mod last_words;
 mod look;
 mod made_elsewhere;
 mod manifest;

@@ -1,17 +1,15 @@
 //! Why a PostgreSQL backup is not restored, or what was restored does not run.
 
-use super::space::{self, Lack};
+use super::{
+    last_words::last_words,
+    space::{self, Lack},
+};
 use holdfast_core::{ErrorKind, HasKind};
 use holdfast_postgres::{Lsn, PgError, SystemId, TimelineId};
 use std::path::PathBuf;
 
 /// What a server says when its WAL ends before it has seen that its target is behind it.
 const QUIET: &str = "recovery ended before configured recovery target was reached";
-
-/// How a server says what ends it.
-const FINAL: [&str; 2] = ["FATAL: ", "PANIC: "];
-/// Longest of such lines that is told; those of servers are shorter.
-const WORDS_MAX: usize = 200;
 
 /// Refusals and contradictions; nothing was written when one of them is returned, but for those about a server that is
 /// started.
@@ -297,24 +295,6 @@ fn in_brackets(words: Option<String>) -> String {
     words.map_or_else(String::new, |words| format!(" ({words})"))
 }
 
-/// With what a server ended, as far as it holds nothing of its own: what stands in quotes may be a path, a name or a value.
-fn last_words(log: &str) -> Option<String> {
-    let last = log.lines().rev().find_map(|line| {
-        let at = FINAL.iter().find_map(|word| line.find(word))?;
-        line.get(at..)
-    })?;
-    // Other languages have other quotes.
-    if !last.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
-        return None;
-    }
-    let words = match (last.find('"'), last.rfind('"')) {
-        (Some(first), Some(end)) if first < end => format!("{}…{}", &last[..first], &last[end + 1..]),
-        (Some(first), _) => format!("{}…", &last[..first]),
-        _ => last.to_owned(),
-    };
-    (words.len() <= WORDS_MAX).then_some(words)
-}
-
 fn until(reaches: &Option<String>) -> String {
     reaches
         .as_ref()
@@ -482,46 +462,6 @@ impl HasKind for PostgresError {
             | Self::NoHistory { .. }
             | Self::MakesTablespace { .. }
             | Self::TablespaceNotEmpty { .. } => ErrorKind::Conflict,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_servers_last_words_are_told_without_what_is_its_own() {
-        let told = |line: &str| {
-            let said = format!(
-                "LOG:  starting\n2026-12-17 22:00 UTC [7] {line}\nLOG:  database system is shut down\n"
-            );
-            last_words(&said)
-        };
-        for (line, words) in [
-            (
-                "FATAL:  could not access file \"a\": No such file",
-                "FATAL:  could not access file …: No such file",
-            ),
-            (
-                "FATAL:  invalid value for parameter \"x\": \"a\"b\"",
-                "FATAL:  invalid value for parameter …",
-            ),
-            ("FATAL:  odd \"secret", "FATAL:  odd …"),
-            (
-                "PANIC:  could not locate a valid checkpoint record",
-                "PANIC:  could not locate a valid checkpoint record",
-            ),
-        ] {
-            assert_eq!(told(line).as_deref(), Some(words));
-        }
-        for line in [
-            "FATAL:  Datei »geheim« fehlt",
-            "FATAL: \u{1b}[2J",
-            "HINT:  \"x\"",
-            &format!("FATAL: {}", "x".repeat(300)),
-        ] {
-            assert_eq!(told(line), None, "{line}");
         }
     }
 }

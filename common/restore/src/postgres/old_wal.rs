@@ -11,9 +11,9 @@ pub(super) use sort::Sorted;
 use super::{
     Backup, PostgresError,
     files::{self, failed, open_dir},
+    known::Known,
     marker::{Marker, Phase},
     plan::{Begin, Plan},
-    recovery::Known,
     wal_dir,
     wal_source::WalSource,
 };

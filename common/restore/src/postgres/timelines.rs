@@ -1,6 +1,6 @@
 //! Gathers what the archive says of each timeline, for [`live_timeline`] to choose the one that a recovery follows.
 
-use super::{Backup, Note, PostgresError, RecoverTo, recovery::Known, wal_source::WalSource};
+use super::{Backup, Note, PostgresError, RecoverTo, known::Known, wal_source::WalSource};
 use crate::{BlobOpener, RestoreError, Result};
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis};
 use holdfast_postgres::{
