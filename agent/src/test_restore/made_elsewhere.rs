@@ -1,21 +1,16 @@
 //! Whether replaying the WAL that was restored would write outside of the scratch directory.
 
-use crate::{
-    error::{AgentError, Result},
-    restore_job::lift,
-};
+use crate::error::{AgentError, Result};
 use holdfast_core::ErrorKind;
 use holdfast_net::Fault;
-use holdfast_postgres::{Lsn, SegmentSize};
-use holdfast_restore::postgres::{DataDir, made_elsewhere};
+use holdfast_postgres::MadeTablespace;
 
 /// Refuses WAL that makes tablespaces: a server would make them where its origin has them, which on the origin's host is the
-/// origin's own directory. `is_cancelled` ends it. On a thread that may wait.
+/// origin's own directory.
 ///
 /// # Errors
-/// `Unsupported` naming the first such tablespace; when the WAL cannot be read.
-pub fn refuse(dir: &DataDir, size: SegmentSize, from: Lsn, is_cancelled: impl Fn() -> bool) -> Result<()> {
-    let found = made_elsewhere(dir, size, from, is_cancelled).map_err(lift)?;
+/// `Unsupported` naming the first such tablespace.
+pub fn refuse(found: &[MadeTablespace]) -> Result<()> {
     let Some(made) = found.first() else { return Ok(()) };
     let place = made.location.as_ref().map_or_else(
         || "a place that cannot be read".into(),

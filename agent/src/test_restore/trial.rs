@@ -150,7 +150,7 @@ impl Trial<'_> {
                 .collect(),
             in_place: false,
             recover_to,
-            // It is looked for by the trial, whose word on it is another.
+            // The trial refuses every tablespace that the WAL makes.
             guards_tablespaces: false,
             accept_loss: false,
             checks_space: false,
@@ -217,7 +217,7 @@ impl Trial<'_> {
         let data = data.shown_as(self.data());
         let run_as = data.owner();
         self.write_settings(&data)?;
-        self.refuse_writes_elsewhere(data).await?;
+        made_elsewhere::refuse(&restored.made_elsewhere)?;
         let network = match run_as.try_without_network() {
             Ok(()) => Network::None,
             Err(why) => {
@@ -269,13 +269,6 @@ impl Trial<'_> {
         report.check_ms = millis(began.elapsed());
         verdict::check_tried(&report, findings)?;
         Ok(verdict::looked_at(report, std::mem::take(findings)))
-    }
-
-    async fn refuse_writes_elsewhere(&self, data: DataDir) -> Result<()> {
-        let manifest = &self.backup.manifest;
-        let (size, from) = (manifest.wal_segment_size, manifest.start_lsn);
-        let cancel = Arc::clone(&self.context.cancel);
-        blocking(move || made_elsewhere::refuse(&data, size, from, || cancel.load(Ordering::Relaxed))).await
     }
 
     /// Files of settings that are ours, and a directory for the socket that only the server's user and root enter.

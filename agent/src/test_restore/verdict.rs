@@ -130,6 +130,7 @@ pub fn is_of_snapshot(error: &RestoreError) -> bool {
                 | PostgresError::File { .. }
                 | PostgresError::WalMissing { .. }
                 | PostgresError::EndedEarly { .. }
+                | PostgresError::BrokenWal(_)
         ),
         _ => false,
     }

@@ -14,6 +14,8 @@ const PAGE_HEADER: usize = 24;
 pub(crate) const LONG_PAGE_HEADER: usize = 40;
 /// Bytes of a record's header.
 const RECORD_HEADER: usize = 24;
+/// Where the header has the record's CRC-32C, which covers the rest of the record and then the header up to there.
+const CRC_AT: usize = 20;
 /// Kinds of a record's parts: its data with a short or a long length, and what may stand before it.
 const DATA_SHORT: u8 = 255;
 const DATA_LONG: u8 = 254;
@@ -39,7 +41,11 @@ pub(crate) struct RecordKind {
 pub(crate) struct Record {
     /// Where it begins.
     pub(crate) at: u64,
+    /// Behind its last byte that was seen, padding included.
+    pub(crate) end: u64,
     head: Vec<u8>,
+    /// Of what was seen behind the header; none where nobody asks.
+    crc: Option<u32>,
     /// Bytes that are still to come.
     left: usize,
 }
@@ -54,6 +60,11 @@ impl Record {
         })
     }
 
+    /// Whether its checksum is right. False unless the walk computes checksums.
+    pub(crate) fn is_intact(&self) -> bool {
+        self.crc.is_some_and(|crc| has_crc(&self.head, crc))
+    }
+
     /// The transaction that wrote it.
     pub(crate) fn xid(&self) -> Option<u32> {
         u32_at(&self.head, 4)
@@ -61,7 +72,7 @@ impl Record {
 
     /// Where the record before it begins (`xl_prev`).
     pub(crate) fn previous(&self) -> Option<u64> {
-        self.head.get(8..)?.first_chunk().copied().map(u64::from_le_bytes)
+        previous(&self.head)
     }
 
     /// The time at that offset of its data, in microseconds since 1970.
@@ -86,6 +97,11 @@ impl Record {
 
     /// Takes bytes that follow, and keeps the header, and of what is looked for as much as that needs.
     fn feed(&mut self, bytes: &[u8], kept: impl Fn(RecordKind) -> usize) {
+        if let Some(crc) = &mut self.crc
+            && let Some(body) = bytes.get(RECORD_HEADER.saturating_sub(self.head.len())..)
+        {
+            *crc = crc32c::crc32c_append(*crc, body);
+        }
         let mut rest = bytes;
         while !rest.is_empty() {
             let wanted = self.kind().map_or(RECORD_HEADER, &kept);
@@ -101,14 +117,40 @@ impl Record {
     }
 }
 
+/// The `xl_prev` of the record that these bytes begin with.
+pub(crate) fn previous(bytes: &[u8]) -> Option<u64> {
+    bytes.get(8..)?.first_chunk().copied().map(u64::from_le_bytes)
+}
+
+/// Whether these bytes begin with a whole record whose checksum is right.
+pub(crate) fn begins_with_record(bytes: &[u8]) -> bool {
+    let body = u32_at(bytes, 0).and_then(|len| bytes.get(RECORD_HEADER..len as usize));
+    body.is_some_and(|body| has_crc(bytes, crc32c::crc32c(body)))
+}
+
+fn has_crc(header: &[u8], of_body: u32) -> bool {
+    u32_at(header, CRC_AT).is_some_and(|crc| crc == crc32c::crc32c_append(of_body, &header[..CRC_AT]))
+}
+
 /// Goes through the pages of segments, one after the other.
 #[derive(Debug, Default)]
 pub(crate) struct Records {
     /// One whose end was not seen yet.
     pending: Option<Record>,
+    computes_checksums: bool,
+    /// The buffer of the last record, for the next one.
+    spare: Vec<u8>,
 }
 
 impl Records {
+    /// A walk whose records know whether they are intact.
+    pub(crate) fn with_checksums() -> Self {
+        Self {
+            computes_checksums: true,
+            ..Self::default()
+        }
+    }
+
     /// Goes through the page at a position. `kept` says how many of a record's first bytes are needed, `found` gets each that
     /// ends there. False: no WAL follows in this segment.
     pub(crate) fn page(
@@ -122,12 +164,15 @@ impl Records {
             self.pending = None;
             return false;
         };
-        let mut feed = |mut record: Record, bytes: &[u8]| {
-            record.feed(bytes, &kept);
+        let mut feed = |mut record: Record, at: usize, len: usize, spare: &mut Vec<u8>| {
+            record.feed(&page[at..at + len], &kept);
+            record.end = position.saturating_add((at + len.next_multiple_of(8)) as u64);
             if record.left > 0 {
                 return Some(record);
             }
             found(&record);
+            record.head.clear();
+            *spare = record.head;
             None
         };
         let mut at = header;
@@ -136,7 +181,7 @@ impl Records {
         if let Some(len) = continued {
             let here = len.min(page.len() - at);
             if let Some(record) = pending.filter(|record| record.left == len) {
-                self.pending = feed(record, &page[at..at + here]);
+                self.pending = feed(record, at, here, &mut self.spare);
             }
             at += here.next_multiple_of(8);
         }
@@ -148,10 +193,12 @@ impl Records {
             let here = len.min(rest.len());
             let record = Record {
                 at: position + at as u64,
-                head: Vec::with_capacity(RECORD_HEADER),
+                end: 0,
+                head: std::mem::take(&mut self.spare),
+                crc: self.computes_checksums.then_some(0),
                 left: len,
             };
-            self.pending = feed(record, &rest[..here]);
+            self.pending = feed(record, at, here, &mut self.spare);
             at += here.next_multiple_of(8);
         }
         true
@@ -174,6 +221,11 @@ fn header(page: &[u8], position: u64) -> Option<(usize, Option<usize>)> {
     };
     let continued = u32_at(page, 16)? as usize;
     (page.len() > len).then_some((len, (flags & CONTINUES != 0).then_some(continued)))
+}
+
+/// The timeline that began a page; none for what is no page of that position.
+pub(crate) fn timeline_of(page: &[u8], position: u64) -> Option<u32> {
+    header(page, position).and_then(|_| u32_at(page, 4))
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {

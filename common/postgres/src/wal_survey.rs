@@ -1,4 +1,4 @@
-//! What a stretch of WAL holds that matters before it is replayed: tablespaces, raised limits, its first and last commit.
+//! What a stretch of WAL holds that matters before it is replayed: damage, tablespaces, raised limits, its first and last commit.
 //!
 //! A server that replays the making of a tablespace makes and fills the directory that stands in the record, whatever lies
 //! there. On the host that the WAL comes from that is the directory of the origin itself. So whoever replays WAL beside its
@@ -8,6 +8,7 @@ use crate::{
     control_file::StandbyLimits,
     lsn::Lsn,
     segment::Segment,
+    wal_check::{WalBreak, WalCheck},
     wal_pages::Pages,
     wal_records::{Record, RecordKind, Records, TRANSACTIONS, u32_at},
 };
@@ -54,6 +55,9 @@ pub struct WalSurvey {
     until: Option<Lsn>,
     pages: Pages,
     records: Records,
+    /// The records of this segment have ended.
+    has_ended: bool,
+    check: Option<WalCheck>,
     /// Where the last record begins that was seen.
     previous: Option<u64>,
     is_chained: Option<bool>,
@@ -79,9 +83,29 @@ impl WalSurvey {
         Self { until, ..self }
     }
 
+    /// The same, checking that replay gets past the last record that begins at or before a position; none: past all.
+    #[must_use]
+    pub fn checking(self, until: Option<Lsn>) -> Self {
+        Self {
+            records: Records::with_checksums(),
+            check: Some(WalCheck::new(self.from, until)),
+            ..self
+        }
+    }
+
+    /// Where replay would end early, if that is checked.
+    #[must_use]
+    pub fn wal_break(&self) -> Option<WalBreak> {
+        self.check.as_ref()?.found()
+    }
+
     /// Goes on with another segment.
     pub fn begin(&mut self, segment: Segment) {
         self.pages = Pages::of(segment);
+        self.has_ended = false;
+        if let Some(check) = &mut self.check {
+            check.begin(segment);
+        }
     }
 
     /// Whether no more WAL follows in the segment.
@@ -127,13 +151,24 @@ impl WalSurvey {
             kind if kind == PARAMETER_CHANGE || is_commit(kind) => KEPT_SHORT,
             _ => 0,
         };
+        // A server does not read these pages, so damage in them does not count.
+        if self.check.is_some() && position.saturating_add(page.len() as u64) <= self.from {
+            return true;
+        }
         let mut records = std::mem::take(&mut self.records);
-        let goes_on = records.page(page, position, kept, |record| self.record(record));
+        let goes_on = !self.has_ended && records.page(page, position, kept, |record| self.record(record));
         self.records = records;
-        goes_on
+        self.has_ended = !goes_on;
+        self.check
+            .as_mut()
+            .is_some_and(|check| check.page(page, position, goes_on))
+            || goes_on
     }
 
     fn record(&mut self, record: &Record) {
+        if let Some(check) = &mut self.check {
+            check.record(record);
+        }
         let previous = self.previous.replace(record.at);
         if record.at < self.from || self.until.is_some_and(|until| record.at > until.0) {
             return;

@@ -20,6 +20,7 @@ mod files;
 mod known;
 mod last_words;
 mod look;
+mod loss;
 mod made_elsewhere;
 mod manifest;
 mod map;
@@ -52,7 +53,6 @@ pub use apply::{Note, PostgresReport};
 pub use backup::Backup;
 pub use data_dir::DataDir;
 pub use error::PostgresError;
-pub use made_elsewhere::made_elsewhere;
 pub use manifest::{DamagedBlock, Manifest, Tablespace};
 pub use plan::{Begin, Plan, TablespaceTarget};
 pub use recovery::{NO_ARCHIVE, RecoverTo, SegmentSet, Way, way};
@@ -90,10 +90,11 @@ pub struct Request {
     pub in_place: bool,
     /// Where the server recovers to; none: the end of the backup, without telling the server anything.
     pub recover_to: Option<RecoverTo>,
-    /// Whether WAL is refused that makes tablespaces where something else lies; not where the caller looks itself.
+    /// Whether WAL is refused that makes tablespaces where something else lies; not where the caller judges
+    /// [`PostgresReport::made_elsewhere`] itself.
     pub guards_tablespaces: bool,
     /// Recover to the latest state also where the cluster that is replaced has WAL that would go on from there, but does not
-    /// connect with the archive.
+    /// connect with the archive; and where replay would end at a damaged record.
     pub accept_loss: bool,
     /// Whether it is refused when there seems to be no room.
     pub checks_space: bool,

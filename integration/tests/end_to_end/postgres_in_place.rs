@@ -337,8 +337,31 @@ fn replay_that_ends_at_a_damaged_record_is_no_success() {
     // The checksum of its first record.
     bytes[60] ^= 0xff;
     fs::write(&damaged, bytes).unwrap();
+    let said = world.restore(&[]).expect_code(1).stderr;
+    assert!(said.contains("replay would end after"), "{said}");
+    assert!(damaged.exists() && world.0.server.data().join("global/pg_control").exists());
+
+    // The same from the archive, into a new directory.
+    let _ = world.0.agent(&["wal", "push", damaged.to_str().unwrap()]).ok();
+    let to = world.0.path("copy");
+    let refused = world
+        .0
+        .cluster
+        .ctl(["restore", SOURCE, "--to", to.to_str().unwrap()]);
+    let said = refused.expect_code(1).stderr;
+    let (_, rest) = said.split_once("after the record at ").expect(&said);
+    let last = rest.split(',').next().unwrap();
+    assert_recovered(
+        &world
+            .0
+            .started_copy("copy", &["restore", SOURCE, "--lsn", last])
+            .0,
+        20,
+        20,
+    );
+
     let options = world.options();
-    let done = world.restore(&["--start", "--server-options", &options]);
+    let done = world.restore(&["--accept-loss", "--start", "--server-options", &options]);
     world.assert_rows(20);
     let said = done.expect_code(1).stderr;
     assert!(said.contains("lacks committed transactions"), "{said}");

@@ -5,7 +5,7 @@ use super::{
     backup::tree_of,
     confine,
     files::{self, Owner, failed},
-    look,
+    look, loss,
     made_elsewhere::{self, YoungTablespaces},
     map,
     marker::{self, Marker, Phase},
@@ -13,7 +13,7 @@ use super::{
     old_wal::OldWal,
     own_files, owner,
     plan::{self, Begin, Plan},
-    recovery::{self, RecoverTo, Way},
+    recovery::{self, Way},
     settings::Settings,
     site::{self, CONTROL_ASIDE, Site},
     space::{self, Replaced, SEGMENTS_SPARE},
@@ -26,7 +26,7 @@ use crate::{
     place::{self, Destination},
     target_dir,
 };
-use holdfast_postgres::{ControlFile, RecoveryTarget, Segment, StandbyLimits, WalSurvey};
+use holdfast_postgres::{ControlFile, MadeTablespace, StandbyLimits, WalSurvey};
 use std::{
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::PathBuf,
@@ -58,6 +58,8 @@ pub struct PostgresReport {
     pub wal_aside: Option<PathBuf>,
     /// The way to the target of a recovery.
     pub way: Option<Way>,
+    /// Tablespaces that replay makes outside the data directory, or in a place that cannot be read.
+    pub made_elsewhere: Vec<MadeTablespace>,
     /// What was left out, kept aside or changed.
     pub notes: Vec<Note>,
 }
@@ -102,7 +104,7 @@ pub(super) fn run(
     if let (Some(way), Some(to)) = (&way, &request.recover_to)
         && !request.accept_loss
     {
-        refuse_loss(&plan, way, to)?;
+        loss::refuse_loss(&plan, way, to)?;
     }
     let (owner, renumbered) = owner::of(snapshot, options.owners)?;
     let mut work = Work {
@@ -148,21 +150,23 @@ pub(super) fn run(
             space::check(coming, replaced(&plan)?)?;
         }
     }
-    let mut wal_aside = None;
+    let (mut wal_aside, mut made_elsewhere) = (None, Vec::new());
     let complete = if options.dry_run {
         work.preview(opener)?;
         false
     } else {
         let saved = SavedConfig::read(opener, snapshot)?;
-        if plan.begin == Begin::Replace {
-            work.check_ahead(opener, old_wal.as_ref())?;
-        }
+        let ahead = (plan.begin == Begin::Replace).then(|| work.check_ahead(opener, old_wal.as_ref()));
+        let ahead = ahead.transpose()?;
         let (site, phase) = Site::begin(&plan, backup.manifest.system_id, request.allowed.as_ref())?;
         let separate = wal_dir::separate(site.dir(), owner, request.allowed.as_ref());
         if phase == Phase::Aside {
             wal_aside = work.set_aside(opener, &site, separate.as_ref(), old_wal.as_mut())?;
         }
-        let survey = work.place_wal(opener, &site, separate, old_wal.as_ref())?;
+        let wal = work.place_wal(opener, &site, separate, old_wal.as_ref())?;
+        let placed = || loss::survey_placed(&wal, &backup.manifest, work.way, || work.check_cancelled());
+        let survey = ahead.map_or_else(placed, Ok)?;
+        made_elsewhere.extend(made_elsewhere::outside(&survey).cloned());
         work.place(opener, &site, &survey)?;
         let is_whole = work.report.problems.count == 0;
         if is_whole {
@@ -190,26 +194,8 @@ pub(super) fn run(
         plan,
         wal_aside,
         way,
+        made_elsewhere,
         notes,
-    })
-}
-
-/// Who asks for the latest state must not get an older one in silence.
-fn refuse_loss(plan: &Plan, way: &Way, to: &RecoverTo) -> Result<(), PostgresError> {
-    let wanted = to.recovery.target == RecoveryTarget::Latest || way.is_open_ended;
-    if !wanted || way.cut_off.is_empty() {
-        return Ok(());
-    }
-    let (dir, segments) = (plan.dir.display().to_string(), way.cut_off.named().join(", "));
-    let newest = way.cut_off.iter().map(Segment::timeline).max();
-    Err(match newest.filter(|newest| *newest > way.timeline) {
-        Some(timeline) => PostgresError::OtherTimeline {
-            dir,
-            timeline,
-            segments,
-            follows: way.timeline,
-        },
-        None => PostgresError::WouldLose { dir, segments },
     })
 }
 
@@ -244,10 +230,6 @@ struct Work<'w> {
 }
 
 impl Work<'_> {
-    fn survey(&self) -> WalSurvey {
-        WalSurvey::replayed_from(self.backup.manifest.start_lsn).until(self.way.and_then(|way| way.until))
-    }
-
     fn check_cancelled(&self) -> Result<()> {
         if self.options.cancel.load(Relaxed) {
             return Err(RestoreError::Interrupted);
@@ -256,37 +238,16 @@ impl Work<'_> {
     }
 
     /// Reads the WAL on the way before a cluster is given up for it.
-    fn check_ahead(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<()> {
-        let manifest = &self.backup.manifest;
-        let size = manifest.wal_segment_size;
-        let own = size.segments_between(manifest.timeline, manifest.start_lsn, manifest.stop_lsn);
-        let mut names: Vec<String> = own.map(|segment| segment.to_string()).collect();
-        if let Some(way) = self.way {
-            names.extend(
-                way.files
-                    .iter()
-                    .map(|name| name.trim_end_matches(".partial").to_owned()),
-            );
-            names.extend(way.taken_over.iter().map(|segment| segment.to_string()));
-        }
+    fn check_ahead(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<WalSurvey> {
         let wal = self.request.recover_to.as_ref().map(|to| WalSource {
             journal: &to.journal,
             old_wal,
         });
-        let mut survey = self.survey();
-        for segment in made_elsewhere::replayed(names, size) {
-            self.check_cancelled()?;
-            survey.begin(segment);
-            match wal.filter(|wal| wal.has(segment)) {
-                Some(wal) => wal.write(opener, segment, &mut survey)?,
-                None => drop(self.snapshot.write_file(
-                    opener,
-                    format!("{WAL}/{segment}").as_bytes(),
-                    &mut survey,
-                )?),
-            }
-        }
-        YoungTablespaces::check(self.plan, &survey, self.request.allowed.as_ref()).map(drop)
+        let backup = (self.snapshot, &self.backup.manifest);
+        let survey = loss::survey_ahead(opener, backup, self.way, wal, || self.check_cancelled())?;
+        loss::refuse_break(&survey, self.request)?;
+        YoungTablespaces::check(self.plan, &survey, self.request)?;
+        Ok(survey)
     }
 
     /// Keeps what only the replaced cluster has. Gives where its WAL is.
@@ -314,14 +275,14 @@ impl Work<'_> {
         Ok(name.map(|name| self.plan.dir.join(name)))
     }
 
-    /// Fills `pg_wal`, and looks through it.
+    /// Fills `pg_wal`, and gives it.
     fn place_wal(
         &mut self,
         opener: &mut BlobOpener,
         site: &Site,
         separate: Option<OwnedFd>,
         old_wal: Option<&OldWal>,
-    ) -> Result<WalSurvey> {
+    ) -> Result<OwnedFd> {
         let (is_separate, name) = (separate.is_some(), wal_dir::NAME.as_bytes());
         let wal = separate.map_or_else(|| files::make_dir(site.dir(), name), Ok)?;
         wal_dir::clear(wal.as_fd())?;
@@ -333,28 +294,18 @@ impl Work<'_> {
         )?;
         self.journal(opener, wal.as_fd(), old_wal)?;
         wal_dir::hand_over(wal.as_fd(), self.owner, is_separate)?;
-        let mut survey = self.survey();
-        if self.request.guards_tablespaces {
-            let names = files::list(wal.as_fd()).map_err(failed("list", name))?;
-            let names = names
-                .into_iter()
-                .filter_map(|(name, _)| String::from_utf8(name).ok());
-            for segment in made_elsewhere::replayed(names, self.backup.manifest.wal_segment_size) {
-                self.check_cancelled()?;
-                let file = holdfast_fs::open_file(&wal, segment.to_string().as_bytes());
-                made_elsewhere::look_through(&mut survey, segment, file)?;
-            }
-        }
-        Ok(survey)
+        Ok(wal)
     }
 
     /// Places tablespaces and data directory, each through a handle of its own target.
     fn place(&mut self, opener: &mut BlobOpener, site: &Site, survey: &WalSurvey) -> Result<()> {
         let (plan, owner) = (self.plan, self.owner);
-        let young = YoungTablespaces::check(plan, survey, self.request.allowed.as_ref());
-        if young.is_err() && plan.begin == Begin::Fresh {
+        let young = YoungTablespaces::check(plan, survey, self.request);
+        let accepted = loss::refuse_break(survey, self.request);
+        if (young.is_err() || accepted.is_err()) && plan.begin == Begin::Fresh {
             site.withdraw()?;
         }
+        self.notes.extend(accepted?);
         let young = young?;
         let control = ControlFile::decode(&self.backup.control).map_err(|source| PostgresError::File {
             what: "the backup's pg_control".into(),

@@ -5,7 +5,7 @@ use super::{
     space::{self, Lack},
 };
 use holdfast_core::{ErrorKind, HasKind};
-use holdfast_postgres::{Lsn, PgError, SystemId, TimelineId};
+use holdfast_postgres::{Lsn, PgError, SystemId, TimelineId, WalBreak};
 use std::path::PathBuf;
 
 /// What a server says when its WAL ends before it has seen that its target is behind it.
@@ -116,6 +116,12 @@ pub enum PostgresError {
         /// The last commit.
         commit: Lsn,
     },
+    /// A server would be promoted before the end of its WAL.
+    #[error(
+        "replay would end after the record at {}, although later WAL follows: segment {} is damaged, or another server wrote it",
+        .0.last, .0.segment
+    )]
+    BrokenWal(WalBreak),
     /// Only the operator knows which of two timelines is production.
     #[error("two timelines went on side by side since {since}: {older} and {younger}")]
     SideBySide {
@@ -355,6 +361,10 @@ impl PostgresError {
                 "the server runs and takes writes: stop it, unless that state will do. Its log names the record that it could not read; \
                  try another snapshot: SOURCE@SNAPSHOT --latest"
             }
+            Self::BrokenWal(_) => {
+                "choose a snapshot that begins behind that segment, or take a backup if the origin runs; or recover only that far: \
+                 --lsn with that position, or --accept-loss"
+            }
             Self::SideBySide { .. } => {
                 "say which one is production: restore with --timeline NUMBER (the lower one if a standby was promoted for a test, the \
                  higher one if the old primary lived on after a failover)"
@@ -434,7 +444,9 @@ impl PostgresError {
 impl HasKind for PostgresError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::Bad(_) | Self::File { .. } | Self::EndedEarly { .. } => ErrorKind::Corrupt,
+            Self::Bad(_) | Self::File { .. } | Self::EndedEarly { .. } | Self::BrokenWal(_) => {
+                ErrorKind::Corrupt
+            }
             Self::MovedPart { .. } => ErrorKind::Partial,
             Self::Way(error) => error.kind(),
             Self::WalMissing { .. }

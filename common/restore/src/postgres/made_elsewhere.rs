@@ -2,12 +2,12 @@
 //! on the origin's host is the origin's own directory.
 
 use super::{
-    DataDir, Plan, PostgresError, confine,
+    Plan, PostgresError, Request, confine,
     files::{self, Owner, failed},
     look, site,
 };
 use crate::{AllowedTargets, RestoreError, Result, target_dir};
-use holdfast_postgres::{Lsn, MadeTablespace, Segment, SegmentSize, WalSurvey};
+use holdfast_postgres::{MadeTablespace, Segment, SegmentSize, WalSurvey};
 use std::{
     collections::BTreeMap,
     ffi::OsStr,
@@ -20,32 +20,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const WAL: &str = "pg_wal";
 /// Read at a time.
 const READ: usize = 1 << 20;
-
-/// Those that lie outside of the data directory, or whose place cannot be read, in what is replayed from that position on. What is no segment is left to the server,
-/// which does not replay it. `is_cancelled` ends it; on a thread that may wait.
-///
-/// # Errors
-/// `Interrupted`; when the directory or a file cannot be read.
-pub fn made_elsewhere(
-    dir: &DataDir,
-    size: SegmentSize,
-    from: Lsn,
-    is_cancelled: impl Fn() -> bool,
-) -> Result<Vec<MadeTablespace>> {
-    let mut survey = WalSurvey::replayed_from(from);
-    for segment in replayed(dir.names(WAL)?, size) {
-        if is_cancelled() {
-            return Err(RestoreError::Interrupted);
-        }
-        if let Some(file) = dir.file(&format!("{WAL}/{segment}"))? {
-            look_through(&mut survey, segment, Ok(file))?;
-        }
-    }
-    Ok(outside(&survey).cloned().collect())
-}
 
 /// The segments among these names that a server reads, in its order: of each number that of the newest timeline.
 pub(super) fn replayed(names: impl IntoIterator<Item = String>, size: SegmentSize) -> Vec<Segment> {
@@ -78,7 +54,8 @@ pub(super) fn look_through(survey: &mut WalSurvey, segment: Segment, file: io::R
     })
 }
 
-fn outside(survey: &WalSurvey) -> impl Iterator<Item = &MadeTablespace> {
+/// Those that lie outside of the data directory, or whose place cannot be read.
+pub(super) fn outside(survey: &WalSurvey) -> impl Iterator<Item = &MadeTablespace> {
     survey
         .tablespaces()
         .iter()
@@ -94,11 +71,8 @@ pub(super) struct YoungTablespaces<'y> {
 
 impl<'y> YoungTablespaces<'y> {
     /// Refuses WAL that makes a tablespace where something lies that is not this cluster's, or where none may be.
-    pub(super) fn check(
-        plan: &Plan,
-        survey: &WalSurvey,
-        allowed: Option<&'y AllowedTargets>,
-    ) -> Result<Self> {
+    pub(super) fn check(plan: &Plan, survey: &WalSurvey, request: &'y Request) -> Result<Self> {
+        let allowed = request.allowed.as_ref();
         let path_of = |made: &MadeTablespace| Some(PathBuf::from(OsStr::from_bytes(made.location.as_ref()?)));
         let data = target_dir::look(&plan.dir, allowed)?;
         // A tablespace that was dropped and made again has another number at the same location.
@@ -106,7 +80,7 @@ impl<'y> YoungTablespaces<'y> {
             .filter_map(|made| look::link(data.as_ref()?.as_fd(), made.oid))
             .collect();
         let mut locations = Vec::new();
-        for made in outside(survey) {
+        for made in outside(survey).filter(|_| request.guards_tablespaces) {
             let oid = made.oid;
             let taken = |place: &Path| PostgresError::MakesTablespace {
                 oid,

@@ -80,6 +80,8 @@ pub struct Way {
     pub is_open_ended: bool,
     /// No record that begins behind this position is replayed; none where that is not known.
     pub(super) until: Option<Lsn>,
+    /// Replay must get past the records that begin up to this position; none: past all.
+    pub(super) needed_until: Option<Lsn>,
     /// Where timelines change on the way.
     pub(super) switches: Vec<Switch>,
     /// What the operator should know of it.
@@ -203,6 +205,11 @@ pub(super) fn find(
         RecoveryTarget::Lsn(lsn) if recovery.target != *target => Some(lsn),
         _ => found.reached,
     };
+    // A standby went on writing to the last segment of its backup while that was read.
+    let ends_with_backup = *target == RecoveryTarget::Immediate
+        || needed
+            .part
+            .is_some_and(|part| Some(part.segment) == own_part && !wal.has(part.segment));
     let switches = known
         .histories
         .get(&plan.timeline)
@@ -218,6 +225,11 @@ pub(super) fn find(
         },
         is_open_ended: matches!(found.end, End::Nowhere(_)),
         until,
+        needed_until: if ends_with_backup {
+            manifest.stop_lsn.checked_sub(1)
+        } else {
+            found.reached
+        },
         switches: switches.filter(|switch| switch.at > manifest.start_lsn).collect(),
         notes,
         timeline: plan.timeline,

@@ -10,6 +10,7 @@ impl PostgresReport {
         let Self {
             report: _,
             notes: _,
+            made_elsewhere: _,
             complete,
             plan,
             wal_aside,
