@@ -229,7 +229,8 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             source,
             snapshot,
             planned,
-        } => policies::test(cx, *job, source, *snapshot, *planned),
+            recovery,
+        } => policies::test(cx, *job, source, *snapshot, *planned, recovery.clone()),
         Command::NoteTold { told } => policies::note_told(cx, told),
         Command::Tick { free } => {
             history::prune(cx)?;

@@ -2,8 +2,8 @@
 
 use super::model::{
     Admin, AdminKey, Agent, FilesSpec, Job, JobOutcome, JobWork, JournalOutcome, Meta, PolicyChange,
-    PostgresSpec, Problem, ReplicaChange, RunStats, Scrub, Session, Snapshot, Source, Token, TokenRole, Told,
-    WalRange, is_zero,
+    PostgresSpec, Problem, RecoverySpec, ReplicaChange, RunStats, Scrub, Session, Snapshot, Source, Token,
+    TokenRole, Told, WalRange, is_zero,
 };
 use holdfast_core::{
     ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
@@ -259,6 +259,8 @@ pub enum Command {
         source: SourceRef,
         snapshot: SnapshotId,
         planned: UnixMillis,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        recovery: Option<RecoverySpec>,
     },
     /// Notes what people were told of; what has no channels is over, and they know it.
     NoteTold { told: Vec<Told> },

@@ -1,10 +1,11 @@
-//! Begins the test restores that policies plan, of the newest backup of each source; of PostgreSQL the newest whole one.
+//! Begins the test restores that policies plan, of the newest backup of each source; of PostgreSQL the newest whole one,
+//! with all WAL that is archived behind it.
 
 use crate::{
     api::fleet::Fleet,
     catalog::{
         CatalogView, Command, Queries as _,
-        model::{Snapshot, SnapshotState, Source},
+        model::{RecoverySpec, Snapshot, SnapshotState, Source},
     },
     duty::{Duty, Leading, Next},
     error::{Error, Result},
@@ -70,6 +71,12 @@ impl Duty for TestRestores {
                     source: name.clone(),
                     snapshot: snapshot.id,
                     planned: due.planned,
+                    // Where no WAL is archived, the agent ends with the backup.
+                    recovery: source.postgres.is_some().then(|| RecoverySpec {
+                        target: "latest".into(),
+                        value: String::new(),
+                        timeline: "latest".into(),
+                    }),
                 };
                 match leading.propose(command).await {
                     Ok(_) => begun.push(name.to_string()),

@@ -41,6 +41,7 @@ mod postgres_kills;
 mod postgres_layouts;
 mod postgres_logins;
 mod postgres_members;
+mod postgres_newest_state;
 mod postgres_recovery;
 mod postgres_standby;
 mod postgres_test_restore;

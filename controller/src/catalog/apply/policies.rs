@@ -6,8 +6,8 @@ use crate::catalog::{
     keys,
     kv::Read,
     model::{
-        Job, JobOutcome, JobState, JobWork, PolicyChange, PolicyRecord, Room, Scrub, SourcePlan,
-        TestRestoreSpec, Told,
+        Job, JobOutcome, JobState, JobWork, PolicyChange, PolicyRecord, RecoverySpec, Room, Scrub,
+        SourcePlan, TestRestoreSpec, Told,
     },
     query::Queries,
 };
@@ -312,13 +312,14 @@ pub(super) fn note_scrub<R: Read>(cx: &mut Context<'_, '_, R>, scrub: &Scrub) ->
     Ok(Reply::Done)
 }
 
-/// Queues a planned test restore, to the end of the backup.
+/// Queues a planned test restore.
 pub(super) fn test<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: JobId,
     source: &SourceRef,
     snapshot: SnapshotId,
     planned: UnixMillis,
+    recovery: Option<RecoverySpec>,
 ) -> Outcome {
     let Some(mut plan) = cx.txn.source_plan(source)? else {
         return refuse(ErrorKind::NotFound, format!("source {source} has no policy"));
@@ -329,10 +330,7 @@ pub(super) fn test<R: Read>(
             format!("that test restore of {source} was begun already"),
         );
     }
-    let work = JobWork::TestRestore(TestRestoreSpec {
-        snapshot,
-        recovery: None,
-    });
+    let work = JobWork::TestRestore(TestRestoreSpec { snapshot, recovery });
     let Reply::Job(mut job) = jobs::create(cx, id, &work, source, &source.agent)? else {
         return refuse(ErrorKind::Internal, "a new job was answered by something else");
     };

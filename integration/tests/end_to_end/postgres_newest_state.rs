@@ -1,0 +1,49 @@
+//! What is said of the newest state of a cluster is what its WAL holds.
+
+use holdfast_integration::{
+    harness::{Archiving, Cluster, Options, archiving::SOURCE},
+    wait,
+};
+use std::fs;
+
+#[test]
+fn a_planned_test_restore_replays_what_is_archived() {
+    let cluster = Cluster::start_with(Options {
+        env: vec![("HOLDFAST_TEST_CLOCK".into(), "clock".into())],
+        ..Options::default()
+    });
+    let mut world = Archiving::start_in(cluster, "archive_mode = off", "");
+    let scratch = world.path("scratch");
+    world.reconfigure(|text| format!("scratch = {scratch:?}\n{text}"));
+    world.server.execute("CREATE TABLE t AS SELECT 1 AS n");
+    let _ = world.cluster.backup(SOURCE).ok();
+    // Neither is due while the test prepares, whenever it runs.
+    let hour = holdfast_core::unix_millis(holdfast_core::now()) / 3_600_000;
+    let [first, second, backup] = [2, 4, 12].map(|later| (hour + later) % 24);
+    world.cluster.apply(&format!(
+        "kind: Policy\nname: tested\nschedule: '0 {backup} * * *'\ntime_zone: UTC\ntest_restore: '0 {first},{second} * * *'\n---\n\
+         kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true}}\npolicy: tested\n"
+    ));
+    let rows_of_test = |cluster: &Cluster, number: usize| {
+        let new = cluster.dir().join("clock.new");
+        fs::write(&new, (number * 7200).to_string()).unwrap();
+        rustix::fs::rename(&new, cluster.dir().join("clock")).unwrap();
+        let job = wait::until("the planned test to end", || {
+            let mut jobs = cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
+            jobs.retain(|job| job["kind"] == "test-restore" && job["finished_at"].is_string());
+            jobs.sort_by_key(|job| job["finished_at"].to_string());
+            jobs.into_iter().nth(number - 1)
+        });
+        assert_eq!(job["test"]["verdict"], "ok", "{job:#}");
+        job["test"]["rows"].clone()
+    };
+    assert_eq!(rows_of_test(&world.cluster, 1), 1);
+
+    world.server.execute("ALTER SYSTEM SET archive_mode = on");
+    world.server.stop();
+    world.server.start();
+    world.server.execute("INSERT INTO t VALUES (2)");
+    world.archive_all();
+    assert_eq!(rows_of_test(&world.cluster, 2), 2);
+    assert_eq!(world.cluster.snapshots(SOURCE).len(), 1);
+}
