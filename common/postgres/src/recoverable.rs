@@ -24,6 +24,8 @@ pub struct ArchivedFile {
     pub len: u64,
     /// When it arrived.
     pub at: UnixMillis,
+    /// When its server last wrote to it, if that is known: long before it arrived, after a backlog.
+    pub written_at: Option<UnixMillis>,
 }
 
 /// The snapshot that a recovery begins with.
@@ -128,7 +130,7 @@ impl fmt::Display for Limit {
 /// How far a recovery gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recoverable {
-    /// When the last segment that it reaches was archived, or the backup ended. No later commit comes back.
+    /// When the last segment that it reaches was last written to, or the backup ended. No later commit comes back.
     pub until: UnixMillis,
     /// Why not further.
     pub limit: Limit,
@@ -191,7 +193,10 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
         .map(|(number, _)| number)
         .max(passed);
 
-    let (mut until, mut number) = (backup.finished_at, last.number() + 1);
+    // A backup is complete only some time after its WAL ends.
+    let own = timelines.written.get(&(last.timeline(), last.number()));
+    let mut until = own.map_or(backup.finished_at, |at| backup.finished_at.min(*at));
+    let mut number = last.number() + 1;
     let on_the_way = loop {
         if let Some((_, limit)) = barrier.filter(|(at, _)| *at <= number) {
             break Some(limit);
@@ -200,7 +205,7 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
             break None;
         }
         let writer = timelines.writer(last.timeline(), alive, number);
-        match timelines.arrivals.get(&(writer, number)) {
+        match timelines.written.get(&(writer, number)) {
             Some(at) => until = until.max(*at),
             None => break Segment::new(writer, number, timelines.size).map(Limit::Gap),
         }
@@ -233,6 +238,8 @@ struct Timelines<'a> {
     size: SegmentSize,
     /// When each arrived, by timeline and number.
     arrivals: BTreeMap<(TimelineId, u64), UnixMillis>,
+    /// When each was last written to, at the latest.
+    written: BTreeMap<(TimelineId, u64), UnixMillis>,
     /// When the first and the last one of each timeline arrived.
     periods: BTreeMap<TimelineId, (UnixMillis, UnixMillis)>,
     histories: &'a [TimelineHistory],
@@ -244,6 +251,7 @@ impl<'a> Timelines<'a> {
             // Names of every size are read with the smallest.
             size: SegmentSize::MIN,
             arrivals: BTreeMap::new(),
+            written: BTreeMap::new(),
             periods: BTreeMap::new(),
             histories: &archive.server.histories,
         };
@@ -253,8 +261,10 @@ impl<'a> Timelines<'a> {
                 continue;
             };
             this.size = segment.size();
-            this.arrivals
-                .insert((segment.timeline(), segment.number()), file.at);
+            let key = (segment.timeline(), segment.number());
+            this.arrivals.insert(key, file.at);
+            this.written
+                .insert(key, file.written_at.map_or(file.at, |at| at.min(file.at)));
             let period = this
                 .periods
                 .entry(segment.timeline())

@@ -26,6 +26,17 @@ pub struct Timestamp {
     pub nanos: u32,
 }
 
+impl Timestamp {
+    /// In milliseconds; 0 before 1970.
+    #[must_use]
+    pub fn unix_millis(self) -> u64 {
+        u64::try_from(self.secs).map_or(0, |secs| {
+            secs.saturating_mul(1000)
+                .saturating_add(u64::from(self.nanos / 1_000_000))
+        })
+    }
+}
+
 /// A data chunk and how long its content is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkRef {

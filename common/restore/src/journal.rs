@@ -97,6 +97,19 @@ impl Journal {
         page.write_file(opener, format!("/{name}").as_bytes(), out)
     }
 
+    /// When its server last wrote to a file, at the latest; on a thread that may wait.
+    pub(crate) fn written_at(&self, name: &str) -> Result<Option<UnixMillis>> {
+        let (page, path) = (self.page(name)?, format!("/{name}"));
+        let tree = page
+            .root()
+            .sealed
+            .trees
+            .iter()
+            .find(|tree| tree.path == path.as_bytes());
+        let both = tree.zip(self.files.get(name));
+        Ok(both.map(|(tree, file)| tree.entry.mtime.unix_millis().min(file.kept_at)))
+    }
+
     fn page(&self, name: &str) -> Result<Snapshot> {
         let file = self
             .files

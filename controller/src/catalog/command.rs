@@ -130,6 +130,9 @@ pub struct NewFile {
     pub len: u64,
     /// Keyed hash of its content.
     pub content: [u8; 32],
+    /// When its server last wrote to it; 0 where that is not known.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub written_at: UnixMillis,
 }
 
 /// What is asked of the catalog.

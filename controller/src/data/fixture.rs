@@ -356,11 +356,9 @@ impl World {
             policy: crate::catalog::model::PolicyChange::Keep,
         })
         .await;
+        let (agent, source) = ("web1".into(), "db".into());
         let request = pb::OpenJournalRequest {
-            source: Some(pb::SourceRef {
-                agent: "web1".into(),
-                source: "db".into(),
-            }),
+            source: Some(pb::SourceRef { agent, source }),
             system_id: 7,
         };
         let opened = self.data.open_a_journal(&peer("web1"), request).await.unwrap();
@@ -386,6 +384,7 @@ impl World {
             session: Some(shown(session)),
             root: root.into(),
             files: vec![pb::JournalEntry {
+                written_at: 0,
                 name: file.into(),
                 len: 1,
                 content: Bytes::copy_from_slice(blake3::hash(file.as_bytes()).as_bytes()),

@@ -319,11 +319,21 @@ fn previous_to_wire(hash: &[u8; 32]) -> Bytes {
 }
 
 fn new_file(entry: pb::JournalEntry) -> Result<NewFile> {
-    let pb::JournalEntry { name, len, content } = entry;
+    let pb::JournalEntry {
+        name,
+        len,
+        content,
+        written_at,
+    } = entry;
     let content = content[..]
         .try_into()
         .map_err(|_| Error::refused(ErrorKind::Invalid, "the hash of a content is not 32 bytes"))?;
-    Ok(NewFile { name, len, content })
+    Ok(NewFile {
+        name,
+        len,
+        content,
+        written_at,
+    })
 }
 
 fn outcome_to_wire(outcome: JournalOutcome) -> pb::JournalOutcome {
@@ -344,6 +354,7 @@ pub(crate) fn file_to_wire(file: JournalFile) -> pb::JournalFile {
         page,
         at,
         divergent,
+        written_at: _,
     } = file;
     pb::JournalFile {
         name,

@@ -240,6 +240,11 @@ fn files_from(view: &CatalogView, source: &Source, segment: &str) -> Result<Vec<
     files.extend(view.journal_file(&source.source, source.generation(), segment)?);
     Ok(files
         .into_iter()
-        .map(|JournalFile { name, len, at, .. }| ArchivedFile { name, len, at })
+        .map(|file| ArchivedFile {
+            name: file.name,
+            len: file.len,
+            at: file.at,
+            written_at: (file.written_at > 0).then_some(file.written_at),
+        })
         .collect())
 }

@@ -47,3 +47,34 @@ fn a_planned_test_restore_replays_what_is_archived() {
     assert_eq!(rows_of_test(&world.cluster, 2), 2);
     assert_eq!(world.cluster.snapshots(SOURCE).len(), 1);
 }
+
+#[test]
+fn a_backlog_of_archiving_is_not_taken_for_a_quiet_server() {
+    let world = Archiving::start("archive_command = '/bin/false'");
+    let server = &world.server;
+    let _ = world.cluster.backup(SOURCE).ok();
+    let switch = || server.query("SELECT 'pg_wal/' || pg_walfile_name(pg_switch_wal())");
+    server.execute("CREATE TABLE t AS SELECT 1 AS n");
+    let late = switch();
+    server.execute("INSERT INTO t VALUES (2)");
+    let time = server.query("SELECT now()");
+    let _ = world.agent(&["wal", "push", &late]).ok();
+
+    let to = world.path("copy");
+    let refused = world
+        .cluster
+        .ctl(["restore", SOURCE, "--at", &time, "--to", to.to_str().unwrap()]);
+    let said = refused.expect_code(10).stderr;
+    assert!(said.contains("no WAL of that time is archived"), "{said}");
+    let status = world.cluster.ctl(["status", "-o", "json"]).ok().json();
+    let until = status["recoverable"][0]["until"].as_str().unwrap();
+    assert_eq!(
+        server.query(&format!("SELECT '{until}'::timestamptz < '{time}'")),
+        "t"
+    );
+
+    // Here the server was quiet from that time on.
+    let _ = world.agent(&["wal", "push", &switch()]).ok();
+    let (copy, _) = world.started_copy("copy", &["restore", SOURCE, "--at", &time]);
+    assert_eq!(copy.number("SELECT count(*) FROM t"), 2);
+}

@@ -184,6 +184,7 @@ impl Archive {
         let entries = sealed.iter().map(|file| JournalEntry {
             name: String::from_utf8_lossy(&file.tree.path[1..]).into_owned(),
             len: file.len,
+            written_at: file.tree.entry.mtime.unix_millis(),
             content: Bytes::copy_from_slice(&file.content),
         });
         let request = AppendJournalRequest {

@@ -25,6 +25,7 @@ fn archive(arrivals: Arrivals<'_>) -> ArchiveState {
         name: name(*timeline, *number),
         len: SIZE,
         at: *at,
+        written_at: None,
     });
     ArchiveState {
         files: files.collect(),
@@ -124,4 +125,18 @@ fn a_promoted_server_whose_wal_never_arrives_is_a_gap() {
     archive.server.last_archived = Some(name(2, 258));
     let found = judge(&archive, 20);
     assert_eq!((found.until, found.limit), (11, Limit::Gap(segment(2, 258))));
+}
+
+#[test]
+fn the_time_is_when_the_last_segment_was_written() {
+    for (case, number, written_at, until) in [
+        ("a backlog", 255, Some(12), 12),
+        ("the agent does not say", 255, None, 19),
+        ("its clock is ahead", 255, Some(99), 19),
+        ("the backup's own", 254, Some(8), 8),
+    ] {
+        let mut archive = archive(&[(1, number, 19)]);
+        archive.files[0].written_at = written_at;
+        assert_eq!(judge(&archive, 20).until, until, "{case}");
+    }
 }

@@ -206,10 +206,10 @@ pub enum PostgresError {
         /// The newest one.
         timeline: TimelineId,
     },
-    /// Nothing was archived since the target.
+    /// Nothing that was written since the target is archived.
     #[error("no WAL of that time is archived: {}", newest_text(newest))]
     NotThatFar {
-        /// When the newest was.
+        /// When the newest was written.
         newest: Option<jiff::Timestamp>,
     },
     /// A server takes a time for reached only when a later transaction ends.
@@ -309,8 +309,8 @@ fn until(reaches: &Option<String>) -> String {
 
 fn newest_text(newest: &Option<jiff::Timestamp>) -> String {
     newest.as_ref().map_or_else(
-        || "none is at all".into(),
-        |at| format!("the newest was archived at {at}"),
+        || "none is behind the backup".into(),
+        |at| format!("the newest was written at {at}"),
     )
 }
 

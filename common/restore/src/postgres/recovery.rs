@@ -252,7 +252,7 @@ pub(super) fn find(
 fn open_end(last: Option<jiff::Timestamp>) -> Note {
     Note {
         text: format!("{}; the server recovers all that is archived", PostgresError::NothingLater { last }),
-        next: "if archiving was behind at that time, let the origin archive the rest (SELECT pg_switch_wal()), and restore again".into(),
+        next: "nothing, if the origin was idle then; otherwise let it archive the rest (SELECT pg_switch_wal()), and restore again".into(),
     }
 }
 
@@ -326,44 +326,42 @@ fn check(
     to: &RecoverTo,
     wal: WalSource<'_>,
     Lookup { end, last_before, .. }: Lookup,
-) -> Result<Option<String>, PostgresError> {
-    let (target, journal) = (&to.recovery.target, &to.journal);
+) -> Result<Option<String>> {
+    let target = &to.recovery.target;
     let missing = || named(&plan.missing, plan);
     match end {
         // Only who lets the server wait there or stop can send it on, into the gap.
         End::In(_) if plan.is_whole() || to.recovery.action == TargetAction::Promote => return Ok(None),
         End::In(_) => return Ok(Some(missing())),
-        End::Early => return Err(PostgresError::TooEarly),
+        End::Early => return Err(PostgresError::TooEarly.into()),
         End::Nowhere(_) | End::Unknown => {}
     }
     let wanted = match target {
         RecoveryTarget::Time(time) => UnixMillis::try_from(time.as_millisecond()).ok(),
         _ => None,
     };
+    // The WAL says nothing of the time after its last segment was written, whenever that arrived.
+    let last = plan.reaches.filter(|_| wanted.is_some());
+    let written_at = last.map(|last| wal.written_at(last)).transpose()?.flatten();
     if !plan.is_whole() {
-        let reached = plan
-            .reaches
-            .and_then(|segment| Some(journal.files().get(&segment.to_string())?.kept_at));
-        return match (wanted, reached) {
+        return match (wanted, written_at) {
             (Some(wanted), Some(reached)) if wanted <= reached && end == End::Unknown => Ok(Some(missing())),
             _ => Err(PostgresError::WalMissing {
                 missing: missing(),
                 reaches: plan.reaches.map(|segment| segment.to_string()),
-            }),
+            }
+            .into()),
         };
     }
-    // What was kept then was written before.
-    let closed_at = plan.reaches.and_then(|last| wal.closed_at(last));
-    let newest = closed_at.or_else(|| journal.files().values().map(|file| file.kept_at).max());
-    if wanted.is_some() && wanted > newest {
-        return Err(PostgresError::NotThatFar {
-            newest: newest.and_then(|at| jiff::Timestamp::from_millisecond(i64::try_from(at).ok()?).ok()),
-        });
+    if wanted > written_at {
+        let newest =
+            written_at.and_then(|at| jiff::Timestamp::from_millisecond(i64::try_from(at).ok()?).ok());
+        return Err(PostgresError::NotThatFar { newest }.into());
     }
     match end {
         // A quiet server: its last segment was closed after the target.
         End::Nowhere(_) if wanted.is_some() && last_before.is_some() => Ok(None),
-        End::Nowhere(last) => Err(target::nowhere(target, last)),
+        End::Nowhere(last) => Err(target::nowhere(target, last).into()),
         _ => Ok(None),
     }
 }

@@ -38,6 +38,14 @@ impl WalSource<'_> {
         }
     }
 
+    /// When it was written to last: after a backlog, long before it was archived.
+    pub(super) fn written_at(&self, segment: Segment) -> Result<Option<UnixMillis>> {
+        match (self.local(segment), self.archived(segment)) {
+            (None, Some(name)) => self.journal.written_at(&name),
+            _ => Ok(self.closed_at(segment)),
+        }
+    }
+
     /// Writes its content; nothing if it is not there.
     pub(super) fn write(
         &self,

@@ -55,6 +55,7 @@ impl Recovery {
                         found.files.push(v1::FoundFile {
                             name: path.trim_start_matches('/').into(),
                             len: *size,
+                            written_at: tree.entry.mtime.unix_millis(),
                             content: journal_content(keys, *size, &ids).to_vec().into(),
                         });
                     }

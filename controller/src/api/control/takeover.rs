@@ -77,6 +77,7 @@ fn genuine_root(root: v1::FoundRoot) -> Result<GenuineRoot> {
             content: hash(&file.content)?,
             name: file.name,
             len: file.len,
+            written_at: file.written_at,
         })
     });
     Ok(GenuineRoot {

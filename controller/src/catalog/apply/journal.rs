@@ -285,6 +285,7 @@ fn keep<R: Read>(
         let file = JournalFile {
             name: new.name.clone(),
             len: new.len,
+            written_at: new.written_at,
             content: new.content,
             page,
             at: cx.now,

@@ -136,6 +136,7 @@ pub(super) fn page<R: Read>(
                     JournalFile {
                         name: file.name.clone(),
                         len: file.len,
+                        written_at: file.written_at,
                         content: file.content,
                         page: new.id,
                         at,

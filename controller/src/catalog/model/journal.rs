@@ -1,6 +1,6 @@
 //! Records of journals: what changed after a source's snapshots.
 
-use super::WalRange;
+use super::{WalRange, is_zero};
 use holdfast_core::{Name, SessionId, SnapshotId, SourceRef, UnixMillis, VaultId};
 use holdfast_postgres::Generation;
 use serde::{Deserialize, Serialize};
@@ -226,6 +226,9 @@ pub struct JournalFile {
     /// Other contents that were handed in under this name, capped; the journal counts all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub divergent: Vec<Divergent>,
+    /// When its server last wrote to it; 0 where that is not known.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub written_at: UnixMillis,
 }
 
 /// A content whose name was taken.

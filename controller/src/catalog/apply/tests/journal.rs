@@ -51,6 +51,7 @@ fn opened(reply: Reply) -> (SessionId, u64, u64, [u8; 32]) {
 
 fn page(number: u64, previous: [u8; 32], files: &[(&str, u8)]) -> NewPage {
     let new = |(name, content): &(&str, u8)| NewFile {
+        written_at: 0,
         name: (*name).into(),
         len: 16,
         content: [*content; 32],

@@ -147,6 +147,7 @@ fn append(world: &World, to: &Opened, root: u8, file: &str) -> Command {
             root_len: 10,
             previous: to.last,
             files: vec![NewFile {
+                written_at: 0,
                 name: file.into(),
                 len: 16,
                 content: [1; 32],
