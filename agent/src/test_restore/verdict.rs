@@ -131,6 +131,7 @@ pub fn is_of_snapshot(error: &RestoreError) -> bool {
                 | PostgresError::WalMissing { .. }
                 | PostgresError::EndedEarly { .. }
                 | PostgresError::BrokenWal(_)
+                | PostgresError::SharedTimeline(_)
         ),
         _ => false,
     }

@@ -153,6 +153,19 @@ impl TimelineHistory {
         &self.branches
     }
 
+    /// Whether `other` leads through a timeline of this number that began elsewhere. Two recoveries that know nothing of each
+    /// other take the same number.
+    #[must_use]
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        let theirs = || {
+            other
+                .begins()
+                .skip_while(|(timeline, _)| *timeline != self.timeline)
+        };
+        // A history without branches says nothing of where its timeline began.
+        !self.branches.is_empty() && theirs().count() > 1 && !theirs().eq(self.begins())
+    }
+
     /// All timelines, newest first, with where each began.
     fn begins(&self) -> impl Iterator<Item = (TimelineId, Lsn)> {
         let older = self.branches.iter().rev();
@@ -285,6 +298,27 @@ mod tests {
             .map(|(timeline, lsn)| format!("{timeline}\t{}\twhy\n", Lsn(*lsn)))
             .collect();
         TimelineHistory::parse(timeline(own), text.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn one_number_for_timelines_that_began_apart_is_a_conflict() {
+        let of = |number, text: &str| {
+            TimelineHistory::parse(TimelineId::new(number).unwrap(), text.as_bytes()).unwrap()
+        };
+        for (number, text, conflicts) in [
+            (2, "1 0/10 another reason", false),
+            (2, "1 0/18", true),
+            (2, "", false),
+            (3, "1 0/10\n2 0/30", false),
+            (3, "1 0/18\n2 0/30", true),
+            (3, "1 0/18", false),
+        ] {
+            assert_eq!(
+                of(2, "1 0/10").conflicts_with(&of(number, text)),
+                conflicts,
+                "{number} {text}"
+            );
+        }
     }
 
     prop_compose! {

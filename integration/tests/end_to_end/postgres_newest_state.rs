@@ -1,7 +1,7 @@
 //! What is said of the newest state of a cluster is what its WAL holds.
 
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Options, archiving::SOURCE},
+    harness::{Archiving, Cluster, Options, Server, archiving::SOURCE},
     wait,
 };
 use std::fs;
@@ -77,4 +77,53 @@ fn a_backlog_of_archiving_is_not_taken_for_a_quiet_server() {
     let _ = world.agent(&["wal", "push", &switch()]).ok();
     let (copy, _) = world.started_copy("copy", &["restore", SOURCE, "--at", &time]);
     assert_eq!(copy.number("SELECT count(*) FROM t"), 2);
+}
+
+/// Makes a restored server the one that the agent serves.
+fn serve(world: &mut Archiving, server: Server) {
+    let new = server.data().display().to_string();
+    let old = std::mem::replace(&mut world.server, server);
+    world.reconfigure(|text| text.replace(old.data().to_str().unwrap(), &new));
+}
+
+fn archive_again(world: &mut Archiving) {
+    world.server.execute("ALTER SYSTEM SET archive_mode = on");
+    world.server.stop();
+    world.server.start();
+    world.archive_all();
+}
+
+#[test]
+fn a_backup_is_not_recovered_through_another_timeline_of_its_number() {
+    let mut world = Archiving::start("");
+    world.server.execute("CREATE TABLE t (n int)");
+    let _ = world.cluster.backup(SOURCE).ok();
+    world.server.execute("INSERT INTO t VALUES (1)");
+    world.archive_all();
+    world.server.stop();
+    let (archived, _) = world.started_copy("archived", &["restore", SOURCE, "--immediate"]);
+    let (twin, _) = world.started_copy("twin", &["restore", SOURCE, "--immediate"]);
+    let (later, _) = world.started_copy("later", &["restore", SOURCE]);
+    serve(&mut world, archived);
+    archive_again(&mut world);
+    for _ in 0..3 {
+        world.archive_all();
+    }
+    // The twin has the very same history: only its records differ.
+    for (server, code, why) in [
+        (twin, 1, "another server wrote it"),
+        (later, 11, "took that number"),
+    ] {
+        serve(&mut world, server);
+        world.server.execute("INSERT INTO t VALUES (2)");
+        let _ = world.cluster.backup(SOURCE).ok();
+        let to = world.path("copy");
+        let refused = world
+            .cluster
+            .ctl(["restore", SOURCE, "--to", to.to_str().unwrap()]);
+        let said = refused.expect_code(code).stderr;
+        assert!(said.contains(why), "{said}");
+    }
+    let (copy, _) = world.started_copy("copy", &["restore", SOURCE, "--immediate"]);
+    assert_eq!(copy.number("SELECT sum(n) FROM t"), 3);
 }

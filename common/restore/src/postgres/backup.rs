@@ -2,8 +2,10 @@
 
 use super::{BACKUP, DATA, Manifest, PostgresError, TABLESPACES, WAL};
 use crate::{BlobOpener, Result, Snapshot};
-use holdfast_core::limits::{PG_BACKUP_LABEL_MAX, PG_TABLESPACE_MAP_MAX};
-use holdfast_postgres::{BackupLabel, CONTROL_FILE_LEN, ControlFile, Segment, StandbyLimits};
+use holdfast_core::limits::{PG_BACKUP_LABEL_MAX, PG_HISTORY_MAX, PG_TABLESPACE_MAP_MAX};
+use holdfast_postgres::{
+    BackupLabel, CONTROL_FILE_LEN, ControlFile, Segment, StandbyLimits, TimelineHistory, WalFile,
+};
 use holdfast_repo::EntryKind;
 
 /// Longest backup.json: thousands of tablespaces and damaged blocks.
@@ -24,6 +26,8 @@ pub struct Backup {
     pub(super) links: Vec<Vec<u8>>,
     /// It was taken from a standby: its last segment of WAL is whole up to the backup's end only.
     pub(super) is_of_standby: bool,
+    /// How its timeline came to be, as its server had it; without branches where that is not known.
+    pub(super) history: TimelineHistory,
 }
 
 impl Backup {
@@ -78,6 +82,11 @@ impl Backup {
             }
         }
         check_wal(opener, snapshot, &manifest)?;
+        let path = format!("{WAL}/{}", WalFile::History(manifest.timeline));
+        let history = snapshot
+            .read_small(opener, path.as_bytes(), PG_HISTORY_MAX)?
+            .and_then(|bytes| TimelineHistory::parse(manifest.timeline, &bytes).ok())
+            .unwrap_or(TimelineHistory::root(manifest.timeline));
         let links = snapshot
             .list_blocking(opener, format!("{DATA}/pg_tblspc").as_bytes())?
             .into_iter()
@@ -91,6 +100,7 @@ impl Backup {
             control,
             links,
             is_of_standby,
+            history,
         }))
     }
 }

@@ -122,6 +122,11 @@ pub enum PostgresError {
         .0.last, .0.segment
     )]
     BrokenWal(WalBreak),
+    /// Two servers took one number for their timelines.
+    #[error(
+        "the archive's timeline {0} is not the one that this backup is on: two recoveries or promotions took that number"
+    )]
+    SharedTimeline(TimelineId),
     /// Only the operator knows which of two timelines is production.
     #[error("two timelines went on side by side since {since}: {older} and {younger}")]
     SideBySide {
@@ -365,6 +370,10 @@ impl PostgresError {
                 "choose a snapshot that begins behind that segment, or take a backup if the origin runs; or recover only that far: \
                  --lsn with that position, or --accept-loss"
             }
+            Self::SharedTimeline(_) => {
+                "--immediate restores this backup without later WAL; an earlier snapshot (SOURCE@SNAPSHOT --latest) follows the archive. \
+                 If the server of this backup is production: holdfastctl journal reset SOURCE"
+            }
             Self::SideBySide { .. } => {
                 "say which one is production: restore with --timeline NUMBER (the lower one if a standby was promoted for a test, the \
                  higher one if the old primary lived on after a failover)"
@@ -466,6 +475,7 @@ impl HasKind for PostgresError {
             | Self::Sessions { .. }
             | Self::Changed { .. }
             | Self::LinkInUse { .. }
+            | Self::SharedTimeline(_)
             | Self::SideBySide { .. }
             | Self::NoAccount { .. }
             | Self::Busy { .. }

@@ -78,6 +78,16 @@ impl Known {
         })
     }
 
+    /// Whether the archived history that a recovery follows knows another timeline by the number of the backup's.
+    pub(super) fn conflicts_with(&self, own: &TimelineHistory, aim: TargetTimeline) -> bool {
+        let followed = match aim {
+            TargetTimeline::Current => self.histories.get(&own.timeline()),
+            TargetTimeline::Is(timeline) => self.histories.get(&timeline),
+            TargetTimeline::Latest => self.histories.values().next_back(),
+        };
+        followed.is_some_and(|followed| own.conflicts_with(followed))
+    }
+
     /// Adds the segment in which a standby's backup ends, unless what is archived of it goes further.
     pub(super) fn add_own_part(&mut self, segment: Segment, stop: Lsn) {
         if self.partials.get(&segment).is_none_or(|end| *end < stop) {

@@ -162,6 +162,13 @@ pub(super) fn find(
     } else {
         (timeline, Vec::new())
     };
+    let is_shared = known.conflicts_with(&backup.history, timeline);
+    if is_shared && *target != RecoveryTarget::Immediate {
+        return Err(PostgresError::SharedTimeline(manifest.timeline).into());
+    }
+    if is_shared || !known.histories.contains_key(&manifest.timeline) {
+        known.histories.insert(manifest.timeline, backup.history.clone());
+    }
     let range = BackupRange {
         timeline: manifest.timeline,
         start: manifest.start_lsn,
@@ -183,7 +190,11 @@ pub(super) fn find(
     let all = on_way.iter().chain(&own);
     let found = target::find(opener, to, &plan, all, wal, (manifest, cancel))?;
     let needed = Needed::of(found.end, to, &plan, on_way, &own);
-    let files = known.files(&needed.segments, &plan, journal);
+    let mut files = known.files(&needed.segments, &plan, journal);
+    if is_shared {
+        let own = format!("{:08X}", manifest.timeline.get());
+        files.retain(|name| !name.starts_with(&own));
+    }
     let follows = |segment: &Segment| old_wal.is_some_and(|old| old.is_followed(*segment));
     let taken_over: BTreeSet<Segment> = needed.segments.iter().copied().filter(follows).collect();
     let missing = check(&plan, to, wal, found)?;
