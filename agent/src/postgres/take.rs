@@ -209,6 +209,7 @@ async fn end(order: &Order, begun: &Begun, outcome: &mut Outcome) -> Result<(BTr
     outcome.wal = size.segment_before(timeline, stopped.stop).map(|last| WalRange {
         first: size.segment_at(timeline, begun.start).to_string(),
         last: last.to_string(),
+        stop_lsn: stopped.stop.0,
     });
     let config = configuration::save(&begun.session, &begun.server, &begun.places).await?;
     let staging = stage(order, begun, &stopped, &control_bytes, &config, outcome.left_out)?;

@@ -35,6 +35,8 @@ pub struct BaseBackup {
     pub first: String,
     /// Name of the last one.
     pub last: String,
+    /// Where in that one it is consistent; zero where that is not known.
+    pub stop: Lsn,
     /// When it was complete.
     pub finished_at: UnixMillis,
 }
@@ -178,7 +180,7 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
         refused.and_then(|(name, since)| Some((on_way(name)?.number(), Limit::Refused(*since)))),
         minimal.map(|segment| (segment.number(), Limit::MinimalWal(segment))),
         timelines
-            .fork_before(last, alive)
+            .fork_before(last, backup.stop, alive)
             .map(|begin| (0, Limit::Forked(begin))),
     ];
     let barrier = barriers.into_iter().flatten().min_by_key(|(number, _)| *number);
@@ -315,13 +317,13 @@ impl<'a> Timelines<'a> {
     }
 
     /// The first segment of `alive`, if the backup is not in its past.
-    fn fork_before(&self, backup: Segment, alive: TimelineId) -> Option<Segment> {
+    fn fork_before(&self, backup: Segment, stop: Lsn, alive: TimelineId) -> Option<Segment> {
         let begin = self.begin(alive);
         let descends = match self.history(alive) {
             _ if alive == backup.timeline() => true,
             Some(history) => {
                 let left = history.switches().find(|switch| switch.left == backup.timeline());
-                left.is_some_and(|switch| switch.at > backup.start())
+                left.is_some_and(|switch| switch.at > backup.start() && switch.at >= stop)
             }
             None => begin >= backup.number(),
         };

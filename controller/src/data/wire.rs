@@ -79,12 +79,20 @@ pub(super) fn snapshot(snapshot: &Snapshot) -> pb::Snapshot {
 
 /// The WAL of a backup: names of two segments.
 pub(super) fn wal_range(wal: pb::WalRange) -> Result<WalRange> {
-    let pb::WalRange { first, last } = wal;
+    let pb::WalRange {
+        first,
+        last,
+        stop_lsn,
+    } = wal;
     if segment_of(&first).is_none() || segment_of(&last).is_none() || first > last {
         return Err(Error::refused(
             ErrorKind::Invalid,
             "the first and last WAL segment of a backup are no such names",
         ));
     }
-    Ok(WalRange { first, last })
+    Ok(WalRange {
+        first,
+        last,
+        stop_lsn,
+    })
 }

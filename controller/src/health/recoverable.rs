@@ -4,14 +4,14 @@ use super::{Concern, Health};
 use crate::{
     catalog::{
         CatalogView, Queries as _, keys,
-        model::{JournalFile, Snapshot, SnapshotState, Source},
+        model::{JournalFile, Snapshot, SnapshotState, Source, WalRange},
     },
     data::tails::queue_of,
     error::Result,
 };
 use holdfast_core::{SourceRef, UnixMillis, limits};
 use holdfast_postgres::{
-    ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Recoverable, Segment, SegmentSize,
+    ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, Segment, SegmentSize,
     ServerState, TimelineHistory, TimelineId, recoverable,
 };
 use holdfast_proto::v1;
@@ -171,6 +171,7 @@ fn judge(
         let backup = BaseBackup {
             first: wal.first,
             last: wal.last,
+            stop: Lsn(wal.stop_lsn),
             finished_at: snapshot.finished_at,
         };
         Ok(recoverable(&backup, &archive, now))
@@ -179,14 +180,20 @@ fn judge(
     let Some(Limit::Forked(begin)) = found.map(|found| found.limit) else {
         return Ok(found);
     };
+    let history = server
+        .histories
+        .iter()
+        .find(|history| history.timeline() == begin.timeline());
+    let leads_there = |wal: &WalRange| {
+        Segment::parse(&wal.last, begin.size()).is_ok_and(|last| match history {
+            Some(history) if wal.stop_lsn > 0 => history.holds_until(last.timeline(), Lsn(wal.stop_lsn)),
+            _ => last.number() <= begin.number(),
+        })
+    };
     let is_before = |snapshot: &Snapshot| {
-        let last = snapshot
-            .wal
-            .as_ref()
-            .and_then(|wal| Segment::parse(&wal.last, begin.size()).ok());
         snapshot.id != newest.id
             && Generation::of_snapshot(snapshot.sequence) == source.generation()
-            && last.is_some_and(|last| last.number() <= begin.number())
+            && snapshot.wal.as_ref().is_some_and(leads_there)
     };
     newest_whole(view, &source.source, is_before)?.map_or(Ok(found), |older| from(&older))
 }

@@ -127,3 +127,24 @@ fn a_backup_is_not_recovered_through_another_timeline_of_its_number() {
     let (copy, _) = world.started_copy("copy", &["restore", SOURCE, "--immediate"]);
     assert_eq!(copy.number("SELECT sum(n) FROM t"), 3);
 }
+
+#[test]
+fn a_backup_does_not_lead_to_a_fork_just_before_its_end() {
+    let mut world = Archiving::start("");
+    let _ = world.cluster.backup(SOURCE).ok();
+    let older = world.cluster.snapshots(SOURCE).remove(0);
+    let _ = world.cluster.backup(SOURCE).ok();
+    let within = world
+        .server
+        .query("SELECT checkpoint_lsn FROM pg_control_checkpoint()");
+    world.archive_all();
+    world.server.stop();
+    let (fork, _) = world.started_copy("fork", &["restore", SOURCE, "--lsn", &within]);
+    serve(&mut world, fork);
+    archive_again(&mut world);
+    let reason =
+        || world.cluster.ctl(["status", "-o", "json"]).ok().json()["recoverable"][0]["reason"].clone();
+    assert_eq!(reason(), "end-of-archive");
+    let _ = world.cluster.ctl(["snapshot", "delete", &older]).ok();
+    wait::until("the fork to be told", || (reason() == "forked").then_some(()));
+}

@@ -39,6 +39,7 @@ fn judge(archive: &ArchiveState, now: UnixMillis) -> Recoverable {
     let backup = BaseBackup {
         first: name(1, 253),
         last: name(1, 254),
+        stop: Lsn(segment(1, 254).start().0 + 800),
         finished_at: 10,
     };
     recoverable(&backup, archive, now).unwrap()
@@ -138,5 +139,24 @@ fn the_time_is_when_the_last_segment_was_written() {
         let mut archive = archive(&[(1, number, 19)]);
         archive.files[0].written_at = written_at;
         assert_eq!(judge(&archive, 20).until, until, "{case}");
+    }
+}
+
+#[test]
+fn a_fork_in_the_last_segment_of_a_backup_must_not_precede_its_end() {
+    let fork = segment(2, 254);
+    for (offset, limit) in [
+        (792, Limit::Forked(fork)),
+        (800, Limit::EndOfArchive),
+        (808, Limit::EndOfArchive),
+    ] {
+        let mut archive = archive(&[(2, 254, 11), (2, 255, 12)]);
+        let history = TimelineHistory::root(TimelineId::FIRST).branch_off(
+            fork.timeline(),
+            Lsn(fork.start().0 + offset),
+            "",
+        );
+        archive.server.histories.push(history.unwrap());
+        assert_eq!(judge(&archive, 20).limit, limit, "{offset}");
     }
 }

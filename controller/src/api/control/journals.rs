@@ -55,6 +55,7 @@ impl Control {
                 .map(|range| v1::WalRange {
                     first: range.first,
                     last: range.last,
+                    stop_lsn: range.stop_lsn,
                 })
                 .collect();
             answer.closed = closed.iter().map(closed_to_wire).collect();

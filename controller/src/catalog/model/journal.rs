@@ -135,6 +135,7 @@ impl Journal {
             None => self.pruned.push(WalRange {
                 first: segment.to_owned(),
                 last: segment.to_owned(),
+                stop_lsn: 0,
             }),
         }
     }

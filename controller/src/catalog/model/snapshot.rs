@@ -14,6 +14,9 @@ pub struct WalRange {
     pub first: String,
     /// The last.
     pub last: String,
+    /// Of a backup: where in the last one it is consistent; 0 where that is not known.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub stop_lsn: u64,
 }
 
 /// Now, by the date and by a clock that only counts on.

@@ -38,6 +38,7 @@ fn snapshot(day: u64, timeline: u32, first: u32, last: u32) -> Snapshot {
         wal: Some(WalRange {
             first: name(first),
             last: name(last),
+            stop_lsn: 0,
         }),
         last_test: None,
     }
