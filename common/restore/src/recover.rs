@@ -173,15 +173,7 @@ impl Recovery {
     #[must_use]
     pub fn journal(&self, snapshot: &Snapshot) -> Journal {
         let (source, reader) = (&snapshot.root().clear.source, snapshot.reader().clone());
-        let generation = Generation::of_snapshot(snapshot.root().clear.sequence);
-        let mut pages: Vec<&Root> = self
-            .pages
-            .values()
-            .filter(|page| {
-                page.clear.source == *source && Generation::of_page(page.clear.sequence) == generation
-            })
-            .collect();
-        pages.sort_by_key(|page| page.clear.sequence);
+        let pages = self.pages_of(snapshot);
         let mut files = BTreeMap::new();
         for page in &pages {
             for tree in &page.sealed.trees {
@@ -200,6 +192,32 @@ impl Recovery {
         }
         let roots = pages.into_iter().map(|page| (page.clear.snapshot, page.clone()));
         Journal::new(source.clone(), files, Arc::new(Stored(roots.collect())), reader)
+    }
+
+    /// When that journal first refused a file because its name had another content.
+    #[must_use]
+    pub fn wal_refused_at(&self, snapshot: &Snapshot) -> Option<UnixMillis> {
+        let mut kept = HashMap::new();
+        let refused = self.pages_of(snapshot).into_iter().find(|&page| {
+            let mut trees = page.sealed.trees.iter();
+            trees.any(|tree| *kept.entry(&tree.path).or_insert(&tree.entry.kind) != &tree.entry.kind)
+        });
+        refused.map(|page| page.clear.finished_at)
+    }
+
+    /// The pages of that journal, in order.
+    fn pages_of(&self, snapshot: &Snapshot) -> Vec<&Root> {
+        let source = &snapshot.root().clear.source;
+        let generation = Generation::of_snapshot(snapshot.root().clear.sequence);
+        let mut pages: Vec<&Root> = self
+            .pages
+            .values()
+            .filter(|page| {
+                page.clear.source == *source && Generation::of_page(page.clear.sequence) == generation
+            })
+            .collect();
+        pages.sort_by_key(|page| page.clear.sequence);
+        pages
     }
 
     async fn list(&self, area: Area) -> Result<Vec<Listed>> {

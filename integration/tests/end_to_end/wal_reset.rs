@@ -46,6 +46,15 @@ fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
     let (_, said) = world.started_copy("refused", &["restore", SOURCE]);
     assert!(said.contains("WAL was refused since"), "{said}");
 
+    world.server.kill();
+    let data = world.server.data().to_str().unwrap();
+    let said = cluster
+        .ctl(["restore", SOURCE, "--to", data, "--in-place"])
+        .expect_code(11)
+        .stderr;
+    assert!(said.contains("wrote other WAL than is archived"), "{said}");
+    world.server.start();
+
     let _ = cluster.ctl(["journal", "reset", SOURCE]).ok();
     write(&world, "y");
     world.archive_all();
@@ -75,6 +84,16 @@ fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
             "--latest",
         ];
         assert_eq!(words(expected, &recover), expected);
+        let to = world.path("dry");
+        let said = cluster
+            .ctl(recover.iter().chain(&["--dry-run", "--to", to.to_str().unwrap()]))
+            .ok()
+            .stderr;
+        assert_eq!(
+            said.contains("WAL was refused since"),
+            expected == "abcd",
+            "{said}"
+        );
     }
 
     // A controller that takes the store over keeps them apart too.

@@ -180,6 +180,11 @@ pub enum PostgresError {
         /// Which segments.
         segments: String,
     },
+    /// The cluster that is replaced has these segments of another past than the archive.
+    #[error(
+        "the cluster that lies there wrote other WAL than is archived, which this recovery would leave out: {0}"
+    )]
+    Diverged(String),
     /// The cluster that is replaced went on along a timeline that is not archived.
     #[error(
         "{dir} went on along timeline {timeline}, and this recovery follows timeline {follows}: it would end without what is \
@@ -409,6 +414,10 @@ impl PostgresError {
                 "start that server and let it archive them, or archive what is missing before them (holdfast-agent wal push); or, to \
                  recover without them, --accept-loss: they are kept aside"
             }
+            Self::Diverged(_) => {
+                "it was set back, or a copy of it archived too. To keep its state, start it and run holdfastctl journal reset SOURCE; for \
+                 the archive's state, restore to another directory, or add --accept-loss: that WAL is kept aside"
+            }
             Self::OtherTimeline { .. } => {
                 "to recover along that timeline as far as its WAL is there, give its number as --timeline; or, to recover without it, \
                  --accept-loss: it is kept aside"
@@ -480,6 +489,7 @@ impl HasKind for PostgresError {
             | Self::NoAccount { .. }
             | Self::Busy { .. }
             | Self::WouldLose { .. }
+            | Self::Diverged(_)
             | Self::OtherTimeline { .. }
             | Self::NoHistory { .. }
             | Self::MakesTablespace { .. }

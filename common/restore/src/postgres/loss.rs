@@ -15,6 +15,9 @@ use std::{
 /// Who asks for the latest state must not get an older one in silence.
 pub(super) fn refuse_loss(plan: &Plan, way: &Way, to: &RecoverTo) -> Result<(), PostgresError> {
     let wanted = to.recovery.target == RecoveryTarget::Latest || way.is_open_ended;
+    if wanted && !way.diverged.is_empty() {
+        return Err(PostgresError::Diverged(way.diverged.named().join(", ")));
+    }
     if !wanted || way.cut_off.is_empty() {
         return Ok(());
     }

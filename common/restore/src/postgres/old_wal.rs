@@ -123,9 +123,33 @@ impl OldWal {
                 }
             }
             if self.follows.len() == before {
+                replaced.diverged.extend(self.refused(opener, journal));
                 return Ok(replaced);
             }
         }
+    }
+
+    /// The segment that the replaced server has to archive next, if the archive has another content under its name; and those behind
+    /// it. Damage in the archive is for the recovery to report, if it needs that segment.
+    fn refused(&self, opener: &mut BlobOpener, journal: &Journal) -> Vec<Segment> {
+        let Some(dir) = self.dirs.first() else {
+            return Vec::new();
+        };
+        let waiting = dir
+            .segments
+            .keys()
+            .copied()
+            .skip_while(|segment| !self.is_ready(*segment));
+        let refused = waiting.clone().next().filter(|next| {
+            !self.is_followed(*next)
+                && matches!(
+                    self.is_same(opener, journal, dir, Link::itself(*next)),
+                    Ok(Some(false))
+                )
+        });
+        waiting
+            .filter(|segment| refused.map(Segment::timeline) == Some(segment.timeline()))
+            .collect()
     }
 
     /// The directory in which a segment goes on furthest, from that one on. A recovery that left a timeline in it has a copy with nothing

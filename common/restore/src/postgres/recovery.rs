@@ -76,6 +76,8 @@ pub struct Way {
     pub left_aside: SegmentSet,
     /// Those of them that go on behind a gap or along a newer timeline, and not from another content than is archived.
     pub cut_off: SegmentSet,
+    /// Those of them that belong to another past than the archive has, on a timeline that the way has not left.
+    pub(super) diverged: SegmentSet,
     /// The target is a time, and no later transaction proves that the archive has all earlier ones.
     pub is_open_ended: bool,
     /// No record that begins behind this position is replayed; none where that is not known.
@@ -229,6 +231,8 @@ pub(super) fn find(
     let (left_aside, cut_off) = left((plan.timeline, needed.reaches), &old, &taken_over, |segment| {
         old_wal.is_some_and(|old| old.is_ready(segment))
     });
+    let mut diverged = &left_aside & &old.diverged;
+    diverged.retain(|segment| segment.timeline() >= plan.timeline);
     Ok(Way {
         recovery: Recovery {
             timeline: told(&plan, manifest.timeline, &recovery, timeline),
@@ -257,6 +261,7 @@ pub(super) fn find(
         taken_over: SegmentSet(taken_over),
         left_aside: SegmentSet(left_aside),
         cut_off: SegmentSet(cut_off),
+        diverged: SegmentSet(diverged),
     })
 }
 

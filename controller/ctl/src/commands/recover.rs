@@ -149,6 +149,17 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
                      first: STATE/spool on the hosts of agents with `spool` in agent.toml"
                 );
             }
+            if recover_to
+                .as_ref()
+                .is_some_and(|to| to.recovery.target != RecoveryTarget::Immediate)
+                && let Some(since) = recovery.wal_refused_at(&found)
+            {
+                message!(
+                    "warning: WAL was refused since {}: the server was set back, or a copy of it archived too. This recovery follows \
+                     the WAL that came first; a later snapshot may have the rest (--list)",
+                    short_time(since)
+                );
+            }
             let plan = restore::Plan {
                 to,
                 paths: &args.paths,

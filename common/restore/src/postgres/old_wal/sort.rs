@@ -31,6 +31,17 @@ pub(super) struct Link {
 }
 
 impl Link {
+    /// For comparing a segment with the archived one of its name.
+    pub(super) fn itself(segment: Segment) -> Self {
+        Self {
+            before: segment,
+            here: segment,
+            len: None,
+            begins: false,
+            is_by_record: false,
+        }
+    }
+
     fn of(segment: Segment, switches: &[Switch]) -> Option<Self> {
         let begun = |switch: &&Switch| switch.begun == segment.timeline() && segment.holds(switch.at);
         let switch = switches.iter().find(begun);
