@@ -12,8 +12,8 @@ use holdfast_net::{
 use holdfast_postgres::{TimelineId, WalFile};
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-/// How long it is tried while the controllers are away; servers recycle these segments after a checkpoint.
-const TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long it is tried while the controllers are away. After that the next push begins it again.
+const TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 impl Archive {
     /// Keeps what the journal lacks of the WAL before that timeline.
@@ -22,6 +22,9 @@ impl Archive {
         while let Err(error) = self.backfill_once(place.clone(), timeline).await {
             if !error.kind().is_transient() || !backoff.pause().await {
                 tracing::warn!(%error, source = %self.source, "WAL from before the promotion could not be archived");
+                if error.kind().is_transient() {
+                    *self.history.lock() = None;
+                }
                 return;
             }
         }
