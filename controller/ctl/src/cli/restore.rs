@@ -13,6 +13,24 @@ pub(crate) struct RestoreArgs {
     /// Directory to restore to.
     #[arg(long)]
     pub(crate) to: PathBuf,
+    #[command(flatten)]
+    pub(crate) files: FilesArgs,
+    #[command(flatten)]
+    pub(crate) target: TargetArgs,
+    /// On this agent's host instead of this machine, by the agent, where its agent.toml allows it (`restore_targets`).
+    #[arg(long)]
+    pub(crate) agent: Option<Name>,
+    /// With --in-place: delete what is in the restored directories and not in the snapshot, save what the backup leaves out:
+    /// excludes, and other file systems. It comes last, and not at all when something could not be restored.
+    #[arg(long, requires = "in_place", conflicts_with_all = ["keep_newer", "only_missing"])]
+    pub(crate) delete: bool,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+/// Which files are restored, where they go, and what becomes of those that are there.
+#[derive(Debug, Args)]
+pub(crate) struct FilesArgs {
     /// Only this path within the snapshot, or what fits a pattern (*, ?, ** for any number of directories); may be
     /// given several times.
     #[arg(long = "path")]
@@ -25,31 +43,13 @@ pub(crate) struct RestoreArgs {
     /// are asked for.
     #[arg(long, default_value = "auto")]
     pub(crate) layout: RestoreLayout,
-    #[command(flatten)]
-    pub(crate) target: TargetArgs,
-    /// On this agent's host instead of this machine, by the agent, where its agent.toml allows it (`restore_targets`).
-    #[arg(long)]
-    pub(crate) agent: Option<Name>,
     /// The directory may hold something already: only what differs is fetched. Completes a restore that
     /// was interrupted.
     #[arg(long)]
     pub(crate) in_place: bool,
-    /// With --in-place: delete what is in the restored directories and not in the snapshot, save what the backup leaves out:
-    /// excludes, and other file systems. It comes last, and not at all when something could not be restored.
-    #[arg(long, requires = "in_place", conflicts_with_all = ["keep_newer", "only_missing"])]
-    pub(crate) delete: bool,
     /// Give things to the numbers of their owners, not to the accounts that have their names here.
     #[arg(long)]
     pub(crate) numeric_owner: bool,
-    #[command(flatten)]
-    pub(crate) files: FilesArgs,
-    #[command(flatten)]
-    pub(crate) output: OutputArgs,
-}
-
-/// Where files go, and what becomes of those that are there.
-#[derive(Debug, Args)]
-pub(crate) struct FilesArgs {
     /// Restore what lies below this directory of the snapshot straight into --to, instead of below its whole path.
     #[arg(long, value_name = "DIR")]
     pub(crate) strip_prefix: Option<PathBuf>,
@@ -104,8 +104,8 @@ pub(crate) struct TargetArgs {
     /// As far as there is WAL.
     #[arg(long, group = "target", help_heading = "PostgreSQL")]
     pub(crate) latest: bool,
-    /// Recover also without WAL that may still wait in the spool of an agent, or that the replaced cluster has behind a gap
-    /// or on a newer timeline, and which the archive lacks: it is lost to this copy.
+    /// Recover also without WAL that may still wait in the spool of an agent, or that the replaced cluster has behind a gap,
+    /// on a newer timeline or from another past, and which the archive lacks, or that follows a damaged record: it is lost to this copy.
     #[arg(long, help_heading = "PostgreSQL")]
     pub(crate) accept_loss: bool,
     /// Restore also where there seems to be no room, as on a file system that compresses.
@@ -212,24 +212,6 @@ pub(crate) struct RecoverArgs {
     /// Directory to restore to.
     #[arg(long)]
     pub(crate) to: Option<PathBuf>,
-    /// Only this path within the snapshot, or what fits a pattern (*, ?, ** for any number of directories); may be
-    /// given several times.
-    #[arg(long = "path")]
-    pub(crate) paths: Vec<OsString>,
-    /// Of a PostgreSQL backup: where a tablespace goes, as OID=DIR, NAME=DIR or LOCATION=DIR; may be given several
-    /// times. Others go to their own place, which must be empty.
-    #[arg(long = "tablespace", value_name = "TABLESPACE=DIR", conflicts_with = "paths")]
-    pub(crate) tablespaces: Vec<OsString>,
-    /// How it is laid out: a PostgreSQL backup becomes a data directory that a server starts from, unless its files
-    /// are asked for.
-    #[arg(long, default_value = "auto")]
-    pub(crate) layout: RestoreLayout,
-    /// The directory may hold something already.
-    #[arg(long)]
-    pub(crate) in_place: bool,
-    /// Give things to the numbers of their owners, not to the accounts that have their names here.
-    #[arg(long)]
-    pub(crate) numeric_owner: bool,
     #[command(flatten)]
     pub(crate) files: FilesArgs,
     #[command(flatten)]

@@ -131,7 +131,7 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
                 }),
                 None => {
                     let journal = recovery.journal(&found);
-                    if args.paths.is_empty() && !journal.files().is_empty() {
+                    if args.files.paths.is_empty() && !journal.files().is_empty() {
                         message!(
                             "note: this is the state at the end of that backup; the store has archived WAL too: --latest recovers as \
                              far as that goes, --at TIME to a time"
@@ -162,14 +162,9 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
             }
             let plan = restore::Plan {
                 to,
-                paths: &args.paths,
-                in_place: args.in_place,
-                numeric_owner: args.numeric_owner,
                 delete: false,
                 excludes: Vec::new(),
                 files: &args.files,
-                layout: args.layout,
-                tablespaces: &args.tablespaces,
                 recover_to,
                 accept_loss: args.target.accept_loss,
                 checks_space: !args.target.no_space_check,

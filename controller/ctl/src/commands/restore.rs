@@ -29,7 +29,6 @@ use holdfast_restore::{
 };
 use report::{Removals, finish};
 use std::{
-    ffi::OsString,
     os::unix::ffi::OsStrExt as _,
     path::Path,
     sync::{
@@ -41,15 +40,10 @@ use std::{
 /// What to restore to this machine.
 pub(super) struct Plan<'a> {
     pub(super) to: &'a Path,
-    pub(super) paths: &'a [OsString],
-    pub(super) in_place: bool,
-    pub(super) numeric_owner: bool,
     pub(super) delete: bool,
     /// What the source excludes today.
     pub(super) excludes: Vec<String>,
     pub(super) files: &'a FilesArgs,
-    pub(super) layout: RestoreLayout,
-    pub(super) tablespaces: &'a [OsString],
     pub(super) recover_to: Option<RecoverTo>,
     /// Recover without WAL that the cluster which is replaced may have alone.
     pub(super) accept_loss: bool,
@@ -83,9 +77,6 @@ pub(super) async fn run(cluster: &Cluster, mut address: Address, mut args: Resto
     } = recovery::choose(cluster, address, is_whole(args), args.delete, &args.target).await?;
     let plan = Plan {
         to: &args.to,
-        paths: &args.paths,
-        in_place: args.in_place,
-        numeric_owner: args.numeric_owner,
         delete: args.delete,
         excludes: if args.delete {
             cluster.excludes(&address.source).await?.unwrap_or_default()
@@ -93,8 +84,6 @@ pub(super) async fn run(cluster: &Cluster, mut address: Address, mut args: Resto
             Vec::new()
         },
         files: &args.files,
-        layout: args.layout,
-        tablespaces: &args.tablespaces,
         recover_to,
         accept_loss: args.target.accept_loss,
         checks_space: !args.target.no_space_check,
@@ -138,7 +127,7 @@ fn check_files_args(asked: &FilesArgs, is_cluster: bool) -> Result<()> {
 
 /// Whether everything is wanted, in the form that is best for it.
 fn is_whole(args: &RestoreArgs) -> bool {
-    args.paths.is_empty() && args.layout == RestoreLayout::Auto
+    args.files.paths.is_empty() && args.files.layout == RestoreLayout::Auto
 }
 
 /// An error, where WAL may wait that is not archived yet: what was not found may be there.
@@ -156,11 +145,11 @@ fn beside_tail(fault: Fault, open_tail: Option<String>) -> Fault {
 /// Restores an opened snapshot to this machine.
 pub(super) async fn here(snapshot: &Snapshot, plan: &Plan<'_>, format: Format) -> Result<()> {
     let target = std::path::absolute(plan.to).map_err(io(format!("find {}", plan.to.display())))?;
-    let backup = postgres::backup_in(snapshot, plan.paths, plan.layout).await?;
+    let backup = postgres::backup_in(snapshot, &plan.files.paths, plan.files.layout).await?;
     if backup.is_none() && plan.start.is_some() {
         return Err(invalid("--start is for whole PostgreSQL backups"));
     }
-    if backup.is_none() && !plan.tablespaces.is_empty() {
+    if backup.is_none() && !plan.files.tablespaces.is_empty() {
         return Err(invalid("--tablespace is for whole PostgreSQL backups")
             .with_hint("leave out --path and --layout files, or leave out --tablespace"));
     }
@@ -171,7 +160,12 @@ pub(super) async fn here(snapshot: &Snapshot, plan: &Plan<'_>, format: Format) -
     let removals = Removals::default();
     let (progress, cancel) = (Arc::new(Progress::default()), Arc::new(AtomicBool::new(false)));
     let options = RestoreOptions {
-        paths: plan.paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
+        paths: plan
+            .files
+            .paths
+            .iter()
+            .map(|path| path.as_bytes().to_vec())
+            .collect(),
         except: Vec::new(),
         layout: plan.files.strip_prefix.as_ref().map_or(Layout::Paths, |prefix| {
             Layout::Below(prefix.as_os_str().as_bytes().to_vec())
@@ -180,11 +174,11 @@ pub(super) async fn here(snapshot: &Snapshot, plan: &Plan<'_>, format: Format) -
         overwrite: plan.files.overwrite,
         no_space_check: !plan.checks_space,
         on_plan,
-        in_place: plan.in_place,
+        in_place: plan.files.in_place,
         delete: plan.delete,
         excludes: plan.excludes.clone(),
         on_removal: removals.listener(format),
-        owners: if plan.numeric_owner {
+        owners: if plan.files.numeric_owner {
             Owners::ByNumber
         } else {
             Owners::ByName

@@ -24,7 +24,9 @@ pub(super) async fn run(
     refuse_local(args)?;
     if is_whole(args) {
         let chosen = recovery::choose(cluster, address, true, false, &args.target).await?;
-        if let Some(backup) = postgres::backup_in(&chosen.snapshot, &args.paths, args.layout).await? {
+        if let Some(backup) =
+            postgres::backup_in(&chosen.snapshot, &args.files.paths, args.files.layout).await?
+        {
             check_files_args(&args.files, true)?;
             if args.files.dry_run {
                 return Err(fault(
@@ -82,7 +84,7 @@ fn text(path: &OsStr) -> Result<String> {
 }
 
 fn cluster_spec(args: &RestoreArgs, chosen: &recovery::Chosen) -> Result<v1::ClusterRestoreSpec> {
-    if args.numeric_owner {
+    if args.files.numeric_owner {
         return Err(invalid(
             "an agent gives a PostgreSQL cluster to the account that has its owner's name there",
         )
@@ -93,8 +95,9 @@ fn cluster_spec(args: &RestoreArgs, chosen: &recovery::Chosen) -> Result<v1::Clu
     Ok(v1::ClusterRestoreSpec {
         snapshot: bytes_of(snapshot.as_bytes()),
         target: text(args.to.as_os_str())?,
-        in_place: args.in_place,
+        in_place: args.files.in_place,
         tablespaces: args
+            .files
             .tablespaces
             .iter()
             .map(|to| text(to))
@@ -182,7 +185,7 @@ fn tell(job: &JobRow) {
 
 /// Files, as they are.
 async fn files(cluster: &Cluster, address: &Address, args: &RestoreArgs, agent: &Name) -> Result<()> {
-    if args.target.start || !args.tablespaces.is_empty() || recovery::aims(&args.target)? {
+    if args.target.start || !args.files.tablespaces.is_empty() || recovery::aims(&args.target)? {
         return Err(invalid(
             "--start, --tablespace and targets of a recovery are for whole PostgreSQL backups",
         )
@@ -206,9 +209,14 @@ async fn files(cluster: &Cluster, address: &Address, args: &RestoreArgs, agent: 
     let spec = v1::RestoreSpec {
         snapshot: bytes_of(row.id.as_bytes()),
         target: text(args.to.as_os_str())?,
-        paths: args.paths.iter().map(|path| text(path)).collect::<Result<_>>()?,
-        in_place: args.in_place,
-        numeric_owner: args.numeric_owner,
+        paths: args
+            .files
+            .paths
+            .iter()
+            .map(|path| text(path))
+            .collect::<Result<_>>()?,
+        in_place: args.files.in_place,
+        numeric_owner: args.files.numeric_owner,
         options: has_options.then_some(options),
     };
     let request = v1::RunRestoreRequest {

@@ -61,8 +61,8 @@ pub(super) async fn restore(
 ) -> Result<(RestoreReport, Option<ClusterReportRow>)> {
     let request = Request {
         dir: target.to_path_buf(),
-        tablespaces: plan.tablespaces.to_vec(),
-        in_place: plan.in_place,
+        tablespaces: plan.files.tablespaces.clone(),
+        in_place: plan.files.in_place,
         recover_to: plan.recover_to.clone(),
         guards_tablespaces: true,
         accept_loss: plan.accept_loss,
