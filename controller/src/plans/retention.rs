@@ -193,14 +193,16 @@ pub fn retention(
         Fate { snapshot, stays }
     });
     let mut fates: Vec<Fate> = fates.collect();
-    let is_archived = view
+    if let Some(source) = view
         .source(source)?
-        .is_some_and(|source| source.journal.is_some());
-    if let Ok(Some(window)) = policy.policy.recovery()
-        && is_archived
-        && !is_retired
+        .filter(|source| source.journal.is_some() && !is_retired)
     {
-        super::wal::keep_bases(&mut fates, u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
+        let window = policy.policy.recovery().ok().flatten();
+        let window = window.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
+        if let Some(window) = window {
+            super::wal::keep_bases(&mut fates, window);
+        }
+        super::wal::keep_earlier_timelines(view, &source, &mut fates, window.unwrap_or(u64::MAX))?;
     }
     Ok(RetentionPlan { fates, history })
 }

@@ -17,6 +17,8 @@ use std::{cmp::Ordering, collections::BTreeMap};
 const RECENT_MS: u64 = 2 * 24 * 3600 * 1000;
 /// How much longer than the policy says WAL stays: a restore reads it last, and may have begun at the oldest moment.
 const RESTORE_MS: u64 = 2 * 24 * 3600 * 1000;
+/// How long a timeline may be silent, beyond the window, and still be production's. Longer than a quiet weekend.
+const SILENT_MS: u64 = 3 * 24 * 3600 * 1000;
 /// Where the position begins in a segment's name, behind the timeline: positions go on from one timeline to the next.
 const POSITION_AT: usize = 8;
 
@@ -77,22 +79,7 @@ pub fn wal(view: &CatalogView, source: &Source, policy: &Compiled, now: Now) -> 
     }
     let generation = source.generation();
     snapshots.retain(|snapshot| Generation::of_snapshot(snapshot.sequence) == generation);
-    let mut timelines: Timelines = BTreeMap::new();
-    each_file(view, name, generation, |file| {
-        if let Some((timeline, position)) = place(&file.name) {
-            let known = timelines.entry(timeline.to_owned()).or_insert_with(|| Timeline {
-                begin: position.to_owned(),
-                is_alive: false,
-                last_at: 0,
-            });
-            known.is_alive |= is_recent(file.at);
-            known.last_at = known.last_at.max(file.at);
-            if position < known.begin.as_str() {
-                position.clone_into(&mut known.begin);
-            }
-        }
-        true
-    })?;
+    let timelines = archived_timelines(view, source, is_recent)?;
     let needed = Needed::of(&snapshots, window.unwrap_or(u64::MAX), &timelines);
     // The WAL of a deleted host follows its last snapshot.
     let has_expired = snapshots.is_empty() && view.retirement(name)?.is_some_and(|kept| kept.is_over(now));
@@ -211,6 +198,83 @@ struct Timeline {
 
 type Timelines = BTreeMap<String, Timeline>;
 
+fn archived_timelines(
+    view: &CatalogView,
+    source: &Source,
+    is_recent: impl Fn(u64) -> bool,
+) -> Result<Timelines> {
+    let mut timelines: Timelines = BTreeMap::new();
+    each_file(view, &source.source, source.generation(), |file| {
+        if let Some((timeline, position)) = place(&file.name) {
+            let known = timelines.entry(timeline.to_owned()).or_insert_with(|| Timeline {
+                begin: position.to_owned(),
+                is_alive: false,
+                last_at: 0,
+            });
+            known.is_alive |= is_recent(file.at);
+            known.last_at = known.last_at.max(file.at);
+            if position < known.begin.as_str() {
+                position.clone_into(&mut known.begin);
+            }
+        }
+        true
+    })?;
+    Ok(timelines)
+}
+
+fn timeline_of(snapshot: &Snapshot) -> Option<&str> {
+    Some(place(&snapshot.wal.as_ref()?.last)?.0)
+}
+
+/// Timelines before that of the newest backup which still got WAL lately, in order. One may be production's, and the backups those of
+/// a standby that was promoted for a test. A window of `u64::MAX` stands for none.
+fn still_written<'t>(timelines: &'t Timelines, newest: &Snapshot, window: u64) -> Vec<&'t str> {
+    let since = newest
+        .started_at
+        .saturating_sub(window.checked_add(SILENT_MS).unwrap_or(SILENT_MS));
+    let written = timelines.iter().filter(|(_, known)| known.last_at >= since);
+    written
+        .map(|(name, _)| name.as_str())
+        .filter(|name| Some(*name) < timeline_of(newest))
+        .collect()
+}
+
+/// Keeps the last snapshot that leads to each such timeline: without it that WAL is of no use.
+pub(super) fn keep_earlier_timelines(
+    view: &CatalogView,
+    source: &Source,
+    newest_first: &mut [Fate],
+    window: u64,
+) -> Result<()> {
+    let mut good: Vec<&mut Fate> = newest_first
+        .iter_mut()
+        .filter(|fate| {
+            is_good(&fate.snapshot) && Generation::of_snapshot(fate.snapshot.sequence) == source.generation()
+        })
+        .collect();
+    let Some(newest) = good.first().map(|fate| fate.snapshot.clone()) else {
+        return Ok(());
+    };
+    // As a rule the journal need not be read.
+    if !good
+        .iter()
+        .any(|fate| fate.stays.is_empty() && timeline_of(&fate.snapshot) < timeline_of(&newest))
+    {
+        return Ok(());
+    }
+    let timelines = archived_timelines(view, source, |_| false)?;
+    for timeline in still_written(&timelines, &newest, window) {
+        let base = good
+            .iter_mut()
+            .find(|fate| timeline_of(&fate.snapshot) <= Some(timeline));
+        if let Some(base) = base.filter(|base| base.stays.is_empty()) {
+            base.stays
+                .push("it leads to an earlier timeline that got WAL lately".into());
+        }
+    }
+    Ok(())
+}
+
 /// What snapshots and the time that can be recovered need.
 struct Needed {
     /// Of this timeline all from a position on.
@@ -239,6 +303,7 @@ impl Needed {
         let current = timelines.iter().rev().find(|(_, known)| {
             known.is_alive || known.last_at >= newest.started_at || known.begin.as_str() >= reached
         });
+        let earlier = still_written(timelines, newest, window).first().copied();
         let (from, last_timeline) = loop {
             let at = base.unwrap_or(newest_first.len() - 1);
             let (timeline, last) = place(&ranges[at].1)?;
@@ -250,7 +315,10 @@ impl Needed {
             let is_before = |(later, known): (&String, &Timeline)| {
                 later.as_str() > timeline && later.as_str() <= highest && known.begin.as_str() <= last
             };
-            // Nor does a snapshot of a promoted standby lead to the earlier timeline on which backups went on.
+            // Nor does a snapshot of a promoted standby lead to the earlier timeline on which backups, or WAL, went on.
+            let lowest = earlier
+                .filter(|earlier| *earlier < lowest.0)
+                .map_or(lowest, |earlier| (earlier, ""));
             let is_aside = lowest.0 < timeline || timelines.iter().any(is_before);
             let older = newest_first.iter().skip(at + 1).position(is_good);
             match older.filter(|_| is_aside) {

@@ -148,3 +148,24 @@ fn a_backup_does_not_lead_to_a_fork_just_before_its_end() {
     let _ = world.cluster.ctl(["snapshot", "delete", &older]).ok();
     wait::until("the fork to be told", || (reason() == "forked").then_some(()));
 }
+
+#[test]
+fn backups_of_a_promoted_copy_do_not_displace_the_last_one_of_production() {
+    let mut world = Archiving::start("");
+    let _ = world.cluster.backup(SOURCE).ok();
+    let production = world.cluster.snapshots(SOURCE).remove(0);
+    world.archive_all();
+    let (copy, _) = world.started_copy("copy", &["restore", SOURCE]);
+    serve(&mut world, copy);
+    let _ = world.cluster.backup(SOURCE).ok();
+    world.cluster.apply(&format!(
+        "kind: Policy\nname: few\nschedule: '@yearly'\ntime_zone: UTC\nkeep: {{last: 1, at_least: 1, manual: true}}\n---\n\
+         kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true}}\npolicy: few\n"
+    ));
+    let plan = world.cluster.ctl(["retention", "plan", SOURCE]).ok().text();
+    assert!(
+        plan.lines()
+            .any(|line| line.contains(&production) && line.contains("earlier timeline")),
+        "{plan}"
+    );
+}

@@ -225,3 +225,26 @@ fn the_window_has_a_base_although_the_rules_keep_only_the_last() {
         );
     }
 }
+
+#[test]
+fn production_keeps_its_wal_while_only_a_promoted_standby_is_backed_up() {
+    let backups = [
+        snapshot(90, 2, 40, 40),
+        snapshot(70, 2, 35, 35),
+        snapshot(60, 1, 20, 20),
+    ];
+    for (case, count, window, last_day, from) in [
+        ("it archives", 3, 7 * DAY, 90, Some(20)),
+        ("it died within the window", 3, 7 * DAY, 84, Some(20)),
+        ("it has no backup", 2, 7 * DAY, 90, Some(0)),
+        ("nor a window", 2, u64::MAX, 88, Some(0)),
+        ("a failover long ago", 2, 7 * DAY, 65, None),
+        ("the same without a window", 2, u64::MAX, 65, None),
+    ] {
+        let mut all = timelines(&[(1, 0, false), (2, 30, true)]);
+        all.get_mut("00000001").unwrap().last_at = last_day * DAY;
+        let needed = Needed::of(&backups[..count], window, &all).unwrap();
+        let kept = (0..100).filter(|segment| needed.has(&format!("0000000100000000{segment:08X}")));
+        assert!(kept.eq(from.unwrap_or(100)..100), "{case}");
+    }
+}
