@@ -14,6 +14,7 @@ use crate::{
         CatalogView, Queries as _,
         model::{PolicyRecord, Source, SourcePlan},
     },
+    data::tails::queue_of,
     error::{Error, Result},
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
@@ -265,12 +266,26 @@ fn followed(
     Ok(None)
 }
 
-/// Who would back the source up now: its own agent, or while that is away a member that is not.
+/// The first connected agent of a source; while its server is down, a member whose server is primary.
+pub(crate) fn serving_agent<'s>(source: &'s Source, fleet: &dyn Fleet) -> Option<&'s Name> {
+    let queue = |agent| {
+        queue_of(fleet.queues(agent).as_ref(), agent, &source.source)
+            .cloned()
+            .unwrap_or_default()
+    };
+    let mut connected = source.agents().filter(|agent| fleet.is_connected(agent));
+    let first = connected.next()?;
+    connected
+        .find(|member| queue(first).is_server_down && queue(*member).primary.is_some())
+        .or(Some(first))
+}
+
+/// Who would back the source up now.
 ///
 /// # Errors
 /// Why nobody can.
 pub fn who(source: &Source, fleet: &dyn Fleet) -> std::result::Result<Name, Wait> {
-    let Some(agent) = source.agents().find(|agent| fleet.is_connected(agent)) else {
+    let Some(agent) = serving_agent(source, fleet) else {
         return Err(Wait::Away(source.source.agent.clone()));
     };
     if fleet.doubles().contains(agent) {

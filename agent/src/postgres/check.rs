@@ -27,7 +27,7 @@ use std::{
 const SETTINGS: &str = "SELECT current_setting('archive_mode'), current_setting('archive_command'), \
     current_setting('data_checksums'), current_setting('full_page_writes'), current_setting('fsync'), \
     current_setting('max_replication_slots')::int8, (SELECT count(*) FROM pg_replication_slots), \
-    extract(epoch FROM current_setting('archive_timeout')::interval)::int8";
+    extract(epoch FROM current_setting('archive_timeout')::interval)::int8, current_setting('recovery_target_timeline') = 'latest'";
 /// Only from 15 on.
 const LIBRARY: &str = "SELECT current_setting('archive_library', true)";
 const ARCHIVER: &str = "SELECT last_failed_wal, \
@@ -92,6 +92,7 @@ async fn facts(session: &Session, server: &Server, asked: Asked<'_>) -> Result<F
         socket_is_ours: is_same(findings::socket_of(command).as_deref(), config.socket.as_deref()),
         archive_library: library.unwrap_or_default().to_owned(),
         archive_timeout: Duration::from_secs(u64::try_from(column::<i64>(&row, 7)?).unwrap_or(0)),
+        follows_failovers: column(&row, 8)?,
         data_checksums: is_on(2)?,
         full_page_writes: is_on(3)?,
         fsync: is_on(4)?,

@@ -97,6 +97,17 @@ pub fn live_timeline(
             }
             passed_over.push(older);
         }
+        // A drill on a lagging standby looks like a rollback that nobody has used yet: what it gave up is named.
+        if let Some(parent) = young.history.branches().last().map(|branch| branch.timeline)
+            && young.backup_at.is_none()
+            && !passed_over.contains(&parent)
+            && activity.last_commit(id).is_none()
+            && activity
+                .last_commit(parent)
+                .is_some_and(|last| !young.history.holds(parent, last.lsn))
+        {
+            passed_over.push(parent);
+        }
         let history = successor(young, &later, activity).history.clone();
         return Ok(Some(LiveTimeline { history, passed_over }));
     }
@@ -211,6 +222,7 @@ mod tests {
             ("the old clock is ahead", vec![one(90, 11), two(20)], end(), (1, 1), "2"),
             ("before a switchover", vec![one(90, 9), two(20)], at(8), (1, 1), "2"),
             ("a failover without commits yet", vec![one(90, 9), empty], end(), (1, 1), "2"),
+            ("an unused timeline gave commits up", vec![one(200, 9), empty], end(), (1, 1), "2, not 1"),
             ("a recovery gave up an accident", vec![one(200, 9), two(20)], end(), (1, 8), "2"),
             ("what it gave up is archived late", vec![((0, 0), 0, Some((200, 9)), 25), two(20)], end(), (1, 1), "2"),
             ("a second recovery, to a later time", vec![one(200, 9), two(20)], at(8), (1, 1), "1"),

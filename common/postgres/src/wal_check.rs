@@ -1,12 +1,13 @@
 //! Finds where replay would end although the WAL goes on.
 //!
 //! A server takes the first record that it cannot read for the end of the WAL: one with a wrong checksum, or one that does not name
-//! the record before it. The true end looks the same. So it counts as damage only if an intact record follows.
+//! the record before it. The true end looks the same. So it counts as damage only if an intact record follows. A power cut
+//! tears the segment that is being written: within that one, and without a target, only a record of a transaction's end counts.
 
 use crate::{
     lsn::Lsn,
     segment::Segment,
-    wal_records::{Record, RecordKind, begins_with_record, previous, timeline_of},
+    wal_records::{Record, RecordKind, begins_with_record, may_end_transaction, previous, timeline_of},
 };
 
 /// The record that ends a segment early.
@@ -126,10 +127,14 @@ impl WalCheck {
     /// Whether a page has an intact record behind the last one. Leftovers in a recycled segment name older predecessors.
     fn has_later(&self, page: &[u8], position: u64) -> bool {
         let last = self.last_begin();
+        let counts = if self.until.is_none() && self.ended_in == self.segment {
+            may_end_transaction
+        } else {
+            begins_with_record
+        };
         (0..page.len()).step_by(8).any(|at| {
             let between = last..position.saturating_add(at as u64);
-            previous(&page[at..]).is_some_and(|previous| between.contains(&previous))
-                && begins_with_record(&page[at..])
+            previous(&page[at..]).is_some_and(|previous| between.contains(&previous)) && counts(&page[at..])
         })
     }
 }
@@ -171,7 +176,7 @@ mod tests {
 
     /// Five pages of timeline 2, the last one empty.
     fn wal() -> Vec<u8> {
-        let mut records = RECORDS.map(|(len, _)| record(10, 0, &vec![7; len]));
+        let mut records = RECORDS.map(|(len, _)| record(1, 0, &vec![7; len]));
         for (index, record) in records.iter_mut().enumerate() {
             seal(record, index.checked_sub(1).map_or(Lsn(8), lsn));
         }
@@ -187,7 +192,7 @@ mod tests {
     fn an_unreadable_record_is_damage_if_it_is_needed_and_wal_follows() {
         type Change = fn(&mut [u8]);
         #[rustfmt::skip]
-        let cases: [(&str, Change, Option<usize>, Option<usize>); 13] = [
+        let cases: [(&str, Change, Option<usize>, Option<usize>); 14] = [
             ("whole", |_| {}, None, None),
             ("a bit of data", |wal| wal[at(3) + 9000] ^= 1, None, Some(2)),
             ("a bit of a split header", |wal| wal[at(2) + 4] ^= 1, None, Some(1)),
@@ -198,6 +203,7 @@ mod tests {
             ("another server's WAL", |wal| seal(&mut wal[at(5)..at(6)], Lsn(START)), None, Some(4)),
             ("at the target", |wal| wal[at(5) + 30] ^= 1, Some(5), Some(4)),
             ("behind the target", |wal| wal[at(5) + 30] ^= 1, Some(4), None),
+            ("a hole before no commit", |wal| { wal[at(6)] = 0; wal[at(7) + 17] = 10; seal(&mut wal[at(7)..at(7) + 32], lsn(6)) }, None, None),
             ("a torn end", |wal| wal[at(3) + 9000..].fill(0), None, None),
             ("leftovers of an old segment", |wal| seal(&mut wal[at(7)..at(7) + 32], Lsn(8)), None, None),
             ("leftovers of an old timeline", |wal| { wal[at(3)..3 * PAGE].fill(0); wal[3 * PAGE + 4] = 1 }, None, None),

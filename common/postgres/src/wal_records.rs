@@ -128,6 +128,13 @@ pub(crate) fn begins_with_record(bytes: &[u8]) -> bool {
     body.is_some_and(|body| has_crc(bytes, crc32c::crc32c(body)))
 }
 
+/// Whether these bytes, the rest of a page, begin with a record of the transaction manager. One that goes on in the next page cannot
+/// be checked, and counts.
+pub(crate) fn may_end_transaction(bytes: &[u8]) -> bool {
+    let goes_on = u32_at(bytes, 0).is_some_and(|len| len as usize > bytes.len());
+    bytes.get(17..CRC_AT) == Some(&[TRANSACTIONS, 0, 0]) && (goes_on || begins_with_record(bytes))
+}
+
 fn has_crc(header: &[u8], of_body: u32) -> bool {
     u32_at(header, CRC_AT).is_some_and(|crc| crc == crc32c::crc32c_append(of_body, &header[..CRC_AT]))
 }

@@ -177,6 +177,19 @@ fn judge(
         Ok(recoverable(&backup, &archive, now))
     };
     let found = from(newest)?;
+    // The newest one may be of a standby that lags behind an earlier backup, which is past the gap.
+    if let Some(Limit::Gap(gap)) = found.map(|found| found.limit) {
+        let is_past = |snapshot: &Snapshot| {
+            let last = snapshot
+                .wal
+                .as_ref()
+                .and_then(|wal| Segment::parse(&wal.last, gap.size()).ok());
+            Generation::of_snapshot(snapshot.sequence) == source.generation()
+                && last.is_some_and(|last| last.timeline() == gap.timeline() && last > gap)
+        };
+        return newest_whole(view, &source.source, is_past)?.map_or(Ok(found), |further| from(&further));
+    }
+
     let Some(Limit::Forked(begin)) = found.map(|found| found.limit) else {
         return Ok(found);
     };

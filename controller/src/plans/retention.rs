@@ -202,7 +202,7 @@ pub fn retention(
         if let Some(window) = window {
             super::wal::keep_bases(&mut fates, window);
         }
-        super::wal::keep_earlier_timelines(view, &source, &mut fates, window.unwrap_or(u64::MAX))?;
+        super::wal::keep_live_timelines(view, &source, &mut fates, window.unwrap_or(u64::MAX))?;
     }
     Ok(RetentionPlan { fates, history })
 }

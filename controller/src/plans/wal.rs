@@ -226,21 +226,18 @@ fn timeline_of(snapshot: &Snapshot) -> Option<&str> {
     Some(place(&snapshot.wal.as_ref()?.last)?.0)
 }
 
-/// Timelines before that of the newest backup which still got WAL lately, in order. One may be production's, and the backups those of
-/// a standby that was promoted for a test. A window of `u64::MAX` stands for none.
+/// Timelines that still got WAL lately, in order. Any may be production's, and the backups those of a standby that was promoted for
+/// a test, or of an old primary that came back. A window of `u64::MAX` stands for none.
 fn still_written<'t>(timelines: &'t Timelines, newest: &Snapshot, window: u64) -> Vec<&'t str> {
     let since = newest
         .started_at
         .saturating_sub(window.checked_add(SILENT_MS).unwrap_or(SILENT_MS));
     let written = timelines.iter().filter(|(_, known)| known.last_at >= since);
-    written
-        .map(|(name, _)| name.as_str())
-        .filter(|name| Some(*name) < timeline_of(newest))
-        .collect()
+    written.map(|(name, _)| name.as_str()).collect()
 }
 
 /// Keeps the last snapshot that leads to each such timeline: without it that WAL is of no use.
-pub(super) fn keep_earlier_timelines(
+pub(super) fn keep_live_timelines(
     view: &CatalogView,
     source: &Source,
     newest_first: &mut [Fate],
@@ -256,23 +253,43 @@ pub(super) fn keep_earlier_timelines(
         return Ok(());
     };
     // As a rule the journal need not be read.
-    if !good
-        .iter()
-        .any(|fate| fate.stays.is_empty() && timeline_of(&fate.snapshot) < timeline_of(&newest))
-    {
+    if good.iter().all(|fate| !fate.stays.is_empty()) {
         return Ok(());
     }
     let timelines = archived_timelines(view, source, |_| false)?;
     for timeline in still_written(&timelines, &newest, window) {
-        let base = good
-            .iter_mut()
-            .find(|fate| timeline_of(&fate.snapshot) <= Some(timeline));
-        if let Some(base) = base.filter(|base| base.stays.is_empty()) {
+        let base = base_of(
+            good.iter().map(|fate| &fate.snapshot),
+            timeline,
+            &timelines[timeline].begin,
+        );
+        if let Some(base) = base.map(|at| &mut good[at]).filter(|base| base.stays.is_empty()) {
             base.stays
-                .push("it leads to an earlier timeline that got WAL lately".into());
+                .push("it leads furthest towards a timeline that got WAL lately".into());
         }
     }
     Ok(())
+}
+
+/// Which snapshot goes furthest on a timeline, or else ends last before it begins. Failing both, the oldest of an earlier timeline
+/// may still end before the fork.
+fn base_of<'s>(
+    newest_first: impl Iterator<Item = &'s Snapshot>,
+    timeline: &str,
+    begin: &str,
+) -> Option<usize> {
+    let ends = newest_first
+        .enumerate()
+        .filter_map(|(at, snapshot)| Some((at, place(&snapshot.wal.as_ref()?.last)?)));
+    let ends: Vec<_> = ends.filter(|(_, end)| end.0 <= timeline).collect();
+    let leading = ends
+        .iter()
+        .rev()
+        .filter(|(_, end)| end.0 == timeline || end.1 < begin);
+    leading
+        .max_by_key(|(_, end)| *end)
+        .or(ends.last())
+        .map(|(at, _)| *at)
 }
 
 /// What snapshots and the time that can be recovered need.
@@ -303,7 +320,10 @@ impl Needed {
         let current = timelines.iter().rev().find(|(_, known)| {
             known.is_alive || known.last_at >= newest.started_at || known.begin.as_str() >= reached
         });
-        let earlier = still_written(timelines, newest, window).first().copied();
+        let earlier = still_written(timelines, newest, window)
+            .first()
+            .copied()
+            .filter(|name| Some(*name) < timeline_of(newest));
         let (from, last_timeline) = loop {
             let at = base.unwrap_or(newest_first.len() - 1);
             let (timeline, last) = place(&ranges[at].1)?;

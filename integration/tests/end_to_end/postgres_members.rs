@@ -436,3 +436,16 @@ fn all_members_archive_on_after_a_failover() {
     third.stop();
     world.standby.stop();
 }
+
+#[test]
+fn after_a_failover_the_new_primary_is_backed_up_unasked() {
+    let mut world = World::start("");
+    world.set_members(MEMBER);
+    world.standby.start();
+    world.archiving.server.stop();
+    world.standby.execute("SELECT pg_promote()");
+    let said = wait::until("a backup", || {
+        Some(world.archiving.cluster.backup(SOURCE)).filter(|said| said.code == 0)
+    });
+    assert!(said.stderr.contains("db2, a member of db1/main"), "{said:?}");
+}

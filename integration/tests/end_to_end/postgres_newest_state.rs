@@ -165,7 +165,84 @@ fn backups_of_a_promoted_copy_do_not_displace_the_last_one_of_production() {
     let plan = world.cluster.ctl(["retention", "plan", SOURCE]).ok().text();
     assert!(
         plan.lines()
-            .any(|line| line.contains(&production) && line.contains("earlier timeline")),
+            .any(|line| line.contains(&production) && line.contains("got WAL lately")),
         "{plan}"
     );
+}
+
+#[test]
+fn a_timeline_is_alive_from_its_promotion_on() {
+    let mut world = Archiving::start("");
+    world.server.execute("CREATE TABLE t AS SELECT 1 AS n");
+    let _ = world.cluster.backup(SOURCE).ok();
+    world.server.execute("INSERT INTO t VALUES (20)");
+    world.archive_all();
+    let (rolled_back, _) = world.started_copy("rolled-back", &["restore", SOURCE, "--immediate"]);
+    let time = rolled_back.query("SELECT now()");
+    rolled_back.execute("INSERT INTO t VALUES (300)");
+    world.server.execute("CHECKPOINT");
+    world.server.stop();
+    serve(&mut world, rolled_back);
+    archive_again(&mut world);
+    let (copy, _) = world.started_copy("copy", &["restore", SOURCE, "--at", &time]);
+    assert_eq!(copy.number("SELECT sum(n) FROM t"), 1);
+}
+
+#[test]
+fn the_first_transaction_after_a_backup_can_be_left_out_whole() {
+    let world = Archiving::start("autovacuum = off");
+    world.server.execute("CREATE DATABASE shop");
+    let _ = world.cluster.backup(SOURCE).ok();
+    let xid = world
+        .server
+        .query("SELECT txid_snapshot_xmax(txid_current_snapshot())");
+    world.server.execute("DROP DATABASE shop");
+    world.archive_all();
+    let (copy, _) = world.started_copy("copy", &["restore", SOURCE, "--xid", &xid, "--exclusive"]);
+    copy.execute("CREATE DATABASE proof TEMPLATE shop");
+    assert!(copy.number("SELECT pg_database_size('proof')") > 1_000_000);
+}
+
+#[test]
+fn a_cluster_without_its_control_file_keeps_its_unarchived_commits() {
+    let mut world = Archiving::start("");
+    let _ = world.cluster.backup(SOURCE).ok();
+    world.archive_all();
+    world.server.execute("CREATE TABLE t AS SELECT 7 AS n");
+    world.server.kill();
+    fs::remove_dir_all(world.server.data().join("global")).unwrap();
+    let _ = world
+        .cluster
+        .ctl([
+            "restore",
+            SOURCE,
+            "--in-place",
+            "--to",
+            world.server.data().to_str().unwrap(),
+        ])
+        .ok();
+    world.server.start();
+    wait::until("the end of recovery", || {
+        (world.server.query("SELECT pg_is_in_recovery()") == "f").then_some(())
+    });
+    assert_eq!(world.server.number("SELECT n FROM t"), 7);
+}
+
+#[test]
+fn the_backup_of_a_lagging_standby_does_not_hide_one_that_goes_further() {
+    let mut world = Archiving::start("");
+    world.server.execute("CREATE TABLE t AS SELECT 1 AS n");
+    let mut standby = world.server.standby(world.base.path(), "standby");
+    standby.start();
+    standby.execute("SELECT pg_wal_replay_pause()");
+    world.archive_all();
+    world.server.execute("ALTER SYSTEM SET archive_mode = off");
+    world.server.stop();
+    world.server.start();
+    world.server.execute("INSERT INTO t VALUES (2)");
+    let _ = world.cluster.backup(SOURCE).ok();
+    serve(&mut world, standby);
+    let _ = world.cluster.backup(SOURCE).ok();
+    let (copy, _) = world.started_copy("copy", &["restore", SOURCE]);
+    assert_eq!(copy.number("SELECT count(*) FROM t"), 2);
 }

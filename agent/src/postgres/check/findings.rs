@@ -70,6 +70,8 @@ pub struct Facts {
     pub archive_library: String,
     /// `archive_timeout`; zero for never.
     pub archive_timeout: Duration,
+    /// `recovery_target_timeline` is `latest`; a restore leaves it otherwise.
+    pub follows_failovers: bool,
     /// `data_checksums`.
     pub data_checksums: bool,
     /// `full_page_writes`.
@@ -284,6 +286,13 @@ fn progress(facts: &Facts, line: &str, found: &mut Found) {
             "ALTER SYSTEM SET archive_timeout = '5min';\nSELECT pg_reload_conf();",
         );
     }
+    if !facts.follows_failovers && (facts.is_standby || facts.slots_used > 0) {
+        found.add(
+            "recovery_target_timeline",
+            "it is not latest: as a standby, this server does not follow a failover",
+            "ALTER SYSTEM RESET recovery_target_timeline;\nIt takes effect at the next restart.",
+        );
+    }
     if facts.archiver_fails {
         let file = facts.last_failed.as_deref().unwrap_or("its last file");
         let by_hand = facts.last_failed.as_ref().map_or_else(String::new, |file| {
@@ -399,6 +408,7 @@ mod tests {
             socket_is_ours: true,
             archive_library: String::new(),
             archive_timeout: Duration::from_secs(60),
+            follows_failovers: true,
             data_checksums: true,
             full_page_writes: true,
             fsync: true,
@@ -425,7 +435,7 @@ mod tests {
     fn each_thing_that_is_wrong_is_found_alone() {
         assert!(whats(&fit()).is_empty());
         type Spoil = fn(&mut Facts);
-        let spoils: [(&str, Spoil); 19] = [
+        let spoils: [(&str, Spoil); 20] = [
             ("socket", |f| f.socket = None),
             ("user", |f| f.server_user = Some("pg".into())),
             ("archive_mode", |f| f.archive_mode = "off".into()),
@@ -440,6 +450,9 @@ mod tests {
             ("archive_status", |f| f.ready = 1000),
             ("archive_status", |f| f.oldest_ready = Duration::from_secs(3600)),
             ("archive_timeout", |f| f.archive_timeout = Duration::ZERO),
+            ("recovery_target_timeline", |f| {
+                (f.follows_failovers, f.slots_used) = (false, 1)
+            }),
             ("full_page_writes", |f| f.full_page_writes = false),
             ("data_checksums", |f| f.data_checksums = false),
             ("max_replication_slots", |f| f.slots_max = 1),

@@ -117,6 +117,7 @@ impl Archive {
                 is_archiving: probe.is_archiving,
                 last_archived: probe.last_archived.clone().unwrap_or_default(),
             }),
+            is_server_down: monitor.probe.is_none(),
             minimal_in: minimal_in.unwrap_or_default(),
             timeline: monitor
                 .history

@@ -25,7 +25,7 @@ pub struct Backup {
     /// OIDs under which the data directory has links to tablespaces.
     pub(super) links: Vec<Vec<u8>>,
     /// It was taken from a standby: its last segment of WAL is whole up to the backup's end only.
-    pub(super) is_of_standby: bool,
+    pub is_of_standby: bool,
     /// How its timeline came to be, as its server had it; without branches where that is not known.
     pub(super) history: TimelineHistory,
 }

@@ -427,7 +427,8 @@ impl PostgresError {
                  timeline: --timeline NUMBER"
             }
             Self::NotThatFar { .. } => {
-                "have the server archive what it wrote (SELECT pg_switch_wal()), or leave the target out to recover all that there is"
+                "if the server runs, have it archive what it wrote (SELECT pg_switch_wal()); --latest recovers all that there is. In place, \
+                 a timeline that was never archived needs --timeline NUMBER"
             }
             Self::NothingLater { .. } => {
                 "if nothing was written since, restore all there is (--latest instead of the time); if the origin runs, let it end a \

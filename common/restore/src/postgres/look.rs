@@ -22,6 +22,14 @@ use std::{
 
 /// Longest postmaster.pid: servers write eight lines, of which two are paths.
 const PID_FILE_MAX: usize = 64 * 1024;
+/// Entries that only a data directory has. One that lost its control file is recognised by any two.
+const LANDMARKS: [&str; 5] = [
+    "PG_VERSION",
+    "pg_xact",
+    "pg_multixact",
+    "pg_tblspc",
+    "pg_twophase",
+];
 
 /// Looks at all targets.
 ///
@@ -91,11 +99,14 @@ fn holds(dir: BorrowedFd<'_>, path: &Path) -> Result<(Holds, Option<Vec<u8>>)> {
         Err(_) => None,
     };
     if let Some(bytes) = control {
-        let control = ControlFile::decode(&bytes).map_err(|source| PostgresError::File {
-            what: path.join("global/pg_control").display().to_string(),
-            source,
-        })?;
-        return Ok((Holds::Cluster(control.system_id), Some(bytes)));
+        let holds = match ControlFile::decode(&bytes) {
+            Ok(control) => Holds::Cluster(control.system_id),
+            Err(source) => by_its_wal(dir).ok_or_else(|| PostgresError::File {
+                what: path.join("global/pg_control").display().to_string(),
+                source,
+            })?,
+        };
+        return Ok((holds, Some(bytes)));
     }
     let note = files::read(dir, marker::NAME.as_bytes(), marker::LEN_MAX)?;
     let holds = match note.as_deref().and_then(Marker::parse) {
@@ -103,9 +114,18 @@ fn holds(dir: BorrowedFd<'_>, path: &Path) -> Result<(Holds, Option<Vec<u8>>)> {
         None if files::is_empty_but(dir, wal_dir::NAME.as_bytes()).map_err(listing(path))? => {
             Holds::Wal(wal_dir::system_id(dir)?)
         }
-        None => Holds::Something,
+        None => by_its_wal(dir).unwrap_or(Holds::Something),
     };
     Ok((holds, None))
+}
+
+/// A data directory without a readable control file. Its WAL says whose it is, and may hold the last commits.
+fn by_its_wal(dir: BorrowedFd<'_>) -> Option<Holds> {
+    LANDMARKS
+        .iter()
+        .filter(|name| fs::statat(dir, **name, fs::AtFlags::SYMLINK_NOFOLLOW).is_ok())
+        .nth(1)?;
+    Some(Holds::Wal(Some(wal_dir::system_id(dir).ok()??)))
 }
 
 /// Refuses a directory in which a server runs now, or sessions of one.

@@ -113,7 +113,8 @@ pub(super) fn find<'s>(
         .first()
         .is_some_and(|first| first.start() <= manifest.stop_lsn);
     let is_time = matches!(to.recovery.target, RecoveryTarget::Time(_));
-    if is_time && is_from_backup && found.end != End::Unknown {
+    let is_xid = matches!(to.recovery.target, RecoveryTarget::Xid(_)) && found.reached.is_some();
+    if (is_time || is_xid) && is_from_backup && found.end != End::Unknown {
         found.last_before.get_or_insert(Lsn::ZERO);
     }
     Ok(match found.end {

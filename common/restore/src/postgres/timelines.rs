@@ -208,7 +208,17 @@ impl TimelineActivity for Probe<'_> {
             .segments
             .first()
             .and_then(|first| self.commits(*first, None));
-        commits.map_or(trace.first_at, |(first, _)| first.at.min(trace.first_at))
+        // Its history was written at the promotion, perhaps long before the first commit.
+        let promoted = self
+            .wal
+            .journal
+            .written_at(&WalFile::History(timeline).to_string());
+        let promoted = promoted.ok().flatten().filter(|at| *at > 0);
+        commits
+            .map(|(first, _)| first.at)
+            .into_iter()
+            .chain(promoted)
+            .fold(trace.first_at, UnixMillis::min)
     }
 
     fn last_commit(&mut self, timeline: TimelineId) -> Option<Commit> {

@@ -68,7 +68,7 @@ pub(super) async fn run(cluster: &Cluster, wanted: &Wanted, wait: bool, format: 
     // Controllers of before members do not say who it is.
     if agent.is_none() && !answer.agent.is_empty() && answer.agent != source.agent.as_str() {
         message!(
-            "note: agent {} is not connected; {}, a member of {source}, backs it up",
+            "note: agent {} is not connected, or its server is down; {}, a member of {source}, backs it up",
             source.agent,
             answer.agent
         );

@@ -8,9 +8,10 @@ use crate::{
     },
     catalog::{
         Actor, Command, Queries as _, Reply,
-        model::{Job, JobWork, Snapshot, Source},
+        model::{Job, JobWork, Snapshot},
     },
     error::{Error, Result},
+    plans::serving_agent,
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
@@ -49,11 +50,12 @@ impl Control {
         })
     }
 
-    /// The source's own agent; while that is away, a member that is not.
+    /// The source's own agent; while that or its server is away, a member.
     async fn who_backs_up(&self, name: &SourceRef) -> Result<Name> {
         let source = self.catalog.read().await?.source(name)?;
-        let mut agents = source.iter().flat_map(Source::agents);
-        let connected = agents.find(|agent| self.fleet.is_connected(agent));
+        let connected = source
+            .as_ref()
+            .and_then(|source| serving_agent(source, &*self.fleet));
         Ok(connected.unwrap_or(&name.agent).clone())
     }
 

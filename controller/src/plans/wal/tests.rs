@@ -248,3 +248,49 @@ fn production_keeps_its_wal_while_only_a_promoted_standby_is_backed_up() {
         assert!(kept.eq(from.unwrap_or(100)..100), "{case}");
     }
 }
+
+#[test]
+fn the_base_of_a_timeline_goes_by_position_not_by_date() {
+    let begin = format!("{:016X}", 30);
+    for (case, ends, timeline, base) in [
+        (
+            "as a rule the newest",
+            [(1, 50), (1, 40), (1, 20)],
+            "00000001",
+            Some(0),
+        ),
+        (
+            "a delayed standby's is newest",
+            [(1, 25), (1, 40), (1, 20)],
+            "00000001",
+            Some(1),
+        ),
+        (
+            "an old primary is backed up",
+            [(1, 50), (1, 25), (1, 20)],
+            "00000002",
+            Some(1),
+        ),
+        (
+            "it has one of its own",
+            [(1, 50), (2, 31), (1, 20)],
+            "00000002",
+            Some(1),
+        ),
+        (
+            "a fork in the last segment",
+            [(1, 50), (1, 40), (1, 30)],
+            "00000002",
+            Some(2),
+        ),
+        (
+            "only promoted copies",
+            [(2, 50), (2, 40), (2, 35)],
+            "00000001",
+            None,
+        ),
+    ] {
+        let all = ends.map(|(timeline, last)| snapshot(1, timeline, last, last));
+        assert_eq!(base_of(all.iter(), timeline, &begin), base, "{case}");
+    }
+}

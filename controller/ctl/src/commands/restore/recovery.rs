@@ -24,6 +24,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 /// Snapshots of other timelines that a warning names.
 const PASSED_OVER_NAMED: usize = 5;
+/// Earlier snapshots that a standby's is compared with.
+const COMPARED_MAX: usize = 32;
 
 /// A snapshot, and where its cluster recovers to.
 pub(in super::super) struct Chosen {
@@ -268,18 +270,12 @@ async fn begin_with(
     }
     let mut passed_over = Vec::new();
     let mut chosen: Option<(Journal, Option<TimelineHistory>)> = None;
-    for row in whole {
-        let snapshot = opener.open(&row).await?;
+    for (at, row) in whole.iter().enumerate() {
+        let snapshot = opener.open(row).await?;
         let Some(backup) = Backup::find(&snapshot).await.map_err(lift)? else {
             continue;
         };
-        let is_before = match target {
-            RecoveryTarget::Lsn(lsn) => backup.manifest.stop_lsn <= *lsn,
-            // Servers use the lower half, and so do people.
-            RecoveryTarget::Xid(xid) => backup.next_xid().is_none_or(|next| is_before(next, *xid)),
-            _ => true,
-        };
-        if !is_before {
+        if !precedes(&backup, target) {
             continue;
         }
         let (journal, history) = match &chosen {
@@ -306,7 +302,16 @@ async fn begin_with(
             }
             warn_passed_over(passed_over, history);
         }
-        return Ok((snapshot, journal.clone()));
+        let fits = |other: &Backup| {
+            precedes(other, target)
+                && history
+                    .as_ref()
+                    .map_or(other.manifest.timeline == backup.manifest.timeline, |history| {
+                        other.is_on(history)
+                    })
+        };
+        let further = further_than(opener, &backup, &whole[at + 1..], fits).await;
+        return Ok((further.unwrap_or(snapshot), journal.clone()));
     }
     if let Some((_, Some(history))) = &chosen {
         warn_passed_over(passed_over, history);
@@ -324,6 +329,38 @@ async fn begin_with(
         ),
     )
     .with_hint(format!("holdfastctl get snapshots {}", address.source)))
+}
+
+fn precedes(backup: &Backup, target: &RecoveryTarget) -> bool {
+    match target {
+        RecoveryTarget::Lsn(lsn) => backup.manifest.stop_lsn <= *lsn,
+        // Servers use the lower half, and so do people.
+        RecoveryTarget::Xid(xid) => backup.next_xid().is_none_or(|next| is_before(next, *xid)),
+        _ => true,
+    }
+}
+
+/// An earlier snapshot that goes further in the WAL than that of a standby, which may lag by hours. One that cannot be read is left out.
+async fn further_than(
+    opener: &Opener<'_>,
+    newest: &Backup,
+    earlier: &[SnapshotRow],
+    fits: impl Fn(&Backup) -> bool,
+) -> Option<Snapshot> {
+    let (mut best, mut reached, mut may_lag) = (None, newest.manifest.stop_lsn, newest.is_of_standby);
+    for row in earlier.iter().take(COMPARED_MAX) {
+        if may_lag
+            && let Ok(snapshot) = opener.open(row).await
+            && let Ok(Some(backup)) = Backup::find(&snapshot).await
+            && fits(&backup)
+        {
+            may_lag = backup.is_of_standby;
+            if backup.manifest.stop_lsn > reached {
+                (best, reached) = (Some(snapshot), backup.manifest.stop_lsn);
+            }
+        }
+    }
+    best
 }
 
 fn warn_passed_over(mut snapshots: Vec<String>, followed: &TimelineHistory) {

@@ -55,7 +55,9 @@ pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -
         let how = match state.as_str() {
             "ready" => "takes writes",
             "stopped" => "has stopped at its target",
-            _ => "answers queries while it replays, and waits where its WAL or its target ends",
+            _ => {
+                "answers queries while it replays, and waits where its WAL or its target ends (at a target, pg_is_wal_replay_paused() tells when)"
+            }
         };
         let why = reason
             .as_ref()
