@@ -4,6 +4,7 @@ mod cluster;
 mod recoverable;
 mod sites;
 mod sources;
+mod unlisted;
 
 pub(crate) use cluster::{CLOCK_OFFSET_MAX_MS, MESSAGES};
 

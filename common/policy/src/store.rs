@@ -47,6 +47,8 @@ pub struct StoreDocument {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     lock_for: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    max_lag: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     medium: Option<Name>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     capacity: Option<String>,
@@ -66,6 +68,12 @@ impl StoreDocument {
     pub fn check(&self) -> Result<(), PolicyError> {
         self.check_location()?;
         for (name, text, is_good, why) in [
+            (
+                "max_lag",
+                &self.max_lag,
+                self.max_lag_ms().is_some(),
+                "is no length of time, such as 6h or 15d",
+            ),
             (
                 "lock_for",
                 &self.lock_for,
@@ -151,6 +159,12 @@ impl StoreDocument {
         length::millis(self.lock_for.as_deref()?).filter(|period| LOCK_DAYS.contains(&(period / DAY_MS)))
     }
 
+    /// How far it may be behind, whatever the other stores of its site have.
+    #[must_use]
+    pub fn max_lag_ms(&self) -> Option<u64> {
+        length::millis(self.max_lag.as_deref()?)
+    }
+
     /// Most bytes that it is given.
     #[must_use]
     pub fn capacity(&self) -> Option<u64> {
@@ -195,6 +209,7 @@ mod tests {
     fn wrong_settings_are_named() {
         for (key, good, bad) in [
             ("location", "/mnt/nas", "mnt/nas"),
+            ("max_lag", "15d", "long"),
             ("capacity", "2TiB", "much"),
             ("bandwidth", "20MiB/s", "0"),
             ("window", "22:00-06:00", "night"),

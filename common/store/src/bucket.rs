@@ -39,7 +39,7 @@ impl BucketStore {
     /// Opens the store at `s3://BUCKET/PREFIX` or `azure://CONTAINER/PREFIX`. Endpoint and keys come from that file alone.
     ///
     /// # Errors
-    /// [`StoreError::Remote`] when the service does not answer or refuses, and where there is no marker.
+    /// [`StoreError::Remote`] when the service does not answer or refuses, [`StoreError::Unmarked`] without a marker.
     pub async fn open(location: &str, credentials: &Path) -> Result<Self, StoreError> {
         Self::over(Client::new(location, credentials).await?).await
     }
@@ -57,7 +57,7 @@ impl BucketStore {
         let client = Client::new(location, credentials).await?;
         let answer = client.send(Request::object(Method::GET, MARKER)).await?;
         if answer.status == 404 {
-            if matches!(answer.code().as_str(), "NoSuchBucket" | "ContainerNotFound") {
+            if answer.lacks_bucket() {
                 client.create_bucket(object_lock).await?;
             }
             // Consoles make an empty object for each folder.
@@ -127,13 +127,18 @@ impl BucketStore {
 
 async fn read_marker(client: &Client) -> Result<StoreId, StoreError> {
     let answer = client.send(Request::object(Method::GET, MARKER)).await?;
-    if answer.status == 404 {
-        return Err(client.error(format!(
-            "it has no {MARKER} ({}); check bucket and prefix",
-            answer.code()
-        )));
+    let unmarked = || StoreError::Unmarked {
+        location: client.location.clone(),
+    };
+    if answer.status == 404 && !answer.lacks_bucket() {
+        return Err(unmarked());
     }
-    marker::parse(Path::new(&client.location), &client.accept(answer)?.body[..])
+    marker::parse(Path::new(&client.location), &client.accept(answer)?.body[..]).map_err(
+        |error| match error {
+            StoreError::Version { .. } => error,
+            _ => unmarked(),
+        },
+    )
 }
 
 async fn put_new(client: &Client, name: &str, body: Bytes) -> Result<Finished, StoreError> {

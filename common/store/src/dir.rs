@@ -6,7 +6,7 @@ mod paths;
 mod upload;
 
 pub use foreign::is_foreign;
-pub use marker::MARKER;
+pub use marker::{MARKER, marker_hint};
 
 use crate::{Area, Listed, ObjectName, Owner, Space, Store, StoreError, Upload, owner::OWNER};
 use async_trait::async_trait;

@@ -63,6 +63,12 @@ pub enum StoreError {
         /// What was seen.
         reason: String,
     },
+    /// The bucket answers, and its marker is missing or damaged.
+    #[error("{location} has no readable {}; check bucket and prefix", crate::MARKER)]
+    Unmarked {
+        /// The store's URL.
+        location: String,
+    },
     /// It can be read, and takes nothing.
     #[error("the store at {path} takes no more data: {reason}")]
     NotWritable {
@@ -145,7 +151,7 @@ impl HasKind for StoreError {
             Self::TooLarge { .. } => ErrorKind::TooLarge,
             Self::BadName(_) => ErrorKind::Invalid,
             Self::NoSpace { .. } => ErrorKind::NoSpace,
-            Self::Offline { .. } | Self::Remote { .. } => ErrorKind::Unavailable,
+            Self::Offline { .. } | Self::Remote { .. } | Self::Unmarked { .. } => ErrorKind::Unavailable,
             Self::Conflict { .. } => ErrorKind::Conflict,
             Self::Version { .. } => ErrorKind::Unsupported,
             Self::Poisoned { .. } | Self::NotWritable { .. } | Self::Io { .. } => ErrorKind::Io,

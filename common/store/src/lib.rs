@@ -27,7 +27,7 @@ mod store;
 
 #[cfg(feature = "buckets")]
 pub use bucket::BucketStore;
-pub use dir::{DirStore, MARKER, is_foreign};
+pub use dir::{DirStore, MARKER, is_foreign, marker_hint};
 pub use error::StoreError;
 pub use mem::MemStore;
 pub use name::{Area, ObjectKind, ObjectName};

@@ -80,6 +80,7 @@ impl Cluster {
         };
         let found = pages(|after| async {
             let answer = self.control().list_snapshots(request(after)).await?.into_inner();
+            warn_stores_ahead(&answer);
             Ok((answer.snapshots, answer.next))
         })
         .await?;
@@ -120,6 +121,7 @@ impl Cluster {
             ..v1::ListSnapshotsRequest::default()
         };
         let answer = self.control().list_snapshots(request).await?.into_inner();
+        warn_stores_ahead(&answer);
         rows_of(source, answer.snapshots)
     }
 
@@ -329,6 +331,14 @@ pub(crate) fn wire_source(source: &SourceRef) -> v1::SourceRef {
 /// A job's id from an answer.
 pub(crate) fn job_id(raw: &[u8]) -> Result<holdfast_core::JobId> {
     id(raw)
+}
+
+/// Once for each command.
+fn warn_stores_ahead(answer: &v1::ListSnapshotsResponse) {
+    static WARNED: std::sync::Once = std::sync::Once::new();
+    if !answer.stores_ahead.is_empty() {
+        WARNED.call_once(|| holdfast_core::message!("warning: later backups or WAL of this host, which the catalog lacks, are in {}; `holdfastctl recover --from` restores from there", answer.stores_ahead.join(", ")));
+    }
 }
 
 #[cfg(test)]

@@ -61,6 +61,7 @@ pub const DEGRADED: Table = 0x92;
 pub const ROOT_FORGOTTEN: Table = 0x93;
 pub const LAST_FORGOTTEN: Table = 0x94;
 pub const REPLICA_DAMAGE: Table = 0x95;
+pub const PROTECTION: Table = 0x96;
 pub const AUDIT: Table = 0xa0;
 pub const AUDIT_HEAD: Table = 0xa1;
 pub const REQUEST: Table = 0xb0;
@@ -297,6 +298,11 @@ pub fn replica(name: &Name) -> Vec<u8> {
 #[must_use]
 pub fn replica_damage(store: StoreId, object: &str) -> Vec<u8> {
     key(REPLICA_DAMAGE, &[store.as_bytes(), object.as_bytes()])
+}
+
+#[must_use]
+pub fn protection(id: SnapshotId) -> Vec<u8> {
+    key(PROTECTION, &[id.as_bytes()])
 }
 
 #[must_use]

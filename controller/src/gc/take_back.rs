@@ -6,7 +6,7 @@
 
 use super::{
     Gc,
-    unknown::{RootId, name},
+    unknown::{RootId, has_record, name},
 };
 use crate::{
     catalog::{
@@ -17,13 +17,13 @@ use crate::{
     error::{Error, Result},
     index::sync,
 };
-use holdfast_core::{ErrorKind, HasKind, JobId, PackId, SourceRef, VaultId, limits};
+use holdfast_core::{ErrorKind, HasKind, JobId, PackId, SnapshotId, SourceRef, VaultId, limits};
 use holdfast_repo::{
     Links, Root, RootClear,
     pack::{HEADER_LEN, pack_vault},
 };
 use holdfast_store::{Area, ObjectKind};
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// Most sources that are named with what stays unknown.
 const SOURCES_NAMED: usize = 5;
@@ -37,6 +37,8 @@ pub struct UnknownRoots {
     pub sources: Vec<SourceRef>,
     /// Their vaults, where the catalog does not know those either.
     pub vaults: BTreeSet<VaultId>,
+    /// The newest one of each vault.
+    pub newest: BTreeMap<VaultId, SnapshotId>,
 }
 
 /// A root as it lies in the store.
@@ -95,7 +97,14 @@ impl Gc {
             vaults.remove(&known.id);
         }
         let count = self.count_unknown(view, unknown).await?;
+        let mut newest = BTreeMap::new();
+        for (vault, id) in unknown {
+            if !has_record(view, *id)? && newest.get(vault) < Some(id) {
+                newest.insert(*vault, *id);
+            }
+        }
         *self.unknown.lock() = UnknownRoots {
+            newest,
             count,
             vaults,
             sources: left.into_iter().take(SOURCES_NAMED).collect(),

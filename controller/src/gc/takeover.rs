@@ -169,7 +169,8 @@ impl<'t> Run<'t> {
             }
         }
         for root in &takeover.roots {
-            if view.snapshot(root.id)?.is_some() {
+            if let Some(snapshot) = view.snapshot(root.id)? {
+                self.report.deleted += u64::from(snapshot.state == SnapshotState::Deleted);
                 self.report.snapshots += 1;
             } else if view.journal_page(root.id)?.is_some() {
                 self.report.pages += 1;

@@ -102,8 +102,26 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
     if !status.error.is_empty() && !is_carried_away {
         concerns.push(concern("copy", &status.error).broken());
     }
+    if let Some(error) = store.last_failure.as_ref().filter(|_| is_carried_away) {
+        concerns.push(concern(
+            "copy",
+            &format!("when it was last here, copying failed: {error}"),
+        ));
+    }
+    if let Some(tolerated) = store
+        .document
+        .max_lag_ms()
+        .filter(|tolerated| status.lag_ms > *tolerated)
+    {
+        let text = format!(
+            "it is {} behind, and its `max_lag` is {}",
+            words(status.lag_ms),
+            words(tolerated)
+        );
+        concerns.push(concern("lag", &text).broken());
+    }
     if let Some(error) = &store.lock_error {
-        concerns.push(concern("locks", &format!("its locks are not renewed: {error}")).broken());
+        concerns.push(concern("locks", &format!("its locks are not as promised: {error}")).broken());
     }
     if store.lags.is_empty() {
         let remedy = format!("add `sites: [{}]` to the policy of a source", status.site);
@@ -121,7 +139,7 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
             status.deletions_waiting
         );
         concerns.push(concern("prune", &text).helps(format!(
-            "nothing is deleted there before `holdfastctl store prune {name}`"
+            "`holdfastctl recover --from` restores them; nothing is deleted there before `holdfastctl store prune {name}`"
         )));
     }
     concerns

@@ -59,7 +59,7 @@ impl Sites {
                     store,
                     format!("{lost} objects are damaged or missing, and whole in no other store"),
                 )),
-                Err(_) if replica.document.removable && replica.state.lock().is_unreachable() => {
+                Err(_) if replica.document.removable && replica.state.lock().is_absent() => {
                     notes.push(format!("{store}: away, not checked"));
                 }
                 Err(error) => findings.push(finding(

@@ -10,7 +10,7 @@ use crate::{
 };
 use holdfast_core::{ClusterId, ErrorKind, StoreId};
 use holdfast_policy::StoreDocument;
-use holdfast_store::{BucketStore, DirStore, MARKER, Owner, Store, StoreError};
+use holdfast_store::{Area, BucketStore, DirStore, MARKER, Owner, Store, StoreError, marker_hint};
 use std::{
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
@@ -52,15 +52,30 @@ async fn find(document: &StoreDocument, id: StoreId) -> Result<Arc<dyn Store>> {
         return Ok(Arc::new(bucket(document, file, id).await?));
     }
     let path = PathBuf::from(&document.location);
-    Ok(Arc::new(
-        blocking(move || expect(DirStore::open_read_only(&path)?, id, &path)).await?,
-    ))
+    let found = blocking(move || match DirStore::open_read_only(&path) {
+        Err(error) if path.join(Area::Packs.dir()).is_dir() => Err(unusable(&error, id)),
+        store => expect(store?, id, &path),
+    });
+    Ok(Arc::new(found.await?))
+}
+
+/// `Corrupt`: a store is there, and must not pass for one that was carried away.
+fn unusable(error: &StoreError, id: StoreId) -> Error {
+    let hint = if error.is_outage() {
+        format!("; {}", marker_hint(id))
+    } else {
+        String::new()
+    };
+    Error::refused(ErrorKind::Corrupt, format!("{error}{hint}"))
 }
 
 async fn bucket(document: &StoreDocument, credentials: &str, id: StoreId) -> Result<BucketStore> {
     let store =
-        BucketStore::open_locking(&document.location, Path::new(credentials), document.lock_period()).await?;
-    expect(store, id, Path::new(&document.location))
+        BucketStore::open_locking(&document.location, Path::new(credentials), document.lock_period()).await;
+    match store {
+        Err(error @ StoreError::Unmarked { .. }) => Err(unusable(&error, id)),
+        store => expect(store?, id, Path::new(&document.location)),
+    }
 }
 
 async fn lock_directory(document: &StoreDocument, id: StoreId) -> Result<DirStore> {
@@ -111,7 +126,8 @@ impl Sites {
             }
             if let (Some(file), true) = (
                 &document.credentials,
-                document.object_lock && !known.document.object_lock,
+                document.object_lock
+                    && (!known.document.object_lock || known.document.location != document.location),
             ) {
                 let checked =
                     async { Ok::<_, Error>(bucket(document, file, known.id).await?.check_locks().await?) };

@@ -7,11 +7,11 @@ use super::{
     replica::Replica,
 };
 use crate::{
-    catalog::{Queries as _, model::ReplicaChange},
+    catalog::{Queries as _, keys, model::ReplicaChange},
     error::{Error, Result},
 };
 use futures::{StreamExt as _, stream};
-use holdfast_core::{UnixMillis, VaultId, limits};
+use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId, limits};
 use holdfast_net::catalog_copy;
 use holdfast_store::{Area, BucketStore, ObjectKind, ObjectName, Store};
 use std::{collections::HashMap, path::Path, sync::Arc, time::Duration};
@@ -23,16 +23,22 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
 /// Renews the locks of one store, apart from its reconciler: they must not lapse because copying is stuck.
 pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
-    let Some(period) = replica.document.lock_period() else {
+    if !replica.document.object_lock {
         return;
-    };
-    let mut pause = POLL;
+    }
+    let (mut pause, mut checked) = (POLL, None);
     loop {
         tokio::time::sleep(pause).await;
-        let error = sites.renew_if_due(&replica, period).await.err();
+        let listed_at = replica.state.lock().listed_at;
+        let mut outcome = Ok(());
+        if listed_at.is_some() && listed_at != checked {
+            outcome = sites.sample_locks(&replica).await;
+            checked = listed_at.filter(|_| outcome.is_ok());
+        }
+        let error = sites.renew_if_due(&replica).await.and(outcome).err();
         pause = match &error {
             Some(error) => {
-                tracing::warn!(store = %replica.document.name, %error, "locks could not be renewed");
+                tracing::warn!(store = %replica.document.name, %error, "locks could not be confirmed");
                 BACKOFF_MAX.min(pause * 2)
             }
             None => POLL,
@@ -42,7 +48,42 @@ pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
 }
 
 impl Sites {
-    async fn renew_if_due(&self, replica: &Arc<Replica>, period: u64) -> Result<()> {
+    /// Reads the locks of the oldest root and of protected ones: a bucket that was copied to another service has lost them all.
+    async fn sample_locks(&self, replica: &Arc<Replica>) -> Result<()> {
+        let (view, listed) = (self.catalog.view(), Arc::clone(replica));
+        let roots = blocking(move || object::roots(&view, |root| listed.has(root))).await?;
+        let locker = Locker::open(self, replica, &*replica.open().await?).await?;
+        let (view, now) = (self.catalog.view(), locker.bucket.now());
+        if let Some(record) = replica.record(&view)?.filter(|record| record.locked_until > 0)
+            && let Some(oldest) = roots.iter().min_by_key(|root| root.at)
+            && !locker.is_locked(oldest, now).await?
+        {
+            self.note(ReplicaChange::Locked {
+                id: replica.id,
+                document: record.document,
+                until: 0,
+            })
+            .await?;
+        }
+        let protected: HashMap<SnapshotId, UnixMillis> = view.all(&[keys::PROTECTION])?.into_iter().collect();
+        for root in &roots {
+            if let ObjectKind::Root(_, id) = root.kind
+                && let Some(until) = protected.get(&id).filter(|until| **until > now)
+                && !locker.is_locked(root, *until).await?
+            {
+                let text = format!(
+                    "snapshot {id} is not locked there until its date: run `holdfastctl snapshot protect` again"
+                );
+                return Err(Error::refused(ErrorKind::Findings, text));
+            }
+        }
+        Ok(())
+    }
+
+    async fn renew_if_due(&self, replica: &Arc<Replica>) -> Result<()> {
+        let Some(period) = replica.document.lock_period() else {
+            return Ok(());
+        };
         let (view, began) = (self.catalog.view(), self.catalog.now());
         let is_fresh = |until| (began + period / 2..=began + period).contains(&until);
         let Some(record) = replica
@@ -126,6 +167,15 @@ impl<'a> Locker<'a> {
         })
     }
 
+    async fn is_locked(&self, root: &Object, until: UnixMillis) -> Result<bool> {
+        let name = root.name();
+        Ok(self
+            .bucket
+            .choose(&name, limits::ROOT_MAX, |bytes| root.is_whole(bytes))
+            .await?
+            && self.bucket.lock_end(&name).await? >= Some(until))
+    }
+
     /// Locks the keys of these objects' vaults, and returns a vault that lacks one.
     async fn lock_keys(&self, objects: &[Object], until: UnixMillis) -> Result<Option<VaultId>> {
         let mut wanted: HashMap<_, _> = objects.iter().map(|object| (object.vault, Vec::new())).collect();
@@ -160,8 +210,9 @@ impl<'a> Locker<'a> {
         is_genuine: impl Fn(&[u8]) -> bool,
         until: UnixMillis,
     ) -> Result<bool> {
-        let is_known =
-            self.is_renewal && self.bucket.version_count(name) == 1 && self.bucket.was_locked(name).await?;
+        let is_known = self.is_renewal
+            && self.bucket.version_count(name) == 1
+            && self.bucket.lock_end(name).await?.is_some();
         if !is_known && !self.bucket.choose(name, max, is_genuine).await? {
             return Ok(false);
         }

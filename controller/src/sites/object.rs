@@ -152,6 +152,24 @@ pub(super) async fn list(store: &dyn Store) -> Result<Inventory> {
     Ok(inventory)
 }
 
+/// The newest root of each vault of which the catalog has neither record nor tombstone.
+pub(super) fn newest_unknown(
+    view: &CatalogView,
+    inventory: &Inventory,
+) -> Result<HashMap<VaultId, SnapshotId>> {
+    let mut newest = HashMap::new();
+    for kind in inventory.keys() {
+        if let ObjectKind::Root(vault, id) = kind
+            && newest.get(vault) < Some(id)
+            && Object::find(view, *kind)?.is_none()
+            && view.root_forgotten_at(*id)?.is_none()
+        {
+            newest.insert(*vault, *id);
+        }
+    }
+    Ok(newest)
+}
+
 /// The wanted ones of all roots.
 pub(super) fn roots(view: &CatalogView, wanted: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
     let mut roots = select(None, |after| view.snapshots(after, limits::LIST_PAGE), &wanted)?;

@@ -63,6 +63,8 @@ impl Sites {
         }
         let protected = Command::Replica(ReplicaChange::Protected { snapshot: id, until });
         self.catalog.propose(actor.clone(), None, protected).await?;
+        // Locks are checked again, which ends a warning about them.
+        self.reloaded.notify_one();
         let Snapshot { hold, hold_until, .. } = self.visible(id)?;
         if hold.is_empty() || (1..until).contains(&hold_until) {
             let reason = if hold.is_empty() {

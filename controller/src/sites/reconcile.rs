@@ -30,6 +30,8 @@ const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_se
 const REST: (Duration, u32) = (Duration::from_millis(200), 10);
 /// Days within which everything is read again.
 const SCRUB_DAYS: u64 = 30;
+/// The shares of several days are taken together while they have no more objects than this.
+const SCRUB_AT_ONCE: usize = 64;
 
 struct Reconciler<'a> {
     sites: &'a Sites,
@@ -74,7 +76,9 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
             .as_ref()
             .err()
             .filter(|error| !is_away && error.kind() != ErrorKind::Interrupted);
-        replica.state.lock().error = error.map(ToString::to_string);
+        if !is_away {
+            replica.state.lock().error = error.map(ToString::to_string);
+        }
         if let Some(error) = error {
             tracing::warn!(store = %replica.document.name, %error, "copying failed; trying again");
         }
@@ -249,10 +253,16 @@ impl Reconciler<'_> {
         if self.scrub.is_none() && last != today && self.replica.document.is_scrubbed() {
             let day = (last + 1).clamp((today + 1).saturating_sub(SCRUB_DAYS), today);
             let replica = Arc::clone(self.replica);
-            let is_due = move |object: &Object| {
-                u64::from(object.hash[1]) % SCRUB_DAYS == day % SCRUB_DAYS && replica.has(object)
+            // The first day from `day` on whose share has the object.
+            let day_of = move |object: &Object| {
+                day + (u64::from(object.hash[1]) + SCRUB_DAYS - day % SCRUB_DAYS) % SCRUB_DAYS
             };
-            self.scrub = Some((day, blocking(move || object::all(&view, is_due)).await?));
+            let mut due =
+                blocking(move || object::all(&view, |object| day_of(object) <= today && replica.has(object)))
+                    .await?;
+            let through = if due.len() <= SCRUB_AT_ONCE { today } else { day };
+            due.retain(|object| day_of(object) <= through);
+            self.scrub = Some((through, due));
         }
         let Some((day, left)) = &mut self.scrub else {
             return Ok(());

@@ -11,7 +11,9 @@ use crate::{
     },
     error::{Error, Result},
 };
-use holdfast_core::{ClusterId, ErrorKind, HasKind as _, SourceRef, StoreId, UnixMillis, VaultId};
+use holdfast_core::{
+    ClusterId, ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId,
+};
 use holdfast_policy::StoreDocument;
 use holdfast_store::{ObjectKind, ObjectName, Store};
 use parking_lot::Mutex;
@@ -74,9 +76,13 @@ pub(super) struct State {
     pub away: Option<String>,
     /// It counts as away because another cluster owns it; it can be read.
     pub is_foreign: bool,
+    /// It counts as away although it is there: its marker cannot be read.
+    pub is_unusable: bool,
+    /// The newest root of each vault that the catalog has never known.
+    pub newest_unknown: HashMap<VaultId, SnapshotId>,
     /// Why the last renewal of locks failed.
     pub lock_error: Option<String>,
-    /// Why the reconciler's last round failed.
+    /// Why the reconciler's last round failed, of those in which it was there.
     pub error: Option<String>,
     pub deletions_waiting: u64,
     /// Its file system is that of the primary store.
@@ -86,6 +92,10 @@ pub(super) struct State {
 impl State {
     pub fn is_unreachable(&self) -> bool {
         self.away.is_some() && !self.is_foreign
+    }
+
+    pub fn is_absent(&self) -> bool {
+        self.is_unreachable() && !self.is_unusable
     }
 
     pub fn add(&mut self, kind: ObjectKind, vault: VaultId, len: u64, now: UnixMillis) {
@@ -98,6 +108,8 @@ impl State {
     }
 
     pub fn remove(&mut self, kind: ObjectKind) {
+        self.newest_unknown
+            .retain(|vault, id| kind != ObjectKind::Root(*vault, *id));
         let len = self.inventory.as_mut().and_then(|all| all.remove(&kind));
         self.bytes = self.bytes.saturating_sub(len.unwrap_or(0));
     }
@@ -213,7 +225,10 @@ impl Replica {
                 ))
             })
             .inspect_err(|error| {
-                self.state.lock().is_foreign = false;
+                {
+                    let mut state = self.state.lock();
+                    (state.is_foreign, state.is_unusable) = (false, error.kind() == ErrorKind::Corrupt);
+                }
                 self.note_away(error);
             })
     }
@@ -265,7 +280,16 @@ impl Sites {
 
     async fn refresh(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
         let _alone = replica.maintenance.lock().await;
-        replica.check_owner(store).await?;
+        let owned = replica.check_owner(store).await;
+        // That of another cluster is listed once: it may have later backups than the catalog.
+        let is_wanted = {
+            let state = replica.state.lock();
+            owned.is_ok() || (state.is_foreign && state.inventory.is_none())
+        };
+        if !is_wanted {
+            return owned;
+        }
+
         let now = self.catalog.now();
         let (listed_at, sentinel) = {
             let state = replica.state.lock();
@@ -280,20 +304,27 @@ impl Sites {
         }
         let (inventory, view) = (object::list(store).await?, self.catalog.view());
         let places = [store, &*self.primary].map(|store| store.directory().map(Path::to_owned));
-        let (mut inventory, sentinel, shares_disk) = blocking(move || {
+        let (unknown, mut inventory, sentinel, shares_disk) = blocking(move || {
             let newest = object::roots(&view, |root| root.is_in(&inventory))?
                 .into_iter()
                 .max_by_key(|root| root.at);
             let sentinel = newest.map(|root| root.kind).or(inventory.keys().next().copied());
             let [own, primary] = places.map(|place| location::device(&place?));
-            Ok((inventory, sentinel, own.is_some() && own == primary))
+            Ok((
+                object::newest_unknown(&view, &inventory)?,
+                inventory,
+                sentinel,
+                own.is_some() && own == primary,
+            ))
         })
         .await?;
         let mut state = replica.state.lock();
         inventory.retain(|kind, _| !state.damaged.contains(kind));
         state.bytes = inventory.values().sum();
         state.inventory = Some(inventory);
-        (state.listed_at, state.sentinel, state.away) = (Some(now), sentinel, None);
+        state.newest_unknown = unknown;
+        owned?;
+        (state.listed_at, state.sentinel, state.away, state.is_unusable) = (Some(now), sentinel, None, false);
         state.shares_disk = shares_disk;
         state.next_epoch();
         self.listed.notify_one();

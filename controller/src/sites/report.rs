@@ -1,12 +1,12 @@
 //! What each further store lacks. It is counted from the catalog whenever somebody asks, so that a reconciler that hangs hides nothing.
 
 use super::{
-    Placement, Sites, blocking,
+    DAY_MS, Placement, Sites, blocking,
     object::{self, Object},
     replica::Replica,
 };
 use crate::error::Result;
-use holdfast_core::VaultId;
+use holdfast_core::{SnapshotId, VaultId};
 use holdfast_policy::StoreDocument;
 use holdfast_proto::v1;
 use holdfast_store::ObjectKind;
@@ -24,6 +24,10 @@ pub(crate) struct ReplicaReport {
     /// Snapshots and pages that it lacks.
     pub missing_roots: HashSet<ObjectKind>,
     pub is_away: bool,
+    /// It is there, belongs to this cluster, and was listed.
+    pub is_listed: bool,
+    /// Why copying failed when it was last there.
+    pub last_failure: Option<String>,
     /// Why its locks are not renewed.
     pub lock_error: Option<String>,
     /// Its file system is that of the primary store.
@@ -65,6 +69,22 @@ impl Sites {
         .await
     }
 
+    /// For each store's location, the newest root of a vault that the catalog did not know at its last listing.
+    pub(crate) fn newest_unknown(
+        &self,
+        vault: VaultId,
+        of_primary: &BTreeMap<VaultId, SnapshotId>,
+    ) -> Vec<(String, SnapshotId)> {
+        let primary = self.primary.directory().map(|path| path.display().to_string());
+        let further = self.replicas().into_iter().filter_map(|replica| {
+            let id = *replica.state.lock().newest_unknown.get(&vault)?;
+            Some((replica.document.location.clone(), id))
+        });
+        further
+            .chain(primary.zip(of_primary.get(&vault).copied()))
+            .collect()
+    }
+
     pub(crate) async fn reports(&self, placement: &Placement) -> Result<Vec<ReplicaReport>> {
         let mut reports = Vec::new();
         for replica in self.replicas() {
@@ -82,12 +102,14 @@ impl Sites {
             let state = replica.state.lock();
             let (word, error) = match (&state.away, &state.error) {
                 (Some(why), _) if state.is_foreign => ("foreign", why.as_str()),
+                (Some(why), _) if state.is_unusable => ("failing", why.as_str()),
                 (Some(why), _) => ("away", why.as_str()),
                 (None, Some(why)) => ("failing", why.as_str()),
                 _ if state.listed_at.is_none() => ("checking", ""),
                 _ if vaults.is_empty() => ("unused", ""),
-                _ if missing.is_empty() && state.is_settled => ("ok", ""),
-                _ => ("copying", ""),
+                _ if !missing.is_empty() || !state.is_settled => ("copying", ""),
+                _ if document.is_scrubbed() && record.scrubbed_day + 1 < now / DAY_MS => ("scrubbing", ""),
+                _ => ("ok", ""),
             };
             let status = v1::CopyStatus {
                 name: document.name.to_string(),
@@ -116,7 +138,9 @@ impl Sites {
                 status,
                 lags,
                 missing_roots,
-                is_away: state.is_unreachable(),
+                is_away: state.is_absent(),
+                is_listed: state.listed_at.is_some(),
+                last_failure: state.error.clone(),
                 lock_error: state.lock_error.clone().filter(|_| !state.is_foreign),
                 shares_disk: state.shares_disk,
             });

@@ -99,10 +99,7 @@ fn is_copy(
     let Some(demand) = placement.sites.get(&store.document.site) else {
         return Ok(false);
     };
-    if store.shares_disk
-        || matches!(store.status.state.as_str(), "checking" | "foreign")
-        || (store.is_away && !store.document.removable)
-    {
+    if store.shares_disk || !(store.is_listed || (store.is_away && store.document.removable)) {
         return Ok(false);
     }
     for limit in [1, limits::LIST_PAGE] {

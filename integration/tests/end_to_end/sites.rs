@@ -301,3 +301,38 @@ fn disks_take_turns_and_meet_the_rule() {
     wait_for(&scenario.cluster, "odd", "ok");
     assert_eq!(objects(disks[0].path()), objects(disks[1].path()));
 }
+
+#[test]
+fn a_disk_that_is_forgotten_rotten_or_unreadable_is_not_called_ok() {
+    let (mut scenario, copy, id) = copied("carried");
+    let (drawer, marker) = (copy.with_file_name("drawer"), copy.join("holdfast-store.toml"));
+    scenario
+        .cluster
+        .apply(&(store_document("copy", &copy) + "removable: true\nmax_lag: 15d\n"));
+    set_policy(&scenario, "sites: [standby]\nmax_lag: 100d");
+    rename(&copy, &drawer);
+    scenario.backup();
+    let cluster = &scenario.cluster;
+    set_clock(cluster, 40 * DAY);
+    wait::until("the warning", || {
+        status(cluster).contains("its `max_lag` is 15 days").then_some(())
+    });
+
+    objects(&drawer)
+        .iter()
+        .for_each(|name| flip(&drawer.join(name), 50));
+    rename(&drawer, &copy);
+    wait_for(cluster, "copy", "ok");
+    rename(&copy, &drawer);
+    assert_recovers(&scenario, &["drawer"], &id);
+
+    rename(&drawer, &copy);
+    let text = fs::read_to_string(&marker).unwrap();
+    fs::write(&marker, "").unwrap();
+    wait::until("the marker's text", || {
+        status(cluster)
+            .contains(text.lines().last().unwrap())
+            .then_some(())
+    });
+    let _ = cluster.ctl(["status", "--check"]).expect_code(4);
+}

@@ -2,6 +2,7 @@
 //! is no default endpoint, and no other source of keys.
 
 use super::{azure, s3};
+use holdfast_core::text;
 use reqwest::Url;
 use std::{fs::File, io::Read as _, os::unix::fs::PermissionsExt as _, path::Path};
 use zeroize::Zeroizing;
@@ -44,11 +45,20 @@ impl Access {
     }
 
     fn parse(scheme: &str, bucket: String, prefix: String, text: &str) -> Result<Self, String> {
-        let mut table: toml::Table = text
-            .parse()
-            .map_err(|_| "write lines of the form name = \"value\"")?;
+        let mut table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
+            let before = error.span().and_then(|span| text.as_bytes().get(..span.start));
+            format!(
+                "line {}: write each setting once, as name = \"value\"",
+                text::line_at(before.unwrap_or_default())
+            )
+        })?;
+        if table.values().any(toml::Value::is_table) {
+            return Err("remove the [heading]: the file has no sections".into());
+        }
         let mut take = |key: &str| match table.remove(key) {
-            Some(toml::Value::String(value)) => Ok(value),
+            Some(toml::Value::String(value)) => {
+                Ok(Zeroizing::new(value).trim_matches(text::is_blank).to_owned())
+            }
             _ => Err(format!("it lacks a line {key} = \"…\"")),
         };
         let endpoint = Url::parse(&take("endpoint")?).ok().filter(|url| {
@@ -112,9 +122,34 @@ fn split(location: &str) -> Option<(&str, String, String)> {
 }
 
 fn read(path: &Path) -> Result<String, String> {
-    let mut text = String::new();
+    let mut bytes = Zeroizing::new(Vec::new());
     File::open(path)
-        .and_then(|file| file.take(FILE_MAX).read_to_string(&mut text))
+        .and_then(|file| file.take(FILE_MAX).read_to_end(&mut bytes))
         .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    Ok(text)
+    text::decode(&bytes)
+        .map(Into::into)
+        .map_err(|error| format!("{}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pasted_keys_are_trimmed_and_mistakes_named_without_quoting_them() {
+        let good =
+            "endpoint = 'https://s3.example'\naccess_key_id = \"id\\n\"\nsecret_access_key = 'hush '\n";
+        let parse = |text: &str| Access::parse("s3", "b".into(), String::new(), text);
+        let Service::S3(signer) = parse(good).unwrap().service else {
+            panic!("not S3")
+        };
+        assert_eq!((signer.key_id.as_str(), signer.secret.as_str()), ("id", "hush"));
+        for (text, why) in [
+            (format!("[default]\n{good}"), "heading"),
+            (format!("{good}secret_access_key = 'hush'"), "line 4"),
+        ] {
+            let error = parse(&text).err().unwrap();
+            assert!(error.contains(why) && !error.contains("hush"), "{error}");
+        }
+    }
 }

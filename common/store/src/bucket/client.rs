@@ -158,6 +158,10 @@ impl Answer {
             .collect()
     }
 
+    pub fn lacks_bucket(&self) -> bool {
+        matches!(self.code().as_str(), "NoSuchBucket" | "ContainerNotFound")
+    }
+
     /// Whether the service is there, and will not do this.
     pub fn is_refusal(&self) -> bool {
         (400..=405).contains(&self.status) && !self.is_transient()
@@ -228,6 +232,7 @@ impl Client {
             (_, "RequestTimeTooSkewed") => "; set this host's clock",
             (_, "InvalidObjectState" | "BlobArchived") => "; objects in an archive tier cannot be read",
             (_, "InvalidRequest") => "; if the bucket has a default retention, remove it and use `lock_for`",
+            (404, _) => "; check the bucket's name, and that `endpoint` does not contain it",
             (300..=399, _) | (_, "AuthorizationHeaderMalformed") => {
                 "; check endpoint and region in the credentials file"
             }

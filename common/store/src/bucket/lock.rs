@@ -41,13 +41,13 @@ impl BucketStore {
         self.client.now()
     }
 
-    /// Whether the chosen version of an object has a lock, even an expired one.
+    /// When the lock of an object's chosen version ends, or ended.
     ///
     /// # Errors
     /// [`StoreError::Remote`] when the service does not answer or refuses.
-    pub async fn was_locked(&self, name: &ObjectName) -> Result<bool, StoreError> {
+    pub async fn lock_end(&self, name: &ObjectName) -> Result<Option<UnixMillis>, StoreError> {
         let answer = self.read(Request::object(Method::HEAD, name.as_str())).await?;
-        Ok(answer.is_some_and(|answer| answer.locked_until.is_some()))
+        Ok(answer.and_then(|answer| answer.locked_until?.as_millisecond().try_into().ok()))
     }
 
     /// Locks the chosen version of an object, or of the marker. A longer one stays.
@@ -112,11 +112,13 @@ pub(super) async fn check_enabled(client: &Client) -> Result<(), StoreError> {
         request.query.insert("object-lock", String::new());
         let answer = client.send(request).await?;
         if answer.status != 404
-            && let Some(Document::ObjectLockConfiguration { object_lock_enabled }) =
-                Document::parse(&client.accept(answer)?.body)
+            && let Some(Document::ObjectLockConfiguration {
+                object_lock_enabled,
+                rule,
+            }) = Document::parse(&client.accept(answer)?.body)
             && object_lock_enabled.as_deref() == Some("Enabled")
         {
-            return Ok(());
+            return match rule.and_then(|rule| rule.default_retention?.mode).filter(|mode| !mode.is_empty()) { Some(_) => Err(client.error("its bucket has a default retention, which is never renewed: remove it, and use `lock_for`")), None => Ok(()) };
         }
     }
     Err(client.error("there is no bucket with S3 Object Lock enabled"))

@@ -5,7 +5,6 @@ use super::{
     BucketStore, PAGES_MAX,
     client::{Client, Request},
     listing::PAGE_MAX,
-    lock::check_enabled,
     xml::{Document, decode_key},
 };
 use crate::{Area, Listed, MARKER, ObjectName, StoreError, dir::marker};
@@ -53,10 +52,10 @@ impl BucketStore {
     /// Opens a store to read the oldest version of each object, until another one is chosen.
     ///
     /// # Errors
-    /// As [`Self::open`], and where the bucket has no Object Lock.
+    /// As [`Self::open`], and where the service lists no versions.
     pub async fn open_versions(location: &str, credentials: &Path) -> Result<Self, StoreError> {
         let mut client = Client::new(location, credentials).await?;
-        check_enabled(&client).await?;
+
         client.versions = Some(Versions(Mutex::new(list(&client).await?)));
         let is_marker = |bytes: &[u8]| marker::parse(Path::new(location), bytes).is_ok();
         choose(&client, MARKER, marker::MARKER_MAX as usize, is_marker).await?;

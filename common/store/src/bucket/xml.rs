@@ -25,6 +25,7 @@ pub(super) enum Document {
     },
     ObjectLockConfiguration {
         object_lock_enabled: Option<String>,
+        rule: Option<Rule>,
     },
     EnumerationResults {
         blobs: Blobs,
@@ -38,6 +39,18 @@ pub(super) struct Object {
     pub key: String,
     pub size: u64,
     pub version_id: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Rule {
+    pub default_retention: Option<Retention>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Retention {
+    pub mode: Option<String>,
 }
 
 #[derive(Deserialize)]

@@ -33,6 +33,14 @@ pub(crate) fn text(id: StoreId) -> String {
     )
 }
 
+/// How people put a lost marker back.
+#[must_use]
+pub fn marker_hint(id: StoreId) -> String {
+    format!(
+        "if this is a copy that ended early, or only that file is lost, write {MARKER} there with the two lines `version = {VERSION}` and `id = \"{id}\"`"
+    )
+}
+
 /// Makes the directories, then, last of all, the marker.
 pub(super) fn create(path: &Path, id: StoreId) -> Result<(), StoreError> {
     let failed = |doing| move |e| StoreError::io(doing, path, e);

@@ -17,7 +17,7 @@ use holdfast_restore::{
     postgres::{RecoverTo, RecoveryTarget},
     shown,
 };
-use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError};
+use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError, marker_hint};
 use serde::Serialize;
 use std::{
     io::IsTerminal as _,
@@ -193,7 +193,10 @@ async fn open_store(args: &RecoverArgs, kit: &RecoveryKit) -> Result<Arc<dyn Sto
     match &args.credentials {
         Some(file) if args.locked => Ok(locked::open(&args.from, file, kit).await?),
         Some(file) => Ok(Arc::new(
-            BucketStore::open(&args.from, file).await.map_err(lift)?.patient(),
+            BucketStore::open(&args.from, file)
+                .await
+                .map_err(no_bucket_store)?
+                .patient(),
         )),
         None => open_directory(&args.from),
     }
@@ -227,6 +230,16 @@ async fn list(recovery: &Recovery, format: Format) -> Result<()> {
     findings::verdict(recovery.refused(), &gaps.map_err(lift)?)
 }
 
+fn no_bucket_store(error: StoreError) -> Fault {
+    match error {
+        StoreError::Unmarked { .. } => lift(error).with_hint(format!(
+            "if objects were deleted or overwritten, --locked reads their earlier versions; {}",
+            marker_hint(StoreId::generate())
+        )),
+        error => lift(error),
+    }
+}
+
 /// What there is in the place of a store: a disk that is not mounted, and a directory above or below the right one, look alike to it.
 fn no_store(path: &Path, error: StoreError) -> Fault {
     if error.is_denied() {
@@ -254,9 +267,7 @@ fn no_store(path: &Path, error: StoreError) -> Fault {
             "there is a store in {}: give that as --from",
             store.display()
         )),
-None if path.join("packs").is_dir() => lift(error).with_hint(format!(
-"if this is a copy that ended early, or only that file is lost, write {MARKER} there with the two lines `version = 1` and \
-             `id = \"{}\"`", StoreId::generate())),
+        None if path.join("packs").is_dir() => lift(error).with_hint(marker_hint(StoreId::generate())),
         None => lift(error),
     }
 }

@@ -261,7 +261,7 @@ fn text(s: &Status, is_wide: bool) -> String {
     });
     if s.scrubbed_millis > 0 {
         text.push_str(&format!(
-            "verified   all stored data was read again {} ago\n",
+            "verified   all data of the primary store was read again {} ago\n",
             ago(s.scrubbed_millis)
         ));
     }

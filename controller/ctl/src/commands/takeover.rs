@@ -61,6 +61,12 @@ pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     for reason in &taken.reasons {
         message!("warning: {reason}");
     }
+    if taken.deleted > 0 {
+        message!(
+            "note: {} had been deleted; `holdfastctl get snapshots --include-deleted` lists them, and `snapshot undelete` works for 7 days",
+            count_of(taken.deleted, "snapshot")
+        );
+    }
     let report = Report {
         snapshots: taken.snapshots,
         journal_pages: taken.pages,

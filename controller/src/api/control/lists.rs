@@ -124,11 +124,15 @@ impl Control {
             })?;
             return Ok(v1::ListSnapshotsResponse {
                 snapshots: vec![wire_snapshot(&found)],
-                next: String::new(),
+                ..Default::default()
             });
         }
         let (after, limit) = (after_of(&after)?, limit_of(limit));
         let source = source.map(|source| source_ref(Some(&source))).transpose()?;
+        let ahead = source
+            .as_ref()
+            .map(|source| self.health.stores_ahead(&view, source))
+            .transpose()?;
         let is_shown = |snapshot: &&Snapshot| include_deleted || snapshot.state == SnapshotState::Visible;
         fitting(limit, |limit| {
             let page = match &source {
@@ -137,6 +141,7 @@ impl Control {
             };
             Ok(v1::ListSnapshotsResponse {
                 snapshots: page.items.iter().filter(is_shown).map(wire_snapshot).collect(),
+                stores_ahead: ahead.clone().unwrap_or_default(),
                 next: next_of(&page),
             })
         })

@@ -8,7 +8,7 @@ use crate::catalog::{
     model::{Degraded, Job, JobOutcome, JobState, ReplicaChange, ReplicaRecord},
     query::Queries,
 };
-use holdfast_core::{ErrorKind, Name, SnapshotId, StoreId};
+use holdfast_core::{ErrorKind, Name, SnapshotId, StoreId, UnixMillis};
 use std::collections::BTreeMap;
 
 /// Most further stores; the list of each one's objects is held in memory.
@@ -48,7 +48,17 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
                 }
             }
         }
-        ReplicaChange::Claim { .. } | ReplicaChange::Prune { .. } | ReplicaChange::Protected { .. } => {}
+        ReplicaChange::Claim { .. } | ReplicaChange::Prune { .. } => {}
+        ReplicaChange::Protected { snapshot, until } => {
+            let key = keys::protection(*snapshot);
+            if cx
+                .txn
+                .record::<(SnapshotId, UnixMillis)>(&key)?
+                .is_none_or(|(_, before)| before < *until)
+            {
+                cx.txn.put(key, &(snapshot, until))?;
+            }
+        }
         ReplicaChange::Degrade { site, source, vault } => {
             let record = Degraded {
                 site: site.clone(),
@@ -118,6 +128,7 @@ fn update<R: Read>(
 pub(super) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
     if !cx.txn.page(&[keys::REPLICA], None, 1)?.is_empty() {
         cx.txn.put(keys::root_forgotten(id), &cx.now)?;
+        cx.txn.delete(keys::protection(id));
         cx.txn.put(vec![keys::LAST_FORGOTTEN], &cx.index)?;
     }
     Ok(())

@@ -66,7 +66,7 @@ pub enum ReplicaChange {
     Scrubbed { id: StoreId, day: u64 },
     /// For the audit trail: an operator confirmed deletions.
     Prune { name: Name },
-    /// For the audit trail: all locks of a snapshot were read back.
+    /// All locks of a snapshot were read back.
     Protected { snapshot: SnapshotId, until: UnixMillis },
     /// Notes an acknowledgement without a site.
     Degrade {

@@ -2,6 +2,7 @@
 
 use super::{buckets::bucket_document, *};
 use holdfast_integration::harness::ObjectServer;
+use holdfast_store::{BucketStore, Store as _};
 use std::process::Command;
 
 /// A signed request to the test's own bucket, and its answer.
@@ -57,6 +58,12 @@ fn delete_and_overwrite(server: &ObjectServer, locks_garbage: bool) {
     }
 }
 
+fn in_a_month() -> String {
+    let mut date = Command::new("date");
+    date.args(["-u", "-d", "30 days", "+%FT%TZ"]);
+    Output::of(date).ok().text().trim().into()
+}
+
 #[test]
 fn a_protected_snapshot_outlives_deletion_and_overwriting() {
     let (server, mut scenario) = (ObjectServer::s3(), scenario("locks"));
@@ -68,17 +75,8 @@ fn a_protected_snapshot_outlives_deletion_and_overwriting() {
     scenario.backup();
     scenario.change();
     let protected = scenario.backup();
-    let mut date = Command::new("date");
-    date.args(["-u", "-d", "30 days", "+%FT%TZ"]);
-    let until = Output::of(date).ok().text();
-    let protect = [
-        "snapshot",
-        "protect",
-        &protected,
-        "--until",
-        until.trim(),
-        "--yes",
-    ];
+    let until = in_a_month();
+    let protect = ["snapshot", "protect", &protected, "--until", &until, "--yes"];
     let cluster = &scenario.cluster;
     assert!(cluster.ctl(protect).stderr.contains("object_lock: true"));
     cluster.apply(&(bucket_document(&location, &credentials) + "object_lock: true\n"));
@@ -168,4 +166,48 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
     let _ = recover(&scenario.cluster, &from, &["--list"]).ok();
     assert_recovers(&scenario, &from, &before);
     assert_recovers(&scenario, &from, &after);
+}
+
+#[test]
+fn locks_that_stayed_behind_at_another_service_are_not_counted() {
+    let (old, new, mut scenario) = (ObjectServer::s3(), ObjectServer::s3(), scenario("moved"));
+    let location = old.location("prod");
+    let [credentials, next] =
+        [&old, &new].map(|server| server.credentials(server.port, ObjectServer::SECRET));
+    scenario
+        .cluster
+        .apply(&(bucket_document(&location, &credentials) + "object_lock: true\nlock_for: 2d\n"));
+    set_policy(&scenario, "sites: [standby]");
+    let (id, until) = (scenario.backup(), in_a_month());
+    let cluster = &mut scenario.cluster;
+    let protect = ["snapshot", "protect", &id, "--until", &until, "--yes"];
+    let _ = cluster.ctl(protect).ok();
+    wait::until("the locks", || {
+        row(cluster, "cloud")["locked_until"].as_str().map(drop)
+    });
+    cluster.kill_controller();
+
+    let names = objects(&cluster.store_dir());
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let from = BucketStore::open(&location, &credentials).await.unwrap();
+        let to = BucketStore::open_or_create(&location, &next, from.id(), true)
+            .await
+            .unwrap();
+        for name in names.iter().map(|name| name.to_str().unwrap().parse().unwrap()) {
+            to.put(&name, from.get(&name, 1 << 26).await.unwrap())
+                .await
+                .unwrap();
+        }
+    });
+    fs::copy(next, credentials).unwrap();
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    let lock = format!("/prod/{}?retention=", names[0].display());
+    wait::until("new locks", || {
+        request(&new, "GET", &lock).contains("COMPLIANCE").then_some(())
+    });
+    let warns = || status(cluster).contains("is not locked there");
+    wait::until("the warning", || warns().then_some(()));
+    let _ = cluster.ctl(protect).ok();
+    wait::until("its end", || (!warns()).then_some(()));
 }

@@ -151,6 +151,8 @@ fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
         (new.ctl(["store", "claim", "copy"]).code == 0).then_some(())
     });
     assert_eq!(wait_for(&new, "copy", "ok")["deletions_waiting"], 1);
+    let restored = new.restore(SOURCE, &new.dir().join("older")).ok();
+    assert!(restored.stderr.contains("later backups"), "{restored:?}");
     let before = objects(&copy);
     deletion::replace(&mut old, &first, 20);
     wait_for(&old.cluster, "copy", "foreign");

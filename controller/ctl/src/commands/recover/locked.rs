@@ -2,7 +2,7 @@
 
 use crate::error::{Result, lift};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_core::limits;
+use holdfast_core::{PackId, limits};
 use holdfast_net::{
     catalog_copy,
     kit::RecoveryKit,
@@ -69,9 +69,7 @@ pub(super) fn longest(name: &ObjectName) -> usize {
 
 fn is_genuine(kind: ObjectKind, bytes: &[u8], kit: &RecoveryKit, recovery: Option<&Recovery>) -> bool {
     match kind {
-        ObjectKind::Pack(id) => pack_vault(bytes)
-            .and_then(|vault| PackDirectory::verify(bytes, id, vault))
-            .is_ok(),
+        ObjectKind::Pack(id) => is_whole_pack(id, bytes),
         ObjectKind::Catalog(_) => catalog_copy::open(bytes, &kit.recovery_key).is_ok(),
         ObjectKind::Key(vault, _) => kit.trusted_signers().is_ok_and(|trusted| {
             sealed::open(bytes, &kit.recovery_key, &trusted, vault, SealedKind::VaultKeys).is_ok()
@@ -81,4 +79,10 @@ fn is_genuine(kind: ObjectKind, bytes: &[u8], kit: &RecoveryKit, recovery: Optio
             .and_then(|found| Root::open(bytes, &found.keys).ok())
             .is_some_and(|root| root.clear.snapshot == id),
     }
+}
+
+pub(super) fn is_whole_pack(id: PackId, bytes: &[u8]) -> bool {
+    pack_vault(bytes)
+        .and_then(|vault| PackDirectory::verify(bytes, id, vault))
+        .is_ok()
 }

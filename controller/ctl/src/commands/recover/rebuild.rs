@@ -1,7 +1,10 @@
 //! `recover --rebuild`: founds a controller whose primary store is filled from a store that survived. That one is only read, and keeps
 //! an id of its own, so that it can hold the new cluster's copies.
 
-use super::{locked::longest, open_store, read};
+use super::{
+    locked::{is_whole_pack, longest},
+    open_store, read,
+};
 use crate::{
     cli::{InitArgs, RecoverArgs},
     commands::init::{self, Layout},
@@ -11,7 +14,7 @@ use crate::{
 use holdfast_core::{ErrorKind, HasKind as _, StoreId, limits, message};
 use holdfast_net::{client::with_port, kit::RecoveryKit};
 
-use holdfast_store::{Area, DirStore, Listed, Store};
+use holdfast_store::{Area, DirStore, Listed, ObjectKind, Store};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -67,9 +70,9 @@ pub(in crate::commands) async fn run(config_dir: PathBuf, args: &RecoverArgs) ->
         0 => Ok(()),
         count => Err(fault(
             ErrorKind::Findings,
-            format!("{} could not be read", count_of(count, "object")),
+            format!("{} could not be read whole", count_of(count, "object")),
         )
-        .with_hint("go on as said above: `takeover` names what is affected")),
+        .with_hint("go on as said above: then `holdfastctl verify --read-data` names what is affected, and heals it from other stores")),
     }
 }
 
@@ -83,7 +86,7 @@ fn primary_store(path: &Path, origin: StoreId) -> Result<DirStore> {
     .map_err(lift)
 }
 
-/// Copies what is not there yet, damaged objects too: most of such a pack is good. Returns how many could not be read.
+/// Copies what is not there yet, damaged objects too: most of such a pack is good. Returns how many could not be read whole.
 async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
     let mut missing = Vec::new();
     // Roots are listed before their packs, and copied after them.
@@ -147,7 +150,7 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
     }
 }
 
-/// Its length; none where it alone cannot be read.
+/// Its length; none where it alone cannot be read whole.
 async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Result<Option<u64>> {
     let body = match from.get(&listed.name, longest(&listed.name)).await {
         Ok(body) => body,
@@ -157,10 +160,14 @@ async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Resu
             return Ok(None);
         }
     };
+    let is_damaged = matches!(listed.name.kind(), Some(ObjectKind::Pack(id)) if !is_whole_pack(id, &body));
+    if is_damaged {
+        message!("warning: {} is damaged", listed.name);
+    }
     let mut upload = to.begin_upload().await.map_err(lift)?;
     upload.write(body).await.map_err(lift)?;
     upload.replace(&listed.name).await.map_err(lift)?;
-    Ok(Some(listed.len))
+    Ok((!is_damaged).then_some(listed.len))
 }
 
 /// As one word of a shell.
