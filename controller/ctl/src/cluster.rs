@@ -337,7 +337,13 @@ pub(crate) fn job_id(raw: &[u8]) -> Result<holdfast_core::JobId> {
 fn warn_stores_ahead(answer: &v1::ListSnapshotsResponse) {
     static WARNED: std::sync::Once = std::sync::Once::new();
     if !answer.stores_ahead.is_empty() {
-        WARNED.call_once(|| holdfast_core::message!("warning: later backups or WAL of this host, which the catalog lacks, are in {}; `holdfastctl recover --from` restores from there", answer.stores_ahead.join(", ")));
+        let stores = answer.stores_ahead.join(", ");
+        WARNED.call_once(|| {
+            holdfast_core::message!(
+                "warning: later backups or WAL of this host, which the catalog lacks, are in {stores}; \
+                 `holdfastctl recover --from` restores from there"
+            );
+        });
     }
 }
 

@@ -319,8 +319,9 @@ fn older_than_its_store(vault: &Vault, name: &ObjectName) -> Error {
         ErrorKind::Conflict,
         format!(
             "the store holds {name} of vault {}, which the catalog does not know, nor all of its content: the controller was \
-             probably brought back in an older state, or took over an incomplete store. Nothing of that vault is removed, so that `holdfastctl recover` still \
-             restores from it. When nothing that the catalog lacks is needed any more: holdfastctl gc --discard-unknown",
+             probably brought back in an older state, or took over an incomplete store. Nothing of that vault is removed, so that \
+             `holdfastctl recover` still restores from it. \
+             When nothing that the catalog lacks is needed any more: holdfastctl gc --discard-unknown",
             vault.name
         ),
     )

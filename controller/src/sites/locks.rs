@@ -14,7 +14,12 @@ use futures::{StreamExt as _, stream};
 use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId, limits};
 use holdfast_net::catalog_copy;
 use holdfast_store::{Area, BucketStore, ObjectKind, ObjectName, Store};
-use std::{collections::HashMap, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 /// How often the catalog is asked whether a renewal is due; also the first backoff.
 const POLL: Duration = Duration::from_secs(2);
@@ -159,6 +164,9 @@ impl<'a> Locker<'a> {
                 damaged = Some(object.name().to_string());
             }
         }
+        if damaged.is_none() {
+            self.replica.state.lock().read_and_locked = HashSet::new();
+        }
         damaged.map_or(Ok(()), |what| {
             Err(Error::corrupt(
                 format!("{what} in store {}", self.replica.document.name),
@@ -210,13 +218,21 @@ impl<'a> Locker<'a> {
         is_genuine: impl Fn(&[u8]) -> bool,
         until: UnixMillis,
     ) -> Result<bool> {
-        let is_known = self.is_renewal
+        let was_read = name
+            .kind()
+            .is_some_and(|kind| self.replica.state.lock().read_and_locked.contains(&kind));
+        let is_known = (self.is_renewal || was_read)
             && self.bucket.version_count(name) == 1
             && self.bucket.lock_end(name).await?.is_some();
         if !is_known && !self.bucket.choose(name, max, is_genuine).await? {
             return Ok(false);
         }
         self.bucket.lock(Some(name), until).await?;
+        self.replica
+            .state
+            .lock()
+            .read_and_locked
+            .extend(name.kind().filter(|_| !is_known));
         Ok(true)
     }
 }

@@ -82,6 +82,8 @@ pub(super) struct State {
     pub newest_unknown: HashMap<VaultId, SnapshotId>,
     /// Why the last renewal of locks failed.
     pub lock_error: Option<String>,
+    /// Objects that an unfinished pass has read and locked, so that the next attempt does not download them again.
+    pub read_and_locked: HashSet<ObjectKind>,
     /// Why the reconciler's last round failed, of those in which it was there.
     pub error: Option<String>,
     pub deletions_waiting: u64,

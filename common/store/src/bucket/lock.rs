@@ -118,7 +118,12 @@ pub(super) async fn check_enabled(client: &Client) -> Result<(), StoreError> {
             }) = Document::parse(&client.accept(answer)?.body)
             && object_lock_enabled.as_deref() == Some("Enabled")
         {
-            return match rule.and_then(|rule| rule.default_retention?.mode).filter(|mode| !mode.is_empty()) { Some(_) => Err(client.error("its bucket has a default retention, which is never renewed: remove it, and use `lock_for`")), None => Ok(()) };
+            let mode = rule.and_then(|rule| rule.default_retention?.mode);
+            if mode.is_some_and(|mode| !mode.is_empty()) {
+                let why = "its bucket has a default retention: remove that, and use `lock_for`";
+                return Err(client.error(why));
+            }
+            return Ok(());
         }
     }
     Err(client.error("there is no bucket with S3 Object Lock enabled"))
