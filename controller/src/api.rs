@@ -3,6 +3,6 @@
 pub mod agent;
 pub mod authorise;
 pub mod control;
-pub mod fleet;
-pub mod maintenance;
-pub mod wire;
+
+// The released paths of these modules.
+pub use crate::{fleet, maintenance, wire};

@@ -19,9 +19,9 @@ mod wire;
 pub(crate) use roots::{page_object, root_object};
 
 use crate::{
-    api::fleet::Fleet,
     catalog::{Actor, Command, Queries, Reply},
     error::{Error, Result},
+    fleet::Fleet,
     index::ChunkIndex,
     ingest::{Announced, Ingest},
     raft::Catalog,

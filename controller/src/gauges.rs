@@ -1,12 +1,12 @@
 //! What `/metrics` shows of a controller: of the catalog whenever it is asked, of stores and problems as it was looked last.
 
 use crate::{
-    api::fleet::Fleet,
     catalog::{
         CatalogView, Queries as _,
         model::{JobState, Source},
     },
     error::Result,
+    fleet::Fleet,
     health::{Health, Report},
     plans::{Policies, outlook},
     raft::Catalog,

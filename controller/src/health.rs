@@ -9,11 +9,12 @@ mod unlisted;
 pub(crate) use cluster::{CLOCK_OFFSET_MAX_MS, MESSAGES};
 
 use crate::{
-    api::{fleet::Fleet, maintenance::Maintenance},
     catalog::{CatalogView, Queries as _, model::JobState},
     certificate::Certificates,
     duty::Board,
     error::Result,
+    fleet::Fleet,
+    maintenance::Maintenance,
     plans::Policies,
     raft::Catalog,
     sites::Sites,

@@ -9,13 +9,13 @@ pub use retention::{Fate, RetentionPlan, lost, retention};
 pub use wal::{WalPlan, wal};
 
 use crate::{
-    api::fleet::Fleet,
     catalog::{
         CatalogView, Queries as _,
         model::{PolicyRecord, Source, SourcePlan},
     },
     data::tails::queue_of,
     error::{Error, Result},
+    fleet::Fleet,
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
 use holdfast_policy::{Policy, Progress, Run, STANDARD, Schedule, Timetable};

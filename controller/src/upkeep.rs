@@ -1,13 +1,13 @@
 //! The stores of this node as operators see them: free room, key objects, garbage, verification.
 
 use crate::{
-    api::maintenance::Maintenance,
     catalog::{Actor, Queries as _},
     copies::{Copies, key_objects_in},
     error::{Error, Result},
     gc::{Gc, GcOptions, TAKEOVER, Takeover, UnknownRoots},
     index::ChunkIndex,
     ingest::Ingest,
+    maintenance::Maintenance,
     raft::Catalog,
     sites::Sites,
     verify::Verify,

@@ -1,10 +1,6 @@
 //! AgentService: joining, renewal, and the control stream.
 
-use super::{
-    authorise::{Right, require},
-    fleet::{DOUBLE_HINT, Fleet as _},
-    wire::{limits_in_force, wire_limits_in_force},
-};
+use super::authorise::{Right, require};
 use crate::{
     catalog::{
         Actor, Command, Queries as _, Reply,
@@ -12,8 +8,10 @@ use crate::{
     },
     certificate::Certificates,
     error::{Error, Result},
+    fleet::{DOUBLE_HINT, Fleet as _},
     jobs::{Hub, Registration},
     raft::Catalog,
+    wire::{limits_in_force, wire_limits_in_force},
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, limits};
@@ -323,7 +321,7 @@ impl Agents {
 
     async fn update(&self, agent: &Name, update: JobUpdate) -> Result<()> {
         let JobUpdate { job, attempt, what } = update;
-        let id: JobId = super::wire::id(&job)?;
+        let id: JobId = crate::wire::id(&job)?;
         let known = self.catalog.view().job(id)?.filter(|job| job.agent == *agent);
         let Some(known) = known else {
             return Err(Error::refused(
@@ -397,11 +395,11 @@ impl Agents {
             error_kind: ErrorKind::from_wire(&error_kind),
             error: error.chars().take(limits::SLED_VALUE_MAX / 4).collect(),
             snapshot: SnapshotId::try_from(&snapshot[..]).ok(),
-            stats: super::wire::run_stats(stats),
+            stats: crate::wire::run_stats(stats),
             limits: limits_in_force(limits),
-            findings: findings.into_iter().map(super::wire::check_finding).collect(),
-            test: test.and_then(super::wire::test_report).map(Box::new),
-            cluster: cluster.map(super::wire::cluster_report).map(Box::new),
+            findings: findings.into_iter().map(crate::wire::check_finding).collect(),
+            test: test.and_then(crate::wire::test_report).map(Box::new),
+            cluster: cluster.map(crate::wire::cluster_report).map(Box::new),
         };
         let command = Command::FinishJob {
             job,

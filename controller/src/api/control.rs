@@ -11,12 +11,7 @@ mod stores;
 mod takeover;
 mod vaults;
 
-use super::{
-    authorise::{Right, require},
-    fleet::Fleet,
-    maintenance::Maintenance,
-    wire::{id, invalid, source_limits, source_ref, source_spec},
-};
+use super::authorise::{Right, require};
 use crate::{
     catalog::{
         Actor, Command, Queries as _, Reply,
@@ -27,9 +22,12 @@ use crate::{
     duties::Channels,
     duty::Board,
     error::{Error, Result},
+    fleet::Fleet,
     health::Health,
+    maintenance::Maintenance,
     plans::retired,
     raft::Catalog,
+    wire::{id, invalid, source_limits, source_ref, source_spec},
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use holdfast_core::{ErrorKind, Name, NameError, RequestId, SnapshotId, SourceRef, VaultId, limits};

@@ -6,13 +6,13 @@ use super::{
     wire,
 };
 use crate::{
-    api::wire::run_stats,
     catalog::{
         CatalogView, Command, NewSnapshot, Queries, Reply,
         model::{RunStats, Session, SessionState, Snapshot},
     },
     error::{Error, Result},
     sites::Pending,
+    wire::run_stats,
 };
 use bytes::Bytes;
 use holdfast_core::{SessionId, limits};

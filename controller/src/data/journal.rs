@@ -6,13 +6,13 @@ use super::{
     tails, wire,
 };
 use crate::{
-    api::wire::wire_postgres,
     catalog::{
         CatalogView, Command, NewFile, NewPage, Queries, Reply, keys,
         model::{Journal, JournalFile, JournalOutcome, Session, Source},
     },
     error::{Error, Result},
     sites::Pending,
+    wire::wire_postgres,
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, limits};

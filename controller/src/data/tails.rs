@@ -4,9 +4,9 @@
 //! it was asked, that there is nothing. Its word from before the question does not count: it may have taken WAL in since.
 
 use crate::{
-    api::fleet::Fleet,
     catalog::{CatalogView, Queries, model::Tail},
     error::{Error, Result},
+    fleet::Fleet,
 };
 use holdfast_core::{ErrorKind, Name, SourceRef};
 use holdfast_proto::v1::{JournalTail, Queue, QueueReport};

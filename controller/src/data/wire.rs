@@ -1,9 +1,9 @@
 //! Between wire messages and the catalog's records, at the edge and nowhere else.
 
 use crate::{
-    api::wire::wire_snapshot,
     catalog::model::{Problem, Snapshot, WalRange, segment_of},
     error::{Error, Result},
+    wire::wire_snapshot,
 };
 use bytes::Bytes;
 use holdfast_core::{ChunkId, ErrorKind, IdError, SourceRef, limits};

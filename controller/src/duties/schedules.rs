@@ -1,10 +1,10 @@
 //! Begins the runs that policies plan.
 
 use crate::{
-    api::fleet::Fleet,
     catalog::{Command, Queries as _, model::JobWork},
     duty::{Duty, Leading, Next},
     error::{Error, Result},
+    fleet::Fleet,
     plans::{Policies, Wait, outlook, who},
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis, limits};

@@ -2,13 +2,13 @@
 //! with all WAL that is archived behind it.
 
 use crate::{
-    api::fleet::Fleet,
     catalog::{
         CatalogView, Command, Queries as _,
         model::{RecoverySpec, Snapshot, SnapshotState, Source},
     },
     duty::{Duty, Leading, Next},
     error::{Error, Result},
+    fleet::Fleet,
     plans::Policies,
 };
 use holdfast_core::{ErrorKind, JobId, limits};

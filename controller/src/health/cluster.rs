@@ -2,9 +2,9 @@
 
 use super::{Concern, DAY_MS, Health, Report};
 use crate::{
-    api::fleet::DOUBLE_HINT,
     catalog::{CatalogView, Queries as _},
     error::Result,
+    fleet::DOUBLE_HINT,
     gc::TAKEOVER,
 };
 use holdfast_core::UnixMillis;

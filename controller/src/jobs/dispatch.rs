@@ -2,16 +2,14 @@
 
 use super::Hub;
 use crate::{
-    api::{
-        fleet::Fleet as _,
-        wire::{wire_cluster_restore, wire_files, wire_postgres, wire_ref, wire_restore, wire_test_restore},
-    },
     catalog::{
         Actor, CatalogView, Command, Queries as _,
         model::{Job, JobState, JobWork},
     },
     error::Result,
+    fleet::Fleet as _,
     raft::Catalog,
+    wire::{wire_cluster_restore, wire_files, wire_postgres, wire_ref, wire_restore, wire_test_restore},
 };
 use holdfast_core::limits;
 use holdfast_net::host_limits;

@@ -1,6 +1,6 @@
 //! The control streams that agents hold open, and what came through them last.
 
-use crate::api::fleet::Fleet;
+use crate::fleet::Fleet;
 use futures::future::BoxFuture;
 use holdfast_core::{Clock, JobId, Name, UnixMillis};
 use holdfast_proto::v1::{

@@ -3,10 +3,10 @@
 
 use super::{Sites, blocking, placement::primary_sites};
 use crate::{
-    api::wire::invalid,
     catalog::Queries as _,
     copies::key_objects_in,
     error::{Error, Result},
+    wire::invalid,
 };
 use holdfast_core::{ClusterId, ErrorKind, StoreId};
 use holdfast_policy::StoreDocument;

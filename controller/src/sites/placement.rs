@@ -2,10 +2,10 @@
 
 use super::Sites;
 use crate::{
-    api::wire::invalid,
     catalog::{CatalogView, Queries as _, keys, model::Source},
     error::{Error, Result},
     plans::Policies,
+    wire::invalid,
 };
 use holdfast_core::{Name, SourceRef, VaultId};
 use holdfast_policy::Policy;

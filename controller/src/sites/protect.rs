@@ -9,12 +9,12 @@ use super::{
     transfer::Transfer,
 };
 use crate::{
-    api::wire::invalid,
     catalog::{
         Actor, Command, Queries as _,
         model::{ReplicaChange, Snapshot, SnapshotState},
     },
     error::{Error, Result},
+    wire::invalid,
 };
 use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId};
 use holdfast_proto::v1;

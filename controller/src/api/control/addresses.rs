@@ -2,9 +2,9 @@
 
 use super::{Control, request_id_of};
 use crate::{
-    api::wire::invalid,
     catalog::{Actor, Command, Queries as _},
     error::Result,
+    wire::invalid,
 };
 use holdfast_net::client::with_port;
 use holdfast_proto::v1;

@@ -2,16 +2,14 @@
 
 use super::{Control, name_of, request_id_of, unexpected};
 use crate::{
-    api::{
-        fleet::DOUBLE_HINT,
-        wire::{cluster_restore_spec, id, restore_spec, source_ref, test_restore_spec, wire_job},
-    },
     catalog::{
         Actor, Command, Queries as _, Reply,
         model::{Job, JobWork, Snapshot},
     },
     error::{Error, Result},
+    fleet::DOUBLE_HINT,
     plans::serving_agent,
+    wire::{cluster_restore_spec, id, restore_spec, source_ref, test_restore_spec, wire_job},
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef};

@@ -6,10 +6,10 @@ use super::{
     request_id_of,
 };
 use crate::{
-    api::wire::source_ref,
     catalog::{Actor, Command, Queries as _, Reply, model::ClosedJournal},
     data::{journal::file_to_wire, tails},
     error::{Error, Result},
+    wire::source_ref,
 };
 use holdfast_core::ErrorKind;
 use holdfast_postgres::Generation;

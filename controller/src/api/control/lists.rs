@@ -2,13 +2,13 @@
 
 use super::Control;
 use crate::{
-    api::wire::{id, invalid, source_ref, wire_agent, wire_audit, wire_job, wire_snapshot, wire_source},
     catalog::{
         Actor, Page, Queries as _,
         model::{Snapshot, SnapshotState},
     },
     error::{Error, Result},
     plans::{Policies, retired},
+    wire::{id, invalid, source_ref, wire_agent, wire_audit, wire_job, wire_snapshot, wire_source},
 };
 use holdfast_core::{ErrorKind, SnapshotId, limits};
 use holdfast_proto::v1;

@@ -6,7 +6,6 @@ use super::{
     name_of, request_id_of, unexpected,
 };
 use crate::{
-    api::wire::{id, invalid, source_ref, wire_ref},
     catalog::{
         Actor, CatalogView, Command, Queries as _, Reply,
         model::{JobWork, PolicyChange, Source},
@@ -14,6 +13,7 @@ use crate::{
     duties::why_waits,
     error::{Error, Result},
     plans::{Policies, local_zone, outlook, retention},
+    wire::{id, invalid, source_ref, wire_ref},
 };
 use holdfast_core::{ErrorKind, Name, limits};
 use holdfast_notify::Message;

@@ -2,12 +2,12 @@
 
 use super::Control;
 use crate::{
-    api::wire::invalid,
     catalog::{
         Actor, Command, Queries as _,
         model::{Admin, AdminKey},
     },
     error::{Error, Result},
+    wire::invalid,
 };
 use holdfast_core::{Name, limits, unix_millis};
 use holdfast_net::{Identity, pki::ends_at};

@@ -2,9 +2,9 @@
 
 use super::{Control, name_of, request_id_of, unexpected};
 use crate::{
-    api::wire::{id, invalid},
     catalog::{Actor, Command, Reply, model::ReplicaChange},
     error::{Error, Result},
+    wire::{id, invalid},
 };
 use holdfast_policy::StoreDocument;
 use holdfast_proto::v1;

@@ -2,10 +2,10 @@
 
 use super::{Control, name_of, vaults};
 use crate::{
-    api::wire::{id, invalid},
     catalog::{Actor, NewFile},
     error::{Error, Result},
     gc::{GenuineRoot, OldVault, Takeover},
+    wire::{id, invalid},
 };
 use holdfast_core::{ErrorKind, limits};
 use holdfast_proto::v1;
