@@ -1,6 +1,6 @@
 //! The database below the index: fjall, an LSM tree, with its tables and how it is opened.
 //!
-//! Why fjall: see "Chunk index" in `docs/measurements.md`. Nothing is synced per change: after a power cut the newest
+//! Why fjall: see "Chunk index" in `docs/benchmarks.md`. Nothing is synced per change: after a power cut the newest
 //! packs may be missing, together with their record, and are indexed again at the start.
 
 use super::rows::{self, Live, Row};
