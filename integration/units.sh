@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs a controller and an agent with their shipped units, as the README does, and looks whether they back up and restore.
+# Installs a controller and an agent with their shipped units, as docs/install.md does, and looks whether they back up and restore.
 # They run under a real systemd, in namespaces of its own and on an overlay of this machine's root: nothing outside it changes.
 #
 #   integration/units.sh BIN     BIN holds the three programs

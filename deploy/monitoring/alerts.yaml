@@ -1,4 +1,4 @@
-# Rules for Prometheus; see docs/operate/monitor.md.
+# Rules for Prometheus; see docs/operate/monitoring.md.
 groups:
   - name: holdfast
     rules:
