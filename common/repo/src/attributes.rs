@@ -26,6 +26,8 @@ const TAG_EXCLUDES: u64 = 8;
 /// Even: of a tree's own entry only, where restores can do without.
 const TAG_ABOVE: u64 = 10;
 const TAG_OWNERS: u64 = 12;
+/// Even: without it the snapshot is restored as plain files.
+const TAG_SOURCE_KIND: u64 = 14;
 
 /// One name of a file that has several.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -231,6 +233,10 @@ impl Attributes {
         if let Some(more) = &self.of_tree {
             pairs.extend(more.encode_above().map(|value| (TAG_ABOVE, value.into())));
             pairs.extend(more.encode_owners().map(|value| (TAG_OWNERS, value.into())));
+            pairs.extend(
+                more.encode_source_kind()
+                    .map(|value| (TAG_SOURCE_KIND, value.into())),
+            );
         }
         pairs
     }
@@ -293,6 +299,10 @@ impl Attributes {
                 TAG_OWNERS if is_tree => {
                     let of_tree = found.of_tree.get_or_insert_default();
                     (of_tree.users, of_tree.groups) = TreeAttributes::decode_owners(&mut value)?;
+                }
+                TAG_SOURCE_KIND if is_tree => {
+                    found.of_tree.get_or_insert_default().source_kind =
+                        Some(TreeAttributes::decode_source_kind(&mut value)?);
                 }
                 unknown if unknown & 1 == 1 => {
                     return Err(RepoError::TooNew {

@@ -8,7 +8,10 @@ use crate::{
     error::RepoError,
     root::RootSealed,
 };
-use holdfast_core::limits::{ATTRIBUTES_LEN_MAX, DIR_DEPTH_MAX, ROOT_OWNERS_LEN_MAX};
+use holdfast_core::{
+    Name,
+    limits::{ATTRIBUTES_LEN_MAX, DIR_DEPTH_MAX, ROOT_OWNERS_LEN_MAX},
+};
 use std::collections::BTreeMap;
 
 /// Longest name of an owner.
@@ -46,9 +49,22 @@ pub struct TreeAttributes {
     pub users: Owners,
     /// Names of groups, likewise.
     pub groups: Owners,
+    /// On a root's first tree: the source kind, unless it is files or PostgreSQL.
+    pub source_kind: Option<Name>,
 }
 
 impl TreeAttributes {
+    pub(crate) fn encode_source_kind(&self) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
+        put_bytes(&mut out, self.source_kind.as_ref()?.as_str().as_bytes());
+        Some(out)
+    }
+
+    pub(crate) fn decode_source_kind(reader: &mut Reader<'_>) -> Result<Name, RepoError> {
+        let kind = String::from_utf8_lossy(reader.bytes(NAME_MAX)?).parse();
+        kind.map_err(|_| reader.bad("its source kind is not a valid name"))
+    }
+
     /// The directories above, encoded; nothing for none.
     pub(crate) fn encode_above(&self) -> Option<Vec<u8>> {
         let mut out = Vec::new();
@@ -140,6 +156,13 @@ fn read_owners(reader: &mut Reader<'_>, max: usize) -> Result<Owners, RepoError>
 }
 
 impl RootSealed {
+    /// The recorded source kind; `None` for snapshots of files and PostgreSQL.
+    #[must_use]
+    pub fn source_kind(&self) -> Option<&Name> {
+        let attributes = self.trees.first()?.entry.attributes.as_ref()?;
+        attributes.of_tree.as_ref()?.source_kind.as_ref()
+    }
+
     /// Takes the names of owners that occur, as many as there is room for; says how many there is none for.
     pub fn set_owners(
         &mut self,
@@ -294,7 +317,7 @@ mod tests {
             users in collection::btree_map(any::<u32>(), collection::vec(any::<u8>(), 0..20), 0..5),
             groups in collection::btree_map(any::<u32>(), collection::vec(any::<u8>(), 0..20), 0..5),
         ) {
-            let of_tree = TreeAttributes { above, users, groups };
+            let of_tree = TreeAttributes { above, users, groups, source_kind: None };
             let sealed = RootSealed { trees: vec![tree("/srv/a", of_tree)], ..RootSealed::default() };
             prop_assert_eq!(through_a_root(&sealed).unwrap(), sealed);
         }

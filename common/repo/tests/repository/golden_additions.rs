@@ -84,6 +84,21 @@ fn roots_know_the_directories_above_their_trees_and_further_owners() {
     assert!(plain.ends_with(&by_hand), "{plain:02x?}");
 }
 
+#[test]
+fn roots_record_the_source_kind_as_attribute_14() {
+    let mut wanted = root(dir_leaf().id);
+    assert_eq!(wanted.sealed.source_kind(), None);
+    wanted.sealed.trees[0].entry.tree_attributes().source_kind = "redis".parse().ok();
+    let bytes = wanted.encode(&keys(), &signer(7)).unwrap();
+    let opened = Root::open(&bytes, &keys()).unwrap();
+    assert_eq!(opened.sealed.source_kind().unwrap().as_str(), "redis");
+    let (attributes, owners) = (
+        &b"\x01\x0e\x06\x05redis"[..],
+        b"\x02\0\x04root\xe8\x07\x05alice\x01\x64\x05users",
+    );
+    assert!(private_part(&bytes).ends_with(&[attributes, owners].concat()));
+}
+
 /// What a golden root seals, opened by hand.
 fn private_part(root: &[u8]) -> Vec<u8> {
     // Behind its one link and that one's bit, and the length of the sealed part.
