@@ -144,6 +144,12 @@ impl Piece {
         let parts = delta::compare_shifted(keys, &signatures, bytes)?;
         let old: Vec<Placed> = signed.iter().map(|(_, placed)| placed.clone()).collect();
         let draft = self.draft(shared, id, &old, &parts, bytes);
+        // In a file where every segment changes, such as an RDB, only partial matches show how far content has moved.
+        if draft.is_some()
+            && let Some(shift) = shift_of_longest_match(offset, &old, &parts)
+        {
+            self.file.shift.store(shift, Ordering::Relaxed);
+        }
         Ok(draft.map_or(Found::New(id), Found::Draft))
     }
 
@@ -190,6 +196,20 @@ impl Piece {
             literals,
         })
     }
+}
+
+/// How far the longest reused part of the segment at `position` is from its previous offset.
+fn shift_of_longest_match(mut position: u64, old: &[Placed], parts: &[Part]) -> Option<i64> {
+    let mut longest = None;
+    for part in parts {
+        let (Part::New { len, .. } | Part::Old { len, .. }) = *part;
+        if let Part::Old { segment, offset, .. } = *part {
+            let previous = old.get(segment)?.offset.saturating_add(offset.into());
+            longest = longest.max(Some((len, position.wrapping_sub(previous).cast_signed())));
+        }
+        position += u64::from(len);
+    }
+    longest.map(|(_, shift)| shift)
 }
 
 /// Whether nothing of a segment is known to be lost.
