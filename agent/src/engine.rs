@@ -6,6 +6,7 @@ mod attributes;
 mod buffers;
 mod build;
 mod classify;
+mod cutter;
 mod directory;
 mod holes;
 mod large_file;
@@ -25,11 +26,13 @@ mod section;
 mod settled;
 mod stats;
 mod store_chunk;
+mod stream;
 mod worker;
 
 pub(crate) use attributes::xattrs_above;
 pub use record_cache::{Keep, RecordCache};
 pub use stats::{Progress, Stats};
+pub use stream::{StreamProducer, StreamWriter};
 
 use crate::{
     error::{AgentError, Result},
@@ -53,7 +56,7 @@ use listing::{NAMES_HELD_MAX, NamesHeld};
 use mapped::Flushed;
 use packer::Packer;
 use parking_lot::Mutex;
-use queue::Queue;
+use queue::{Queue, Task};
 use std::{
     collections::{BTreeSet, HashSet},
     os::unix::ffi::OsStrExt as _,
@@ -64,6 +67,7 @@ use std::{
     },
 };
 use store_chunk::{Seen, Sink};
+use stream::PendingStream;
 
 /// What one run needs.
 pub struct Settings {
@@ -209,6 +213,7 @@ struct Shared {
     distrust_cache: bool,
     packer: Packer,
     queue: Queue,
+    streams: Mutex<Vec<PendingStream>>,
     stats: Arc<Stats>,
     cancel: Arc<AtomicBool>,
     problems: Mutex<Vec<Problem>>,
@@ -256,6 +261,21 @@ pub fn run(
     stats: Arc<Stats>,
     cancel: Arc<AtomicBool>,
 ) -> Result<Outcome> {
+    run_with_streams(settings, None, remote, caches, stats, cancel)
+}
+
+/// As [`run`], and also stores the streams that `producer` writes. Their trees follow the selection's.
+///
+/// # Errors
+/// As [`run`], and any error of the producer or of a stream.
+pub fn run_with_streams(
+    settings: Settings,
+    producer: Option<StreamProducer>,
+    remote: Arc<dyn Remote>,
+    caches: Caches,
+    stats: Arc<Stats>,
+    cancel: Arc<AtomicBool>,
+) -> Result<Outcome> {
     let empty = DirBuilder::new(Arc::clone(&settings.keys)).finish()?;
     let shared = Shared {
         flushed: Flushed::begin(&settings.selection),
@@ -275,6 +295,7 @@ pub fn run(
         chunker: Chunker::new(settings.keys.gear_key()),
         packer: Packer::new(settings.keys.vault()),
         queue: Queue::default(),
+        streams: Mutex::default(),
         remote,
         nodes: caches.nodes,
         signatures: caches.signatures,
@@ -298,7 +319,8 @@ pub fn run(
         let (path, reason) = (path.as_os_str().as_bytes().to_vec(), reason.to_string());
         report(&shared.stats, &mut shared.problems.lock(), path, &reason);
     }
-    let (top, first_tasks) = Directory::top(&shared);
+    let (top, mut first_tasks) = Directory::top(&shared);
+    first_tasks.extend(producer.map(|producer| Task::Streams(Arc::clone(&top), producer)));
     shared.queue.push_tasks(first_tasks);
     work(&shared);
     if let Some(error) = shared.failure.lock().take() {
@@ -310,7 +332,10 @@ pub fn run(
         .ok_or_else(|| AgentError::Internal("the walk did not end".into()))?;
     shared.nodes.finish();
     shared.signatures.finish();
-    let trees = pair_with_paths(&shared.settings.selection, entries);
+    let mut trees = pair_with_paths(&shared.settings.selection, entries);
+    for stream in shared.streams.into_inner() {
+        trees.push(stream.finish()?);
+    }
     let (uids, gids) = std::mem::take(&mut *shared.owners.lock());
     let problems = std::mem::take(&mut *shared.problems.lock());
     let unused = shared.settings.selection.unused_excludes();

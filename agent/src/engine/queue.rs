@@ -6,6 +6,7 @@ use super::{
     leased::{Leased, LeasedFiles},
     piece::Piece,
     section::Section,
+    stream::StreamProducer,
 };
 use holdfast_core::limits::CHUNK_BYTES_QUEUED;
 use parking_lot::{Condvar, Mutex};
@@ -25,6 +26,8 @@ pub(super) enum Task {
     Leased(Leased),
     /// Store a piece of a large file.
     Piece(Piece),
+    /// Read streams, which become trees next to those of the top section.
+    Streams(Arc<Section>, StreamProducer),
 }
 
 #[derive(Default)]

@@ -4,12 +4,12 @@ use super::{
     Shared,
     attributes::{Found, Handle},
     classify::{entry_of, entry_read},
+    cutter::Cutter,
     holes,
-    large_file::{Draft, LargeFile},
+    large_file::LargeFile,
     leased::leave_for_later,
     linked_files::{LinkKey, Turn, take},
     old_file::OldFile,
-    piece::Piece,
     section::Section,
     settled::Look,
     stats::add,
@@ -20,8 +20,8 @@ use crate::{
     files::open_beneath,
     postgres::{Checked, RelationPages},
 };
-use holdfast_core::limits::{CHUNK_MAX, SEGMENT_LEN};
-use holdfast_repo::{Content, Entry, EntryKind, Segment, Strategy};
+use holdfast_core::limits::SEGMENT_LEN;
+use holdfast_repo::{Content, Entry, EntryKind, Strategy};
 use rustix::{
     fs::{FileType, OFlags, SeekFrom, Stat},
     io::Errno,
@@ -33,15 +33,10 @@ use std::{
         unix::ffi::OsStrExt as _,
     },
     path::PathBuf,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Instant,
 };
 
-/// Bytes of a window: two largest chunks, so that a cut always sees enough and what is left over
-/// needs to be moved but once for as much that is read.
-const WINDOW: usize = 2 * CHUNK_MAX;
-/// Bytes of chunks that travel to another worker together, at least.
-const PIECE: usize = 1 << 20;
 /// Times that a file which changes under the reader is read again.
 pub(super) const REREADS: usize = 2;
 /// From this size on a file's magic number may choose fixed segments.
@@ -50,8 +45,6 @@ const FIXED_MIN: u64 = 64 << 20;
 const SIGNED_MIN: u64 = 1 << 20;
 /// Why a file is not read that stays leased.
 const LEASE_KEPT: &str = "a file server (Samba, NFS) holds a lease on it for a client, and did not give it back: is that client still there?";
-/// How far around its expected place moved content is searched for.
-const SEARCH_AROUND: u64 = 1 << 20;
 
 /// Reads the file at an index of a section, and hands its pieces out; one that was found leased, and since when, perhaps
 /// later.
@@ -165,25 +158,28 @@ fn read_stable(
         let file = LargeFile::new(section, index, link);
         let mut window = std::mem::take(&mut sink.window);
         let mut reading = Reading {
-            shared,
-            sink: &mut *sink,
-            file: &file,
+            cutter: Cutter {
+                shared,
+                sink: &mut *sink,
+                file: &file,
+                strategy: how.strategy,
+                is_signed: how.relation.is_some() || before.st_size as u64 >= SIGNED_MIN,
+                old: OldFile::new(old),
+                number: 0,
+                at: 0,
+            },
             fd,
             how,
-            is_signed: how.relation.is_some() || before.st_size as u64 >= SIGNED_MIN,
             // What is appended to a live file is in its owner's log.
             limit: if how.is_live {
                 before.st_size as u64
             } else {
                 u64::MAX
             },
-            old: OldFile::new(old),
-            number: 0,
-            at: 0,
             checked: Checked::default(),
         };
         let outcome = reading.read_all(&before, &mut window);
-        let (read, checked) = (reading.at, reading.checked);
+        let (read, checked) = (reading.cutter.at, reading.checked);
         window.clear();
         sink.window = window;
         outcome?;
@@ -224,19 +220,11 @@ fn read_stable(
 
 /// One pass over a file.
 struct Reading<'r> {
-    shared: &'r Shared,
-    sink: &'r mut Sink,
-    file: &'r Arc<LargeFile>,
+    cutter: Cutter<'r>,
     fd: &'r OwnedFd,
     how: &'r How<'r>,
-    is_signed: bool,
     /// Nothing from here on is read.
     limit: u64,
-    old: OldFile,
-    /// Of the next piece.
-    number: u32,
-    /// Where the next piece begins.
-    at: u64,
     /// What the look at its pages brought.
     checked: Checked,
 }
@@ -249,18 +237,24 @@ impl Reading<'_> {
             let end = if is_sparse {
                 let Some((start, end)) = self.next_data() else {
                     let size = rustix::fs::fstat(self.fd)?.st_size as u64;
-                    return self.hole(size.min(self.limit));
+                    return self.cutter.hole(size.min(self.limit));
                 };
-                self.hole(start.min(self.limit))?;
+                self.cutter.hole(start.min(self.limit))?;
                 end.min(self.limit)
             } else {
                 self.limit
             };
             let ended = match self.how.strategy {
                 Strategy::Fixed => self.read_fixed(end)?,
-                Strategy::ContentDefined => self.read_content_defined(end, window)?,
+                Strategy::ContentDefined => {
+                    let (shared, fd) = (self.cutter.shared, self.fd);
+                    self.cutter
+                        .read_content_defined(end, window, |at, bytes, wanted| {
+                            fill(shared, fd, at, bytes, wanted)
+                        })?
+                }
             };
-            if ended || self.at >= self.limit {
+            if ended || self.cutter.at >= self.limit {
                 return Ok(());
             }
         }
@@ -268,11 +262,11 @@ impl Reading<'_> {
 
     /// The next range that the file system stores something for; whole segments, where the file is cut so.
     fn next_data(&self) -> Option<(u64, u64)> {
-        let start = match rustix::fs::seek(self.fd, SeekFrom::Data(self.at)) {
+        let start = match rustix::fs::seek(self.fd, SeekFrom::Data(self.cutter.at)) {
             Ok(start) => start,
             Err(Errno::NXIO) => return None,
             // A file server that does not know the question: all is data.
-            Err(_) => return Some((self.at, self.limit)),
+            Err(_) => return Some((self.cutter.at, self.limit)),
         };
         let end = match rustix::fs::seek(self.fd, SeekFrom::Hole(start)) {
             Ok(end) => end,
@@ -288,31 +282,25 @@ impl Reading<'_> {
         })
     }
 
-    /// Passes over a hole up to there.
-    fn hole(&mut self, to: u64) -> Result<()> {
-        if to <= self.at {
-            return Ok(());
-        }
-        let hole = Draft::Done(Segment::Hole(to - self.at));
-        self.file.add(self.shared, self.sink, self.number, vec![hole])?;
-        self.number += 1;
-        self.at = to;
-        Ok(())
-    }
-
     /// Reads segments up to `end`; says whether the file ended.
     fn read_fixed(&mut self, end: u64) -> Result<bool> {
-        while self.at < end {
-            self.shared.check_cancelled()?;
-            let mut bytes = self.shared.buffers.take(SEGMENT_LEN);
-            let wanted = usize::try_from(self.limit - self.at).unwrap_or(SEGMENT_LEN);
-            let ended = self.fill(&mut bytes, 0, wanted.min(SEGMENT_LEN))?;
+        while self.cutter.at < end {
+            self.cutter.shared.check_cancelled()?;
+            let mut bytes = self.cutter.shared.buffers.take(SEGMENT_LEN);
+            let wanted = usize::try_from(self.limit - self.cutter.at).unwrap_or(SEGMENT_LEN);
+            let ended = fill(
+                self.cutter.shared,
+                self.fd,
+                self.cutter.at,
+                &mut bytes,
+                wanted.min(SEGMENT_LEN),
+            )?;
             if let Some(relation) = &self.how.relation {
-                relation.check(self.fd, self.at, &mut bytes, &mut self.checked)?;
+                relation.check(self.fd, self.cutter.at, &mut bytes, &mut self.checked)?;
             }
             if !bytes.is_empty() {
                 let lens = vec![bytes.len() as u32];
-                self.hand_out(bytes, lens)?;
+                self.cutter.hand_out(bytes, lens)?;
             }
             if ended {
                 return Ok(true);
@@ -320,121 +308,37 @@ impl Reading<'_> {
         }
         Ok(false)
     }
+}
 
-    /// Reads and cuts up to `end`; says whether the file ended.
-    fn read_content_defined(&mut self, end: u64, window: &mut Vec<u8>) -> Result<bool> {
-        window.clear();
-        let (mut file_ended, mut ended) = (false, false);
-        loop {
-            self.shared.check_cancelled()?;
-            if !ended {
-                // Only as much as there is: most files are smaller than a window.
-                let left = usize::try_from(end - self.at).unwrap_or(WINDOW).min(WINDOW);
-                let have = window.len() as u64;
-                file_ended = self.fill(window, have, left)?;
-                ended = file_ended || self.at + window.len() as u64 >= end;
-            }
-            if window.is_empty() {
-                return Ok(file_ended);
-            }
-            let mut used = 0;
-            while used < window.len() && (ended || window.len() - used >= CHUNK_MAX) {
-                let (lens, len) = cut_piece(self.shared, &window[used..], ended);
-                let mut bytes = self.shared.buffers.take(len);
-                bytes.extend_from_slice(&window[used..used + len]);
-                used += len;
-                self.hand_out(bytes, lens)?;
-            }
-            window.copy_within(used.., 0);
-            window.truncate(window.len() - used);
-            if ended && window.is_empty() {
-                return Ok(file_ended);
-            }
-        }
-    }
-
-    /// Reads behind what `bytes` holds, which begins at `self.at`, until it is `wanted` long. Says whether
-    /// the file ended.
-    fn fill(&self, bytes: &mut Vec<u8>, mut have: u64, wanted: usize) -> Result<bool> {
-        while bytes.len() < wanted {
-            let room = wanted - bytes.len();
-            bytes.reserve_exact(room);
-            let from = self.at + have;
-            let start = bytes.len();
-            let piece = self.shared.settings.limits.read.piece(room);
-            let read = if piece < room {
-                self.shared.check_cancelled()?;
-                bytes.resize(start + piece, 0);
-                rustix::io::pread(self.fd, &mut bytes[start..], from)?
-            } else {
-                rustix::io::pread(self.fd, rustix::buffer::spare_capacity(bytes), from)?
-            };
-            // The buffer may have had more room than was asked for.
-            let read = read.min(room);
-            bytes.truncate(start + read);
-            self.shared.pay_for_reading(read);
-            have += read as u64;
-            if read == 0 {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    /// Gives a piece to whoever has time, or stores it here.
-    fn hand_out(&mut self, bytes: Vec<u8>, lens: Vec<u32>) -> Result<()> {
-        let (start, len) = (self.at, bytes.len() as u64);
-        let (from, to) = match self.how.strategy {
-            Strategy::Fixed => (start, start + len),
-            Strategy::ContentDefined => {
-                let shift = self.file.shift.load(Ordering::Relaxed);
-                let expected = start.saturating_add_signed(shift.saturating_neg());
-                (
-                    expected.saturating_sub(SEARCH_AROUND),
-                    expected.saturating_add(len + SEARCH_AROUND),
-                )
-            }
+/// Extends `bytes`, which starts at offset `at`, to `wanted` bytes. Returns whether the file ended.
+fn fill(shared: &Shared, fd: &OwnedFd, at: u64, bytes: &mut Vec<u8>, wanted: usize) -> Result<bool> {
+    while bytes.len() < wanted {
+        let room = wanted - bytes.len();
+        bytes.reserve_exact(room);
+        let from = at + bytes.len() as u64;
+        let start = bytes.len();
+        let piece = shared.settings.limits.read.piece(room);
+        let read = if piece < room {
+            shared.check_cancelled()?;
+            bytes.resize(start + piece, 0);
+            rustix::io::pread(fd, &mut bytes[start..], from)?
+        } else {
+            rustix::io::pread(fd, rustix::buffer::spare_capacity(bytes), from)?
         };
-        let old = self.old.overlapping(self.shared, self.sink, from, to)?;
-        add(&self.shared.stats.bytes_read, len);
-        self.file.begin_piece();
-        let piece = Piece {
-            file: Arc::clone(self.file),
-            number: self.number,
-            offset: start,
-            bytes,
-            lens,
-            strategy: self.how.strategy,
-            old,
-            is_signed: self.is_signed,
-        };
-        self.number += 1;
-        self.at += len;
-        match self.shared.queue.offer_piece(piece) {
-            Some(piece) => piece.store(self.shared, self.sink),
-            None => Ok(()),
+        // The buffer may have had more room than was asked for.
+        let read = read.min(room);
+        bytes.truncate(start + read);
+        shared.pay_for_reading(read);
+        if read == 0 {
+            return Ok(true);
         }
     }
+    Ok(false)
 }
 
 /// Whether the file system stores less than the file's length.
 pub(super) fn is_sparse(stat: &Stat) -> bool {
     (stat.st_blocks as u64).saturating_mul(512) < stat.st_size as u64
-}
-
-/// Cuts chunks off the front of the window until they fill a piece or more bytes are needed.
-fn cut_piece(shared: &Shared, window: &[u8], ended: bool) -> (Vec<u32>, usize) {
-    let (mut lens, mut used) = (Vec::new(), 0);
-    while used < window.len() && used < PIECE {
-        let rest = &window[used..];
-        if !ended && rest.len() < CHUNK_MAX {
-            break;
-        }
-        let len = shared.chunker.cut(rest);
-        lens.push(len as u32);
-        used += len;
-    }
-    (lens, used)
 }
 
 /// Whether a file changed between two looks at it.

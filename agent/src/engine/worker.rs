@@ -11,6 +11,7 @@ use super::{
     settled::Look,
     stats::add,
     store_chunk::Sink,
+    stream::StreamWriter,
 };
 use crate::{error::Result, files::Rules, postgres::Checked};
 use holdfast_core::limits;
@@ -42,6 +43,11 @@ pub(super) fn run(shared: &Shared) {
             Task::Large(section, index) => read_large(shared, &mut sink, &section, index, None),
             Task::Leased(file) => read_large(shared, &mut sink, &file.section, file.index, Some(file.since)),
             Task::Piece(piece) => piece.store(shared, &mut sink),
+            Task::Streams(top, producer) => producer(&mut StreamWriter {
+                shared,
+                sink: &mut sink,
+                top,
+            }),
         });
         if let Err(error) = done {
             shared.fail(error);

@@ -19,5 +19,6 @@ mod host;
 mod live;
 mod metadata;
 mod sending;
+mod streams;
 mod trees;
 mod wide;
