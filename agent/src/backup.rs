@@ -1,26 +1,22 @@
 //! One backup run: session, engine, root, commit.
 
-mod above;
-mod left_behind;
-mod lost;
+pub use crate::sources::Work;
 
 use crate::{
-    engine::{self, Caches, Outcome, Settings, Width},
+    engine::Outcome,
     error::{AgentError, Result},
-    files::Selection,
     jobs::{JobContext, Phase},
     lease,
-    postgres::{self, Held, Order, Part, Passes, Taken},
-    remote::{GrpcRemote, data_client},
+    remote::data_client,
+    sources::{self, Capture, SnapshotWriter, above},
 };
-use holdfast_core::{ChunkId, ErrorKind, SnapshotId, SourceRef, limits};
+use holdfast_core::{ChunkId, ErrorKind, Name, SnapshotId, SourceRef, limits};
 use holdfast_net::{Fault, client::Connection, retry::Backoff};
-use holdfast_postgres::Segment;
 use holdfast_proto::v1::{
-    CheckFinding, CheckWork, CloseSessionRequest, CommitRequest, FilesSpec, JobResult, OpenSessionRequest,
-    OpenSessionResponse, PostgresSpec, RunStats,
+    CheckWork, CloseSessionRequest, CommitRequest, JobResult, OpenSessionRequest, OpenSessionResponse,
+    RunStats,
 };
-use holdfast_repo::{Links, RepoError, Root, RootClear, RootSealed, RootTree};
+use holdfast_repo::{Links, RepoError, Root, RootClear, RootSealed};
 use std::{
     collections::HashSet,
     sync::{Arc, atomic::Ordering},
@@ -41,21 +37,8 @@ pub struct Done {
     pub stats: RunStats,
     /// Something could not be read.
     pub partial: bool,
-}
-
-/// What a source is.
-#[derive(Debug)]
-pub enum Work {
-    /// Directory trees and files.
-    Files(FilesSpec),
-    /// A running PostgreSQL cluster.
-    Postgres(PostgresSpec),
-}
-
-/// What is to be read, found to be allowed.
-enum Source {
-    Files(Arc<Selection>),
-    Postgres(Box<Order>),
+    /// Limitations of the snapshot that the operator should know.
+    pub notes: Vec<String>,
 }
 
 /// Backs a source up.
@@ -63,16 +46,21 @@ enum Source {
 /// # Errors
 /// When it is not allowed here, the controllers refuse, the lease is lost or the run is cancelled.
 pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result<Done> {
-    let reads = match work {
-        Work::Files(spec) => files(context, spec).await?,
-        Work::Postgres(spec) => Source::Postgres(Box::new(order(context, source, &spec)?)),
-    };
+    let kind = work.recorded_kind();
+    let mut capture = sources::open(work)?.prepare(context, source).await?;
+    let done = run_session(context, source, kind, capture.as_mut()).await;
+    capture.finish(done.is_ok()).await;
+    done
+}
+
+async fn run_session(
+    context: &JobContext,
+    source: &SourceRef,
+    kind: Option<Name>,
+    capture: &mut dyn Capture,
+) -> Result<Done> {
     let connections = context.connect_data().await?;
-    let server = match &reads {
-        Source::Files(_) => None,
-        Source::Postgres(order) => Some(postgres::look(order).await?),
-    };
-    let system_id = server.as_ref().map_or(0, |server| server.system_id.0);
+    let system_id = capture.instance_id().unwrap_or(0);
     let opened = open_session(context, &connections[0], source, system_id).await?;
     // A lease that is lost stops the run at once.
     let renewal = lease::renew(
@@ -87,10 +75,9 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
         source,
         connections,
         opened,
-        reads,
-        alone_at: server.and_then(|server| server.alone_at),
+        kind,
     };
-    let done = run.execute().await;
+    let done = run.execute(capture).await;
     renewal.abort();
     if let Err(error) = &done {
         run.close(&error.to_string()).await;
@@ -103,58 +90,14 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
 /// # Errors
 /// When that cannot be found out, or no backup could be taken at all.
 pub async fn check(context: &JobContext, source: &SourceRef, work: &CheckWork) -> Result<JobResult> {
-    let spec = work.postgres.as_ref().ok_or_else(|| {
-        AgentError::Invalid("this agent does not know how to check that kind of source; update it".into())
-    })?;
-    let order = order(context, source, spec)?;
-    let (config, own) = (&context.config, &context.state.membership.name);
-    // What the server's commands name: of another agent's source its section here.
-    let section = postgres::section_of(config, own, source).filter(|_| source.agent != *own);
-    let (pushed_as, name) = section.map_or((source.source.as_str(), spec.cluster.as_str()), |(name, _)| {
-        (name.as_str(), name.as_str())
-    });
-    let asked = postgres::Asked {
-        source: pushed_as,
-        name,
-        cluster: postgres::cluster_of(config, own, source, &spec.cluster)?,
-        config,
-    };
-    let found = postgres::check(&order, asked).await?;
-    let findings = found.into_iter().map(|finding| {
-        let postgres::Finding { what, why, fix } = finding;
-        CheckFinding { what, why, fix }
-    });
+    let CheckWork { postgres, spec } = work.clone();
+    let findings = sources::open(Work::from_wire(None, postgres, spec)?)?
+        .check(context, source)
+        .await?;
     Ok(JobResult {
         state: "succeeded".into(),
-        findings: findings.collect(),
+        findings,
         ..JobResult::default()
-    })
-}
-
-async fn files(context: &JobContext, spec: FilesSpec) -> Result<Source> {
-    let allow = context.config.allow.clone();
-    let own = vec![context.state.dir().to_owned()];
-    let selection = tokio::task::spawn_blocking(move || Selection::open(&spec, &allow, &own))
-        .await
-        .map_err(|error| AgentError::Internal(error.to_string()))??;
-    Ok(Source::Files(Arc::new(selection)))
-}
-
-fn order(context: &JobContext, source: &SourceRef, spec: &PostgresSpec) -> Result<Order> {
-    let own = &context.state.membership.name;
-    let cluster = postgres::cluster_of(&context.config, own, source, &spec.cluster)?;
-    let servers = &context.state.servers;
-    servers.update(source, |record| record.section = spec.cluster.parse().ok());
-    servers.refresh.notify_one();
-    Ok(Order {
-        settings: cluster.settings_with_password()?,
-        allow: context.config.allow.clone(),
-        state_dir: context.state.dir().to_owned(),
-        run: format!("{}_{}", hex::encode(context.job.as_bytes()), context.attempt),
-        label: format!("holdfast {source}"),
-        fast_checkpoint: spec.fast_checkpoint,
-        cancel: Arc::clone(&context.cancel),
-        stats: Arc::clone(&context.stats),
     })
 }
 
@@ -195,42 +138,12 @@ struct Run<'a> {
     source: &'a SourceRef,
     connections: Vec<Connection>,
     opened: OpenSessionResponse,
-    reads: Source,
-    /// Where a standby is that gets no WAL from another server.
-    alone_at: Option<Segment>,
-}
-
-/// What a walk is compared with.
-struct Before {
-    trees: Vec<RootTree>,
-    /// Times and inodes of another host's files say nothing of ours, not even of a copy's of its disk.
-    is_of_here: bool,
-    is_of_this_run: bool,
-}
-
-impl Before {
-    fn of(parent: Option<&(Root, [u8; 32])>, signer: &[u8; 32]) -> Self {
-        Self {
-            trees: parent
-                .map(|(root, _)| root.sealed.trees.clone())
-                .unwrap_or_default(),
-            is_of_here: parent.is_some_and(|(root, _)| root.clear.signer == *signer),
-            is_of_this_run: false,
-        }
-    }
-}
-
-/// What was read and stored, and what must last until it is committed.
-struct Stored {
-    outcome: Outcome,
-    _held: Option<Held>,
+    /// The source kind to record in the root.
+    kind: Option<Name>,
 }
 
 impl Run<'_> {
-    async fn execute(&self) -> Result<Done> {
-        if let Some(at) = self.alone_at {
-            left_behind::refuse(&self.connections[0], self.source, at, self.opened.now).await?;
-        }
+    async fn execute(&self, capture: &mut dyn Capture) -> Result<Done> {
         let parent = self.parent()?;
         let stats = Arc::clone(&self.context.stats);
         let started = Instant::now();
@@ -238,8 +151,15 @@ impl Run<'_> {
         for _ in 0..=limits::COMMIT_RETRIES {
             self.context.set_phase(Phase::Walk);
             // Of a database all begins anew: what is read once its backup has ended is of another moment.
-            let stored = self.read(parent.as_ref(), &missing).await?;
-            let outcome = &stored.outcome;
+            let writer = SnapshotWriter {
+                context: self.context,
+                source: self.source,
+                connections: &self.connections,
+                session: &self.opened,
+                parent: parent.as_ref().map(|(root, _)| root),
+                missing: &missing,
+            };
+            let outcome = &capture.read(&writer).await?;
             self.context.set_phase(Phase::Commit);
             tracing::debug!(target: "holdfast::phase", phase = "commit", source = %self.source);
             let partial = stats.unreadable.load(Ordering::Relaxed) > 0;
@@ -253,6 +173,7 @@ impl Run<'_> {
                         snapshot,
                         stats: stats.snapshot(),
                         partial,
+                        notes: capture.notes(),
                     });
                 }
                 Err(ids) => {
@@ -301,110 +222,6 @@ impl Run<'_> {
         Ok(Some((root, Root::hash(&self.opened.parent_root))))
     }
 
-    /// Reads the source once; all packs are acknowledged when it returns.
-    async fn read(&self, parent: Option<&(Root, [u8; 32])>, missing: &HashSet<ChunkId>) -> Result<Stored> {
-        match &self.reads {
-            Source::Files(selection) => {
-                let before = Before::of(parent, &self.context.state.signing.public());
-                let mut outcome = self
-                    .pass(before, missing.clone(), Arc::clone(selection), Part::Data)
-                    .await?;
-                if self.context.stats.files_vanished.load(Ordering::Relaxed) > 0 {
-                    outcome = self.look_again(outcome, Arc::clone(selection)).await?;
-                }
-                let parent = parent.map(|(parent, _)| &parent.sealed.trees[..]);
-                lost::report(parent.unwrap_or_default(), &mut outcome, &self.context.stats);
-                Ok(Stored { outcome, _held: None })
-            }
-            Source::Postgres(order) => {
-                if !order.fast_checkpoint {
-                    self.context.set_phase(Phase::Checkpoint);
-                }
-                let Taken { outcome, held } = postgres::take(
-                    order,
-                    &Passing {
-                        run: self,
-                        parent,
-                        missing,
-                    },
-                )
-                .await?;
-                let _held = Some(held);
-                Ok(Stored { outcome, _held })
-            }
-        }
-    }
-
-    /// Walks a second time after something vanished: what was renamed or moved stands under a name, or in a directory, that had been
-    /// read before. It costs what a run costs in which nothing changed.
-    async fn look_again(&self, first: Outcome, selection: Arc<Selection>) -> Result<Outcome> {
-        let stats = &self.context.stats;
-        tracing::debug!("something vanished while it was read; looking again");
-        let unchanged = stats.look_again();
-        let before = Before {
-            trees: first.trees,
-            is_of_here: true,
-            is_of_this_run: true,
-        };
-        let mut outcome = self.pass(before, HashSet::new(), selection, Part::Data).await?;
-        stats.files_unchanged.store(unchanged, Ordering::Relaxed);
-        for (path, reason) in &first.lost {
-            engine::report(stats, &mut outcome.problems, path.clone(), reason);
-        }
-        Ok(outcome)
-    }
-
-    /// Walks a selection once; of a database, one part of it.
-    async fn pass(
-        &self,
-        before: Before,
-        missing: HashSet<ChunkId>,
-        selection: Arc<Selection>,
-        part: Part,
-    ) -> Result<Outcome> {
-        let context = self.context;
-        let (state, source) = (&context.state, self.source);
-        let caches = match part {
-            Part::Data => state.caches(source),
-            Part::End => state.end_caches(source),
-        };
-        // What the first part sent is known to the second.
-        let is_first = part == Part::Data && !before.is_of_this_run;
-        let nothing_known = self.opened.vault_empty && missing.is_empty() && is_first;
-        let session = self.opened.session.clone().unwrap_or_default();
-        let remote = Arc::new(GrpcRemote::new(
-            tokio::runtime::Handle::current(),
-            self.connections.clone(),
-            session,
-            context.state.membership.vault,
-            nothing_known,
-            Arc::clone(&context.limits),
-            Arc::clone(&context.cancel),
-        ));
-        let settings = Settings {
-            keys: Arc::clone(&context.state.keys),
-            selection,
-            parent: before.trees,
-            is_parent_of_here: before.is_of_here,
-            workers: context.config.pipeline.workers(),
-            levels: context.config.pipeline.levels(),
-            missing,
-            limits: Arc::clone(&context.limits),
-            width: Width::default(),
-            segment_chunks: context.config.pipeline.segment_chunks(),
-        };
-        let has_parent = !settings.parent.is_empty();
-        let (stats, cancel) = (Arc::clone(&context.stats), Arc::clone(&context.cancel));
-        let span = tracing::Span::current();
-        tokio::task::spawn_blocking(move || {
-            let _entered = span.entered();
-            let caches = Caches::open(&caches, has_parent);
-            engine::run(settings, remote, caches, stats, cancel)
-        })
-        .await
-        .map_err(|error| AgentError::Internal(error.to_string()))?
-    }
-
     fn root(
         &self,
         parent: Option<&(Root, [u8; 32])>,
@@ -435,15 +252,14 @@ impl Run<'_> {
             trees: outcome.trees.clone(),
             ..RootSealed::default()
         };
-        // The trees of a database have paths of our own making.
-        if matches!(self.reads, Source::Files(_)) {
-            above::note(&mut sealed.trees);
+        if let (Some(kind), Some(first)) = (&self.kind, sealed.trees.first_mut()) {
+            first.entry.tree_attributes().source_kind = Some(kind.clone());
         }
         above::name_owners(&mut sealed, &outcome.uids, &outcome.gids);
         let mut root = Root { clear, sealed };
         let signer = &self.context.state.signing;
         match root.encode(keys, signer) {
-            Err(RepoError::TooLarge { .. }) => {
+            Err(RepoError::TooLarge { .. }) if self.kind.is_none() => {
                 tracing::warn!("a root of so many trees has no room for the directories above them");
                 root.sealed.shorten();
                 Ok(root.encode(keys, signer)?)
@@ -504,21 +320,5 @@ impl Run<'_> {
         {
             tracing::debug!(error = %Fault::from(status), "the session could not be closed; its lease will end");
         }
-    }
-}
-
-/// The passes of one backup of a database.
-struct Passing<'p> {
-    run: &'p Run<'p>,
-    parent: Option<&'p (Root, [u8; 32])>,
-    missing: &'p HashSet<ChunkId>,
-}
-
-impl Passes for Passing<'_> {
-    async fn pass(&self, selection: Selection, part: Part) -> Result<Outcome> {
-        self.run.context.set_phase(Phase::Walk);
-        let (missing, selection) = (self.missing.clone(), Arc::new(selection));
-        let before = Before::of(self.parent, &self.run.context.state.signing.public());
-        self.run.pass(before, missing, selection, part).await
     }
 }

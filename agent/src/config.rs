@@ -49,6 +49,9 @@ pub struct Config {
     /// PostgreSQL clusters that may be backed up, by name; none unless named.
     #[serde(default)]
     pub postgres: BTreeMap<Name, ClusterConfig>,
+    /// Redis and Valkey instances that may be backed up, by name.
+    #[serde(default)]
+    pub redis: BTreeMap<Name, holdfast_redis::InstanceConfig>,
     /// Where servers on this host push and fetch their WAL; nowhere unless named.
     pub socket: Option<PathBuf>,
     /// Logs, traces, metrics.
@@ -150,6 +153,11 @@ impl Config {
             .chain(&self.scratch);
         if let Some(relative) = dirs.into_iter().find(|path| !path.is_absolute()) {
             return Err(format!("{} is not an absolute path", relative.display()));
+        }
+        for (name, instance) in &self.redis {
+            instance
+                .check()
+                .map_err(|error| format!("[redis.{name}]: {error}"))?;
         }
         let mut served = BTreeSet::new();
         for (name, cluster) in &self.postgres {

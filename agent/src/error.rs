@@ -50,6 +50,9 @@ pub enum AgentError {
     /// Files of a PostgreSQL cluster, or what its server said.
     #[error(transparent)]
     Postgres(#[from] PgError),
+    /// A Redis server or its files.
+    #[error(transparent)]
+    Redis(#[from] holdfast_redis::RedisError),
     /// Someone asked to stop.
     #[error("stopped before the end: {0}")]
     Interrupted(String),
@@ -69,6 +72,7 @@ impl HasKind for AgentError {
             Self::Repo(error) => error.kind(),
             Self::Server { kind, .. } => *kind,
             Self::Postgres(error) => error.kind(),
+            Self::Redis(error) => error.kind(),
             Self::Interrupted(_) => ErrorKind::Interrupted,
             Self::Internal(_) => ErrorKind::Internal,
         }

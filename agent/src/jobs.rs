@@ -11,6 +11,7 @@ use crate::{
     limits::JobLimits,
     restore_job::{self, cluster},
     restore_service::RestoreService,
+    source_restore, sources,
     state::State,
     test_restore,
 };
@@ -395,6 +396,7 @@ impl Jobs {
                 job_offer::Work::Restore(_)
                     | job_offer::Work::RestoreWithOptions(_)
                     | job_offer::Work::ClusterRestore(_)
+                    | job_offer::Work::SourceRestore(_)
             )
         );
         if is_restore && !self.state.begins_restore(context.job, context.attempt) {
@@ -465,6 +467,7 @@ pub(crate) async fn execute(
                     state: if done.partial { "partial" } else { "succeeded" }.into(),
                     snapshot: done.snapshot.as_bytes().to_vec().into(),
                     stats: Some(done.stats),
+                    findings: sources::findings("note", done.notes).collect(),
                     ..JobResult::default()
                 })
             }
@@ -480,14 +483,20 @@ pub(crate) async fn execute(
             Ok(source) => cluster::run(context, &source, spec).await,
             Err(error) => Err(error),
         },
+        Some(job_offer::Work::SourceRestore(spec)) => match source_of(offer) {
+            Ok(source) => source_restore::run(context, &source, spec).await,
+            Err(error) => Err(error),
+        },
         Some(job_offer::Work::Check(work)) => match source_of(offer) {
             Ok(source) => backup::check(context, &source, work).await,
             Err(error) => Err(error),
         },
-        Some(job_offer::Work::TestRestore(work)) => match source_of(offer) {
-            Ok(source) => test_restore::run(context, &source, work).await,
-            Err(error) => Err(error),
-        },
+        Some(job_offer::Work::TestRestore(work) | job_offer::Work::SourceTestRestore(work)) => {
+            match source_of(offer) {
+                Ok(source) => test_restore::run(context, &source, work).await,
+                Err(error) => Err(error),
+            }
+        }
         None => Err(AgentError::Invalid(
             "this agent does not know that kind of job; update it".into(),
         )),
@@ -508,17 +517,12 @@ pub(crate) async fn execute(
 }
 
 fn backup_work(work: &BackupWork) -> Result<Work> {
-    let BackupWork { files, postgres } = work.clone();
-    match (files, postgres) {
-        (Some(files), None) => Ok(Work::Files(files)),
-        (None, Some(postgres)) => Ok(Work::Postgres(postgres)),
-        (Some(_), Some(_)) => Err(AgentError::Invalid(
-            "a source is either files or a PostgreSQL cluster".into(),
-        )),
-        (None, None) => Err(AgentError::Invalid(
-            "this agent does not know that kind of source; update it".into(),
-        )),
-    }
+    let BackupWork {
+        files,
+        postgres,
+        spec,
+    } = work.clone();
+    Work::from_wire(files, postgres, spec)
 }
 
 /// The result of a job that failed.

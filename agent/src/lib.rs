@@ -29,6 +29,8 @@ pub mod postgres;
 pub mod remote;
 pub mod restore_job;
 pub mod restore_service;
+mod source_restore;
+pub mod sources;
 pub mod state;
 pub mod test_restore;
 pub mod wal;

@@ -336,13 +336,13 @@ pub(crate) async fn follow(context: &JobContext, progress: &Progress) -> std::co
 }
 
 /// Where restores may write to on this host.
-fn allowed(context: &JobContext) -> AllowedTargets {
+pub(crate) fn allowed(context: &JobContext) -> AllowedTargets {
     AllowedTargets::new(&context.config.restore_targets)
 }
 
 /// Refuses a target that lies in none of the allowed directories once all links on the way to it are followed, before anything is
 /// asked of controllers. When it is opened it is asked again where it is.
-fn check_target(target: &Path, allowed: &AllowedTargets) -> Result<()> {
+pub(crate) fn check_target(target: &Path, allowed: &AllowedTargets) -> Result<()> {
     let plain = target.is_absolute() && !target.components().any(|part| part == Component::ParentDir);
     if !plain {
         return Err(AgentError::Invalid(format!(

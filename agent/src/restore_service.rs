@@ -53,7 +53,7 @@ impl RestoreService {
         let target = target_of(context, offer)?;
         // Test restores one at a time, whichever process does them.
         let _turn = match offer.work {
-            Some(job_offer::Work::TestRestore(_)) => tokio::select! {
+            Some(job_offer::Work::TestRestore(_) | job_offer::Work::SourceTestRestore(_)) => tokio::select! {
                 turn = context.scratch_turn.lock() => Some(turn),
                 () = context.cancelled() => {
                     return Some(failed(&AgentError::Interrupted("the job was cancelled".into())));
@@ -128,7 +128,12 @@ fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBuf> {
             Some(PathBuf::from(&spec.target))
         }
         job_offer::Work::ClusterRestore(spec) => Some(PathBuf::from(&spec.target)),
-        job_offer::Work::TestRestore(_) => context.config.scratch.clone(),
+        job_offer::Work::SourceRestore(spec) if spec.target.starts_with('/') => {
+            Some(PathBuf::from(&spec.target))
+        }
+        job_offer::Work::TestRestore(_)
+        | job_offer::Work::SourceTestRestore(_)
+        | job_offer::Work::SourceRestore(_) => context.config.scratch.clone(),
         job_offer::Work::Backup(_) | job_offer::Work::Check(_) => None,
     }
 }

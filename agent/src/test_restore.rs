@@ -6,6 +6,7 @@
 //! stays, whatever happens to this process.
 
 mod amcheck;
+mod by_kind;
 mod collations;
 mod files;
 mod findings;
@@ -17,18 +18,19 @@ mod settings;
 mod trial;
 mod verdict;
 
+pub(crate) use scratch::Scratch;
 pub use scratch::clear;
 
 use crate::{
     error::{AgentError, Result},
     jobs::{JobContext, Phase},
     restore_job::{self, aim},
+    sources,
 };
 use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{JobResult, TestRestoreWork};
 use holdfast_restore::postgres::Backup;
-use scratch::Scratch;
 use trial::Trial;
 
 /// Carries a test restore out. One at a time on an agent.
@@ -59,13 +61,15 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWor
         return Err(AgentError::Invalid("the snapshot is of another source".into()));
     }
     let backup = Backup::find(&opened.snapshot).await.map_err(restore_job::lift)?;
+    let restorer = sources::restorer(&context.config, &opened.snapshot, None, "{}")?;
     let scratch = blocking({
         let (root, job) = (root.clone(), context.job);
         move || Scratch::make(&root, job)
     })
     .await?;
-    let outcome = match &backup {
-        Some(backup) => {
+    let outcome = match (restorer, &backup) {
+        (Some(restorer), _) => by_kind::run(context, restorer, &opened.snapshot, &scratch).await,
+        (None, Some(backup)) => {
             let trial = Trial {
                 context,
                 source,
@@ -75,7 +79,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWor
             };
             trial.run(recovery).await
         }
-        None => files::run(context, &opened.snapshot, &scratch).await,
+        (None, None) => files::run(context, &opened.snapshot, &scratch).await,
     };
     context.set_phase(Phase::Clean);
     tracing::debug!(target: "holdfast::phase", phase = "test-clean");

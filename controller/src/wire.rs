@@ -1,10 +1,12 @@
 //! Catalog records to wire messages and back; nothing else knows both.
 
 mod cluster_restore;
+mod opaque;
 mod restore;
 mod test_restore;
 
 pub use cluster_restore::{cluster_report, cluster_restore_spec, wire_cluster_report, wire_cluster_restore};
+pub use opaque::{opaque_spec, source_restore_spec, wire_opaque_spec, wire_source_restore};
 pub use restore::{restore_spec, wire_restore};
 pub use test_restore::{
     test_report, test_restore_spec, wire_test_report, wire_test_restore, wire_test_summary,
@@ -305,11 +307,12 @@ pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
         JobWork::Restore(spec) => Some(spec.snapshot),
         JobWork::TestRestore(spec) => Some(spec.snapshot),
         JobWork::RestoreCluster(spec) => Some(spec.snapshot),
+        JobWork::RestoreSource(spec) => Some(spec.snapshot),
         JobWork::Backup | JobWork::Check => None,
     };
     let kind = match &job.work {
         JobWork::Backup => "backup",
-        JobWork::Restore(_) | JobWork::RestoreCluster(_) => "restore",
+        JobWork::Restore(_) | JobWork::RestoreCluster(_) | JobWork::RestoreSource(_) => "restore",
         JobWork::Check => "check",
         JobWork::TestRestore(_) => "test-restore",
     };
@@ -379,6 +382,7 @@ pub fn wire_source(source: &Source, policy: Option<holdfast_core::Name>) -> v1::
         document: source.document.clone(),
         files: source.files.as_ref().map(wire_files),
         postgres: source.postgres.as_ref().map(wire_postgres),
+        spec: source.spec.as_ref().map(wire_opaque_spec),
         created_at: source.created_at,
         changed_at: source.changed_at,
         latest_snapshot: source

@@ -28,10 +28,12 @@ const FLOORS: &[(&str, &[&str])] = &[
     ("holdfast-notify", &["holdfast-core"]),
     ("holdfast-policy", &["holdfast-core"]),
     ("holdfast-postgres", &["holdfast-core"]),
+    ("holdfast-redis", &["holdfast-core", "holdfast-net"]),
     (
         "holdfast-restore",
         &[
             "holdfast-core",
+            "holdfast-redis",
             "holdfast-fs",
             "holdfast-postgres",
             "holdfast-repo",
@@ -45,6 +47,7 @@ const FLOORS: &[(&str, &[&str])] = &[
         "holdfast-agent",
         &[
             "holdfast-core",
+            "holdfast-redis",
             "holdfast-fs",
             "holdfast-repo",
             "holdfast-postgres",
@@ -70,6 +73,7 @@ const FLOORS: &[(&str, &[&str])] = &[
         "holdfastctl",
         &[
             "holdfast-core",
+            "holdfast-redis",
             "holdfast-repo",
             "holdfast-store",
             "holdfast-net",

@@ -102,11 +102,11 @@ fn add(findings: &mut Findings, differences: Problems) {
     }
 }
 
-fn millis_since(began: Instant) -> u64 {
+pub(super) fn millis_since(began: Instant) -> u64 {
     u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
-fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> {
+pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> {
     let about = fs::statvfs(scratch.way()).map_err(AgentError::io("look at", scratch.path()))?;
     let needs = snapshot
         .root()

@@ -1,4 +1,4 @@
-//! Programs of PostgreSQL that run from a directory, and how they are stopped.
+//! Database programs that run from a directory, and how they are stopped.
 //!
 //! A number in a `postmaster.pid` may be anybody's by now. So what counts is what the kernel says of a process: which program it
 //! is, and that its working directory, which a server's is its data directory, lies in ours. It is asked again through a handle
@@ -16,7 +16,18 @@ use std::{
 };
 
 /// What a test restore runs: the server, what starts and checks it, and those two before they have become it.
-const PROGRAMS: [&str; 5] = ["postgres", "pg_ctl", "pg_amcheck", "unshare", "setpriv"];
+/// On Debian, `redis-server` is a symbolic link to `redis-check-rdb`.
+const PROGRAMS: [&str; 9] = [
+    "postgres",
+    "pg_ctl",
+    "pg_amcheck",
+    "unshare",
+    "setpriv",
+    "redis-server",
+    "redis-check-rdb",
+    "valkey-server",
+    "valkey-check-rdb",
+];
 /// What the kernel adds to the path of what was removed.
 const REMOVED: &[u8] = b" (deleted)";
 /// How long a server may take to end by itself, and to be gone once it is killed.

@@ -94,6 +94,9 @@ pub enum RestoreError {
     /// A PostgreSQL backup is not restored.
     #[error(transparent)]
     Postgres(#[from] PostgresError),
+    /// A Redis snapshot cannot be restored.
+    #[error(transparent)]
+    Redis(#[from] holdfast_redis::RedisError),
     /// Several things asked for exclude each other.
     #[error("{0}")]
     Invalid(&'static str),
@@ -208,6 +211,7 @@ impl HasKind for RestoreError {
             Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) => ErrorKind::Corrupt,
             Self::Repo(error) => error.kind(),
             Self::Postgres(error) => error.kind(),
+            Self::Redis(error) => error.kind(),
             Self::At { source, .. } => source.kind(),
             Self::NoSuchPath(_) | Self::NoMatch(_) | Self::NoSuchSnapshot(_) => ErrorKind::NotFound,
             Self::WrongKind { .. } | Self::Invalid(_) => ErrorKind::Invalid,

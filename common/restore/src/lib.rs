@@ -34,7 +34,9 @@ pub mod postgres;
 mod progress;
 mod read_back;
 mod recover;
+pub mod redis;
 mod report;
+pub mod restorer;
 mod source;
 mod target_dir;
 #[cfg(test)]

@@ -62,6 +62,7 @@ use std::{
     path::Path,
     sync::{Arc, atomic::AtomicBool},
 };
+pub(crate) use survey::room_of;
 use survey::{Site, Survey};
 pub(crate) use target::Destination;
 use target::Target;

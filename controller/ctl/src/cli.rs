@@ -10,7 +10,7 @@ mod watch;
 pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
 pub(crate) use fleet::{AddressCommand, DeleteKind};
 pub(crate) use restore::{
-    Action, FilesArgs, FindArgs, RecoverArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline,
+    Action, FilesArgs, FindArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline,
 };
 pub(crate) use snapshots::{RetentionCommand, SnapshotCommand};
 pub(crate) use stores::{ProtectArgs, StoreCommand};
@@ -80,6 +80,8 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Backup(BackupCommand),
     /// Restore a snapshot, whole or in part.
+    #[command(override_usage = "holdfastctl restore [OPTIONS] --to <TO> <SOURCE>\n       \
+                                holdfastctl restore [OPTIONS] --into <SERVER> --keys <PATTERN> <SOURCE>")]
     Restore(RestoreArgs),
     /// List the files of a snapshot.
     Ls {
@@ -110,7 +112,8 @@ pub(crate) enum Command {
         #[arg(long)]
         read_data: bool,
         /// Have an agent restore it into its scratch directory, and remove it again. Files are read back and compared; on a PostgreSQL
-        /// backup, with its WAL, a server is started and looked through with pg_amcheck and queries.
+        /// backup, with its WAL, a server is started and looked through with pg_amcheck and queries. A Redis snapshot is loaded into
+        /// a temporary server.
         #[arg(long, requires = "source", conflicts_with = "read_data")]
         test_restore: bool,
         /// With --test-restore: by this agent [default: the source's].

@@ -35,7 +35,10 @@ pub struct SourceDocument {
     /// A PostgreSQL source's settings, instead of `files`; likewise.
     #[serde(skip_serializing_if = "Option::is_none")]
     postgres: Option<Postgres>,
-    /// What its jobs may take of their host; stands beside `files` or `postgres`.
+    /// A Redis source's settings; likewise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    redis: Option<holdfast_redis::Settings>,
+    /// Resource limits for its jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
     /// By which policy it is backed up, or `none`. Left out: a new source gets `standard`, another one keeps what it has.
@@ -57,6 +60,8 @@ struct Spec {
     files: Option<Files>,
     #[serde(skip_serializing_if = "Option::is_none")]
     postgres: Option<Postgres>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    redis: Option<holdfast_redis::Settings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
 }
@@ -81,12 +86,15 @@ pub enum SourceSpec {
     Files(FilesSpec),
     /// A PostgreSQL cluster.
     Postgres(PostgresSpec),
+    /// Any other kind.
+    Other(v1::SourceSpec),
 }
 
 /// The same as it is written.
 enum Protected<'d> {
     Files(&'d Files),
     Postgres(&'d Postgres),
+    Redis(&'d holdfast_redis::Settings),
 }
 
 impl SourceDocument {
@@ -99,17 +107,19 @@ impl SourceDocument {
             below
                 .and_then(|spec| spec.postgres.as_ref())
                 .map(Protected::Postgres),
+            self.redis.as_ref().map(Protected::Redis),
+            below.and_then(|spec| spec.redis.as_ref()).map(Protected::Redis),
         ];
         let mut found = all.into_iter().flatten();
         match (found.next(), found.next()) {
             (Some(protected), None) => Ok(protected),
             (None, _) => Err(
-                invalid(format!("source {}: neither `files` nor `postgres` is there", self.name)).with_hint(
-                    "say what to back up, for example: files: {roots: [/srv/uploads]}, or: postgres: {}",
+                invalid(format!("source {}: one of `files`, `postgres` and `redis` is required", self.name)).with_hint(
+                    "add, for example, `files: {roots: [/srv/uploads]}`, `postgres: {}` or `redis: {}`",
                 ),
             ),
             (Some(_), Some(_)) => Err(invalid(format!(
-                "source {}: only one of `files` and `postgres` may be there, and only once, alone or below `spec`",
+                "source {}: only one of `files`, `postgres` and `redis` may be set, and only once, alone or below `spec`",
                 self.name
             ))
             .with_hint("a host may have several sources: write a document for each")),
@@ -135,6 +145,11 @@ impl SourceDocument {
                 })
             }
             Protected::Postgres(postgres) => SourceSpec::Postgres(postgres.spec(&self.name)),
+            Protected::Redis(settings) => SourceSpec::Other(v1::SourceSpec {
+                kind: holdfast_redis::KIND.into(),
+                settings: serde_json::to_string(settings).map_err(lift_display)?,
+                members: Vec::new(),
+            }),
         })
     }
 
@@ -176,19 +191,22 @@ impl SourceDocument {
     /// # Errors
     /// As [`Self::spec`].
     pub(crate) fn normal(&self) -> Result<Self> {
-        let (files, postgres) = match self.protected()? {
-            Protected::Files(files) => (Some(files.clone()), None),
-            Protected::Postgres(postgres) => (None, Some(postgres.normal(&self.name))),
-        };
-        Ok(Self {
+        let mut normal = Self {
             kind: self.kind,
             name: self.name.clone(),
-            files,
-            postgres,
+            files: None,
+            postgres: None,
+            redis: None,
             limits: self.limits()?.cloned(),
             policy: self.policy.clone(),
             spec: None,
-        })
+        };
+        match self.protected()? {
+            Protected::Files(files) => normal.files = Some(files.clone()),
+            Protected::Postgres(postgres) => normal.postgres = Some(postgres.normal(&self.name)),
+            Protected::Redis(settings) => normal.redis = Some(settings.clone()),
+        }
+        Ok(normal)
     }
 
     /// The one JSON form that the catalog keeps, whichever way the document was written.

@@ -154,18 +154,34 @@ impl Control {
             files,
             limits,
             postgres,
+            spec,
             policy,
         } = request;
         let source = source_ref(r#ref.as_ref())?;
         let policy = policies::change_of(&policy)?;
-        let (files, postgres) = source_spec(files, postgres)?;
-        let command = Command::PutSource {
-            source: source.clone(),
-            document,
-            files,
-            postgres,
-            limits: source_limits(limits)?,
-            policy,
+        let limits = source_limits(limits)?;
+        let command = match spec {
+            Some(_) if files.is_some() || postgres.is_some() => {
+                return Err(crate::wire::invalid("a source has exactly one kind"));
+            }
+            Some(spec) => Command::PutSourceSpec {
+                source: source.clone(),
+                document,
+                spec: crate::wire::opaque_spec(spec)?,
+                limits,
+                policy,
+            },
+            None => {
+                let (files, postgres) = source_spec(files, postgres)?;
+                Command::PutSource {
+                    source: source.clone(),
+                    document,
+                    files,
+                    postgres,
+                    limits,
+                    policy,
+                }
+            }
         };
         match self
             .catalog

@@ -185,6 +185,22 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             let settings = sources::Settings {
                 files,
                 postgres,
+                spec: None,
+                limits,
+            };
+            sources::put(cx, source, document, settings, policy)
+        }
+        Command::PutSourceSpec {
+            source,
+            document,
+            spec,
+            limits,
+            policy,
+        } => {
+            let settings = sources::Settings {
+                files: &None,
+                postgres: &None,
+                spec: Some(spec),
                 limits,
             };
             sources::put(cx, source, document, settings, policy)

@@ -2,8 +2,8 @@
 
 use super::model::{
     Admin, AdminKey, Agent, FilesSpec, Job, JobOutcome, JobWork, JournalOutcome, Meta, PolicyChange,
-    PostgresSpec, Problem, RecoverySpec, ReplicaChange, RunStats, Scrub, Session, Snapshot, Source, Token,
-    TokenRole, Told, WalRange, is_zero,
+    PostgresSpec, Problem, RecoverySpec, ReplicaChange, RunStats, Scrub, Session, Snapshot, Source,
+    SourceSpec, Token, TokenRole, Told, WalRange, is_zero,
 };
 use holdfast_core::{
     ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
@@ -208,6 +208,14 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "HostLimits::is_none")]
         limits: HostLimits,
         #[serde(default, skip_serializing_if = "PolicyChange::is_keep")]
+        policy: PolicyChange,
+    },
+    /// Creates or changes a source of another kind. Older versions would ignore a new field of `PutSource`.
+    PutSourceSpec {
+        source: SourceRef,
+        document: String,
+        spec: SourceSpec,
+        limits: HostLimits,
         policy: PolicyChange,
     },
     /// Makes or changes a policy.

@@ -9,6 +9,7 @@ mod plans;
 mod replica;
 mod restore;
 mod snapshot;
+mod source_spec;
 mod test_restore;
 
 pub use cluster_restore::{
@@ -23,6 +24,7 @@ pub use plans::{PolicyChange, PolicyRecord, Retirement, Room, Scrub, SourcePlan,
 pub use replica::{Degraded, ReplicaChange, ReplicaRecord, Watermark};
 pub use restore::{RestoreOptions, RestoreSpec};
 pub use snapshot::{Now, Snapshot, SnapshotState, WalRange};
+pub use source_spec::{SourceRestoreSpec, SourceSpec};
 pub use test_restore::{
     Recovered, RecoverySpec, TableRows, TestCheck, TestReport, TestRestoreSpec, TestSummary, Verdict,
 };
@@ -209,9 +211,12 @@ pub struct Source {
     /// Settings taken from the document: of a files source …
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<FilesSpec>,
-    /// … or of a PostgreSQL source; one of the two is there.
+    /// … or of a PostgreSQL source …
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub postgres: Option<PostgresSpec>,
+    /// … or of another kind. Exactly one of the three is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spec: Option<SourceSpec>,
     /// What its jobs may take of their host.
     #[serde(default, skip_serializing_if = "HostLimits::is_none")]
     pub limits: HostLimits,
@@ -254,6 +259,7 @@ impl Source {
             document: String::new(),
             files: None,
             postgres: None,
+            spec: None,
             limits: HostLimits::default(),
             created_at: now,
             changed_at: now,
@@ -273,7 +279,14 @@ impl Source {
     /// The agents that may write to it: its own, then its members.
     pub fn agents(&self) -> impl Iterator<Item = &Name> {
         let members = self.postgres.iter().flat_map(|spec| &spec.members);
+        let members = members.chain(self.spec.iter().flat_map(|spec| &spec.members));
         std::iter::once(&self.source.agent).chain(members)
+    }
+
+    /// Whether its kind archives changes between snapshots.
+    #[must_use]
+    pub fn has_journal(&self) -> bool {
+        self.postgres.is_some()
     }
 
     /// The generation of its journal, and of the snapshots that are taken now.
@@ -337,6 +350,8 @@ pub enum JobWork {
     /// Restores a whole PostgreSQL backup onto its agent's host. Another work than `Restore`, so that no earlier version takes it
     /// for one of files.
     RestoreCluster(ClusterRestoreSpec),
+    /// Restores a snapshot as its source kind defines.
+    RestoreSource(SourceRestoreSpec),
 }
 
 /// Where a job stands.

@@ -8,7 +8,7 @@ use super::{Gc, take_back::Found, unknown::has_record};
 use crate::{
     catalog::{
         Actor, Command, NewFile, NewPage, Queries as _, Reply,
-        model::{Agent, FilesSpec, PostgresSpec, Snapshot, SnapshotState, Source},
+        model::{Agent, FilesSpec, PostgresSpec, Snapshot, SnapshotState, Source, SourceSpec},
     },
     copies::{CatalogCopy, repair_keys},
     error::{Error, Result},
@@ -56,6 +56,8 @@ pub struct GenuineRoot {
     pub hash: [u8; 32],
     /// Whether its source is a PostgreSQL cluster.
     pub is_postgres: bool,
+    /// The recorded source kind; `None` for files and PostgreSQL.
+    pub kind: Option<Name>,
     /// Of a snapshot's trees.
     pub paths: Vec<String>,
     /// Of a page.
@@ -381,6 +383,13 @@ impl<'t> Run<'t> {
 fn bare_source(name: &SourceRef, history: &History<'_>, now: u64) -> Source {
     let mut source = Source::new(name.clone(), now);
     match history.last() {
+        Some((_, GenuineRoot { kind: Some(kind), .. })) => {
+            source.spec = Some(SourceSpec {
+                kind: kind.clone(),
+                settings: "{}".into(),
+                members: Vec::new(),
+            })
+        }
         Some((_, newest)) if !newest.is_postgres => {
             source.files = Some(FilesSpec {
                 roots: newest.paths.clone(),

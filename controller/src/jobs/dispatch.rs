@@ -9,7 +9,10 @@ use crate::{
     error::Result,
     fleet::Fleet as _,
     raft::Catalog,
-    wire::{wire_cluster_restore, wire_files, wire_postgres, wire_ref, wire_restore, wire_test_restore},
+    wire::{
+        wire_cluster_restore, wire_files, wire_opaque_spec, wire_postgres, wire_ref, wire_restore,
+        wire_source_restore, wire_test_restore,
+    },
 };
 use holdfast_core::limits;
 use holdfast_net::host_limits;
@@ -90,6 +93,7 @@ fn offer_of(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
             Some(source) => job_offer::Work::Backup(BackupWork {
                 files: source.files.as_ref().map(wire_files),
                 postgres: source.postgres.as_ref().map(wire_postgres),
+                spec: source.spec.as_ref().map(wire_opaque_spec),
             }),
             None => return Ok(None),
         },
@@ -98,10 +102,19 @@ fn offer_of(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
         }
         JobWork::Restore(spec) => job_offer::Work::Restore(wire_restore(spec)),
         JobWork::RestoreCluster(spec) => job_offer::Work::ClusterRestore(wire_cluster_restore(spec)),
+        JobWork::RestoreSource(spec) => job_offer::Work::SourceRestore(wire_source_restore(spec)),
+        JobWork::TestRestore(spec)
+            if view
+                .source(&job.source)?
+                .is_some_and(|source| source.spec.is_some()) =>
+        {
+            job_offer::Work::SourceTestRestore(wire_test_restore(spec))
+        }
         JobWork::TestRestore(spec) => job_offer::Work::TestRestore(wire_test_restore(spec)),
         JobWork::Check => match view.source(&job.source)? {
             Some(source) => job_offer::Work::Check(CheckWork {
                 postgres: source.postgres.as_ref().map(wire_postgres),
+                spec: source.spec.as_ref().map(wire_opaque_spec),
             }),
             None => return Ok(None),
         },

@@ -62,6 +62,10 @@ fn sound(document: &SourceDocument) {
     assert_eq!(limits, (!taken.is_none()).then(|| host_limits::to_wire(&taken)));
     let files = match spec {
         SourceSpec::Files(files) => files,
+        SourceSpec::Other(spec) => {
+            assert!(serde_json::from_str::<serde_json::Value>(&spec.settings).is_ok());
+            return;
+        }
         SourceSpec::Postgres(postgres) => {
             assert!(postgres.cluster.parse::<holdfast_core::Name>().is_ok());
             return;

@@ -120,7 +120,7 @@ pub(super) fn survey(
 }
 
 /// The room of a directory's file system, with nothing written yet.
-pub(super) fn room_of(dir: BorrowedFd<'_>, at: &[u8]) -> Room {
+pub(crate) fn room_of(dir: BorrowedFd<'_>, at: &[u8]) -> Room {
     // Some have no size, or do not tell it.
     let free = fs::fstatvfs(dir)
         .ok()

@@ -67,7 +67,7 @@ impl RunAs {
     }
 
     /// The user's group in `/etc/passwd`.
-    pub(super) fn login_group(self) -> Option<u32> {
+    pub(crate) fn login_group(self) -> Option<u32> {
         let users = std::fs::read(Accounts::USERS).ok()?;
         String::from_utf8_lossy(&users).lines().find_map(|line| {
             let mut numbers = line.split(':').skip(2).map(|field| field.parse().ok());

@@ -41,6 +41,7 @@ impl Recovery {
                     .map(|hash| hash.to_vec().into())
                     .unwrap_or_default(),
                 is_postgres: clear.is_journal || trees.iter().any(|tree| tree.path == DATA.as_bytes()),
+                kind: root.sealed.source_kind().map(Name::to_string).unwrap_or_default(),
                 ..v1::FoundRoot::default()
             };
             for tree in trees {
@@ -59,6 +60,8 @@ impl Recovery {
                             content: journal_content(keys, *size, &ids).to_vec().into(),
                         });
                     }
+                    // An older controller would back these paths up as files of the host.
+                    _ if !found.kind.is_empty() => {}
                     _ => found.paths.push(path.into_owned()),
                 }
             }

@@ -4,19 +4,24 @@ use super::OutputArgs;
 use clap::{Args, ValueEnum};
 use holdfast_core::Name;
 use holdfast_restore::postgres::TimelineId;
-use std::{ffi::OsString, path::PathBuf};
+use std::{
+    ffi::OsString,
+    path::{Path, PathBuf},
+};
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
     /// SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME (with a time zone).
     pub(crate) source: String,
     /// Directory to restore to.
-    #[arg(long)]
-    pub(crate) to: PathBuf,
+    #[arg(long, required_unless_present = "into")]
+    pub(crate) to: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) files: FilesArgs,
     #[command(flatten)]
     pub(crate) target: TargetArgs,
+    #[command(flatten)]
+    pub(crate) redis: RedisArgs,
     /// On this agent's host instead of this machine, by the agent, where its agent.toml allows it (`restore_targets`).
     #[arg(long)]
     pub(crate) agent: Option<Name>,
@@ -26,6 +31,40 @@ pub(crate) struct RestoreArgs {
     pub(crate) delete: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
+}
+
+impl RestoreArgs {
+    /// The directory of `--to`, which is absent only with `--into`.
+    pub(crate) fn dir(&self) -> &Path {
+        self.to.as_deref().unwrap_or(Path::new(""))
+    }
+}
+
+/// Options for Redis and Valkey snapshots.
+#[derive(Debug, Args)]
+pub(crate) struct RedisArgs {
+    /// Restore keys into a running server instead of a directory. Takes a URL such as redis://HOST:PORT, or with --agent the
+    /// name of a Redis section in agent.toml.
+    #[arg(long, value_name = "SERVER", requires = "keys", conflicts_with_all = ["to", "start", "in_place"], help_heading = "Redis")]
+    pub(crate) into: Option<String>,
+    /// With --into: the keys to restore, as a SCAN pattern such as 'user:*'.
+    #[arg(long, value_name = "PATTERN", conflicts_with = "to", help_heading = "Redis")]
+    pub(crate) keys: Option<String>,
+    /// With --into: restore only this database.
+    #[arg(long, value_name = "NUMBER", conflicts_with = "to", help_heading = "Redis")]
+    pub(crate) database: Option<u32>,
+    /// With --into: overwrite keys that already exist.
+    #[arg(long, conflicts_with = "to", help_heading = "Redis")]
+    pub(crate) replace: bool,
+    /// With --into: a file that contains the server's password.
+    #[arg(long, value_name = "FILE", conflicts_with = "to", help_heading = "Redis")]
+    pub(crate) password_file: Option<PathBuf>,
+    /// With --into: the CA certificates for a rediss:// URL [default: the system's].
+    #[arg(long, value_name = "FILE", conflicts_with = "to", help_heading = "Redis")]
+    pub(crate) tls_ca_file: Option<PathBuf>,
+    /// The redis-server or valkey-server executable that loads the snapshot [default: found in PATH].
+    #[arg(long, value_name = "FILE", help_heading = "Redis")]
+    pub(crate) server_program: Option<PathBuf>,
 }
 
 /// Which files are restored, where they go, and what becomes of those that are there.
@@ -39,7 +78,7 @@ pub(crate) struct FilesArgs {
     /// times. Others go to their own place, which must be empty.
     #[arg(long = "tablespace", value_name = "TABLESPACE=DIR", conflicts_with = "paths")]
     pub(crate) tablespaces: Vec<OsString>,
-    /// How it is laid out: a PostgreSQL backup becomes a data directory that a server starts from, unless its files
+    /// How it is laid out: a PostgreSQL or Redis backup becomes a data directory that a server starts from, unless its files
     /// are asked for.
     #[arg(long, default_value = "auto")]
     pub(crate) layout: RestoreLayout,
@@ -86,7 +125,7 @@ pub(crate) struct FindArgs {
 /// WAL; of SOURCE@SNAPSHOT the end of that backup.
 #[derive(Debug, Default, Args)]
 pub(crate) struct TargetArgs {
-    /// To a time, with its zone: of files the newest snapshot by then, of PostgreSQL everything that was committed by then.
+    /// To a time, with its zone: of files and Redis the newest snapshot by then, of PostgreSQL everything that was committed by then.
     #[arg(long, value_name = "TIME", group = "target")]
     pub(crate) at: Option<String>,
     /// To the end of that transaction.
@@ -140,17 +179,11 @@ pub(crate) struct TargetArgs {
         help_heading = "PostgreSQL"
     )]
     pub(crate) restore_command: Option<String>,
-    /// Start the server when all is in place, and follow it until it has recovered.
-    #[arg(long, help_heading = "PostgreSQL")]
+    /// Start a PostgreSQL or Redis server on the restored directory and wait until it is ready.
+    #[arg(long)]
     pub(crate) start: bool,
-    /// With --start: options for the server, as in "-c port=5433".
-    #[arg(
-        long,
-        value_name = "OPTIONS",
-        requires = "start",
-        allow_hyphen_values = true,
-        help_heading = "PostgreSQL"
-    )]
+    /// With --start: options for the server, such as "-c port=5433" (PostgreSQL) or "--port 6380" (Redis).
+    #[arg(long, value_name = "OPTIONS", requires = "start", allow_hyphen_values = true)]
     pub(crate) server_options: Option<String>,
 }
 
@@ -188,6 +221,7 @@ fn timeline(text: &str) -> Result<Timeline, String> {
 }
 
 #[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("destination").args(["to", "into"]))]
 pub(crate) struct RecoverArgs {
     /// Store: a directory, file:// URL, s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX.
     #[arg(long)]
@@ -202,12 +236,12 @@ pub(crate) struct RecoverArgs {
     #[arg(long)]
     pub(crate) kit: PathBuf,
     /// List the snapshots that the store holds.
-    #[arg(long, conflicts_with_all = ["snapshot", "to"])]
+    #[arg(long, conflicts_with_all = ["snapshot", "to", "into"])]
     pub(crate) list: bool,
     #[command(flatten)]
     pub(crate) rebuild: super::disaster::RebuildArgs,
     /// Snapshot to restore.
-    #[arg(required_unless_present_any = ["list", "rebuild"], requires = "to")]
+    #[arg(required_unless_present_any = ["list", "rebuild"], requires = "destination")]
     pub(crate) snapshot: Option<String>,
     /// Directory to restore to.
     #[arg(long)]
@@ -216,6 +250,8 @@ pub(crate) struct RecoverArgs {
     pub(crate) files: FilesArgs,
     #[command(flatten)]
     pub(crate) target: TargetArgs,
+    #[command(flatten)]
+    pub(crate) redis: RedisArgs,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }

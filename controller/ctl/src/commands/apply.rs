@@ -112,9 +112,10 @@ async fn put(cluster: &Cluster, document: &Document) -> Result<&'static str> {
 }
 
 async fn put_source(cluster: &Cluster, document: &SourceDocument) -> Result<(bool, bool)> {
-    let (files, postgres) = match document.spec()? {
-        SourceSpec::Files(files) => (Some(files), None),
-        SourceSpec::Postgres(postgres) => (None, Some(postgres)),
+    let (files, postgres, spec) = match document.spec()? {
+        SourceSpec::Files(files) => (Some(files), None, None),
+        SourceSpec::Postgres(postgres) => (None, Some(postgres), None),
+        SourceSpec::Other(spec) => (None, None, Some(spec)),
     };
     let request = v1::PutSourceRequest {
         request_id: request_id(),
@@ -122,6 +123,7 @@ async fn put_source(cluster: &Cluster, document: &SourceDocument) -> Result<(boo
         document: document.to_json()?,
         files,
         postgres,
+        spec,
         limits: document.wire_limits()?,
         policy: document.wire_policy(),
     };

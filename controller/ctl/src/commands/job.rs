@@ -196,7 +196,17 @@ pub(super) fn show(job: &JobRow, format: Format) -> Result<()> {
                     bytes(job.stats.bytes)
                 ));
             }
+            for result in job.findings.iter().filter(|finding| finding.what == "result") {
+                output::report(&format!("{}\n", holdfast_restore::shown(result.why.as_bytes())));
+            }
         }
+    }
+    for note in job
+        .findings
+        .iter()
+        .filter(|finding| finding.what == "note" && finding.fix.is_empty())
+    {
+        message!("note: {}", holdfast_restore::shown(note.why.as_bytes()));
     }
     Ok(())
 }

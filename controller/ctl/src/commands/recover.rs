@@ -112,8 +112,8 @@ impl Row for RecoveredRow {
 pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
     let recovery = read(open_store(args, &kit).await?, &kit).await?;
-    match (&args.snapshot, &args.to) {
-        (Some(snapshot), Some(to)) => {
+    match &args.snapshot {
+        Some(snapshot) => {
             let wanted = snapshot.parse().map_err(|e| {
                 invalid(format!("{snapshot:?} is not a snapshot id ({e})"))
                     .with_hint("holdfastctl recover --from STORE --kit FILE --list")
@@ -123,6 +123,10 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
                 .await
                 .map_err(|error| findings::explain(&recovery, wanted, lift(error)))?;
             findings::warn_gaps(&recovery.missing_roots(), Some(&found.root().clear.source));
+            if let Some(restore) = restore::by_kind::Request::from(args).prepare(&found)? {
+                return restore.run_locally().await;
+            }
+            let to = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
             let asked = restore::recovery::asked(&args.target)?;
             let recover_to = match asked.or_else(|| restore::recovery::implied(&args.target)) {
                 Some(target) => Some(RecoverTo {
@@ -172,7 +176,7 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
             };
             restore::here(&found, &plan, args.output.output).await
         }
-        _ => list(&recovery, args.output.output).await,
+        None => list(&recovery, args.output.output).await,
     }
 }
 

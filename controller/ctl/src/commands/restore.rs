@@ -1,11 +1,13 @@
 //! `restore`: to this machine with the admin's keys, or on an agent's host by its agent.
 
 mod archive;
+pub(super) mod by_kind;
 mod confirm;
 pub(super) mod on_agent;
 mod owners;
 mod postgres;
 pub(super) mod recovery;
+mod redis;
 mod report;
 mod told;
 
@@ -75,8 +77,12 @@ pub(super) async fn run(cluster: &Cluster, mut address: Address, mut args: Resto
         recover_to,
         open_tail,
     } = recovery::choose(cluster, address, is_whole(args), args.delete, &args.target).await?;
+    let request = by_kind::Request::from(args);
+    if let Some(restore) = request.prepare(&snapshot)? {
+        return restore.run_locally().await;
+    }
     let plan = Plan {
-        to: &args.to,
+        to: args.dir(),
         delete: args.delete,
         excludes: if args.delete {
             cluster.excludes(&address.source).await?.unwrap_or_default()
@@ -147,7 +153,9 @@ pub(super) async fn here(snapshot: &Snapshot, plan: &Plan<'_>, format: Format) -
     let target = std::path::absolute(plan.to).map_err(io(format!("find {}", plan.to.display())))?;
     let backup = postgres::backup_in(snapshot, &plan.files.paths, plan.files.layout).await?;
     if backup.is_none() && plan.start.is_some() {
-        return Err(invalid("--start is for whole PostgreSQL backups"));
+        return Err(invalid(
+            "--start is for whole PostgreSQL backups and Redis snapshots",
+        ));
     }
     if backup.is_none() && !plan.files.tablespaces.is_empty() {
         return Err(invalid("--tablespace is for whole PostgreSQL backups")

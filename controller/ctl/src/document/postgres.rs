@@ -53,7 +53,7 @@ mod tests {
     fn spec(text: &str) -> (String, bool) {
         match parse(text).unwrap()[0].spec().unwrap() {
             SourceSpec::Postgres(spec) => (spec.cluster, spec.fast_checkpoint),
-            SourceSpec::Files(_) => panic!("a PostgreSQL source was written"),
+            _ => panic!("a PostgreSQL source was written"),
         }
     }
 
@@ -88,7 +88,7 @@ mod tests {
             let document = parse(&text).unwrap().remove(0);
             match document.spec().unwrap() {
                 SourceSpec::Postgres(spec) => (spec.members, document.to_json().unwrap()),
-                SourceSpec::Files(_) => panic!("a PostgreSQL source was written"),
+                _ => panic!("a PostgreSQL source was written"),
             }
         };
         assert_eq!(members("[db1, db2]"), members("[db2]"));

@@ -14,8 +14,8 @@ use serde::Serialize;
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct SourceRow {
     pub(crate) name: SourceRef,
-    /// `files` or `postgres`.
-    kind: &'static str,
+    /// For example `files`, `postgres` or `redis`.
+    kind: String,
     /// Agents that back it up and archive for it beside its own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     members: Vec<String>,
@@ -102,6 +102,7 @@ impl TryFrom<v1::Source> for SourceRow {
             document,
             files: _,
             postgres,
+            spec,
             created_at,
             changed_at,
             latest_snapshot,
@@ -115,10 +116,15 @@ impl TryFrom<v1::Source> for SourceRow {
             policy,
             kept_until,
         } = wire;
+        let (kind, members) = match (spec, postgres) {
+            (Some(spec), _) => (spec.kind, spec.members),
+            (None, Some(postgres)) => ("postgres".into(), postgres.members),
+            (None, None) => ("files".into(), Vec::new()),
+        };
         Ok(Self {
             name: source(r#ref)?,
-            kind: if postgres.is_some() { "postgres" } else { "files" },
-            members: postgres.map(|spec| spec.members).unwrap_or_default(),
+            kind,
+            members,
             policy: text(policy),
             kept_until: time(kept_until),
             snapshots,
@@ -158,7 +164,7 @@ impl Row for SourceRow {
     fn cells(&self) -> Vec<String> {
         vec![
             self.name.to_string(),
-            self.kind.into(),
+            self.kind.clone(),
             self.snapshots.to_string(),
             short_time(self.latest_millis),
             or_dash(&self.running_job),

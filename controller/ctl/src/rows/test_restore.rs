@@ -214,7 +214,14 @@ impl TestReportRow {
     pub(crate) fn text(&self) -> String {
         let mut text = String::new();
         let seconds = |millis: u64| format!("{}.{} s", millis / 1000, millis % 1000 / 100);
-        if self.server_version.is_empty() {
+        if self.checks.iter().any(|check| check.name == "load") {
+            let _ = writeln!(
+                text,
+                "restored and loaded {} in {}",
+                bytes(self.bytes),
+                seconds(self.restore_ms)
+            );
+        } else if self.server_version.is_empty() {
             let _ = writeln!(
                 text,
                 "restored {} in {}, compared in {}",

@@ -9,7 +9,9 @@ use crate::{
     error::{Error, Result},
     fleet::DOUBLE_HINT,
     plans::serving_agent,
-    wire::{cluster_restore_spec, id, restore_spec, source_ref, test_restore_spec, wire_job},
+    wire::{
+        cluster_restore_spec, id, restore_spec, source_ref, source_restore_spec, test_restore_spec, wire_job,
+    },
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
@@ -87,13 +89,19 @@ impl Control {
             agent,
             restore,
             restore_with_options,
+            source_restore,
         } = request;
-        let spec = restore_spec(restore_with_options.or(restore))?;
+        let (snapshot, work) = match source_restore {
+            Some(spec) => {
+                source_restore_spec(spec).map(|spec| (spec.snapshot, JobWork::RestoreSource(spec)))?
+            }
+            None => restore_spec(restore_with_options.or(restore))
+                .map(|spec| (spec.snapshot, JobWork::Restore(spec)))?,
+        };
         let agent = name_of(&agent)?;
-        let snapshot = self.visible_snapshot(spec.snapshot).await?;
+        let snapshot = self.visible_snapshot(snapshot).await?;
         self.require_keys(&agent, &snapshot, "restore to this machine instead")
             .await?;
-        let work = JobWork::Restore(spec);
         let command = Command::CreateJob {
             job: JobId::generate(),
             work,

@@ -85,6 +85,10 @@ fn genuine_root(root: v1::FoundRoot) -> Result<GenuineRoot> {
         id: id(&root.id)?,
         hash: hash(&root.hash)?,
         is_postgres: root.is_postgres,
+        kind: (!root.kind.is_empty())
+            .then(|| root.kind.parse())
+            .transpose()
+            .map_err(invalid)?,
         paths: root.paths,
         files: files.collect::<Result<_>>()?,
     })

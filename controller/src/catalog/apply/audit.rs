@@ -100,7 +100,9 @@ fn describe(command: &Command) -> (&'static str, String) {
             address.clone(),
         ),
         Command::DeleteAgent { agent, .. } => ("agent.delete", agent.to_string()),
-        Command::PutSource { source, .. } => ("source.put", source.to_string()),
+        Command::PutSource { source, .. } | Command::PutSourceSpec { source, .. } => {
+            ("source.put", source.to_string())
+        }
         Command::PutPolicy { name, .. } => ("policy.put", name.to_string()),
         Command::DeletePolicy { name } => ("policy.delete", name.to_string()),
         Command::RunPlanned { source, job, .. } => ("backup.run", format!("{source} ({job})")),
@@ -151,6 +153,14 @@ fn describe(command: &Command) -> (&'static str, String) {
             ),
             crate::catalog::model::JobWork::Restore(spec) => (
                 if spec.options.as_ref().is_some_and(|asked| asked.dry_run) {
+                    "restore.plan"
+                } else {
+                    "restore.run"
+                },
+                format!("{source}@{} to {agent}:{} ({job})", spec.snapshot, spec.target),
+            ),
+            crate::catalog::model::JobWork::RestoreSource(spec) => (
+                if spec.dry_run {
                     "restore.plan"
                 } else {
                     "restore.run"

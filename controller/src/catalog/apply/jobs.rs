@@ -69,7 +69,7 @@ pub(super) fn create<R: Read>(
             let Some(source) = cx.txn.source(source_name)? else {
                 return refuse(ErrorKind::NotFound, format!("there is no source {source_name}"));
             };
-            if source.postgres.is_none() {
+            if source.files.is_some() {
                 return refuse(
                     ErrorKind::Invalid,
                     format!("source {source_name} is of files; only PostgreSQL sources are checked"),
@@ -84,6 +84,9 @@ pub(super) fn create<R: Read>(
             cluster_restores::check_backup(cx, source_name, spec.snapshot, spec.recovery.as_ref())?;
         }
         JobWork::RestoreCluster(spec) => cluster_restores::check(cx, source_name, spec)?,
+        JobWork::RestoreSource(spec) => {
+            cluster_restores::check_visible(cx, source_name, spec.snapshot)?;
+        }
         JobWork::Restore(spec) => {
             let is_visible = cx
                 .txn
@@ -208,6 +211,7 @@ pub(super) fn finish<R: Read>(
                 }
                 outcome = JobOutcome {
                     limits: outcome.limits,
+                    findings: outcome.findings,
                     ..committed
                 }
             }
@@ -250,7 +254,7 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
     let reason: String = reason.chars().take(ERROR_MAX).collect();
     match job.work {
         JobWork::Backup => try_again(cx, job, &reason),
-        JobWork::Check | JobWork::TestRestore(_) => {
+        JobWork::Check | JobWork::TestRestore(_) | JobWork::RestoreSource(_) => {
             let outcome = over(JobState::Interrupted, ErrorKind::Interrupted, reason.clone());
             end(cx, job, outcome, &reason)
         }

@@ -33,7 +33,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
         );
     };
     sessions::check_serves(&source, new.agent)?;
-    if source.postgres.is_none() {
+    if !source.has_journal() {
         return refuse(
             ErrorKind::Invalid,
             format!(

@@ -15,7 +15,7 @@ pub(super) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> O
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
-    if source.postgres.is_none() {
+    if !source.has_journal() {
         return refuse(
             ErrorKind::Invalid,
             format!("source {name} is of files; only PostgreSQL sources have a journal"),

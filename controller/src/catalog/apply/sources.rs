@@ -5,7 +5,7 @@ use crate::catalog::{
     command::Reply,
     keys,
     kv::Read,
-    model::{FilesSpec, Journal, PolicyChange, PostgresSpec, SessionState, Source},
+    model::{FilesSpec, Journal, PolicyChange, PostgresSpec, SessionState, Source, SourceSpec},
     query::Queries,
 };
 use holdfast_core::{ErrorKind, HostLimits, Name, SessionId, SourceRef, VaultId, limits};
@@ -18,6 +18,7 @@ const DOCUMENT_MAX: usize = 64 * 1024;
 pub(super) struct Settings<'c> {
     pub(super) files: &'c Option<FilesSpec>,
     pub(super) postgres: &'c Option<PostgresSpec>,
+    pub(super) spec: Option<&'c SourceSpec>,
     pub(super) limits: &'c HostLimits,
 }
 
@@ -31,6 +32,7 @@ pub(super) fn put<R: Read>(
     let Settings {
         files,
         postgres,
+        spec,
         limits,
     } = settings;
     if document.len() > DOCUMENT_MAX {
@@ -42,6 +44,7 @@ pub(super) fn put<R: Read>(
     let why = match (files, postgres) {
         (Some(files), None) if files.roots.is_empty() => Some("names no path; give at least one"),
         (Some(_), None) | (None, Some(_)) => None,
+        (None, None) if spec.is_some() => None,
         (None, None) => Some("says nothing to back up; give files or postgres"),
         (Some(_), Some(_)) => Some("is of files and of PostgreSQL; make two sources of it"),
     };
@@ -64,18 +67,30 @@ pub(super) fn put<R: Read>(
     if let Some(spec) = postgres {
         check_members(cx, name, vault, &spec.members)?;
     }
+    if let Some(spec) = spec {
+        check_members(cx, name, vault, &spec.members)?;
+    }
     let before = cx.txn.source(name)?;
     let created = before.is_none();
     let mut source = before.unwrap_or_else(|| Source::new(name.clone(), cx.now));
+    // Otherwise the journal would be neither monitored nor pruned, and restores would try to replay it.
+    if spec.is_some() && source.journal.is_some() {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("source {name} has archived WAL, so its kind cannot change; use another name"),
+        );
+    }
     let changed = created
         || source.document != document
         || source.files != *files
         || source.postgres != *postgres
+        || source.spec.as_ref() != spec
         || source.limits != *limits;
     if changed {
         document.clone_into(&mut source.document);
         source.files.clone_from(files);
         source.postgres.clone_from(postgres);
+        source.spec = spec.cloned();
         source.limits = *limits;
         source.changed_at = cx.now;
         cx.txn.put(keys::source(name), &source)?;

@@ -38,7 +38,7 @@ pub(super) fn open<R: Read>(
         );
     };
     sessions::check_serves(&source, mark.agent)?;
-    if source.postgres.is_none() {
+    if !source.has_journal() {
         return refuse(
             ErrorKind::Invalid,
             format!("source {name} is of files; only PostgreSQL sources have a journal"),

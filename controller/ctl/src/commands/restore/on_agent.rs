@@ -1,6 +1,8 @@
 //! `restore --agent`: onto an agent's host, by its agent. No key leaves this machine.
 
-use super::{beside_tail, check_files_args, confirm::Origin, is_whole, owners, postgres, recovery, told};
+use super::{
+    beside_tail, by_kind, check_files_args, confirm::Origin, is_whole, owners, postgres, recovery, told,
+};
 use crate::{
     address::Address,
     cli::{Action, RestoreArgs},
@@ -24,6 +26,9 @@ pub(super) async fn run(
     refuse_local(args)?;
     if is_whole(args) {
         let chosen = recovery::choose(cluster, address, true, false, &args.target).await?;
+        if let Some(restore) = by_kind::Request::from(args).prepare(&chosen.snapshot)? {
+            return restore.run_on_agent(cluster, agent).await;
+        }
         if let Some(backup) =
             postgres::backup_in(&chosen.snapshot, &args.files.paths, args.files.layout).await?
         {
@@ -42,6 +47,7 @@ pub(super) async fn run(
             return done.map_err(|fault| beside_tail(fault, chosen.open_tail));
         }
     }
+    super::redis::reject_options(&args.redis)?;
     files(cluster, address, args, agent).await
 }
 
@@ -67,10 +73,10 @@ fn refuse_local(args: &RestoreArgs) -> Result<()> {
             "the server starts with the settings that were backed up; for others leave --start out, and start it on that host",
         );
     }
-    if !args.to.is_absolute() {
+    if args.to.as_ref().is_some_and(|to| !to.is_absolute()) {
         return Err(invalid(format!(
             "{} is not absolute: an agent has no current directory",
-            args.to.display()
+            args.dir().display()
         )));
     }
     Ok(())
@@ -94,7 +100,7 @@ fn cluster_spec(args: &RestoreArgs, chosen: &recovery::Chosen) -> Result<v1::Clu
     let recover_to = chosen.recover_to.as_ref();
     Ok(v1::ClusterRestoreSpec {
         snapshot: bytes_of(snapshot.as_bytes()),
-        target: text(args.to.as_os_str())?,
+        target: text(args.dir().as_os_str())?,
         in_place: args.files.in_place,
         tablespaces: args
             .files
@@ -208,7 +214,7 @@ async fn files(cluster: &Cluster, address: &Address, args: &RestoreArgs, agent: 
     let has_options = options != v1::RestoreOptions::default();
     let spec = v1::RestoreSpec {
         snapshot: bytes_of(row.id.as_bytes()),
-        target: text(args.to.as_os_str())?,
+        target: text(args.dir().as_os_str())?,
         paths: args
             .files
             .paths
@@ -224,6 +230,7 @@ async fn files(cluster: &Cluster, address: &Address, args: &RestoreArgs, agent: 
         agent: agent.to_string(),
         restore: (!has_options).then(|| spec.clone()),
         restore_with_options: has_options.then_some(spec),
+        source_restore: None,
     };
     let answer = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
@@ -251,7 +258,7 @@ async fn files(cluster: &Cluster, address: &Address, args: &RestoreArgs, agent: 
             },
             row.source,
             row.id,
-            args.to.display()
+            args.dir().display()
         );
     }
     Ok(())

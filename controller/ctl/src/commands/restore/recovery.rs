@@ -80,7 +80,7 @@ pub(in super::super) async fn choose(
             format!("no WAL of {} is archived, so nothing after a backup can be recovered", address.source),
         )
         .with_hint(format!(
-            "leave the target out to restore the end of a backup; to archive WAL, set archive_command on the server: \
+            "leave the target out to restore the end of a backup; if this is a PostgreSQL source, set archive_command to: \
              holdfast-agent wal push --source {} %p",
             address.source.source
         )));

@@ -1,7 +1,7 @@
 //! Sources of PostgreSQL beside those of files.
 
 use super::*;
-use crate::catalog::model::{PostgresSpec, Source};
+use crate::catalog::model::{PostgresSpec, Source, SourceSpec};
 use serde::Serialize;
 
 fn files() -> FilesSpec {
@@ -108,4 +108,25 @@ fn sources_of_an_earlier_version_are_of_files() {
     assert_eq!(crate::catalog::kv::decode::<Source>(&bytes).unwrap(), now);
     // And files sources are written as before, so that equal entries go on making equal catalogs.
     assert_eq!(crate::catalog::kv::encode(&now).unwrap(), bytes);
+}
+
+#[test]
+fn an_unknown_kind_is_stored_and_its_members_are_checked() {
+    let spec = |members| SourceSpec {
+        kind: name("future"),
+        settings: "{}".into(),
+        members,
+    };
+    let put_spec = |members| Command::PutSourceSpec {
+        source: source(),
+        document: "{}".into(),
+        spec: spec(members),
+        limits: HostLimits::default(),
+        policy: crate::catalog::model::PolicyChange::Keep,
+    };
+    let mut world = World::new();
+    assert_eq!(world.ok(put_spec(Vec::new())), changed(true));
+    assert_eq!(world.ok(put_spec(Vec::new())), changed(false));
+    world.refused(ErrorKind::NotFound, put_spec(vec![name("stranger")]));
+    assert_eq!(world.ok(put(Some(files()), None)), changed(true));
 }

@@ -62,7 +62,7 @@ fn look(dir: &Path, room: &mut usize) -> Option<DirAbove> {
 
 /// Notes the names of all owners that this host's accounts name: of what is in the trees, of the trees themselves, and of the
 /// directories above them.
-pub(super) fn name_owners(sealed: &mut RootSealed, uids: &BTreeSet<u32>, gids: &BTreeSet<u32>) {
+pub(crate) fn name_owners(sealed: &mut RootSealed, uids: &BTreeSet<u32>, gids: &BTreeSet<u32>) {
     let (mut uids, mut gids) = (uids.clone(), gids.clone());
     for tree in &sealed.trees {
         uids.insert(tree.entry.uid);

@@ -1,0 +1,81 @@
+//! The restore job for source kinds that have their own restorer.
+
+use crate::{
+    error::{AgentError, Result},
+    jobs::{JobContext, Phase},
+    restore_job, sources,
+    test_restore::{Scratch, blocking},
+};
+use holdfast_core::{SnapshotId, SourceRef};
+use holdfast_proto::v1::{JobResult, RunStats, SourceRestoreSpec};
+use holdfast_restore::{Progress, RestoreOptions, restorer};
+use std::{path::PathBuf, sync::Arc};
+
+/// Restores to a directory in `restore_targets`, or through `scratch` into a configured server.
+pub(crate) async fn run(
+    context: &JobContext,
+    source: &SourceRef,
+    spec: &SourceRestoreSpec,
+) -> Result<JobResult> {
+    context.set_phase(Phase::Restore);
+    let server = Some(spec.target.as_str()).filter(|target| !target.starts_with('/'));
+    let allowed = server.is_none().then(|| restore_job::allowed(context));
+    if let Some(allowed) = &allowed {
+        restore_job::check_target(spec.target.as_ref(), allowed)?;
+    }
+    let id =
+        SnapshotId::try_from(&spec.snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let snapshot = restore_job::open(context, id).await?.snapshot;
+    if snapshot.root().clear.source != *source {
+        return Err(AgentError::Invalid(
+            "the snapshot belongs to another source".into(),
+        ));
+    }
+    let restorer = sources::restorer(&context.config, &snapshot, server, &spec.options)?
+        .ok_or_else(|| AgentError::Invalid("this type of restore does not apply to the snapshot".into()))?;
+    let scratch = match server {
+        Some(_) => Some(make_scratch(context).await?),
+        None => None,
+    };
+    let dir = scratch
+        .as_ref()
+        .map_or_else(|| PathBuf::from(&spec.target), Scratch::way);
+    let progress = Arc::new(Progress::default());
+    let options = RestoreOptions {
+        in_place: spec.in_place,
+        no_space_check: spec.no_space_check,
+        allowed,
+        ..restore_job::options(context, &progress, spec.dry_run)
+    };
+    let report = tokio::select! {
+        report = restorer::restore(restorer, &snapshot, dir, options) => report,
+        never = restore_job::follow(context, &progress) => match never {},
+    };
+    if let Some(scratch) = scratch
+        && let Err(error) = blocking(move || scratch.remove()).await
+    {
+        tracing::error!(%error, "cannot remove the scratch directory; the agent retries at its next start");
+    }
+    let report = report.map_err(restore_job::explained)?;
+    Ok(JobResult {
+        state: "succeeded".into(),
+        snapshot: spec.snapshot.clone(),
+        stats: Some(RunStats {
+            files: progress.files().0,
+            bytes: progress.bytes().0,
+            ..RunStats::default()
+        }),
+        findings: sources::findings("result", vec![report.summary])
+            .chain(sources::findings("note", report.notes))
+            .collect(),
+        ..JobResult::default()
+    })
+}
+
+async fn make_scratch(context: &JobContext) -> Result<Scratch> {
+    let root = context.config.scratch.clone().ok_or_else(|| {
+        AgentError::NotAllowed("a restore into a running server needs temporary space; set `scratch` in agent.toml and reload the agent".into())
+    })?;
+    let job = context.job;
+    blocking(move || Scratch::make(&root, job)).await
+}

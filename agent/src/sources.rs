@@ -1,0 +1,128 @@
+//! The source kinds that this agent supports. See `docs/design/adding-a-source.md`.
+
+pub(crate) mod above;
+mod files;
+mod interface;
+mod postgres;
+mod redis;
+mod writer;
+
+pub use interface::{Capture, SourceKind};
+pub use writer::SnapshotWriter;
+
+use crate::{
+    config::Config,
+    error::{AgentError, Result},
+};
+use holdfast_core::Name;
+use holdfast_proto::v1::{CheckFinding, FilesSpec, PostgresSpec, SourceSpec};
+use holdfast_restore::{Snapshot, restorer::Restorer};
+use serde::de::DeserializeOwned;
+
+/// A source's kind and settings, as a controller sends them.
+#[derive(Debug)]
+pub enum Work {
+    /// Directory trees and files.
+    Files(FilesSpec),
+    /// A running PostgreSQL cluster.
+    Postgres(PostgresSpec),
+    /// Any other kind.
+    Other(SourceSpec),
+}
+
+impl Work {
+    pub(crate) fn from_wire(
+        files: Option<FilesSpec>,
+        postgres: Option<PostgresSpec>,
+        spec: Option<SourceSpec>,
+    ) -> Result<Self> {
+        match (files, postgres, spec) {
+            (Some(files), None, None) => Ok(Self::Files(files)),
+            (None, Some(postgres), None) => Ok(Self::Postgres(postgres)),
+            (None, None, Some(spec)) => Ok(Self::Other(spec)),
+            _ => Err(AgentError::Invalid(
+                "the job does not specify exactly one source kind; upgrade the controllers and this agent"
+                    .into(),
+            )),
+        }
+    }
+
+    /// The kind to record in the snapshot. Files and PostgreSQL are recognised by their trees.
+    pub(crate) fn recorded_kind(&self) -> Option<Name> {
+        match self {
+            Self::Files(_) | Self::Postgres(_) => None,
+            Self::Other(spec) => spec.kind.parse().ok(),
+        }
+    }
+}
+
+/// Selects the implementation of a source and validates its settings.
+pub(crate) fn open(work: Work) -> Result<Box<dyn SourceKind>> {
+    Ok(match work {
+        Work::Files(spec) => Box::new(files::Files(spec)),
+        Work::Postgres(spec) => Box::new(postgres::Postgres(spec)),
+        Work::Other(spec) => match spec.kind.as_str() {
+            holdfast_redis::KIND => Box::new(redis::Redis(parse(&spec.settings)?)),
+            kind => return Err(unsupported(kind)),
+        },
+    })
+}
+
+/// The restorer for a snapshot's recorded kind, or `None` if it needs none.
+///
+/// `server` names a running server in `agent.toml` to restore into. `options` is the kind's JSON.
+pub(crate) fn restorer(
+    config: &Config,
+    snapshot: &Snapshot,
+    server: Option<&str>,
+    options: &str,
+) -> Result<Option<Box<dyn Restorer>>> {
+    Ok(match snapshot.root().sealed.source_kind().map(Name::as_str) {
+        None => None,
+        Some(holdfast_redis::KIND) => Some(Box::new(redis::restorer(config, server, parse(options)?)?)),
+        Some(kind) => return Err(unsupported(kind)),
+    })
+}
+
+/// Lines of a report as job findings. `label` is `result` or `note`.
+pub(crate) fn findings(label: &str, lines: Vec<String>) -> impl Iterator<Item = CheckFinding> {
+    lines.into_iter().map(move |why| CheckFinding {
+        what: label.into(),
+        why,
+        fix: String::new(),
+    })
+}
+
+fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
+    serde_json::from_str(json).map_err(|error| {
+        AgentError::Invalid(format!(
+            "this agent does not support the settings; upgrade it: {error}"
+        ))
+    })
+}
+
+fn unsupported(kind: &str) -> AgentError {
+    AgentError::Invalid(format!(
+        "this agent does not support sources of kind {kind:?}; upgrade it"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_kinds_and_settings_are_rejected() {
+        let opens = |kind: &str, settings: &str| {
+            open(Work::Other(SourceSpec {
+                kind: kind.into(),
+                settings: settings.into(),
+                members: Vec::new(),
+            }))
+            .is_ok()
+        };
+        assert!(opens("redis", "{}"));
+        assert!(!opens("future", "{}"));
+        assert!(!opens("redis", r#"{"future": true}"#));
+    }
+}

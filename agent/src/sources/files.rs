@@ -1,0 +1,64 @@
+//! The source kind `files`.
+
+mod lost;
+
+use super::{
+    above,
+    interface::{Capture, SourceKind},
+    writer::{Pass, SnapshotWriter, blocking},
+};
+use crate::{
+    engine::{self, Outcome},
+    error::Result,
+    files::Selection,
+    jobs::JobContext,
+};
+use async_trait::async_trait;
+use holdfast_core::SourceRef;
+use holdfast_proto::v1::FilesSpec;
+use std::sync::{Arc, atomic::Ordering};
+
+pub(super) struct Files(pub FilesSpec);
+
+#[async_trait]
+impl SourceKind for Files {
+    async fn prepare(&self, context: &JobContext, _: &SourceRef) -> Result<Box<dyn Capture>> {
+        let (spec, allow) = (self.0.clone(), context.config.allow.clone());
+        let own = [context.state.dir().to_owned()];
+        let selection = blocking(move || Selection::open(&spec, &allow, &own)).await?;
+        Ok(Box::new(FilesCapture(Arc::new(selection))))
+    }
+}
+
+struct FilesCapture(Arc<Selection>);
+
+#[async_trait]
+impl Capture for FilesCapture {
+    async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
+        let stats = &writer.context.stats;
+        let mut outcome = writer.files(Arc::clone(&self.0)).await?;
+        if stats.files_vanished.load(Ordering::Relaxed) > 0 {
+            outcome = self.rescan(writer, outcome).await?;
+        }
+        lost::report(writer.parent_trees(), &mut outcome, stats);
+        above::note(&mut outcome.trees);
+        Ok(outcome)
+    }
+}
+
+impl FilesCapture {
+    /// Walks the selection again: a vanished file may have moved to a directory that was already read.
+    async fn rescan(&self, writer: &SnapshotWriter<'_>, first: Outcome) -> Result<Outcome> {
+        let stats = &writer.context.stats;
+        tracing::debug!("files vanished during the backup; scanning again");
+        let unchanged = stats.look_again();
+        let mut outcome = writer
+            .run(Pass::Repeat(first.trees), Arc::clone(&self.0), None)
+            .await?;
+        stats.files_unchanged.store(unchanged, Ordering::Relaxed);
+        for (path, reason) in first.lost {
+            engine::report(stats, &mut outcome.problems, path, &reason);
+        }
+        Ok(outcome)
+    }
+}

@@ -1,0 +1,40 @@
+//! The traits that a source kind implements. Sessions, leases and commits are handled for it.
+
+use super::writer::SnapshotWriter;
+use crate::{engine::Outcome, error::Result, jobs::JobContext};
+use async_trait::async_trait;
+use holdfast_core::SourceRef;
+use holdfast_proto::v1::CheckFinding;
+
+/// A source kind together with the settings of one source.
+#[async_trait]
+pub trait SourceKind: Send + Sync {
+    /// Checks that `agent.toml` allows the backup, before a session is opened.
+    async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>>;
+
+    /// Reports problems that would affect backups or restores. It changes nothing.
+    async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
+        self.prepare(context, source).await?.finish(false).await;
+        Ok(Vec::new())
+    }
+}
+
+/// One backup of a source.
+#[async_trait]
+pub trait Capture: Send {
+    /// A permanent identifier of the database. Controllers refuse a backup if it changes.
+    fn instance_id(&self) -> Option<u64> {
+        None
+    }
+
+    /// Reads and stores the data. It is called again if the commit finds chunks missing.
+    async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome>;
+
+    /// Limitations of the data that was read last. Controllers can see them.
+    fn notes(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Releases resources after the commit or a failure. By default, the capture is dropped.
+    async fn finish(self: Box<Self>, _committed: bool) {}
+}

@@ -1,0 +1,115 @@
+//! The source kind `redis`, which also covers Valkey.
+
+mod capture;
+mod check;
+mod data_dir;
+
+use super::{
+    interface::{Capture, SourceKind},
+    writer::{SnapshotWriter, blocking},
+};
+use crate::{
+    config::Config,
+    engine::Outcome,
+    error::{AgentError, Result},
+    jobs::JobContext,
+};
+use async_trait::async_trait;
+use capture::Backup;
+use holdfast_core::{Name, SourceRef};
+use holdfast_proto::v1::CheckFinding;
+use holdfast_redis::{Client, InstanceConfig, Method, Settings};
+use holdfast_restore::redis::{Options, RedisRestorer};
+use std::{path::PathBuf, sync::Arc};
+
+pub(super) struct Redis(pub Settings);
+
+impl Redis {
+    async fn backup(&self, context: &JobContext, source: &SourceRef) -> Result<Backup> {
+        if source.agent != context.state.membership.name {
+            return Err(AgentError::NotAllowed(format!(
+                "{source} belongs to another agent"
+            )));
+        }
+        let name = self.0.instance.as_ref().unwrap_or(&source.source);
+        let instance = instance(&context.config, name.as_str())?.clone();
+        let cancel = Arc::clone(&context.cancel);
+        Ok(Backup {
+            client: blocking(move || Ok(Client::new(&instance, cancel)?)).await?,
+            settings: self.0.clone(),
+            allow: context.config.allow.clone(),
+        })
+    }
+}
+
+#[async_trait]
+impl SourceKind for Redis {
+    async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
+        let backup = self.backup(context, source).await?;
+        Ok(Box::new(RedisCapture {
+            backup,
+            notes: Vec::new(),
+        }))
+    }
+
+    async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
+        let backup = self.backup(context, source).await?;
+        let needs_program =
+            context.config.scratch.is_some() || matches!(self.0.method, Method::Aof | Method::Scan);
+        let programs = needs_program.then(|| programs(&context.config));
+        blocking(move || check::run(&backup, programs.as_deref())).await
+    }
+}
+
+struct RedisCapture {
+    backup: Backup,
+    notes: Vec<String>,
+}
+
+#[async_trait]
+impl Capture for RedisCapture {
+    async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
+        let backup = self.backup.clone();
+        let (outcome, manifest) = writer.streams(move |streams| backup.write(streams)).await?;
+        self.notes = manifest.notes();
+        Ok(outcome)
+    }
+
+    fn notes(&self) -> Vec<String> {
+        self.notes.clone()
+    }
+}
+
+/// Addresses, credentials and programs come from `agent.toml`, never from the job.
+pub(super) fn restorer(config: &Config, server: Option<&str>, options: Options) -> Result<RedisRestorer> {
+    let into = server.map(|name| match instance(config, name)? {
+        instance if instance.allow_restore => Ok(instance.clone()),
+        _ => Err(AgentError::NotAllowed(format!(
+            "restores into [redis.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"
+        ))),
+    });
+    Ok(RedisRestorer {
+        options,
+        into: into.transpose()?,
+        programs: programs(config),
+        server_arguments: Vec::new(),
+    })
+}
+
+fn programs(config: &Config) -> Vec<PathBuf> {
+    let configured = config
+        .redis
+        .values()
+        .filter_map(|instance| instance.server_program.clone());
+    configured
+        .chain(holdfast_restore::redis::installed_programs())
+        .collect()
+}
+
+fn instance<'c>(config: &'c Config, name: &str) -> Result<&'c InstanceConfig> {
+    name.parse::<Name>().ok().and_then(|name| config.redis.get(&name)).ok_or_else(|| {
+        AgentError::NotAllowed(format!(
+            "agent.toml has no section [redis.{name}]; add it with url = \"redis://127.0.0.1:6379\" and reload the agent"
+        ))
+    })
+}

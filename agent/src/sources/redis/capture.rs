@@ -1,0 +1,137 @@
+//! Copies every shard of a Redis instance into a snapshot.
+
+use super::data_dir::DataDir;
+use crate::{
+    engine::StreamWriter,
+    error::{AgentError, Result},
+};
+use holdfast_redis::{
+    Client, Connection, Method, Settings, aof, cmd,
+    manifest::{self, CONFIG_FILE, DEFAULT_DATABASES, Manifest, RDB_FILE, ShardManifest, USERS_FILE},
+    replication,
+    scan::ScanReader,
+    topology::{Shard, Topology},
+};
+use serde::Serialize;
+use std::{io::Read, path::PathBuf};
+
+/// The inputs of a backup.
+#[derive(Clone)]
+pub(super) struct Backup {
+    pub client: Client,
+    pub settings: Settings,
+    /// Directories that the methods `bgsave` and `aof` may read.
+    pub allow: Vec<PathBuf>,
+}
+
+impl Backup {
+    pub fn write(&self, streams: &mut StreamWriter<'_>) -> Result<Manifest> {
+        let topology = Topology::discover(&self.client)?;
+        let mut manifest = Manifest {
+            format: manifest::FORMAT,
+            method: self.settings.method,
+            mode: topology.mode,
+            shards: Vec::new(),
+        };
+        for (index, shard) in topology.shards.iter().enumerate() {
+            let connection = topology.connect(&self.client, shard, self.settings.read_from)?;
+            let mut output = ShardOutput {
+                streams,
+                dir: manifest.shard_path(index),
+            };
+            manifest
+                .shards
+                .push(self.write_shard(connection, shard, &mut output)?);
+        }
+        topology.verify_unchanged(&self.client)?;
+        streams.stream(manifest::PATH, &json(&manifest)?[..])?;
+        Ok(manifest)
+    }
+
+    fn write_shard(
+        &self,
+        mut connection: Connection,
+        shard: &Shard,
+        output: &mut ShardOutput<'_, '_>,
+    ) -> Result<ShardManifest> {
+        let info = connection.info()?;
+        let config = connection.config()?;
+        let users: Option<Vec<Vec<u8>>> = connection.query_optional(cmd("ACL").arg("LIST"))?;
+        let configured = config
+            .as_ref()
+            .and_then(|config| config.get("databases")?.parse().ok());
+        let used = info
+            .keyspace()
+            .into_keys()
+            .map(|database| database.saturating_add(1));
+        let mut manifest = ShardManifest {
+            address: connection.address().to_string(),
+            from_replica: info.is_replica(),
+            server: info.version()?,
+            slots: shard.slots.clone(),
+            keys: info.keys(),
+            databases: used.chain(configured).fold(DEFAULT_DATABASES, u32::max),
+            aof_parts: 0,
+            has_users: users.is_some(),
+            has_config: config.is_some(),
+            has_functions: true,
+        };
+        tracing::info!(address = manifest.address, server = %manifest.server, replica = manifest.from_replica, "reading Redis data");
+        match self.settings.method {
+            Method::Replication => output.file(RDB_FILE, replication::fetch(connection, manifest.server)?)?,
+            Method::Bgsave => output.file(RDB_FILE, DataDir::open(connection, &self.allow)?.save()?)?,
+            Method::Aof => {
+                manifest.aof_parts = output.aof(DataDir::open(connection, &self.allow)?.aof_parts()?)?
+            }
+            Method::Scan => {
+                let reader = ScanReader::new(connection)?;
+                manifest.has_functions = reader.has_functions;
+                manifest.aof_parts = output.aof(vec![reader])?;
+            }
+        }
+        if let Some(users) = users {
+            output.file(USERS_FILE, users.join(&b'\n').as_slice().chain(&b"\n"[..]))?;
+        }
+        if let Some(config) = config {
+            output.file(CONFIG_FILE, &json(&config)?[..])?;
+        }
+        Ok(manifest)
+    }
+}
+
+/// A shard's directory in the snapshot.
+struct ShardOutput<'o, 'w> {
+    streams: &'o mut StreamWriter<'w>,
+    dir: String,
+}
+
+impl ShardOutput<'_, '_> {
+    fn file(&mut self, name: &str, input: impl Read) -> Result<()> {
+        self.streams
+            .stream(&format!("{}/{name}", self.dir), input)
+            .map_err(|error| match error {
+                AgentError::Io { action, path, source } => source.downcast().map_or_else(
+                    |source| AgentError::Io { action, path, source },
+                    AgentError::Redis,
+                ),
+                error => error,
+            })
+    }
+
+    /// Stores the parts and a manifest for them. Returns their number.
+    fn aof(&mut self, parts: Vec<impl Read>) -> Result<usize> {
+        let count = parts.len();
+        for (index, part) in parts.into_iter().enumerate() {
+            self.file(&format!("{}/{}", aof::DIR, aof::part_name(index)), part)?;
+        }
+        self.file(
+            &format!("{}/{}", aof::DIR, aof::MANIFEST),
+            aof::manifest(count).as_bytes(),
+        )?;
+        Ok(count)
+    }
+}
+
+fn json(value: &impl Serialize) -> Result<Vec<u8>> {
+    serde_json::to_vec_pretty(value).map_err(|error| AgentError::Internal(error.to_string()))
+}

@@ -1,0 +1,97 @@
+//! `holdfastctl check` for Redis. It does not make any server fork or write.
+
+use super::{
+    capture::Backup,
+    data_dir::{DataDir, check_aof},
+};
+use crate::error::Result;
+use holdfast_proto::v1::CheckFinding;
+use holdfast_redis::{
+    Connection, Info, Method, RedisError, cmd, replication, scan::ScanReader, topology::Topology,
+};
+use holdfast_restore::redis::Program;
+use std::{
+    io::{self, Read as _},
+    path::PathBuf,
+};
+
+/// Bytes read to exercise the commands of the method `scan`.
+const SCAN_SAMPLE_LEN: u64 = 64 << 10;
+
+/// `programs` are the candidates for a temporary server, if restores on this host need one.
+pub(super) fn run(backup: &Backup, programs: Option<&[PathBuf]>) -> Result<Vec<CheckFinding>> {
+    let topology = Topology::discover(&backup.client)?;
+    let (mut findings, mut servers) = (Vec::new(), Vec::new());
+    let mut report = |what: &str, why: String, fix: &str| {
+        findings.push(CheckFinding {
+            what: what.into(),
+            why,
+            fix: fix.into(),
+        })
+    };
+    let method = backup.settings.method;
+    for shard in &topology.shards {
+        let mut connection = topology.connect(&backup.client, shard, backup.settings.read_from)?;
+        let (info, config) = (connection.info()?, connection.config()?.unwrap_or_default());
+        servers.push(info.version()?);
+        if method != Method::Scan && config.get("rdbchecksum").is_some_and(|value| value == "no") {
+            let why = format!(
+                "{} writes RDB files without a checksum, which backups reject",
+                connection.address()
+            );
+            report("rdbchecksum", why, "set `rdbchecksum yes` and restart the server");
+        }
+        if let Err(error) = probe(backup, connection, &info) {
+            report("method", error.to_string(), requirements(method));
+        }
+    }
+    if let Some(Err(error)) = programs.map(|programs| Program::select(programs, &servers, &[])) {
+        report(
+            "server_program",
+            error.to_string(),
+            "install a compatible server, or set server_program in agent.toml",
+        );
+    }
+    Ok(findings)
+}
+
+fn probe(backup: &Backup, mut connection: Connection, info: &Info) -> Result<()> {
+    match backup.settings.method {
+        Method::Replication => replication::probe(connection, info.version()?)?,
+        Method::Bgsave => {
+            // The server checks permissions before it rejects the argument.
+            match connection.query::<()>(cmd("BGSAVE").arg("holdfast-check")) {
+                Err(RedisError::Rejected { detail, .. }) if detail.contains("syntax") => {}
+                result => result?,
+            }
+            DataDir::open(connection, &backup.allow)?;
+        }
+        Method::Aof => {
+            check_aof(info)?;
+            DataDir::open(connection, &backup.allow)?;
+        }
+        Method::Scan => {
+            io::copy(
+                &mut ScanReader::new(connection)?.take(SCAN_SAMPLE_LEN),
+                &mut io::sink(),
+            )
+            .map_err(RedisError::from)?;
+        }
+    }
+    Ok(())
+}
+
+fn requirements(method: Method) -> &'static str {
+    match method {
+        Method::Replication => "ACL SETUSER NAME +info +psync +replconf",
+        Method::Bgsave => {
+            "grant +info +config|get +bgsave, and add the server's directory to `allow` in agent.toml"
+        }
+        Method::Aof => {
+            "set `appendonly yes`, grant +info +config|get, and add the server's directory to `allow` in agent.toml"
+        }
+        Method::Scan => {
+            "ACL SETUSER NAME %R~* +info +scan +dump +pexpiretime +select +readonly +function|dump"
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Reads the files of a server on this host, for the methods `bgsave` and `aof`.
+
+use crate::{
+    error::{AgentError, Result},
+    files::check_allowed,
+};
+use holdfast_core::ErrorKind;
+use holdfast_fs::{open_file, place_of};
+use holdfast_redis::{Connection, Info, RedisError, aof, rdb};
+use rustix::fs::{Mode, OFlags};
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io::{self, BufReader, Read, Seek as _, Take},
+    os::{
+        fd::OwnedFd,
+        unix::fs::{FileExt as _, MetadataExt as _},
+    },
+    path::PathBuf,
+};
+
+/// Attempts to open all parts of an AOF between two rewrites.
+const AOF_ATTEMPTS: usize = 5;
+/// Largest AOF manifest.
+const MANIFEST_MAX: u64 = 1 << 20;
+/// `aof_current_size` omits the empty base file that a new server creates.
+const AOF_SIZE_TOLERANCE: u64 = 256;
+
+/// A server's `dir`. Files in it are opened without following symbolic links.
+pub(super) struct DataDir {
+    connection: Connection,
+    config: BTreeMap<String, String>,
+    path: PathBuf,
+    dir: OwnedFd,
+}
+
+impl DataDir {
+    pub fn open(mut connection: Connection, allow: &[PathBuf]) -> Result<Self> {
+        let config = connection.config()?.unwrap_or_default();
+        let Some(path) = config
+            .get("dir")
+            .filter(|_| connection.address().is_local())
+            .map(PathBuf::from)
+        else {
+            return Err(AgentError::Invalid(
+                "the methods bgsave and aof require a Unix socket or loopback address, and permission for CONFIG GET".into(),
+            ));
+        };
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let dir = rustix::fs::open(&path, flags, Mode::empty()).map_err(AgentError::io("open", &path))?;
+        check_allowed(&place_of(&dir).map_err(AgentError::io("resolve", &path))?, allow)?;
+        Ok(Self {
+            connection,
+            config,
+            path,
+            dir,
+        })
+    }
+
+    /// Runs `BGSAVE` and returns the new RDB file, which is verified as it is read.
+    pub fn save(mut self) -> Result<impl Read> {
+        let name = self.setting("dbfilename").to_owned();
+        let inode = |file: &File| file.metadata().ok().map(|metadata| metadata.ino());
+        self.connection.wait_until_idle()?;
+        // Keeping the previous file open prevents its inode from being reused.
+        let previous = self.file(&name).ok();
+        self.connection.save()?;
+        let current = self.file(&name)?;
+        if previous.is_some_and(|previous| inode(&previous) == inode(&current)) {
+            return Err(self.mismatch("BGSAVE did not replace the RDB file"));
+        }
+        Ok(rdb::VerifyingReader::new(current))
+    }
+
+    /// Returns the parts of the AOF as of one point in time, in loading order.
+    pub fn aof_parts(mut self) -> Result<Vec<Box<dyn Read>>> {
+        for _ in 0..AOF_ATTEMPTS {
+            let before = self.connection.wait_until_idle()?;
+            check_aof(&before)?;
+            // Open files remain readable if a later rewrite deletes them.
+            let parts = self.open_aof();
+            let after = self.connection.info()?;
+            if after.number("aof_rewrites") != before.number("aof_rewrites") {
+                continue;
+            }
+            let parts = parts?;
+            let expected = before.number("aof_current_size")
+                ..=after
+                    .number("aof_current_size")
+                    .saturating_add(AOF_SIZE_TOLERANCE);
+            let size: u64 = parts.iter().map(Take::limit).sum();
+            if !expected.contains(&size) {
+                return Err(self.mismatch(
+                    "the AOF does not have the size that the server reports (BGREWRITEAOF resets it)",
+                ));
+            }
+            // The server writes whole transactions, so the size it reported earlier must be complete.
+            let appended = size - before.number("aof_current_size");
+            let last = parts.len() - 1;
+            let verify = |(index, part)| Ok(verify_part(part, if index == last { appended } else { 0 })?);
+            return parts.into_iter().enumerate().map(verify).collect();
+        }
+        Err(RedisError::new(
+            ErrorKind::Conflict,
+            "the server keeps rewriting its AOF; try again later",
+        )
+        .into())
+    }
+
+    /// Opens each part and limits it to its current length.
+    fn open_aof(&self) -> Result<Vec<Take<File>>> {
+        let dir = self.setting("appenddirname");
+        let manifest = self.file(&format!("{dir}/{}.manifest", self.setting("appendfilename")))?;
+        let manifest = io::read_to_string(manifest.take(MANIFEST_MAX))
+            .map_err(AgentError::io("read the AOF manifest in", &self.path))?;
+        let open = |name: &String| {
+            let file = self.file(&format!("{dir}/{name}"))?;
+            let metadata = file
+                .metadata()
+                .map_err(AgentError::io("read the AOF in", &self.path))?;
+            Ok(file.take(metadata.len()))
+        };
+        aof::parse_manifest(&manifest)?.iter().map(open).collect()
+    }
+
+    fn setting(&self, name: &str) -> &str {
+        self.config.get(name).map_or("", String::as_str)
+    }
+
+    fn file(&self, name: &str) -> Result<File> {
+        open_file(&self.dir, name.as_bytes()).map_err(AgentError::io("open", &self.path.join(name)))
+    }
+
+    fn mismatch(&self, reason: &str) -> AgentError {
+        let message = format!(
+            "{}: {reason}; if the server runs in a container, use `method: replication`",
+            self.path.display()
+        );
+        RedisError::new(ErrorKind::Conflict, message).into()
+    }
+}
+
+/// Fails unless the server's AOF is current.
+pub(super) fn check_aof(info: &Info) -> Result<()> {
+    if info.number("aof_enabled") != 1 {
+        return Err(AgentError::Invalid(
+            "the method aof requires `appendonly yes` on the server".into(),
+        ));
+    }
+    if info.text("aof_last_write_status") != "ok" {
+        return Err(RedisError::new(ErrorKind::Io, "the server cannot write its AOF; check its log").into());
+    }
+    Ok(())
+}
+
+/// Verifies a part. An incomplete command within its last `appended` bytes is omitted.
+fn verify_part(mut part: Take<File>, appended: u64) -> Result<Box<dyn Read>, RedisError> {
+    let mut header = [0; rdb::HEADER_LEN];
+    part.get_ref().read_at(&mut header, 0)?;
+    if rdb::has_magic(&header) {
+        return Ok(Box::new(rdb::VerifyingReader::new(part)));
+    }
+    let len = part.limit();
+    let complete = aof::complete_len(BufReader::new(&mut part))?;
+    if len - complete > appended {
+        return Err(truncated());
+    }
+    let mut file = part.into_inner();
+    file.rewind()?;
+    Ok(Box::new(ExactReader(file.take(complete))))
+}
+
+/// Fails if the file shrinks while it is read.
+struct ExactReader(Take<File>);
+
+impl Read for ExactReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.0.read(buffer)? {
+            0 if self.0.limit() > 0 && !buffer.is_empty() => Err(truncated().into()),
+            len => Ok(len),
+        }
+    }
+}
+
+fn truncated() -> RedisError {
+    RedisError::new(
+        ErrorKind::Corrupt,
+        "the AOF is truncated; run BGREWRITEAOF on the server",
+    )
+}

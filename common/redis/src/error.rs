@@ -1,0 +1,127 @@
+//! Errors. Their text reaches the controllers, so it never contains keys, values or passwords.
+
+use holdfast_core::{ErrorKind, HasKind};
+use std::io;
+
+/// Result with [`RedisError`].
+pub type Result<T, E = RedisError> = std::result::Result<T, E>;
+
+/// A failed operation on a Redis server or its files.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum RedisError {
+    /// The server sent an error reply. The connection remains usable.
+    #[error("{server} rejected {command}: {code} {detail}")]
+    Rejected {
+        /// The server's address.
+        server: String,
+        /// The command name, without arguments.
+        command: String,
+        /// The first word of the reply, such as `NOPERM`.
+        code: String,
+        /// The explanation, without quoted arguments.
+        detail: String,
+    },
+    /// Any other failure.
+    #[error("{1}")]
+    Other(ErrorKind, String),
+}
+
+impl RedisError {
+    /// An error of the given kind.
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self::Other(kind, message.into())
+    }
+
+    /// The error of a cancelled operation.
+    #[must_use]
+    pub fn cancelled() -> Self {
+        Self::new(ErrorKind::Interrupted, "the operation was cancelled")
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Invalid, message)
+    }
+
+    pub(crate) fn corrupt(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Corrupt, message)
+    }
+
+    pub(crate) fn rejected(server: &str, command: &str, code: &str, detail: &str) -> Self {
+        let detail = match code {
+            _ if command == "AUTH" => "(check the user name and the password file)",
+            "NOAUTH" => "(the server requires a password; specify a password file)",
+            "NOPERM" => "(grant the ACL user this command and its keys)",
+            // Servers quote the arguments of a rejected command.
+            _ => detail.split(['\'', '`', '"']).next().unwrap_or_default().trim(),
+        };
+        Self::Rejected {
+            server: server.into(),
+            command: command.into(),
+            code: code.into(),
+            detail: detail.into(),
+        }
+    }
+
+    /// The error code, if the server rejected a command.
+    #[must_use]
+    pub fn code(&self) -> Option<&str> {
+        match self {
+            Self::Rejected { code, .. } => Some(code),
+            Self::Other(..) => None,
+        }
+    }
+
+    /// Appends advice to the message.
+    #[must_use]
+    pub fn with_advice(self, advice: &str) -> Self {
+        Self::new(self.kind(), format!("{self}; {advice}"))
+    }
+}
+
+impl HasKind for RedisError {
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Other(kind, _) => *kind,
+            Self::Rejected { code, .. } => match code.as_str() {
+                "NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED" => ErrorKind::Denied,
+                "ERR" => ErrorKind::Unsupported,
+                _ => ErrorKind::Unavailable,
+            },
+        }
+    }
+}
+
+impl From<RedisError> for io::Error {
+    fn from(error: RedisError) -> Self {
+        Self::other(error)
+    }
+}
+
+impl From<io::Error> for RedisError {
+    fn from(error: io::Error) -> Self {
+        error
+            .downcast()
+            .unwrap_or_else(|error| Self::new(ErrorKind::of_io(&error), error.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_echoed_by_a_server_are_removed() {
+        for (command, code, detail) in [
+            ("AUTH", "ERR", "bad password secret"),
+            (
+                "DUMP",
+                "ERR",
+                "unknown command 'DUMP', with args beginning with: 'secret'",
+            ),
+            ("DUMP", "NOPERM", "no access to the key secret"),
+        ] {
+            let text = RedisError::rejected("host", command, code, detail).to_string();
+            assert!(text.contains(command) && !text.contains("secret"), "{text}");
+        }
+    }
+}

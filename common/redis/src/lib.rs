@@ -1,0 +1,38 @@
+//! Redis and Valkey: file formats, server discovery and the client side of backups and restores.
+//!
+//! The `redis` crate encodes commands and parses replies. It cannot receive an RDB transfer, so this
+//! crate owns the socket. All I/O is blocking, has a timeout and can be cancelled.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(
+    test,
+    allow(
+        clippy::unwrap_used,
+        clippy::expect_used,
+        clippy::panic,
+        reason = "tests fail by panicking"
+    )
+)]
+
+pub mod aof;
+pub mod cluster;
+mod config;
+mod connection;
+mod error;
+mod info;
+pub mod manifest;
+pub mod rdb;
+pub mod replication;
+pub mod scan;
+mod settings;
+pub mod topology;
+mod transport;
+mod version;
+
+pub use config::{Address, InstanceConfig};
+pub use connection::{Client, Connection};
+pub use error::{RedisError, Result};
+pub use info::Info;
+pub use redis::cmd;
+pub use settings::{KIND, Method, ReadFrom, Settings};
+pub use version::{Product, ServerVersion};

@@ -1,0 +1,151 @@
+//! The layout of a Redis snapshot, and `backup.json`, which describes it.
+//!
+//! ```text
+//! /redis/backup.json
+//! /redis/[shard-N/]dump.rdb              methods replication and bgsave
+//! /redis/[shard-N/]appendonlydir/…       methods aof and scan
+//! /redis/[shard-N/]holdfast-users.acl    if ACL LIST is permitted
+//! /redis/[shard-N/]holdfast-config.json  if CONFIG GET is permitted
+//! ```
+
+use crate::{
+    Method, RedisError, Result, ServerVersion, aof,
+    cluster::SlotRange,
+    topology::{Mode, SHARDS_MAX},
+};
+use holdfast_core::ErrorKind;
+use serde::{Deserialize, Serialize};
+
+/// The manifest's path in a snapshot.
+pub const PATH: &str = "/redis/backup.json";
+/// Largest manifest: enough for every slot to be a separate range.
+pub const LEN_MAX: usize = 4 << 20;
+/// The layout version that this release writes and reads.
+pub const FORMAT: u32 = 1;
+/// The RDB file.
+pub const RDB_FILE: &str = "dump.rdb";
+/// The output of `ACL LIST`.
+pub const USERS_FILE: &str = "holdfast-users.acl";
+/// The output of `CONFIG GET *`.
+pub const CONFIG_FILE: &str = "holdfast-config.json";
+/// A server's default for `databases`.
+pub const DEFAULT_DATABASES: u32 = 16;
+
+/// Describes a Redis snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// See [`FORMAT`].
+    pub format: u32,
+    /// How the data was read.
+    pub method: Method,
+    /// The kind of deployment.
+    pub mode: Mode,
+    /// One entry per shard, ordered by slot.
+    pub shards: Vec<ShardManifest>,
+}
+
+/// Describes the copy of one shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardManifest {
+    /// The server that was read.
+    pub address: String,
+    /// Whether it was a replica.
+    pub from_replica: bool,
+    /// Its product and version.
+    pub server: ServerVersion,
+    /// Its hash slots; empty outside a cluster.
+    pub slots: Vec<SlotRange>,
+    /// The number of keys shortly before the copy was made.
+    pub keys: u64,
+    /// A value for the `databases` setting with which the data can be loaded.
+    pub databases: u32,
+    /// The number of AOF parts, or 0 for an RDB file.
+    pub aof_parts: usize,
+    /// Whether [`USERS_FILE`] was saved.
+    pub has_users: bool,
+    /// Whether [`CONFIG_FILE`] was saved.
+    pub has_config: bool,
+    /// Whether function libraries were saved.
+    pub has_functions: bool,
+}
+
+impl Manifest {
+    /// Parses and validates a manifest.
+    ///
+    /// # Errors
+    /// `Unsupported` if a newer release wrote it; `Corrupt` if it is malformed.
+    pub fn parse(bytes: &[u8]) -> Result<Self> {
+        #[derive(Deserialize)]
+        struct Header {
+            format: u32,
+        }
+        let malformed = || RedisError::corrupt(format!("{PATH} is missing or malformed"));
+        let header: Header = serde_json::from_slice(bytes).map_err(|_| malformed())?;
+        if header.format != FORMAT {
+            return Err(RedisError::new(
+                ErrorKind::Unsupported,
+                "this Redis snapshot requires a newer version of Holdfast",
+            ));
+        }
+        let manifest: Self = serde_json::from_slice(bytes).map_err(|_| malformed())?;
+        let shards_max = if manifest.mode == Mode::Cluster {
+            SHARDS_MAX
+        } else {
+            1
+        };
+        let is_valid = (1..=shards_max).contains(&manifest.shards.len())
+            && manifest
+                .shards
+                .iter()
+                .all(|shard| shard.aof_parts <= aof::PARTS_MAX);
+        is_valid.then_some(manifest).ok_or_else(malformed)
+    }
+
+    /// The directory of a shard's files in the snapshot.
+    #[must_use]
+    pub fn shard_path(&self, index: usize) -> String {
+        match self.mode {
+            Mode::Cluster => format!("/redis/{}", shard_name(index)),
+            Mode::Standalone | Mode::Sentinel => "/redis".into(),
+        }
+    }
+
+    /// Limitations of the snapshot, which backups and restores report.
+    #[must_use]
+    pub fn notes(&self) -> Vec<String> {
+        let lacks = |has: fn(&ShardManifest) -> bool| !self.shards.iter().all(has);
+        let notes = [
+            (
+                self.method == Method::Scan,
+                "the snapshot is not atomic: keys were read one at a time with SCAN and DUMP",
+            ),
+            (
+                self.shards.len() > 1,
+                "the shards were copied one after another, at different points in time",
+            ),
+            (
+                lacks(|shard| shard.has_functions),
+                "function libraries were not saved: the server rejected FUNCTION DUMP",
+            ),
+            (
+                lacks(|shard| shard.has_users),
+                "ACL users were not saved: the server rejected ACL LIST",
+            ),
+            (
+                lacks(|shard| shard.has_config),
+                "the configuration was not saved: the server rejected CONFIG GET",
+            ),
+        ];
+        notes
+            .into_iter()
+            .filter(|(applies, _)| *applies)
+            .map(|(_, note)| note.into())
+            .collect()
+    }
+}
+
+/// The directory name of a cluster shard.
+#[must_use]
+pub fn shard_name(index: usize) -> String {
+    format!("shard-{index}")
+}

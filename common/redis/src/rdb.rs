@@ -1,0 +1,115 @@
+//! Integrity checks for RDB files and `DUMP` payloads. Their content stays opaque.
+
+use crate::{RedisError, Result};
+use crc::{CRC_64_REDIS, Crc, Digest, Table};
+use holdfast_core::ErrorKind;
+use std::io::{self, Read};
+
+/// A message followed by its own checksum has the checksum 0.
+static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+/// `REDIS0010` or `VALKEY080`.
+pub const HEADER_LEN: usize = 9;
+/// The end-of-file opcode and the checksum.
+const TRAILER_LEN: usize = 9;
+const OPCODE_EOF: u8 = 0xff;
+/// The RDB version and the checksum at the end of a `DUMP` payload.
+const PAYLOAD_TRAILER_LEN: usize = 10;
+
+/// Whether a file that starts with these bytes is an RDB file.
+#[must_use]
+pub fn has_magic(header: &[u8]) -> bool {
+    header.starts_with(b"REDIS") || header.starts_with(b"VALKEY")
+}
+
+pub(crate) fn verify_payload(payload: &[u8]) -> Result<()> {
+    if payload.len() >= PAYLOAD_TRAILER_LEN && CRC.checksum(payload) == 0 {
+        return Ok(());
+    }
+    Err(RedisError::corrupt(
+        "a DUMP payload is corrupt: checksum mismatch",
+    ))
+}
+
+/// Passes an RDB file through. It reports end of file only if the file is complete and intact.
+pub struct VerifyingReader<R> {
+    input: R,
+    digest: Digest<'static, u64, Table<16>>,
+    header: Vec<u8>,
+    trailer: Vec<u8>,
+}
+
+impl<R> VerifyingReader<R> {
+    /// Wraps a reader that is positioned at the start of the file.
+    pub fn new(input: R) -> Self {
+        Self {
+            input,
+            digest: CRC.digest(),
+            header: Vec::new(),
+            trailer: Vec::new(),
+        }
+    }
+
+    fn update(&mut self, bytes: &[u8]) {
+        self.digest.update(bytes);
+        let (header, body) = bytes.split_at(bytes.len().min(HEADER_LEN - self.header.len()));
+        self.header.extend_from_slice(header);
+        self.trailer
+            .extend_from_slice(&body[body.len().saturating_sub(TRAILER_LEN)..]);
+        self.trailer
+            .drain(..self.trailer.len().saturating_sub(TRAILER_LEN));
+    }
+
+    fn verify(&self) -> Result<()> {
+        if !has_magic(&self.header) || self.trailer.len() < TRAILER_LEN || self.trailer[0] != OPCODE_EOF {
+            return Err(RedisError::corrupt(
+                "the RDB is truncated or corrupt: invalid header or trailer",
+            ));
+        }
+        if self.trailer[1..].iter().all(|byte| *byte == 0) {
+            return Err(RedisError::new(
+                ErrorKind::Unsupported,
+                "the RDB has no checksum and cannot be verified; set `rdbchecksum yes` on the server",
+            ));
+        }
+        if self.digest.clone().finalize() != 0 {
+            return Err(RedisError::corrupt("the RDB is corrupt: checksum mismatch"));
+        }
+        Ok(())
+    }
+}
+
+impl<R: Read> Read for VerifyingReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.input.read(buffer)?;
+        self.update(&buffer[..len]);
+        if len == 0 && !buffer.is_empty() {
+            self.verify()?;
+        }
+        Ok(len)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_valid(input: impl Read) -> bool {
+        io::copy(&mut VerifyingReader::new(input), &mut io::sink()).is_ok()
+    }
+
+    #[test]
+    fn every_truncation_and_bit_flip_is_detected() {
+        let body = b"REDIS0010\xfe\x00\x00\x01k\x01v\xff";
+        let file = [&body[..], &CRC.checksum(body).to_le_bytes()].concat();
+        for at in 0..file.len() {
+            assert!(is_valid(file[..at].chain(&file[at..])), "split at {at}");
+            assert!(!is_valid(&file[..at]), "truncated at {at}");
+            for bit in 0..8 {
+                let mut flipped = file.clone();
+                flipped[at] ^= 1 << bit;
+                assert!(!is_valid(&flipped[..]), "bit {bit} of byte {at}");
+            }
+        }
+        assert!(!is_valid(body.chain(&[0; 8][..])), "no checksum");
+    }
+}

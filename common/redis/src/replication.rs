@@ -1,0 +1,182 @@
+//! Receives an RDB over a replication link.
+//!
+//! The link is `rdb-only`: the server buffers no commands for it, and it counts neither for `WAIT`
+//! nor for `min-replicas-to-write`.
+
+use crate::{Connection, Product, RedisError, Result, ServerVersion, rdb::VerifyingReader};
+use redis::cmd;
+use std::io::{self, BufRead, BufReader, Read};
+
+/// Length of the random marker that ends a diskless transfer.
+const MARKER_LEN: usize = 40;
+/// Longest line before the RDB.
+const LINE_MAX: u64 = 1024;
+/// A server sends one empty line per second while it prepares the RDB. This allows six hours.
+const KEEPALIVES_MAX: usize = 6 * 3600;
+const BUFFER_LEN: usize = 256 << 10;
+const ADVICE: &str = "if the server does not permit replication, set `method: scan` in the source";
+
+/// Requests a full synchronisation and returns the RDB, which is verified as it is read.
+///
+/// # Errors
+/// If the server rejects the request or the connection fails.
+pub fn fetch(mut connection: Connection, server: ServerVersion) -> Result<impl Read> {
+    negotiate(&mut connection, server).map_err(advise)?;
+    connection.send(&cmd("PSYNC").arg("?").arg(-1).get_packed_command())?;
+    let input = BufReader::with_capacity(BUFFER_LEN, connection.into_stream());
+    Ok(VerifyingReader::new(Transfer::begin(input).map_err(advise)?))
+}
+
+/// Checks that [`fetch`] is permitted, without making the server fork.
+///
+/// # Errors
+/// The error that a backup would report.
+pub fn probe(mut connection: Connection, server: ServerVersion) -> Result<()> {
+    negotiate(&mut connection, server).map_err(advise)?;
+    // The server parses the offset after it has checked permissions.
+    match connection.query(cmd("PSYNC").arg("?").arg("holdfast-check")) {
+        Err(RedisError::Rejected { detail, .. }) if detail.contains("not an integer") => Ok(()),
+        result => result.map_err(advise),
+    }
+}
+
+fn negotiate(connection: &mut Connection, server: ServerVersion) -> Result<()> {
+    if server.product == Product::Valkey && server.version[0] >= 8 {
+        // Otherwise Valkey sends an older format, which cannot hold hash field expiry times.
+        connection.query::<()>(cmd("REPLCONF").arg("version").arg(server.number()))?;
+    }
+    connection.query(cmd("REPLCONF").arg(&["capa", "eof", "rdb-only", "1"]))
+}
+
+fn advise(error: RedisError) -> RedisError {
+    match error.code() {
+        Some("ERR" | "NOPERM") => error.with_advice(ADVICE),
+        _ => error,
+    }
+}
+
+/// The payload of a reply to `PSYNC`. Reading fails if the input ends before the payload does.
+pub struct Transfer<R> {
+    input: R,
+    framing: Framing,
+}
+
+enum Framing {
+    /// The number of bytes that remain.
+    Length(u64),
+    /// The last `MARKER_LEN` bytes of `pending` are withheld, because they may be the marker.
+    Marker {
+        marker: Vec<u8>,
+        pending: Vec<u8>,
+        position: usize,
+    },
+}
+
+impl<R: BufRead> Transfer<R> {
+    /// Reads the lines that precede the payload.
+    ///
+    /// # Errors
+    /// If they report an error or are malformed.
+    pub fn begin(mut input: R) -> Result<Self> {
+        let malformed = || RedisError::corrupt("unexpected reply to PSYNC");
+        if !read_line(&mut input)?.starts_with("+FULLRESYNC ") {
+            return Err(malformed());
+        }
+        let line = read_line(&mut input)?;
+        let length = line.strip_prefix('$').ok_or_else(malformed)?;
+        let framing = match length.strip_prefix("EOF:") {
+            Some(marker) if marker.len() == MARKER_LEN => Framing::Marker {
+                marker: marker.into(),
+                pending: Vec::new(),
+                position: 0,
+            },
+            _ => Framing::Length(length.parse().map_err(|_| malformed())?),
+        };
+        Ok(Self { input, framing })
+    }
+}
+
+fn read_line(input: &mut impl BufRead) -> Result<String> {
+    for _ in 0..KEEPALIVES_MAX {
+        let mut line = String::new();
+        input.take(LINE_MAX).read_line(&mut line)?;
+        let line = line.strip_suffix('\n').ok_or_else(truncated)?.trim_end();
+        if let Some(error) = line.strip_prefix('-') {
+            let (code, detail) = error.split_once(' ').unwrap_or((error, ""));
+            return Err(RedisError::rejected("the server", "PSYNC", code, detail));
+        }
+        if !line.is_empty() {
+            return Ok(line.into());
+        }
+    }
+    Err(RedisError::new(
+        holdfast_core::ErrorKind::Timeout,
+        "timed out waiting for the RDB",
+    ))
+}
+
+fn truncated() -> RedisError {
+    RedisError::corrupt("the RDB is truncated: the server closed the replication link; check its log")
+}
+
+impl<R: BufRead> Read for Transfer<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match &mut self.framing {
+            Framing::Length(remaining) => {
+                let len = (&mut self.input).take(*remaining).read(buffer)?;
+                if len == 0 && *remaining > 0 && !buffer.is_empty() {
+                    return Err(truncated().into());
+                }
+                *remaining -= len as u64;
+                Ok(len)
+            }
+            Framing::Marker {
+                marker,
+                pending,
+                position,
+            } => {
+                while pending.len() - *position <= MARKER_LEN {
+                    pending.drain(..std::mem::take(position));
+                    if pending == marker {
+                        return Ok(0);
+                    }
+                    let received = self.input.fill_buf()?;
+                    let len = received.len();
+                    if len == 0 {
+                        return Err(truncated().into());
+                    }
+                    pending.extend_from_slice(received);
+                    self.input.consume(len);
+                }
+                let len = (&pending[*position..pending.len() - MARKER_LEN]).read(buffer)?;
+                *position += len;
+                Ok(len)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn receive(reply: &str, buffer: usize) -> Result<String> {
+        let input = BufReader::with_capacity(buffer, reply.as_bytes());
+        Ok(io::read_to_string(Transfer::begin(input)?)?)
+    }
+
+    #[test]
+    fn both_framings_yield_the_whole_payload_or_an_error() {
+        let (marker, payload) = ("m".repeat(MARKER_LEN), "0123456789".repeat(10));
+        for reply in [
+            format!("\n+FULLRESYNC id 0\r\n\n\n$100\r\n{payload}"),
+            format!("+FULLRESYNC id 0\r\n$EOF:{marker}\r\n{payload}{marker}"),
+        ] {
+            for len in 0..reply.len() {
+                assert_eq!(receive(&reply, len + 1).unwrap(), payload);
+                assert!(receive(&reply[..len], 7).is_err(), "truncated at {len}");
+            }
+        }
+        assert_eq!(receive("-NOPERM no\r\n", 8).unwrap_err().code(), Some("NOPERM"));
+    }
+}

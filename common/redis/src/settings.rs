@@ -1,0 +1,49 @@
+//! The `redis` section of a Source document. `holdfastctl` and the agent validate it with this type.
+
+use holdfast_core::Name;
+use serde::{Deserialize, Serialize};
+
+/// The name of this source kind in documents, the catalog and snapshots.
+pub const KIND: &str = "redis";
+
+/// Settings of a Redis source. Addresses and credentials are set in `agent.toml`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Settings {
+    /// The `[redis.NAME]` section of `agent.toml`. Defaults to the source's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub instance: Option<Name>,
+    /// How the data is read.
+    pub method: Method,
+    /// Which server of a Sentinel group or cluster shard is read.
+    pub read_from: ReadFrom,
+}
+
+/// How the data is read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Method {
+    /// Receive an RDB over a replication link.
+    #[default]
+    #[serde(alias = "rdb")]
+    Replication,
+    /// Run `BGSAVE` and read the resulting file.
+    Bgsave,
+    /// Copy the multi-part append-only file.
+    Aof,
+    /// Read each key with `SCAN` and `DUMP`. Not atomic.
+    Scan,
+}
+
+/// Which server of a Sentinel group or cluster shard is read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReadFrom {
+    /// An up-to-date replica if there is one, otherwise the primary.
+    #[default]
+    PreferReplica,
+    /// An up-to-date replica. The backup fails if there is none.
+    Replica,
+    /// The primary.
+    Primary,
+}

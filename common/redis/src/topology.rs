@@ -1,0 +1,235 @@
+//! Discovers the servers behind a URL and selects the ones to read from.
+
+use crate::{
+    Address, Client, Connection, Info, ReadFrom, RedisError, Result,
+    cluster::{self, Node, SlotRange},
+};
+use holdfast_core::{ErrorKind, HasKind as _};
+use redis::cmd;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, time::Duration};
+
+/// Most shards of a cluster. Each takes up to four of a snapshot's 1024 trees.
+pub const SHARDS_MAX: usize = 250;
+/// How long a replica may take to reach the offset its primary had when the backup started.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The kind of deployment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mode {
+    /// The URL names the data server, which may be a replica.
+    Standalone,
+    /// The URL names a Sentinel.
+    Sentinel,
+    /// The URL names a node of a cluster.
+    Cluster,
+}
+
+/// Servers that hold the same data.
+#[derive(Debug, Clone)]
+pub struct Shard {
+    /// The primary, or the configured server in standalone mode.
+    pub primary: Address,
+    replicas: Vec<Address>,
+    /// Its hash slots; empty outside a cluster.
+    pub slots: Vec<SlotRange>,
+}
+
+/// The servers of an instance.
+#[derive(Debug, Clone)]
+pub struct Topology {
+    /// The kind of deployment.
+    pub mode: Mode,
+    /// At least one shard, ordered by slot.
+    pub shards: Vec<Shard>,
+}
+
+impl Topology {
+    /// Queries the configured addresses in order until one yields a usable topology.
+    ///
+    /// # Errors
+    /// If no address is reachable, or slots are being migrated.
+    pub fn discover(client: &Client) -> Result<Self> {
+        let mut first_error = None;
+        for seed in &client.seeds {
+            match Self::query(client, seed) {
+                Err(error) if error.kind() == ErrorKind::Unavailable => {
+                    first_error = first_error.or(Some(error))
+                }
+                result => return result,
+            }
+        }
+        Err(first_error.unwrap_or_else(|| RedisError::invalid("no URL is configured")))
+    }
+
+    fn query(client: &Client, seed: &Address) -> Result<Self> {
+        let mut connection = client.connect_seed(seed)?;
+        let info = connection.info()?;
+        let (mode, shards) = if info.is_sentinel() {
+            (Mode::Sentinel, vec![sentinel_shard(client, &mut connection)?])
+        } else if info.number("cluster_enabled") == 1 {
+            (Mode::Cluster, cluster_shards(client, &mut connection)?)
+        } else if client.seeds.len() > 1 {
+            return Err(RedisError::invalid("fallback_urls requires Sentinel or Cluster"));
+        } else {
+            let shard = Shard {
+                primary: seed.clone(),
+                replicas: Vec::new(),
+                slots: Vec::new(),
+            };
+            (Mode::Standalone, vec![shard])
+        };
+        Ok(Self { mode, shards })
+    }
+
+    /// Fails if slots have moved since discovery: their keys could be missing from every shard's copy.
+    ///
+    /// # Errors
+    /// `Conflict` in that case, and the errors of [`Self::discover`].
+    pub fn verify_unchanged(&self, client: &Client) -> Result<()> {
+        let slots = |topology: &Self| {
+            topology
+                .shards
+                .iter()
+                .map(|shard| shard.slots.clone())
+                .collect::<Vec<_>>()
+        };
+        if self.mode == Mode::Cluster && slots(&Self::discover(client)?) != slots(self) {
+            return Err(resharding());
+        }
+        Ok(())
+    }
+
+    /// Connects to a server of a shard that has the requested role and current data.
+    ///
+    /// # Errors
+    /// `Unavailable` if no server with the requested role has current data.
+    pub fn connect(&self, client: &Client, shard: &Shard, from: ReadFrom) -> Result<Connection> {
+        let mut primary = client.connect(&shard.primary)?;
+        let info = primary.info()?;
+        let unavailable = |reason: &str| {
+            Err(RedisError::new(
+                ErrorKind::Unavailable,
+                format!("{} {reason}", shard.primary),
+            ))
+        };
+        if info.number("loading") != 0 {
+            return unavailable("is still loading its data; try again later");
+        }
+        if info.is_replica() {
+            return if self.mode != Mode::Standalone || from == ReadFrom::Primary {
+                unavailable("is a replica, but a primary was expected; a failover may be in progress")
+            } else if info.text("master_link_status") != "up" {
+                unavailable("is a replica that is disconnected from its primary, so its data may be stale")
+            } else {
+                Ok(primary)
+            };
+        }
+        let follows = |state: &Info| {
+            state.text("master_link_status") == "up"
+                && state.text("master_replid") == info.text("master_replid")
+        };
+        for address in shard.replicas.iter().filter(|_| from != ReadFrom::Primary) {
+            let current = client.connect(address).and_then(|mut replica| {
+                let state = replica.wait_for("catch up with its primary", CATCH_UP_TIMEOUT, |state| {
+                    !follows(state) || state.number("slave_repl_offset") >= info.number("master_repl_offset")
+                })?;
+                Ok(follows(&state).then_some(replica))
+            });
+            match current {
+                Ok(Some(replica)) => return Ok(replica),
+                Ok(None) => {
+                    tracing::warn!(%address, "skipping a Redis replica that is disconnected from its primary")
+                }
+                Err(error) => tracing::warn!(%error, "skipping a Redis replica"),
+            }
+        }
+        if from == ReadFrom::Replica {
+            return unavailable(
+                "is a primary and no up-to-date replica was found, but the source sets `read_from: replica`",
+            );
+        }
+        Ok(primary)
+    }
+}
+
+fn sentinel_shard(client: &Client, sentinel: &mut Connection) -> Result<Shard> {
+    type Fields = BTreeMap<String, String>;
+    let address = |fields: &Fields| {
+        Some(Address::Tcp(
+            fields.get("ip")?.clone(),
+            fields.get("port")?.parse().ok()?,
+        ))
+    };
+    let groups: Vec<Fields> = sentinel.query(cmd("SENTINEL").arg("MASTERS"))?;
+    let wanted = client.config.sentinel_master.as_ref();
+    let mut matching = groups
+        .iter()
+        .filter(|group| wanted.is_none() || group.get("name") == wanted);
+    let (Some(group), None) = (matching.next(), matching.next()) else {
+        let names: Vec<_> = groups.iter().filter_map(|group| group.get("name")).collect();
+        return Err(RedisError::invalid(format!(
+            "set sentinel_master in agent.toml to one of the groups that the Sentinel monitors: {names:?}"
+        )));
+    };
+    let replicas: Vec<Fields> = sentinel.query(cmd("SENTINEL").arg("REPLICAS").arg(group.get("name")))?;
+    let is_up = |fields: &&Fields| fields.get("flags").is_some_and(|flags| !flags.contains("down"));
+    let mut replicas: Vec<_> = replicas.iter().filter(is_up).filter_map(address).collect();
+    // Each server orders keys differently, so deltas require the same replica every time.
+    replicas.sort_by_key(Address::to_string);
+    Ok(Shard {
+        primary: address(group).ok_or_else(|| RedisError::corrupt("unexpected reply to SENTINEL MASTERS"))?,
+        replicas,
+        slots: Vec::new(),
+    })
+}
+
+fn cluster_nodes(connection: &mut Connection) -> Result<Vec<Node>> {
+    cluster::parse_nodes(&connection.query::<String>(cmd("CLUSTER").arg("NODES"))?)
+}
+
+fn cluster_shards(client: &Client, seed: &mut Connection) -> Result<Vec<Shard>> {
+    let mut nodes = cluster_nodes(seed)?;
+    if !cluster::covers_all_slots(&nodes) {
+        let message = "the cluster does not cover all hash slots; run `redis-cli --cluster check`";
+        return Err(RedisError::new(ErrorKind::Unavailable, message));
+    }
+    nodes.sort_by(|a, b| (&a.slots, &a.id).cmp(&(&b.slots, &b.id)));
+    // The seed's address may be a load balancer, so it is used only if the node knows no other.
+    let address = |node: &Node| match &node.hostname {
+        Some(hostname) if client.tls.is_some() => Address::Tcp(hostname.clone(), node.port),
+        _ if node.is_myself && node.ip.is_empty() => seed.address().clone(),
+        _ => Address::Tcp(node.ip.clone(), node.port),
+    };
+    let mut shards = Vec::new();
+    for node in nodes.iter().filter(|node| !node.slots.is_empty()) {
+        if shards.len() == SHARDS_MAX {
+            let message = format!("clusters with more than {SHARDS_MAX} shards are not supported");
+            return Err(RedisError::new(ErrorKind::TooLarge, message));
+        }
+        let own_view = cluster_nodes(&mut client.connect(&address(node))?)?;
+        if !own_view
+            .iter()
+            .any(|own| own.is_myself && !own.is_migrating && own.slots == node.slots)
+        {
+            return Err(resharding());
+        }
+        let replicas = nodes
+            .iter()
+            .filter(|other| other.primary == node.id && !other.is_failed);
+        shards.push(Shard {
+            primary: address(node),
+            replicas: replicas.map(address).collect(),
+            slots: node.slots.clone(),
+        });
+    }
+    Ok(shards)
+}
+
+fn resharding() -> RedisError {
+    RedisError::new(
+        ErrorKind::Conflict,
+        "hash slots are moving between cluster nodes; try again when resharding has finished",
+    )
+}

@@ -1,0 +1,162 @@
+//! TCP, TLS and Unix sockets with timeouts and cancellation.
+
+use crate::{Address, InstanceConfig, RedisError, Result};
+use holdfast_core::ErrorKind;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _};
+use std::{
+    fmt::Display,
+    io::{self, Read, Write},
+    net::{TcpStream, ToSocketAddrs as _},
+    os::unix::net::UnixStream,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+/// Limit for connecting, and for the first reply: a frozen server still accepts connections.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Limit for later silence. Forking a large server or dumping a large key can take this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How often a blocked call checks for cancellation.
+const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(crate) trait Stream: Read + Write + Send {}
+
+impl<T: Read + Write + Send> Stream for T {}
+
+#[derive(Clone)]
+pub(crate) struct Tls {
+    config: Arc<ClientConfig>,
+    server_name: Option<String>,
+}
+
+impl Tls {
+    pub(crate) fn load(instance: &InstanceConfig) -> Result<Self> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(match &instance.tls_ca_file {
+            Some(path) => certificates(path)?,
+            None => rustls_native_certs::load_native_certs().certs,
+        });
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| RedisError::new(ErrorKind::Internal, error.to_string()))?
+            .with_root_certificates(roots);
+        let config = match (&instance.tls_cert_file, &instance.tls_key_file) {
+            (Some(cert), Some(key)) => {
+                // A PEM error may quote the file.
+                let key = PrivateKeyDer::from_pem_file(key)
+                    .map_err(|_| unusable(key, "no readable private key"))?;
+                builder
+                    .with_client_auth_cert(certificates(cert)?, key)
+                    .map_err(|error| unusable(cert, error))?
+            }
+            _ => builder.with_no_client_auth(),
+        };
+        Ok(Self {
+            config: Arc::new(config),
+            server_name: instance.tls_server_name.clone(),
+        })
+    }
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect)
+        .map_err(|error| unusable(path, error))
+}
+
+fn unusable(path: &Path, reason: impl Display) -> RedisError {
+    RedisError::invalid(format!("cannot use {}: {reason}", path.display()))
+}
+
+pub(crate) fn connect(
+    address: &Address,
+    tls: Option<&Tls>,
+    cancel: &Arc<AtomicBool>,
+) -> io::Result<Box<dyn Stream>> {
+    let (host, port) = match address {
+        Address::Tcp(host, port) => (host, *port),
+        Address::Unix(path) => {
+            let socket = UnixStream::connect(path)?;
+            socket.set_read_timeout(Some(CANCEL_INTERVAL))?;
+            socket.set_write_timeout(Some(CANCEL_INTERVAL))?;
+            return Ok(Box::new(Cancellable::new(socket, cancel)));
+        }
+    };
+    let mut connected = Err(io::Error::other("the host name has no address"));
+    for candidate in (host.as_str(), port).to_socket_addrs()? {
+        connected = connected.or_else(|_| TcpStream::connect_timeout(&candidate, CONNECT_TIMEOUT));
+    }
+    let socket = connected?;
+    socket.set_nodelay(true)?;
+    socket.set_read_timeout(Some(CANCEL_INTERVAL))?;
+    socket.set_write_timeout(Some(CANCEL_INTERVAL))?;
+    let socket = Cancellable::new(socket, cancel);
+    let Some(tls) = tls else {
+        return Ok(Box::new(socket));
+    };
+    let name =
+        ServerName::try_from(tls.server_name.as_ref().unwrap_or(host).clone()).map_err(io::Error::other)?;
+    let session = ClientConnection::new(Arc::clone(&tls.config), name).map_err(io::Error::other)?;
+    Ok(Box::new(StreamOwned::new(session, socket)))
+}
+
+/// Retries calls on a socket with a short timeout until they succeed, time out or are cancelled.
+struct Cancellable<S> {
+    socket: S,
+    cancel: Arc<AtomicBool>,
+    timeout: Duration,
+}
+
+impl<S> Cancellable<S> {
+    fn new(socket: S, cancel: &Arc<AtomicBool>) -> Self {
+        Self {
+            socket,
+            cancel: Arc::clone(cancel),
+            timeout: CONNECT_TIMEOUT,
+        }
+    }
+
+    fn retry(&mut self, mut call: impl FnMut(&mut S) -> io::Result<usize>) -> io::Result<usize> {
+        let deadline = Instant::now() + self.timeout;
+        while !self.cancel.load(Ordering::Relaxed) {
+            match call(&mut self.socket) {
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                    ) =>
+                {
+                    if Instant::now() >= deadline {
+                        return Err(io::ErrorKind::TimedOut.into());
+                    }
+                }
+                result => return result,
+            }
+        }
+        Err(RedisError::cancelled().into())
+    }
+}
+
+impl<S: Read> Read for Cancellable<S> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.retry(|socket| socket.read(buffer))?;
+        self.timeout = IDLE_TIMEOUT;
+        Ok(len)
+    }
+}
+
+impl<S: Write> Write for Cancellable<S> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.retry(|socket| socket.write(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.socket.flush()
+    }
+}

@@ -1,0 +1,96 @@
+//! Restores of Redis and Valkey snapshots: to a data directory, or key by key into a running server.
+
+mod backup;
+mod data_dir;
+mod dir;
+mod keys;
+mod program;
+mod server;
+
+pub use keys::KeySelection;
+pub use program::{Program, installed_programs};
+
+use crate::{
+    Result,
+    restorer::{Report, RestoreJob, Restorer},
+};
+use backup::Backup;
+use data_dir::DirectoryRestore;
+use holdfast_redis::InstanceConfig;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+
+/// The options that a restore job may pass to an agent.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Options {
+    /// Start a server on the restored directory.
+    pub start: bool,
+    /// The keys to restore into a running server.
+    pub keys: KeySelection,
+}
+
+/// The [`Restorer`] for Redis. All fields except `options` must come from the local host.
+pub struct RedisRestorer {
+    /// What to do.
+    pub options: Options,
+    /// The running server that receives the keys; `None` restores a data directory.
+    pub into: Option<InstanceConfig>,
+    /// Server executables, of which a compatible one is used.
+    pub programs: Vec<PathBuf>,
+    /// Additional arguments for a server that is started with `options.start`.
+    pub server_arguments: Vec<String>,
+}
+
+impl RedisRestorer {
+    fn run(&self, job: &mut RestoreJob<'_>, dry_run: bool) -> Result<Report> {
+        let backup = Backup::read(job)?;
+        if let Some(instance) = &self.into {
+            return keys::restore(
+                job,
+                &backup,
+                instance,
+                &self.programs,
+                &self.options.keys,
+                dry_run,
+            );
+        }
+        let start = self.options.start.then_some(&self.server_arguments[..]);
+        let restore = DirectoryRestore::plan(job, &backup, &self.programs, start)?;
+        if dry_run {
+            Ok(restore.report(job, "would restore"))
+        } else {
+            restore.execute(job)
+        }
+    }
+}
+
+impl Restorer for RedisRestorer {
+    fn plan(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
+        self.run(job, true)
+    }
+
+    fn execute(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
+        self.run(job, false)
+    }
+
+    fn test(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
+        let backup = Backup::read(job)?;
+        let program = Program::select(&self.programs, &backup.servers(), &[])?;
+        let (mut loaded, mut expired) = (0, 0);
+        backup.load_each_shard(job, &program, |server| {
+            loaded += server.keys;
+            expired += server.expired_keys;
+            Ok(())
+        })?;
+        Ok(Report {
+            summary: format!(
+                "{} loaded {loaded} keys, and {expired} more have expired; the source reported {} when the backup started",
+                program.version,
+                backup.keys()
+            ),
+            notes: backup.manifest.notes(),
+            counts: [("keys_loaded", loaded), ("keys_expired", expired)].into(),
+        })
+    }
+}

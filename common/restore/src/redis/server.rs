@@ -1,0 +1,218 @@
+//! Starts a server on restored files and waits until it has loaded them.
+
+use super::{dir::Dir, program::Program};
+use crate::{
+    RestoreError, Result,
+    postgres::{Network, RunAs},
+};
+use holdfast_core::ErrorKind;
+use holdfast_redis::{Connection, Info, RedisError, manifest::ShardManifest};
+use std::{
+    fs::File,
+    os::unix::{fs::FileExt as _, process::CommandExt as _},
+    process::{Child, Command},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+/// The server's Unix socket, in its data directory.
+pub(super) const SOCKET: &str = "redis.sock";
+/// The server's log, in its data directory.
+pub(super) const LOG: &str = "holdfast-start.log";
+/// Limit for loading a data set.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// Limit for creating the socket, which precedes loading.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Bytes of the log that are searched for the cause of a failure.
+const LOG_MAX: usize = 16 << 10;
+/// Log messages with which a server rejects its data, in lower case.
+const CORRUPTION_MESSAGES: [&str; 5] = [
+    "internal error in rdb reading",
+    "wrong rdb checksum",
+    "bad file format",
+    "unexpected end of file",
+    "duplicated key",
+];
+
+/// Why a server is started.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose<'p> {
+    /// To read or convert the files of a snapshot. It has no network where the host permits that.
+    Temporary,
+    /// For the operator, with additional arguments.
+    Service(&'p [String]),
+}
+
+/// A server that has loaded its data. Dropping it kills the process.
+pub(super) struct Server {
+    process: Process,
+    pub connection: Connection,
+    pub keys: u64,
+    /// Keys of the snapshot that the server has already discarded.
+    pub expired_keys: u64,
+}
+
+impl Server {
+    pub fn start(
+        program: &Program,
+        dir: &Dir,
+        shard: &ShardManifest,
+        purpose: Purpose<'_>,
+        cancel: &Arc<AtomicBool>,
+    ) -> Result<Self> {
+        dir.remove(SOCKET)?;
+        dir.remove(LOG)?;
+        let log = dir.create_file(LOG, program.account)?;
+        let output = || log.try_clone().map_err(dir.error("open", LOG));
+        let child = command(program, shard, purpose)
+            .current_dir(dir.entry(""))
+            .stdout(output()?)
+            .stderr(output()?)
+            .spawn()
+            .map_err(|source| RestoreError::Io {
+                doing: "start",
+                what: program.path.display().to_string(),
+                source,
+            })?;
+        let mut process = Process(Some(child));
+        let Some((connection, info)) = process.wait_until_loaded(dir, cancel)? else {
+            return Err(load_failure(program, &log));
+        };
+        // A server logs and skips the AOF commands that fail.
+        if info.number("unexpected_error_replies") > 0 {
+            return Err(load_failure(program, &log));
+        }
+        Ok(Self {
+            process,
+            connection,
+            keys: info.keys(),
+            expired_keys: info
+                .number("rdb_last_load_keys_expired")
+                .saturating_add(info.number("expired_keys")),
+        })
+    }
+
+    /// Leaves the server running.
+    pub fn detach(mut self) {
+        if let Some(mut child) = self.process.0.take() {
+            // An agent outlives the server and must reap it. Without the thread, only a zombie remains.
+            let _ = std::thread::Builder::new().spawn(move || child.wait());
+        }
+    }
+}
+
+fn command(program: &Program, shard: &ShardManifest, purpose: Purpose<'_>) -> Command {
+    let account = program.account.unwrap_or(RunAs {
+        uid: rustix::process::geteuid().as_raw(),
+        gid: rustix::process::getegid().as_raw(),
+    });
+    let network = match purpose {
+        Purpose::Temporary if account.try_without_network().is_ok() => Network::None,
+        _ => Network::Shared,
+    };
+    let mut command = account.command(&program.path, network);
+    // A server exits if the inherited locale is not installed.
+    command.env("LC_ALL", "C");
+    // The restored server has no password, so by default it opens no TCP port.
+    command.args([
+        "--port",
+        "0",
+        "--bind",
+        "127.0.0.1",
+        "--databases",
+        &shard.databases.to_string(),
+    ]);
+    match purpose {
+        Purpose::Temporary => command
+            .args(["--appendonly", if shard.aof_parts > 0 { "yes" } else { "no" }])
+            .args(["--save", "", "--auto-aof-rewrite-percentage", "0"])
+            .args(["--aof-load-truncated", "no", "--sanitize-dump-payload", "yes"]),
+        Purpose::Service(arguments) => command.args(arguments).process_group(0),
+    };
+    command.args([
+        "--unixsocket",
+        SOCKET,
+        "--unixsocketperm",
+        "700",
+        "--daemonize",
+        "no",
+    ]);
+    command
+}
+
+struct Process(Option<Child>);
+
+impl Process {
+    /// Returns `None` if the server exits.
+    fn wait_until_loaded(
+        &mut self,
+        dir: &Dir,
+        cancel: &Arc<AtomicBool>,
+    ) -> Result<Option<(Connection, Info)>> {
+        let (started, mut timeout) = (Instant::now(), LISTEN_TIMEOUT);
+        while started.elapsed() < timeout {
+            if cancel.load(Ordering::Relaxed) {
+                return Err(RedisError::cancelled().into());
+            }
+            if !matches!(self.0.as_mut().map(Child::try_wait), Some(Ok(None))) {
+                return Ok(None);
+            }
+            if let Ok(mut connection) = Connection::local(&dir.entry(SOCKET), cancel) {
+                timeout = LOAD_TIMEOUT;
+                match connection.info() {
+                    Ok(info) if info.text("loading") == "0" => return Ok(Some((connection, info))),
+                    Err(error) if error.code().is_some() => {
+                        let message =
+                            "the server rejected INFO; --server-options must not enable authentication";
+                        return Err(RedisError::new(ErrorKind::Invalid, message).into());
+                    }
+                    _ => {}
+                }
+            }
+            std::thread::park_timeout(POLL_INTERVAL);
+        }
+        Err(RedisError::new(
+            ErrorKind::Timeout,
+            "timed out waiting for the server to load the data",
+        )
+        .into())
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if let Some(child) = &mut self.0 {
+            // Both calls fail only if the process is already gone.
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+/// The server's log may quote keys, so it is logged on this host and omitted from the error.
+fn load_failure(program: &Program, log: &File) -> RestoreError {
+    let mut bytes = vec![0; LOG_MAX];
+    let len = log.read_at(&mut bytes, 0).unwrap_or(0);
+    let text = String::from_utf8_lossy(&bytes[..len]);
+    tracing::warn!("the Redis server failed; its log follows:\n{text}");
+    let text = text.to_lowercase();
+    let (kind, reason) = if text.contains("no matching module") {
+        (ErrorKind::Unsupported, "lacks a module that the data requires")
+    } else if CORRUPTION_MESSAGES.iter().any(|message| text.contains(message)) {
+        (ErrorKind::Corrupt, "rejected the data as corrupt")
+    } else {
+        (ErrorKind::Unavailable, "failed to start or to load the data")
+    };
+    RedisError::new(
+        kind,
+        format!(
+            "{} {reason}; its output was logged on the host that ran it",
+            program.version
+        ),
+    )
+    .into()
+}

@@ -1,0 +1,104 @@
+//! Restores that are specific to a source kind. `holdfastctl restore`, `recover` and agents share them.
+
+use crate::{BlobOpener, RestoreOptions, Result, Snapshot, verify::CancelOnDrop};
+use serde::Serialize;
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+
+/// Turns a snapshot into a usable result. The methods run on a thread that may block.
+pub trait Restorer: Send {
+    /// Validates the request and describes the restore, without changing the target.
+    ///
+    /// # Errors
+    /// If the restore would be refused.
+    fn plan(&self, job: &mut RestoreJob<'_>) -> Result<Report>;
+
+    /// Validates the request and performs the restore.
+    ///
+    /// # Errors
+    /// If the restore is refused or fails.
+    fn execute(&self, job: &mut RestoreJob<'_>) -> Result<Report>;
+
+    /// Checks in a temporary directory that the snapshot is usable.
+    ///
+    /// # Errors
+    /// `Corrupt` if the snapshot is unusable; any other kind if the test could not run.
+    fn test(&self, job: &mut RestoreJob<'_>) -> Result<Report>;
+}
+
+/// The inputs of a [`Restorer`].
+pub struct RestoreJob<'j> {
+    /// The snapshot.
+    pub snapshot: Snapshot,
+    /// Reads its chunks.
+    pub opener: &'j mut BlobOpener,
+    /// The target. For tests and restores into a server, a temporary directory that the caller removes.
+    pub dir: PathBuf,
+    /// Restorers honour `in_place`, `no_space_check`, `allowed`, `progress` and `cancel`.
+    pub options: RestoreOptions,
+}
+
+/// The outcome of a restore. Controllers may see it, so it contains no user data.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    /// One sentence.
+    pub summary: String,
+    /// Warnings and next steps.
+    pub notes: Vec<String>,
+    /// Counters for scripts.
+    pub counts: BTreeMap<&'static str, u64>,
+}
+
+/// Restores a snapshot, or only plans the restore if `options.dry_run` is set.
+///
+/// # Errors
+/// Those of the restorer.
+pub async fn restore(
+    restorer: Box<dyn Restorer>,
+    snapshot: &Snapshot,
+    dir: PathBuf,
+    options: RestoreOptions,
+) -> Result<Report> {
+    run(snapshot, dir, options, move |job| {
+        if job.options.dry_run {
+            restorer.plan(job)
+        } else {
+            restorer.execute(job)
+        }
+    })
+    .await
+}
+
+/// Runs a test restore in the temporary directory `dir`.
+///
+/// # Errors
+/// Those of [`Restorer::test`].
+pub async fn test(
+    restorer: Box<dyn Restorer>,
+    snapshot: &Snapshot,
+    dir: PathBuf,
+    options: RestoreOptions,
+) -> Result<Report> {
+    run(snapshot, dir, options, move |job| restorer.test(job)).await
+}
+
+async fn run(
+    snapshot: &Snapshot,
+    dir: PathBuf,
+    options: RestoreOptions,
+    work: impl FnOnce(&mut RestoreJob<'_>) -> Result<Report> + Send + 'static,
+) -> Result<Report> {
+    let guard = CancelOnDrop(Some(Arc::clone(&options.cancel)));
+    let (reader, snapshot) = (snapshot.reader(), snapshot.clone());
+    let report = reader
+        .blocking(move |opener| {
+            work(&mut RestoreJob {
+                snapshot,
+                opener,
+                dir,
+                options,
+            })
+        })
+        .await;
+    guard.disarm();
+    report
+}

@@ -1,0 +1,228 @@
+//! Restores by the restorer of the snapshot's source kind, on this machine or through an agent.
+
+use super::{
+    confirm::{self, Origin},
+    recovery, redis,
+};
+use crate::{
+    cli::{FilesArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs},
+    cluster::{Cluster, bytes_of, job_id, request_id, retry},
+    commands::job,
+    error::{Result, fault, invalid, io, lift},
+    output::{self, Format},
+    progress::Ticker,
+};
+use holdfast_core::{ErrorKind, Name, message};
+use holdfast_proto::v1;
+use holdfast_restore::{
+    RestoreOptions, Snapshot,
+    restorer::{self, Report, Restorer},
+};
+use serde::Serialize;
+use std::{
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Used unless `TMPDIR` is set. `/tmp` is often held in memory.
+const TEMPORARY_DIR: &str = "/var/tmp";
+
+/// The options that `restore` and `recover` share.
+pub(in super::super) struct Request<'a> {
+    to: Option<&'a Path>,
+    files: &'a FilesArgs,
+    target: &'a TargetArgs,
+    redis: &'a RedisArgs,
+    delete: bool,
+    format: Format,
+}
+
+impl<'a> From<&'a RestoreArgs> for Request<'a> {
+    fn from(args: &'a RestoreArgs) -> Self {
+        Self {
+            to: args.to.as_deref(),
+            files: &args.files,
+            target: &args.target,
+            redis: &args.redis,
+            delete: args.delete,
+            format: args.output.output,
+        }
+    }
+}
+
+impl<'a> From<&'a RecoverArgs> for Request<'a> {
+    fn from(args: &'a RecoverArgs) -> Self {
+        Self {
+            to: args.to.as_deref(),
+            files: &args.files,
+            target: &args.target,
+            redis: &args.redis,
+            delete: false,
+            format: args.output.output,
+        }
+    }
+}
+
+impl<'a> Request<'a> {
+    /// Returns `None` if the snapshot is restored as files or as a PostgreSQL cluster.
+    pub(in super::super) fn prepare(self, snapshot: &'a Snapshot) -> Result<Option<KindRestore<'a>>> {
+        let files = self.files;
+        let is_whole = files.paths.is_empty() && files.layout == RestoreLayout::Auto;
+        let Some(kind) = snapshot.root().sealed.source_kind().filter(|_| is_whole) else {
+            return redis::reject_options(self.redis).map(|()| None);
+        };
+        let (restorer, agent_options): (Box<dyn Restorer>, _) = match kind.as_str() {
+            holdfast_redis::KIND => (
+                Box::new(redis::restorer(self.redis, self.target)?),
+                redis::agent_options(self.redis, self.target),
+            ),
+            _ => {
+                return Err(fault(
+                    ErrorKind::Unsupported,
+                    format!("this version cannot restore {kind} snapshots"),
+                )
+                .with_hint("upgrade holdfastctl, or use --layout files"));
+            }
+        };
+        let inapplicable = [
+            ("--delete", self.delete),
+            ("--keep-newer", files.keep_newer),
+            ("--only-missing", files.only_missing),
+            ("--overwrite", files.overwrite),
+            ("--numeric-owner", files.numeric_owner),
+            ("--strip-prefix", files.strip_prefix.is_some()),
+            ("--tablespace", !files.tablespaces.is_empty()),
+            ("a recovery target", recovery::aims(self.target)?),
+        ];
+        if let Some((option, _)) = inapplicable.iter().find(|(_, is_given)| *is_given) {
+            return Err(invalid(format!("{option} does not apply to a {kind} snapshot")));
+        }
+        Ok(Some(KindRestore {
+            request: self,
+            snapshot,
+            kind,
+            restorer,
+            agent_options,
+        }))
+    }
+}
+
+/// A restore whose options are valid for the snapshot's kind.
+pub(in super::super) struct KindRestore<'a> {
+    request: Request<'a>,
+    snapshot: &'a Snapshot,
+    kind: &'a Name,
+    restorer: Box<dyn Restorer>,
+    /// The kind's options as JSON, or the reason why an agent cannot run this restore.
+    agent_options: Result<String>,
+}
+
+#[derive(Serialize)]
+struct Restored<'a> {
+    #[serde(flatten)]
+    origin: Origin,
+    source_kind: &'a Name,
+    dry_run: bool,
+    #[serde(flatten)]
+    report: &'a Report,
+}
+
+impl KindRestore<'_> {
+    pub(in super::super) async fn run_locally(self) -> Result<()> {
+        let Request {
+            to,
+            files,
+            target,
+            format,
+            ..
+        } = self.request;
+        let origin = Origin::of(self.snapshot, confirm::this_host());
+        origin.print(format);
+        let temporary;
+        let dir = match to {
+            Some(to) => to,
+            None => {
+                let parent = std::env::var_os("TMPDIR").unwrap_or_else(|| TEMPORARY_DIR.into());
+                temporary = tempfile::TempDir::with_prefix_in("holdfast-", parent)
+                    .map_err(io("create a temporary directory"))?;
+                temporary.path()
+            }
+        };
+        let dir = std::path::absolute(dir).map_err(io(format!("resolve {}", dir.display())))?;
+        let options = RestoreOptions {
+            in_place: files.in_place,
+            dry_run: files.dry_run,
+            no_space_check: target.no_space_check,
+            ..RestoreOptions::default()
+        };
+        let cancel = Arc::clone(&options.cancel);
+        let mut terminate = signal(SignalKind::terminate()).map_err(io("handle SIGTERM"))?;
+        let ticker = Ticker::start("restore", Arc::clone(&options.progress));
+        let mut restoring = std::pin::pin!(restorer::restore(self.restorer, self.snapshot, dir, options));
+        // After a signal, the restorer still has to stop its temporary server.
+        let outcome = loop {
+            tokio::select! {
+                outcome = &mut restoring => break outcome,
+                _ = tokio::signal::ctrl_c() => cancel.store(true, Ordering::Relaxed),
+                _ = terminate.recv() => cancel.store(true, Ordering::Relaxed),
+            }
+        };
+        ticker.stop().await;
+        let report = &outcome.map_err(lift)?;
+        let restored = Restored {
+            origin,
+            source_kind: self.kind,
+            dry_run: files.dry_run,
+            report,
+        };
+        output::report_as(&restored, format, || format!("{}\n", report.summary))?;
+        for note in &report.notes {
+            message!("note: {note}");
+        }
+        Ok(())
+    }
+
+    pub(super) async fn run_on_agent(self, cluster: &Cluster, agent: &Name) -> Result<()> {
+        let Request {
+            to,
+            files,
+            target,
+            redis,
+            format,
+            ..
+        } = self.request;
+        let destination = match (to, redis.into.as_deref()) {
+            (Some(to), _) => to
+                .to_str()
+                .ok_or_else(|| invalid("with --agent, --to must be valid UTF-8"))?,
+            (None, Some(name)) if name.parse::<Name>().is_ok() => name,
+            _ => {
+                return Err(invalid(
+                    "with --agent, --into takes the name of a section in agent.toml, not a URL",
+                ));
+            }
+        };
+        let request = v1::RunRestoreRequest {
+            request_id: request_id(),
+            agent: agent.to_string(),
+            source_restore: Some(v1::SourceRestoreSpec {
+                snapshot: bytes_of(self.snapshot.root().clear.snapshot.as_bytes()),
+                target: destination.into(),
+                options: self.agent_options?,
+                in_place: files.in_place,
+                dry_run: files.dry_run,
+                no_space_check: target.no_space_check,
+            }),
+            ..v1::RunRestoreRequest::default()
+        };
+        Origin::of(self.snapshot, agent.to_string()).print(format);
+        let answer = retry(|| {
+            let (mut control, request) = (cluster.control(), request.clone());
+            async move { control.run_restore(request).await }
+        })
+        .await?
+        .into_inner();
+        job::finish(job::follow(cluster, job_id(&answer.job)?).await?, format)
+    }
+}

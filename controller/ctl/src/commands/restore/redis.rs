@@ -1,0 +1,68 @@
+//! Translates command-line options into a Redis restore.
+
+use crate::{
+    cli::{RedisArgs, TargetArgs},
+    error::{Result, invalid, io, lift_display},
+};
+use holdfast_redis::InstanceConfig;
+use holdfast_restore::redis::{KeySelection, Options, RedisRestorer, installed_programs};
+use std::path::PathBuf;
+
+/// The restorer for this machine.
+pub(super) fn restorer(args: &RedisArgs, target: &TargetArgs) -> Result<RedisRestorer> {
+    let absolute = |path: &Option<PathBuf>| {
+        path.as_ref()
+            .map(std::path::absolute)
+            .transpose()
+            .map_err(io("resolve a path"))
+    };
+    let (password_file, tls_ca_file) = (absolute(&args.password_file)?, absolute(&args.tls_ca_file)?);
+    Ok(RedisRestorer {
+        options: options(args, target),
+        into: args.into.clone().map(|url| InstanceConfig {
+            url,
+            password_file,
+            tls_ca_file,
+            ..InstanceConfig::default()
+        }),
+        programs: absolute(&args.server_program)?.map_or_else(installed_programs, |program| vec![program]),
+        server_arguments: target
+            .server_options
+            .iter()
+            .flat_map(|text| text.split_whitespace())
+            .map(String::from)
+            .collect(),
+    })
+}
+
+/// The options for an agent, as JSON.
+pub(super) fn agent_options(args: &RedisArgs, target: &TargetArgs) -> Result<String> {
+    if args.password_file.is_some() || args.tls_ca_file.is_some() || args.server_program.is_some() {
+        return Err(invalid(
+            "--password-file, --tls-ca-file and --server-program cannot be used with --agent",
+        )
+        .with_hint("set them in agent.toml on that host"));
+    }
+    serde_json::to_string(&options(args, target)).map_err(lift_display)
+}
+
+/// Fails if Redis options were given for another type of restore.
+pub(super) fn reject_options(args: &RedisArgs) -> Result<()> {
+    if args.into.is_some() || args.server_program.is_some() {
+        return Err(invalid(
+            "--into and --server-program require a Redis snapshot, without --path or --layout files",
+        ));
+    }
+    Ok(())
+}
+
+fn options(args: &RedisArgs, target: &TargetArgs) -> Options {
+    Options {
+        start: target.start,
+        keys: KeySelection {
+            pattern: args.keys.clone().unwrap_or_default(),
+            database: args.database,
+            replace: args.replace,
+        },
+    }
+}

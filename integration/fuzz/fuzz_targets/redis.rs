@@ -1,0 +1,49 @@
+//! Arbitrary bytes as replies of a Redis server, as its files, and as a snapshot manifest.
+
+#![no_main]
+
+use holdfast_redis::{
+    Info, ServerVersion, aof, cluster, manifest::Manifest, rdb::VerifyingReader, replication::Transfer,
+};
+use libfuzzer_sys::fuzz_target;
+use std::io::{self, BufReader, Read as _};
+
+fuzz_target!(|bytes: &[u8]| {
+    let mut payload = Vec::new();
+    if let Ok(mut transfer) = Transfer::begin(BufReader::with_capacity(7, bytes)) {
+        let _ = transfer.read_to_end(&mut payload);
+        assert!(payload.len() < bytes.len());
+    }
+    let is_rdb = |bytes: &[u8]| io::copy(&mut VerifyingReader::new(bytes), &mut io::sink()).is_ok();
+    if is_rdb(bytes) {
+        let mut flipped = bytes.to_vec();
+        flipped[bytes.len() / 2] ^= 1;
+        assert!(!is_rdb(&flipped));
+    }
+    if let Ok(len) = aof::complete_len(bytes) {
+        assert_eq!(aof::complete_len(&bytes[..len as usize]).ok(), Some(len));
+    }
+    if let Ok(manifest) = Manifest::parse(bytes) {
+        assert!(!manifest.shards.is_empty());
+    }
+    assert!(cluster::slot_of(bytes) < cluster::SLOTS);
+
+    let text = String::from_utf8_lossy(bytes);
+    if let Ok(parts) = aof::parse_manifest(&text) {
+        assert!(parts.iter().all(|name| !name.contains('/')));
+    }
+    if let Ok(nodes) = cluster::parse_nodes(&text)
+        && cluster::covers_all_slots(&nodes)
+    {
+        let ranges = nodes.iter().flat_map(|node| &node.slots);
+        assert_eq!(
+            ranges.map(|(first, last)| last - first + 1).sum::<u16>(),
+            cluster::SLOTS
+        );
+    }
+    let info = Info::parse(&text);
+    assert!(info.keyspace().values().all(|keys| *keys <= info.keys()));
+    if let Some(version) = info.version().ok().or(ServerVersion::from_banner(&text)) {
+        assert_eq!(version.can_load(version), version.is_supported());
+    }
+});
