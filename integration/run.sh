@@ -8,7 +8,7 @@ usage() {
 usage: integration/run.sh [--long | --bench | --fuzz] [--no-install]
 
   (nothing)     format, lints, documentation and tests with short counts
-  --long        the same with the long counts (HOLDFAST_LONG=1), cargo-deny, and PostgreSQL 13 to 19 (needs micromamba and npm)
+  --long        the same with the long counts (HOLDFAST_LONG=1), cargo-deny, PostgreSQL 13 to 19, Redis 8 and Valkey 9 (needs micromamba and npm)
   --bench       the bench against restic, borg, rustic, rsync, cp and tar|zstd; nothing else
   --fuzz        each fuzz target from its committed corpus, one after the other; needs a nightly Rust
   --no-install  fail instead of installing what is missing
@@ -17,7 +17,7 @@ Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED repeats a seeded test r
              HOLDFAST_BENCH_ROUNDS (3), HOLDFAST_BENCH_SCALE (1.0), HOLDFAST_BENCH_DIR, HOLDFAST_BENCH_JSON,
              HOLDFAST_BENCH_MINUTES (60: no round is begun that would end later), HOLDFAST_BENCH_TOOLS,
              HOLDFAST_BENCH_PIPELINE (as in level=1,workers=3: the agent's settings) and HOLDFAST_BENCH_DATA
-             (tree,image,text; also many; or copies, daily, postgres, replay or load alone) change the bench.
+             (tree,image,text; also many; or copies, daily, postgres, redis, replay or load alone) change the bench.
              HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all) change the fuzzing.
 TEXT
 }
@@ -189,6 +189,33 @@ test_postgres_versions() {
     done
 }
 
+# The package redis-server starts a system service. Its executable is only a link to one in redis-tools.
+need_redis() {
+    need redis-cli redis-tools
+    command -v redis-server >/dev/null && return
+    need redis-check-rdb redis-tools
+    [ "$install" = yes ] || fail "redis-server is missing, and --no-install was given"
+    # Restores run the server as an unprivileged user, who may be unable to enter the target directory.
+    echo "+ link /usr/local/bin/redis-server"
+    as_root ln -s "$(command -v redis-check-rdb)" /usr/local/bin/redis-server
+}
+
+# Repeats the Redis tests with newer servers. Valkey also installs itself as redis-server.
+test_redis_versions() (
+    servers=$(mktemp -d)
+    trap 'rm -rf "$servers"' EXIT
+    chmod 755 "$servers"
+    for package in redis-server=8 valkey-server=9; do
+        prefix=$servers/${package%=*}
+        if [ "$install" = yes ] && command -v micromamba >/dev/null &&
+            micromamba create -q -y -p "$prefix" --override-channels -c conda-forge "$package"; then
+            PATH=$prefix/bin:$PATH step "$package" cargo test --workspace --locked --test end_to_end -- redis:: redis_deployments:: redis_failures::
+        else
+            printf '\n=== %s: NOT TESTED, it could not be installed with micromamba\n' "$package"
+        fi
+    done
+)
+
 # Servers of S3 and Azure, beside the build. MinIO checks signatures, which moto does not; Debian has no package of it.
 need_object_servers() {
     local tools=$CARGO_TARGET_DIR/tools
@@ -272,6 +299,7 @@ run_bench() {
     local tool
     for tool in restic rsync zstd tar; do need "$tool" "$tool"; done
     need borg borgbackup
+    if [ "${HOLDFAST_BENCH_DATA:-}" = redis ]; then need_redis; fi
     if [ "${HOLDFAST_BENCH_DATA:-}" = copies ]; then
         need rclone rclone
         need_object_servers
@@ -307,6 +335,7 @@ run_tests() {
     need chattr e2fsprogs
     need_postgres
     need_pgbouncer
+    need_redis
     need_prometheus
     need_object_servers
     if [ "$mode" = long ]; then export HOLDFAST_LONG=1; fi
@@ -327,6 +356,7 @@ run_tests() {
         step "tests" cargo test --workspace --locked --no-fail-fast
     fi
     if [ "$mode" = long ]; then test_postgres_versions; fi
+    if [ "$mode" = long ]; then test_redis_versions; fi
 }
 
 printf 'integration/run.sh: mode %s, %s, %s cores, target directory %s\n' \

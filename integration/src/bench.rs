@@ -10,6 +10,7 @@ pub mod peers;
 mod pgbackrest;
 mod place;
 pub mod postgres;
+pub mod redis;
 pub mod replay;
 pub mod report;
 pub mod run;

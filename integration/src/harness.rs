@@ -12,6 +12,7 @@ mod object_server;
 mod postgres;
 mod process;
 mod receiver;
+pub mod redis;
 pub mod transfers;
 
 pub use archiving::Archiving;

@@ -1,0 +1,140 @@
+//! Redis backups compared with `redis-cli --rdb - | zstd`, and the size of a snapshot after 1% of the keys change.
+
+use super::{
+    measure::{self, Cost, Resident},
+    place::Place,
+    run::Plan,
+};
+use crate::{
+    harness::{
+        Cluster, Options,
+        redis::{AGENT, Server},
+    },
+    seed::Rng,
+};
+use std::{fmt::Write as _, fs, path::Path, process::Command};
+
+const SOURCE: &str = "cache1/main";
+/// Bytes per value and number of keys at scale 1: 2 GB of large values and 200 MB of small ones.
+const DATA_SETS: [(usize, f64); 2] = [(10_000, 200_000.0), (200, 1_000_000.0)];
+/// Bytes of values per round trip while the server is filled.
+const BATCH_BYTES: usize = 1 << 20;
+const BASELINE: &str =
+    r#"set -o pipefail; redis-cli -h 127.0.0.1 -p "$0" --rdb - | zstd -q >"$1" && sync "$1""#;
+
+/// Runs the benchmark and prints one table row per round and data set.
+///
+/// # Errors
+/// If a tool fails or restored data differs.
+pub fn run(plan: &Plan) -> anyhow::Result<()> {
+    let place = Place::take(plan, (6e9 * plan.scale) as u64, 0)?;
+    println!(
+        "| keys | value B | RDB MB | baseline s | Holdfast s | ratio | agent MiB | first MB | second s | second/first | restore s |\n{}|",
+        "| --- ".repeat(11)
+    );
+    for (value_len, keys) in DATA_SETS {
+        let mut data = DataSet {
+            server: Server::start(&place.dir.join("source"), ""),
+            keys: ((keys * plan.scale) as u64).max(100),
+            value_len,
+            rng: Rng::new(plan.seed),
+        };
+        data.write(&(0..data.keys).collect::<Vec<_>>())?;
+        for round in 1..=plan.rounds {
+            measure_round(&mut data, &place.dir, round == plan.rounds)?;
+        }
+    }
+    Ok(())
+}
+
+struct DataSet {
+    server: Server,
+    keys: u64,
+    value_len: usize,
+    rng: Rng,
+}
+
+impl DataSet {
+    fn write(&mut self, keys: &[u64]) -> anyhow::Result<()> {
+        let mut connection = self.server.connect();
+        for batch in keys.chunks(BATCH_BYTES / self.value_len) {
+            let mut command = redis::cmd("MSET");
+            for key in batch {
+                command.arg(format!("key:{key}")).arg(self.value()?);
+            }
+            command.exec(&mut connection)?;
+        }
+        Ok(())
+    }
+
+    /// JSON records with random fields.
+    fn value(&mut self) -> anyhow::Result<String> {
+        let mut value = String::new();
+        while value.len() < self.value_len {
+            let (id, high, low) = (self.rng.below(1_000_000), self.rng.bits(), self.rng.bits());
+            write!(value, r#"{{"id":{id},"token":"{high:016x}{low:016x}"}},"#)?;
+        }
+        value.truncate(self.value_len);
+        Ok(value)
+    }
+}
+
+/// The last round also compares digests. It stops the source first, to free its memory.
+fn measure_round(data: &mut DataSet, dir: &Path, is_last: bool) -> anyhow::Result<()> {
+    let mut cluster = Cluster::start_with(Options {
+        base: Some(dir.into()),
+        log: Some("warn".into()),
+        ..Options::default()
+    });
+    cluster.add_redis_agent(&format!("[redis.main]\nurl = '{}'", data.server.url));
+    cluster.apply_redis(SOURCE, "");
+    let (mut command, compressed) = (Command::new("bash"), dir.join("dump.rdb.zst"));
+    command
+        .args(["-c", BASELINE, &data.server.port.to_string()])
+        .arg(&compressed);
+    let baseline = measure::run("baseline", command, &[])?;
+    fs::remove_file(compressed)?;
+
+    let backup = ["backup", "run", SOURCE, "--wait"];
+    let first = ctl(&cluster, &backup)?;
+    let first_bytes = measure::stored_bytes(&cluster.store_dir());
+    let changed: Vec<_> = (0..data.keys / 100).map(|_| data.rng.below(data.keys)).collect();
+    data.write(&changed)?;
+    let second = ctl(&cluster, &backup)?;
+    let second_bytes = measure::stored_bytes(&cluster.store_dir()) - first_bytes;
+    let restore = ctl(&cluster, &["restore", SOURCE, "--to", "restored"])?;
+    let restored = cluster.dir().join("restored");
+    println!(
+        "| {} | {} | {} | {:.1} | {:.1} | {:.2} | {} | {:.1} | {:.1} | {:.1}% | {:.1} |",
+        data.keys,
+        data.value_len,
+        restored.join("dump.rdb").metadata()?.len() / 1_000_000,
+        baseline.wall_s,
+        first.wall_s,
+        first.wall_s / baseline.wall_s,
+        first.peak_rss["agent"].max(second.peak_rss["agent"]) >> 20,
+        first_bytes as f64 / 1e6,
+        second.wall_s,
+        100.0 * second_bytes as f64 / first_bytes as f64,
+        restore.wall_s,
+    );
+    if is_last {
+        let expected = data.server.digest();
+        data.server.process.kill();
+        anyhow::ensure!(
+            Server::start(&restored, "").digest() == expected,
+            "the restored data differs"
+        );
+    }
+    Ok(())
+}
+
+fn ctl(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Cost> {
+    let mut command = cluster.command(&cluster.binaries().ctl());
+    command.args(arguments);
+    let agent = Resident {
+        name: "agent".into(),
+        pid: cluster.agent_process(AGENT).pid(),
+    };
+    measure::run("ctl", command, &[agent])
+}
