@@ -114,7 +114,7 @@ pub fn live_timeline(
     Ok(None)
 }
 
-/// Older timelines that committed after the young one began, each with its last commit.
+/// Older timelines with commits that the young one lacks, and with a commit or a backup after it began. Each has its last commit.
 fn rivals<'t>(
     young: &KnownTimeline,
     began_at: UnixMillis,
@@ -130,7 +130,8 @@ fn rivals<'t>(
         .filter_map(|old| {
             let id = old.history.timeline();
             let last = activity.last_commit(id)?;
-            (last.at > began_at && !young.history.holds(id, last.lsn)).then_some((old, last))
+            let was_in_use = last.at > began_at || old.backup_at.is_some_and(|at| at > began_at);
+            (was_in_use && !young.history.holds(id, last.lsn)).then_some((old, last))
         })
         .collect()
 }
@@ -225,6 +226,8 @@ mod tests {
             ("an unused timeline gave commits up", vec![one(200, 9), empty], end(), (1, 1), "2, not 1"),
             ("a recovery gave up an accident", vec![one(200, 9), two(20)], end(), (1, 8), "2"),
             ("what it gave up is archived late", vec![((0, 0), 0, Some((200, 9)), 25), two(20)], end(), (1, 1), "2"),
+            ("a drill on a lagging standby", vec![((0, 0), 0, Some((200, 9)), 12), two(11)], end(), (1, 12), "1 or 2"),
+            ("an idle old primary is backed up", vec![((0, 0), 0, Some((90, 9)), 12), two(11)], end(), (1, 12), "2"),
             ("a second recovery, to a later time", vec![one(200, 9), two(20)], at(8), (1, 1), "1"),
             ("between two recoveries", vec![one(200, 9), two(20), three(1, 120)], at(15), (1, 1), "2"),
             ("two failovers", vec![one(90, 9), two(20), three(2, 160)], end(), (1, 1), "3"),
