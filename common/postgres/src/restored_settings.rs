@@ -11,18 +11,21 @@ const DETACHED: [(&str, &str); 2] = [("archive_mode", "off"), ("max_logical_repl
 const SYNCHRONOUS: &str = "synchronous_standby_names";
 /// Recovery settings of all versions that do harm when another file has them. A service may start the server with files that the
 /// restore never saw, so each is always set.
-const ALWAYS_SET: [&str; 11] = [
+const ALWAYS_SET: [&str; 6] = [
     "archive_cleanup_command",
     "primary_conninfo",
     "primary_slot_name",
     "recovery_end_command",
     "recovery_min_apply_delay",
+    "restore_command",
+];
+/// The recovery targets, which are always set too. A server refuses to start if two of them have a value.
+const TARGETS: [&str; 5] = [
     "recovery_target",
     "recovery_target_lsn",
     "recovery_target_name",
     "recovery_target_time",
     "recovery_target_xid",
-    "restore_command",
 ];
 
 /// What was changed beyond the recovery itself: the operator is told.
@@ -76,11 +79,12 @@ pub fn adjust_settings(
     let mut elsewhere = recovery_settings_in(main);
     match recovery {
         Some(recovery) => {
-            elsewhere.extend(ALWAYS_SET.map(str::to_owned));
+            elsewhere.extend(ALWAYS_SET.into_iter().chain(TARGETS).map(str::to_owned));
             recovery.write_to(auto, &elsewhere)?;
         }
         None => forget_recovery(auto, &elsewhere)?,
     }
+    auto.clear_other_spellings(main, &TARGETS)?;
     Ok(adjustments)
 }
 
@@ -130,5 +134,14 @@ mod tests {
             adjust_settings(&mut auto, &main, Some(&recovery), Some(needed)).unwrap();
             assert_eq!(auto.get(name).as_deref(), expected, "{mode:?} {name}");
         }
+    }
+
+    #[test]
+    fn an_old_target_is_cleared_in_its_own_spelling() {
+        let main = SettingsFile::parse(b"Recovery_Target_Time '2020-01-01'\nWork_Mem = 64\n").unwrap();
+        let mut auto = SettingsFile::default();
+        adjust_settings(&mut auto, &main, None, None).unwrap();
+        assert!(auto.render().starts_with(b"Recovery_Target_Time = ''\n"));
+        assert_eq!(auto.get("work_mem"), None);
     }
 }

@@ -55,6 +55,25 @@ impl SettingsFile {
             .map(|(name, _)| String::from_utf8_lossy(name).to_ascii_lowercase())
     }
 
+    /// Prepends an empty value for each of `names` that `other` spells with capital letters, in that spelling.
+    ///
+    /// A server skips an overridden line only if the later name is spelled identically. Otherwise it applies both values in turn.
+    pub(crate) fn clear_other_spellings(&mut self, other: &Self, names: &[&str]) -> Result<(), PgError> {
+        let mut text = Vec::new();
+        for (found, _) in other.lines().filter_map(split_name) {
+            let is_named = names
+                .iter()
+                .any(|name| found.eq_ignore_ascii_case(name.as_bytes()));
+            if is_named && found.iter().any(u8::is_ascii_uppercase) {
+                text.extend_from_slice(found);
+                text.extend_from_slice(b" = ''\n");
+            }
+        }
+        text.extend_from_slice(&self.text);
+        *self = Self::parse(&text)?;
+        Ok(())
+    }
+
     /// Removes the lines of all settings whose name, in lower case, is one of them.
     pub fn remove(&mut self, is_removed: impl Fn(&str) -> bool) {
         let is_kept = |line: &&[u8]| {
