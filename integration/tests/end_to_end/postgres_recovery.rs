@@ -217,12 +217,12 @@ fn exactly_what_was_committed_by_the_target_is_there() {
             let mut server = server.adopt();
             let timeline = if action == "promote" { 2 } else { 1 };
             assert_eq!(found["timeline"], timeline, "{done}");
+            assert_eq!(transfers::count(&server), mark.transfers, "{action}");
             if action == "pause" {
                 wait::until("the server to wait at its target", || {
                     (server.query("SELECT pg_get_wal_replay_pause_state()") == "paused").then_some(())
                 });
             }
-            assert_eq!(transfers::count(&server), mark.transfers, "{action}");
             server.stop();
         }
         fs::remove_dir_all(&to).unwrap();

@@ -191,7 +191,7 @@ impl DataDir {
     }
 }
 
-fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError {
+pub(super) fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError {
     let what = path.display().to_string();
     move |source| RestoreError::Io { doing, what, source }
 }

@@ -45,7 +45,7 @@ impl RecoverTo {
             (RecoveryMode::Standby, _) => Until::Reading,
             _ if self.recovery.target == RecoveryTarget::Latest => Until::Ready,
             (_, TargetAction::Promote) => Until::Ready,
-            (_, TargetAction::Pause) => Until::Reading,
+            (_, TargetAction::Pause) => Until::Paused,
             (_, TargetAction::Shutdown) => Until::Stopped,
         }
     }

@@ -59,8 +59,10 @@ pub struct Start {
 pub enum Until {
     /// It takes writes.
     Ready,
-    /// It answers queries, and waits: for more WAL, or to be told to go on.
+    /// It answers queries and waits for more WAL.
     Reading,
+    /// It answers queries and has paused replay at its target.
+    Paused,
     /// It stops.
     Stopped,
 }
@@ -107,7 +109,7 @@ pub fn start(start: &Start, mut looked: impl FnMut(Lsn) -> bool) -> Result<Start
     let log = start.dir.join(LOG);
     let before = histories(dir)?;
     let last_commit = replay_end::last_commit(dir, control_file(dir)?.wal_segment_size)?;
-    let logs = StartLog::before_start(dir);
+    let mut logs = StartLog::before_start(dir);
     let mut waiter = launch(start, &bin, owner, &log)?;
     let mut failed = false;
     loop {
@@ -116,12 +118,14 @@ pub fn start(start: &Start, mut looked: impl FnMut(Lsn) -> bool) -> Result<Start
         let is_waiting = waiter.try_wait().map_err(io("wait for", &bin))?;
         // `pg_ctl` ends when the server answers queries, or has ended.
         failed |= is_waiting.is_some_and(|status| !status.success());
+        let is_readable =
+            start.until == Until::Reading || (start.until == Until::Paused && logs.has_paused(dir)?);
         match (is_waiting.is_some(), state_of(dir)?) {
             // They call themselves ready as soon as they answer queries.
             (true, Some(State::Ready)) if control.state == DbState::InProduction => {
                 return replay_end::check(ready(dir, &control, &before, log)?, last_commit);
             }
-            (true, Some(State::Ready | State::Standby)) if start.until == Until::Reading => {
+            (true, Some(State::Ready | State::Standby)) if is_readable => {
                 return Ok(Started {
                     state: ServerState::Reading,
                     timeline: control
@@ -210,6 +214,10 @@ fn launch(start: &Start, bin: &Path, owner: RunAs, log: &Path) -> Result<Child> 
     // ever without them. One that only recovers does not.
     let more = match start.until {
         Until::Ready => " -c hot_standby=off",
+        // Without a connection, only the log shows that replay has paused.
+        Until::Paused => {
+            " -c logging_collector=off -c log_destination=stderr -c log_min_messages=warning -c lc_messages=C"
+        }
         Until::Reading | Until::Stopped => "",
     };
     command

@@ -1,6 +1,6 @@
 //! What a server said since it was started, wherever it logs.
 
-use super::{DataDir, owner_view::OwnerView};
+use super::{DataDir, data_dir::failed, owner_view::OwnerView};
 use crate::Result;
 use std::{
     fs::Metadata,
@@ -18,11 +18,17 @@ const CURRENT_MAX: usize = 4096;
 pub(super) const TAIL: u64 = 2000;
 /// In the first line that a server hands to its collector.
 const FIRST_WORDS: &str = "starting PostgreSQL";
+/// Logged when replay pauses at its target.
+const PAUSED: &str = "pausing at the end of recovery";
+/// Most bytes of the log that one search reads.
+const SEARCH_MAX: u64 = 1 << 20;
 
 /// The logs before the start: a backup may have brought those of earlier starts.
 #[derive(Default)]
 pub(super) struct StartLog {
     len: u64,
+    /// Where the search for `PAUSED` resumes.
+    searched: u64,
     collector_began: Option<SystemTime>,
 }
 
@@ -30,8 +36,27 @@ impl StartLog {
     pub(super) fn before_start(dir: &DataDir) -> Self {
         Self {
             len: about(dir, LOG).map_or(0, |about| about.len()),
+            searched: 0,
             collector_began: collector_began(dir),
         }
+    }
+
+    /// Whether the server has logged since its start that it paused at its target.
+    pub(super) fn has_paused(&mut self, dir: &DataDir) -> Result<bool> {
+        let Some(mut file) = dir.file(LOG)? else {
+            return Ok(false);
+        };
+        let from = self.searched.max(self.len);
+        let mut bytes = Vec::new();
+        file.seek(SeekFrom::Start(from))
+            .and_then(|_| file.take(SEARCH_MAX).read_to_end(&mut bytes))
+            .map_err(failed("read", Path::new(&dir.shown(LOG))))?;
+        let has_paused = String::from_utf8_lossy(&bytes).contains(PAUSED);
+        if !has_paused {
+            // The message may straddle two reads.
+            self.searched = from + bytes.len().saturating_sub(PAUSED.len()) as u64;
+        }
+        Ok(has_paused)
     }
 
     /// The end of what was printed since.
@@ -93,5 +118,19 @@ mod tests {
             "LOG: starting PostgreSQL 15\nFATAL: new"
         );
         assert_eq!(StartLog::before_start(dir).collected(dir, path), None);
+    }
+
+    #[test]
+    fn only_a_pause_of_this_start_counts() {
+        let temporary = tempfile::tempdir().unwrap();
+        let write =
+            |text: &str| std::fs::write(temporary.path().join(LOG), format!("{PAUSED}\n{text}")).unwrap();
+        let dir = &DataDir::open(temporary.path()).unwrap();
+        write("");
+        let mut log = StartLog::before_start(dir);
+        write("ready to accept read-only connections\npausing at");
+        assert!(!log.has_paused(dir).unwrap());
+        write(&format!("ready to accept read-only connections\n{PAUSED}\n"));
+        assert!(log.has_paused(dir).unwrap());
     }
 }
