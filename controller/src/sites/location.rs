@@ -30,7 +30,7 @@ pub(super) async fn open(
     if owner == Owner::Nobody
         && let Err(error) = claim(document, id, cluster).await
     {
-        tracing::debug!(store = %document.name, %error, "the owner file could not be written");
+        tracing::warn!(store = %document.name, %error, "the owner file could not be written");
     }
     if document.is_directory() && owner.admits(cluster) {
         return Ok(Arc::new(lock_directory(document, id).await?));

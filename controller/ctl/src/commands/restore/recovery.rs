@@ -340,7 +340,7 @@ fn precedes(backup: &Backup, target: &RecoveryTarget) -> bool {
     }
 }
 
-/// An earlier snapshot that goes further in the WAL than that of a standby, which may lag by hours. One that cannot be read is left out.
+/// An earlier snapshot that goes further in the WAL than that of a standby, which may lag by hours. An unreadable one is skipped with a warning.
 async fn further_than(
     opener: &Opener<'_>,
     newest: &Backup,
@@ -349,15 +349,27 @@ async fn further_than(
 ) -> Option<Snapshot> {
     let (mut best, mut reached, mut may_lag) = (None, newest.manifest.stop_lsn, newest.is_of_standby);
     for row in earlier.iter().take(COMPARED_MAX) {
-        if may_lag
-            && let Ok(snapshot) = opener.open(row).await
-            && let Ok(Some(backup)) = Backup::find(&snapshot).await
-            && fits(&backup)
-        {
-            may_lag = backup.is_of_standby;
-            if backup.manifest.stop_lsn > reached {
-                (best, reached) = (Some(snapshot), backup.manifest.stop_lsn);
+        if !may_lag {
+            break;
+        }
+        let read = async {
+            let snapshot = opener.open(row).await?;
+            let backup = Backup::find(&snapshot).await.map_err(lift)?;
+            Ok::<_, holdfast_net::Fault>((snapshot, backup))
+        };
+        match read.await {
+            Ok((snapshot, Some(backup))) if fits(&backup) => {
+                may_lag = backup.is_of_standby;
+                if backup.manifest.stop_lsn > reached {
+                    (best, reached) = (Some(snapshot), backup.manifest.stop_lsn);
+                }
             }
+            Ok(_) => {}
+            Err(fault) => message!(
+                "warning: skipping unreadable snapshot {}, which may contain newer data than the standby's backup: {}",
+                row.id,
+                fault.message
+            ),
         }
     }
     best
