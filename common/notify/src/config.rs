@@ -116,6 +116,16 @@ fn name_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
 }
 
 impl ChannelConfig {
+    /// The same channel with other mail recipients, such as those of [`SendError::deferred`].
+    #[must_use]
+    pub fn for_recipients(&self, recipients: &[String]) -> Self {
+        let mut config = self.clone();
+        if let Some(email) = &mut config.email {
+            email.to = recipients.to_vec();
+        }
+        config
+    }
+
     /// Whether all that can be known before a message is sent is as it should be. Files with secrets are not read.
     ///
     /// # Errors

@@ -5,6 +5,11 @@ use std::time::Duration;
 /// Longest time for which another side can ask to be left alone.
 const PAUSE_MAX: Duration = Duration::from_secs(24 * 3600);
 
+/// Advice for a server that presents a CA certificate as its own, which is what `openssl req -x509` creates by default.
+pub(crate) fn ca_certificate_hint(error: &str) -> Option<&'static str> {
+    error.contains("CaUsedAsEndEntity").then_some("the server presents a CA certificate; issue one with CA:FALSE (openssl req -x509 -addext basicConstraints=critical,CA:FALSE)")
+}
+
 /// Whether sending the same again can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
@@ -24,6 +29,7 @@ pub struct SendError {
     hint: Option<String>,
     retry: Retry,
     has_reached_some: bool,
+    deferred: Vec<String>,
 }
 
 impl SendError {
@@ -37,6 +43,7 @@ impl SendError {
             hint: None,
             retry,
             has_reached_some: false,
+            deferred: Vec::new(),
         }
     }
 
@@ -62,6 +69,17 @@ impl SendError {
     #[must_use]
     pub fn has_reached_some(&self) -> bool {
         self.has_reached_some
+    }
+
+    pub(crate) fn with_deferred(mut self, recipients: Vec<String>) -> Self {
+        self.deferred = recipients;
+        self
+    }
+
+    /// Mail addresses that the server refused temporarily.
+    #[must_use]
+    pub fn deferred(&self) -> &[String] {
+        &self.deferred
     }
 
     /// Whether trying again can help.

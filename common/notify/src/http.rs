@@ -1,7 +1,7 @@
 //! One request over HTTP, and what its answer means.
 
 use crate::{
-    error::{Retry, SendError},
+    error::{Retry, SendError, ca_certificate_hint},
     secret::Hidden,
     wording,
 };
@@ -115,6 +115,8 @@ impl Request {
         }
         let hint = if why.contains("No CA certificates") {
             "install this system's certificates (package ca-certificates)"
+        } else if let Some(hint) = ca_certificate_hint(&why) {
+            hint
         } else if why.contains("certificate") {
             "if a CA of your own signed it, add that to this machine's trusted ones (update-ca-certificates)"
         } else {

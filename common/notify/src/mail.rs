@@ -2,7 +2,7 @@
 
 use crate::{
     config::{Email, Tls},
-    error::SendError,
+    error::{SendError, ca_certificate_hint},
     message::Message,
     secret::{Hidden, Secret},
     wording::{self, Letter, Room},
@@ -164,7 +164,7 @@ impl Attempt {
             }
         }
         let is_for_some = refused.len() < to.len();
-        // Whom the server may accept later gets it then; the others know it by its id.
+        // A temporary refusal takes precedence, so that the caller retries.
         let telling = refused
             .iter()
             .position(|(_, error)| error.is_transient())
@@ -176,7 +176,10 @@ impl Attempt {
         let refusal = refused.get(telling).map(|(who, error)| {
             let end = if is_for_some { "; all others got it" } else { "" };
             let what = format!("it refused the recipient {who}{others}{end}");
-            self.failed(&what, error).hint("look at `to`")
+            let deferred = refused.iter().filter(|(_, error)| error.is_transient());
+            self.failed(&what, error)
+                .hint("check `to`")
+                .with_deferred(deferred.map(|(who, _)| who.to_string()).collect())
         });
         match refusal {
             Some(refusal) if !is_for_some => return Err(refusal),
@@ -189,7 +192,9 @@ impl Attempt {
     }
 
     fn unreachable(&self, port: u16, error: &SmtpError) -> SendError {
-        let hint = if error.to_string().contains("certificate") {
+        let hint = if let Some(hint) = ca_certificate_hint(&error.to_string()) {
+            hint
+        } else if error.to_string().contains("certificate") {
             "the name in `server` must be the one in its certificate; if a CA of your own signed that, add it to this machine's trusted ones"
         } else {
             "look at `server`: port 465 is encrypted from the start, 587 and 25 begin without"

@@ -129,3 +129,20 @@ async fn refusals_say_what_helps_and_no_password() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_deferred_recipient_can_be_retried_alone() {
+    let greylisting = receiver::smtp(&[("RCPT TO:<ann", "450 4.2.0 try later")]).await;
+    let error = send(&config(&greylisting, ""), &message()).await.unwrap_err();
+    assert!(error.has_reached_some());
+    assert_eq!(error.deferred(), ["ann@example.com"]);
+
+    let mut receiver = receiver::smtp(&[]).await;
+    let retry = config(&receiver, "").for_recipients(error.deferred());
+    send(&retry, &message()).await.unwrap();
+    let head = receiver.next().await.head;
+    assert!(
+        head.matches("RCPT TO").count() == 1 && head.contains("RCPT TO:<ann"),
+        "{head}"
+    );
+}
