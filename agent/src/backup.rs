@@ -280,6 +280,7 @@ impl Run<'_> {
             root: root.into(),
             stats: Some(self.context.stats.snapshot()),
             problems: outcome.problems.clone(),
+            file_counts: outcome.file_counts.clone(),
             left_out: outcome.mounts_left_out.clone(),
             unused_excludes: outcome.unused_excludes.clone(),
             partial,

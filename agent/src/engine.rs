@@ -48,7 +48,7 @@ use holdfast_core::{
     ChunkId,
     limits::{LISTED_LEFT_OUT_MAX, LISTED_PROBLEMS_MAX, PROBLEM_TEXT_MAX, UPLOADS_IN_FLIGHT},
 };
-use holdfast_proto::v1::{Problem, WalRange};
+use holdfast_proto::v1::{FileCount, Problem, WalRange};
 use holdfast_repo::{Chunker, DirBuilder, Entry, EntryKind, RootTree, VaultKeys};
 use left_out::MountsLeftOut;
 use linked_files::LinkedFiles;
@@ -173,6 +173,8 @@ pub(crate) fn report(stats: &Stats, problems: &mut Vec<Problem>, mut path: Vec<u
 pub struct Outcome {
     /// Which of the problems are about what the last backup had: paths and reasons.
     pub lost: Vec<(Vec<u8>, String)>,
+    /// Files below mount points and in directories that lost them. The controller tracks losses by these counts.
+    pub file_counts: Vec<FileCount>,
     /// The new trees.
     pub trees: Vec<RootTree>,
     /// What could not be read, capped; the count in the statistics is exact.
@@ -194,6 +196,7 @@ pub struct Outcome {
 /// What all workers share.
 struct Shared {
     lost: Mutex<Vec<(Vec<u8>, String)>>,
+    file_counts: Mutex<Vec<FileCount>>,
     flushed: Flushed,
     settings: Settings,
     chunker: Chunker,
@@ -280,6 +283,7 @@ pub fn run_with_streams(
     let shared = Shared {
         flushed: Flushed::begin(&settings.selection),
         lost: Mutex::default(),
+        file_counts: Mutex::default(),
         seen: Seen::default(),
         root_room: RootRoom::default(),
         long_held: LongHeld::default(),
@@ -341,10 +345,12 @@ pub fn run_with_streams(
     let unused = shared.settings.selection.unused_excludes();
     let unused = unused.into_iter().take(LISTED_LEFT_OUT_MAX);
     let lost = std::mem::take(&mut *shared.lost.lock());
+    let file_counts = std::mem::take(&mut *shared.file_counts.lock());
     Ok(Outcome {
         wal: None,
         trees,
         lost,
+        file_counts,
         problems,
         left_out: shared.left_out.into_inner(),
         mounts_left_out: shared.mounts_left_out.take(),

@@ -28,6 +28,10 @@ pub trait Duty: Send + 'static {
     /// Does what is to be done now, and says how long nothing is. What was begun in another term may be done by now: each step looks
     /// anew.
     async fn step(&mut self, leading: &Leading) -> Result<Next>;
+    /// A failure that no later attempt has resolved. It remains on the board while the duty idles between attempts.
+    fn failure(&self) -> Option<String> {
+        None
+    }
 }
 
 /// What comes after a step.
@@ -121,13 +125,13 @@ impl Board {
             .collect()
     }
 
-    fn note(&self, name: &'static str, now: UnixMillis, outcome: &Result<Next>) {
+    fn note(&self, name: &'static str, now: UnixMillis, outcome: &Result<Next>, failure: Option<String>) {
         let mut states = self.0.lock();
         let state = states.entry(name).or_default();
         state.stepped_at = now;
         match outcome {
             Ok(next) => {
-                state.error.clear();
+                state.error = failure.unwrap_or_default();
                 if let Some(done) = &next.done {
                     (state.done_at, state.done) = (now, done.clone());
                 }
@@ -159,7 +163,7 @@ pub async fn carry_out(mut duty: Box<dyn Duty>, catalog: Catalog, board: Board, 
                 let began = Instant::now();
                 let outcome = duty.step(&leading).await;
                 let rest = began.elapsed() * REST;
-                board.note(duty.name(), catalog.now(), &outcome);
+                board.note(duty.name(), catalog.now(), &outcome, duty.failure());
                 match outcome {
                     Ok(next) => {
                         pause = PAUSE.0;

@@ -7,7 +7,7 @@ use crate::{
     },
     error::Result,
     fleet::Fleet,
-    health::{Health, Report},
+    health::{Health, Protection, Report},
     plans::{Policies, outlook},
     raft::Catalog,
 };
@@ -121,8 +121,7 @@ fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 4]> {
         if let Some(outlook) = outlook(view, &policies, source, now)?
             && let Some(at) = outlook.overdue_at
         {
-            // Before the first backup the time begins with the policy.
-            let since = outlook.plan.saved_at.max(outlook.plan.assigned_at);
+            let since = outlook.saved_at.unwrap_or(source.created_at);
             whole.push((labels.clone(), since / 1000));
             overdue.push((labels, at.saturating_sub(since) / 1000));
         }
@@ -146,7 +145,7 @@ fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 4]> {
         ),
         gauge(
             "source_last_success_timestamp_seconds",
-            "When a source with a schedule was last saved, or got its policy",
+            "When the newest restorable snapshot of a scheduled source finished; without one, when the source was created",
             whole,
         ),
         gauge(
@@ -178,7 +177,21 @@ fn of_report(report: &Report) -> Vec<Gauge> {
             .collect::<Vec<_>>()
     };
     let broken = report.concerns.iter().filter(|concern| concern.is_broken).count();
+    let states = report.sources.iter().flat_map(|(source, health)| {
+        Protection::ALL.map(|state| {
+            let labels = vec![
+                ("source", source.to_string()),
+                ("state", state.as_str().to_owned()),
+            ];
+            (labels, u64::from(health.state == state))
+        })
+    });
     vec![
+        gauge(
+            "source_state",
+            "1 for the protection state that a source is in",
+            states.collect(),
+        ),
         Gauge::one(
             "problems",
             "Things that are not protected as promised; `holdfastctl status` names them",

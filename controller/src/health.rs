@@ -1,12 +1,14 @@
 //! What is wrong, asked by `status`, by messages to people and by metrics alike: one list, so that none of them says something else.
 
 mod cluster;
+pub(crate) mod protection;
 mod recoverable;
 mod sites;
 mod sources;
 mod unlisted;
 
 pub(crate) use cluster::{CLOCK_OFFSET_MAX_MS, MESSAGES};
+pub use protection::Protection;
 
 use crate::{
     catalog::{CatalogView, Queries as _, model::JobState},
@@ -21,12 +23,10 @@ use crate::{
 };
 use holdfast_core::{SourceRef, UnixMillis, limits};
 use holdfast_proto::v1;
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 const HOUR_MS: u64 = 3600 * 1000;
 const DAY_MS: u64 = 24 * HOUR_MS;
-/// Most concerns of one look; more than fit a screen help nobody.
-const CONCERNS_MAX: usize = 200;
 
 /// Something that is wrong, or will be.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,7 +96,7 @@ pub struct Counts {
     pub sources: u64,
     /// Sources without any snapshot.
     pub unprotected: u64,
-    /// Sources whose last backup is as new as their policies want, also a partial one.
+    /// Sources with a restorable snapshot that are not overdue.
     pub in_time: u64,
     /// Sources that have none although it is time.
     pub late: u64,
@@ -114,9 +114,22 @@ pub struct Counts {
     pub scrubbed_at: UnixMillis,
 }
 
+/// The verdict on one source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SourceHealth {
+    /// Whether it is protected.
+    pub state: Protection,
+    /// Why not.
+    pub reason: String,
+    /// False while no agent reports on its journal, so that problems there are invisible.
+    pub is_observed: bool,
+}
+
 /// One look at everything.
 #[derive(Debug, Default, Clone)]
 pub struct Report {
+    /// The verdict on each source.
+    pub sources: BTreeMap<SourceRef, SourceHealth>,
     /// The stores.
     pub stores: Vec<v1::StoreStatus>,
     /// The stores that hold copies.
@@ -131,6 +144,17 @@ pub struct Report {
     pub concerns: Vec<Concern>,
     /// How far each PostgreSQL source could be recovered.
     pub recoverable: Vec<v1::Recoverable>,
+}
+
+impl Report {
+    /// The number of sources in a state.
+    #[must_use]
+    pub fn count(&self, state: Protection) -> u64 {
+        self.sources
+            .values()
+            .filter(|source| source.state == state)
+            .count() as u64
+    }
 }
 
 /// Everything that can be asked how it is.
@@ -170,15 +194,16 @@ impl Health {
             let concern = Concern::new(format!("policy {name}"), "", text).broken();
             report.concerns.push(concern.helps("apply its document again"));
         }
-        self.sources(&view, &policies, now, &mut report)?;
         self.waiting(&view, now, &mut report.concerns)?;
         self.cluster(&view, now, &mut report)?;
-        self.copies(&view, now, &mut report).await?;
+        let storage = self.copies(&view, now, &mut report).await?;
+        self.sources(&view, &policies, &storage, now, &mut report)?;
         count_agents(&view, &mut report.counts)?;
         report.counts.scrubbed_at = view.scrub()?.finished_at;
         report.counts.failed_last_day = failed_jobs(&view, now)?;
-        report.concerns.sort_by_key(|concern| !concern.is_broken);
-        report.concerns.truncate(CONCERNS_MAX);
+        report
+            .concerns
+            .sort_by_key(|concern| (!concern.is_broken, concern.source.is_none()));
         Ok(report)
     }
 }

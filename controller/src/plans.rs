@@ -1,33 +1,32 @@
 //! What policies want of each source: the next run, and which snapshots stay. Read from the catalog whenever it is asked.
 
+mod members;
+mod outlook;
 mod retention;
 pub mod retired;
 mod wal;
 
+pub(crate) use members::{better_agent, connected_agent, serving_agent};
+pub use outlook::{Outlook, outlook};
+pub(crate) use outlook::{newest_restorable, waits_for_window};
 use retention::why_nothing_goes;
 pub use retention::{Fate, RetentionPlan, lost, retention};
 pub use wal::{WalPlan, wal};
 
 use crate::{
     catalog::{
-        CatalogView, Queries as _,
-        model::{PolicyRecord, Source, SourcePlan},
+        Queries,
+        model::{PolicyRecord, Source},
     },
-    data::tails::queue_of,
     error::{Error, Result},
     fleet::Fleet,
 };
-use holdfast_core::{Name, SourceRef, UnixMillis};
-use holdfast_policy::{Policy, Progress, Run, STANDARD, Schedule, Timetable};
+use holdfast_core::{Name, UnixMillis};
+use holdfast_policy::{Policy, STANDARD, Schedule, Timetable};
 use std::collections::BTreeMap;
 
 /// Who made a policy that nobody applied.
 const BUILT_IN: UnixMillis = 0;
-
-/// Most sources that run one after the other.
-const FOLLOWED_MAX: usize = 16;
-/// How long after the one before it a source is to have its snapshot.
-const FOLLOWS_WITHIN_MS: u64 = 6 * 3600 * 1000;
 
 /// A policy that can be acted upon.
 #[derive(Debug, Clone)]
@@ -83,7 +82,7 @@ impl Policies {
     ///
     /// # Errors
     /// When the catalog cannot be read.
-    pub fn read(view: &CatalogView) -> Result<Self> {
+    pub fn read(view: &impl Queries) -> Result<Self> {
         let name: Name = STANDARD
             .parse()
             .map_err(|_| Error::Internal("the standard policy has no name".into()))?;
@@ -156,128 +155,6 @@ pub enum Wait {
     /// Others are first.
     #[error("{0} planned backups run already")]
     Queue(usize),
-}
-
-/// What is ahead of a source.
-#[derive(Debug, Clone)]
-pub struct Outlook<'p> {
-    /// Its policy.
-    pub policy: &'p Compiled,
-    /// What became of its runs.
-    pub plan: SourcePlan,
-    /// The next run; none without a schedule.
-    pub run: Option<Run>,
-    /// By when there is to be a newer snapshot.
-    pub overdue_at: Option<UnixMillis>,
-}
-
-impl Outlook<'_> {
-    /// Whether the next run is to begin.
-    #[must_use]
-    pub fn is_due(&self, now: UnixMillis) -> bool {
-        self.run.is_some_and(|run| run.begins <= now)
-    }
-
-    /// Whether a newer snapshot should be there by now.
-    #[must_use]
-    pub fn is_overdue(&self, now: UnixMillis) -> bool {
-        self.overdue_at.is_some_and(|at| at < now)
-    }
-}
-
-/// What is ahead of a source; none where nobody plans for it: it has no policy, or its host was deleted.
-///
-/// # Errors
-/// When the catalog cannot be read.
-pub fn outlook<'p>(
-    view: &CatalogView,
-    policies: &'p Policies,
-    source: &Source,
-    now: UnixMillis,
-) -> Result<Option<Outlook<'p>>> {
-    let name = &source.source;
-    let Some(plan) = view.source_plan(name)? else {
-        return Ok(None);
-    };
-    let Some(policy) = policies.get(&plan.policy) else {
-        return Ok(None);
-    };
-    if view.agent(&name.agent)?.is_none() {
-        return Ok(None);
-    }
-    // A time in the future is from a clock that was wrong: it says nothing.
-    let known = |at: UnixMillis| if at > now { 0 } else { at };
-    let progress = Progress {
-        // A changed schedule makes up for nothing that it did not plan.
-        planned: plan.planned.max(known(policy.record.schedule_at)),
-        failures: plan.failures,
-        failed_at: plan.failed_at,
-    };
-    let (table, key) = (&policy.timetable, name.to_string());
-    // Before its first whole snapshot a source is as old as its plan.
-    let since = [plan.saved_at, plan.assigned_at, policy.record.schedule_at].map(known);
-    let since = since.into_iter().max().unwrap_or_default();
-    let (run, overdue_at) = match &policy.policy.run_after {
-        None => (table.next(&key, &progress, now), table.overdue_at(&key, since)),
-        Some(first) => match followed(view, policies, name, first)? {
-            Some((ended, overdue_at)) => {
-                let overdue_at = if ended > since { Some(ended) } else { overdue_at };
-                let overdue_at = overdue_at.map(|at| at.saturating_add(FOLLOWS_WITHIN_MS));
-                (table.next_after(ended, &progress, now), overdue_at)
-            }
-            None => (None, None),
-        },
-    };
-    Ok(Some(Outlook {
-        run,
-        overdue_at,
-        policy,
-        plan,
-    }))
-}
-
-/// When the last good backup of the source ended that `name` runs after, and by when the first of them all is to have a newer one. None where
-/// nobody plans for it, or it runs after `name` itself.
-fn followed(
-    view: &CatalogView,
-    policies: &Policies,
-    name: &SourceRef,
-    first: &SourceRef,
-) -> Result<Option<(UnixMillis, Option<UnixMillis>)>> {
-    let Some(ended) = view.source_plan(first)?.map(|plan| plan.saved_at) else {
-        return Ok(None);
-    };
-    let mut source = first.clone();
-    for _ in 0..FOLLOWED_MAX {
-        let Some(plan) = view.source_plan(&source)?.filter(|_| source != *name) else {
-            return Ok(None);
-        };
-        let Some(policy) = policies.get(&plan.policy) else {
-            return Ok(None);
-        };
-        match &policy.policy.run_after {
-            Some(before) => source = before.clone(),
-            None => {
-                let overdue_at = policy.timetable.overdue_at(&source.to_string(), plan.saved_at);
-                return Ok(Some((ended, overdue_at)));
-            }
-        }
-    }
-    Ok(None)
-}
-
-/// The first connected agent of a source; while its server is down, a member whose server is primary.
-pub(crate) fn serving_agent<'s>(source: &'s Source, fleet: &dyn Fleet) -> Option<&'s Name> {
-    let queue = |agent| {
-        queue_of(fleet.queues(agent).as_ref(), agent, &source.source)
-            .cloned()
-            .unwrap_or_default()
-    };
-    let mut connected = source.agents().filter(|agent| fleet.is_connected(agent));
-    let first = connected.next()?;
-    connected
-        .find(|member| queue(first).is_server_down && queue(*member).primary.is_some())
-        .or(Some(first))
 }
 
 /// Who would back the source up now.

@@ -353,7 +353,7 @@ impl<'c> Classifier<'c> {
                  is what is there backed up?",
                 Path::new(OsStr::from_bytes(target)).display()
             );
-            self.directory.report_lost(self.shared, &path, &reason);
+            self.directory.report_lost(self.shared, &path, *had, &reason);
             return;
         }
         let rules = &self.shared.settings.selection.roots[self.directory.root].rules;

@@ -21,6 +21,7 @@ use holdfast_core::{
     ChunkId, Names, PathLink,
     limits::{LISTED_PROBLEMS_MAX, ROOT_EXCLUDES_LEN_MAX},
 };
+use holdfast_proto::v1::FileCount;
 use holdfast_repo::{Entry, EntryKind};
 use parking_lot::Mutex;
 use rustix::fs::{OFlags, Stat};
@@ -277,13 +278,26 @@ impl Directory {
     }
 
     /// The same of what the last backup had. A second walk is compared with the first, and would not see it.
-    pub fn report_lost(&self, shared: &Shared, path: &Path, reason: &str) {
+    pub fn report_lost(&self, shared: &Shared, path: &Path, had: u64, reason: &str) {
+        self.count_files(shared, path, had, true);
         let mut lost = shared.lost.lock();
         if lost.len() < LISTED_PROBLEMS_MAX {
             lost.push((self.full_path(shared, path), reason.to_owned()));
         }
         drop(lost);
         self.report_flaw(shared, path, reason);
+    }
+
+    /// Records a file count. Losses have a limit of their own, so that mount points cannot displace them.
+    pub fn count_files(&self, shared: &Shared, path: &Path, files: u64, is_lost: bool) {
+        let mut counts = shared.file_counts.lock();
+        if counts.iter().filter(|count| count.is_lost == is_lost).count() < LISTED_PROBLEMS_MAX {
+            counts.push(FileCount {
+                path: self.full_path(shared, path).into(),
+                files,
+                is_lost,
+            });
+        }
     }
 
     /// The same of what is there, but not as it should be.

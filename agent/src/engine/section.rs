@@ -129,7 +129,12 @@ impl Section {
                     "a disk with {} files was mounted there at the last backup, as it seems, and is not now",
                     directory.had
                 );
-                directory.report_lost(shared, &directory.path(), &reason);
+                directory.report_lost(shared, &directory.path(), directory.had, &reason);
+            } else if let EntryKind::Dir { files, .. } = kind
+                && above.directory.above.is_some()
+                && directory.dev != above.directory.dev
+            {
+                directory.count_files(shared, &directory.path(), files, false);
             }
             if let Some(Some(entry)) = above.slots.lock().get_mut(index as usize) {
                 entry.kind = kind;

@@ -130,6 +130,8 @@ pub const SLED_VALUE_MAX: usize = 4 * KIB;
 pub const LISTED_PROBLEMS_MAX: usize = 100;
 /// Longest lists kept with a snapshot of mounted file systems that it leaves out, and of exclude patterns without effect.
 pub const LISTED_LEFT_OUT_MAX: usize = 25;
+/// Most file counts that a backup reports: one for each of 256 roots, and some mount points.
+pub const FILE_COUNTS_MAX: usize = 356;
 /// Longest path and longest reason in that list: what is longer is cut, so that the list fits a message and a record.
 pub const PROBLEM_TEXT_MAX: usize = 1024;
 /// Client request ids are remembered this long, so that a retry acts once.

@@ -38,7 +38,7 @@ pub struct Rules {
 /// A snapshot, as far as retention looks at it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Taken {
-    /// When it was finished.
+    /// When its backup started. Unlike the end, this falls into the period that the schedule intended.
     pub at: UnixMillis,
     /// The same on a clock that counts on whatever the date is set to, where that is known.
     pub counted: Option<u64>,

@@ -119,6 +119,19 @@ impl Schedule {
         Ok(schedule)
     }
 
+    /// Whether cron would run this expression on other days. Where both day fields are restricted, Holdfast runs if either matches.
+    /// Cron requires both to match if one of them begins with `*`.
+    #[must_use]
+    pub fn differs_from_cron(text: &str) -> bool {
+        let fields: Vec<&str> = text.split_whitespace().collect();
+        let [_, _, day, _, weekday] = fields[..] else {
+            return false;
+        };
+        let days = [day, weekday];
+        days.iter().all(|field| !matches!(*field, "*" | "?"))
+            && days.iter().any(|field| field.starts_with('*'))
+    }
+
     /// The first time after that one. None once the calendar ends.
     #[must_use]
     pub fn next(&self, after: UnixMillis) -> Option<UnixMillis> {

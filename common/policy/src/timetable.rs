@@ -168,7 +168,8 @@ impl Timetable {
     }
 
     /// The first moment from then on at which the policy lets runs begin.
-    fn opens(&self, at: UnixMillis) -> UnixMillis {
+    #[must_use]
+    pub fn opens(&self, at: UnixMillis) -> UnixMillis {
         self.window
             .as_ref()
             .map_or(at, |window| window.opens(at, &self.zone))

@@ -21,6 +21,7 @@ mod prune;
 mod replicas;
 mod requests;
 mod sessions;
+mod shortfalls;
 mod snapshots;
 mod sources;
 mod tails;
@@ -30,6 +31,7 @@ mod test_restores;
 mod tokens;
 
 pub(crate) use gc::GC_BATCH;
+pub(crate) use policies::{TOLD_MAX, of_job as policy_of_job};
 
 use super::{
     command::{Actor, Command, Proposal, Refusal, Reply},
@@ -241,12 +243,21 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         Command::ResumeRetention => policies::resume_retention(cx),
         Command::NoteScrub { scrub } => policies::note_scrub(cx, scrub),
         Command::TestPlanned {
+            agent,
             job,
             source,
             snapshot,
             planned,
             recovery,
-        } => policies::test(cx, *job, source, *snapshot, *planned, recovery.clone()),
+        } => policies::test(
+            cx,
+            *job,
+            source,
+            agent.as_ref(),
+            *snapshot,
+            *planned,
+            recovery.clone(),
+        ),
         Command::NoteTold { told } => policies::note_told(cx, told),
         Command::Tick { free } => {
             history::prune(cx)?;
@@ -265,6 +276,8 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             source,
             agent,
         } => jobs::create(cx, *job, work, source, agent),
+        Command::MoveJob { job, attempt, agent } => jobs::move_to(cx, *job, *attempt, agent),
+        Command::FixDeadline { source, deadline } => shortfalls::fix_deadline(cx, source, *deadline),
         Command::OfferJob { job, attempt } => jobs::offer(cx, *job, *attempt),
         Command::StartJob { job, attempt } => jobs::start(cx, *job, *attempt),
         Command::FinishJob {

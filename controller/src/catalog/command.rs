@@ -1,9 +1,9 @@
 //! What can be asked of the catalog, and what it answers. Each command is one Raft entry.
 
 use super::model::{
-    Admin, AdminKey, Agent, FilesSpec, Job, JobOutcome, JobWork, JournalOutcome, Meta, PolicyChange,
-    PostgresSpec, Problem, RecoverySpec, ReplicaChange, RunStats, Scrub, Session, Snapshot, Source,
-    SourceSpec, Token, TokenRole, Told, WalRange, is_zero,
+    Admin, AdminKey, Agent, Deadline, FileCount, FilesSpec, Job, JobOutcome, JobWork, JournalOutcome, Meta,
+    PolicyChange, PostgresSpec, Problem, RecoverySpec, ReplicaChange, RunStats, Scrub, Session, Snapshot,
+    Source, SourceSpec, Token, TokenRole, Told, WalRange, is_zero,
 };
 use holdfast_core::{
     ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
@@ -81,6 +81,9 @@ pub struct RewrittenPack {
 /// A snapshot as its session hands it in; the catalog adds what it knows itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewSnapshot {
+    /// Files below each root and mount point.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub file_counts: Vec<FileCount>,
     /// BLAKE3 of the root object.
     pub root_hash: [u8; 32],
     /// Its length in bytes.
@@ -266,6 +269,9 @@ pub enum Command {
     NoteScrub { scrub: Scrub },
     /// Queues the test restore that a source's policy planned for that time.
     TestPlanned {
+        /// Defaults to the source's own agent.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        agent: Option<Name>,
         job: JobId,
         source: SourceRef,
         snapshot: SnapshotId,
@@ -286,6 +292,10 @@ pub enum Command {
         source: SourceRef,
         agent: Name,
     },
+    /// Moves a backup that is not running to another member of its source.
+    MoveJob { job: JobId, attempt: u32, agent: Name },
+    /// Records a deadline that only a newer restorable snapshot lifts.
+    FixDeadline { source: SourceRef, deadline: Deadline },
     /// Notes that the agent was told.
     OfferJob { job: JobId, attempt: u32 },
     /// Gives the attempt to the agent that asks: one winner, before any effect.

@@ -39,6 +39,7 @@ pub const RETIREMENT: Table = 0x34;
 pub const SOURCE: Table = 0x40;
 pub const POLICY: Table = 0x41;
 pub const SOURCE_PLAN: Table = 0x42;
+pub const SHORTFALL: Table = 0x47;
 pub const JOB: Table = 0x50;
 pub const JOB_ACTIVE: Table = 0x51;
 pub const CLUSTER_JOB: Table = 0x52;
@@ -146,6 +147,11 @@ pub fn told(concern: &str) -> Vec<u8> {
 #[must_use]
 pub fn source_plan(source: &SourceRef) -> Vec<u8> {
     key(SOURCE_PLAN, &[source.to_string().as_bytes()])
+}
+
+#[must_use]
+pub fn shortfall(source: &SourceRef) -> Vec<u8> {
+    key(SHORTFALL, &[source.to_string().as_bytes()])
 }
 
 #[must_use]

@@ -8,6 +8,7 @@ mod packs;
 mod plans;
 mod replica;
 mod restore;
+mod shortfall;
 mod snapshot;
 mod source_spec;
 mod test_restore;
@@ -23,6 +24,7 @@ pub use packs::{ClockLeap, GcRun, Pack, Store};
 pub use plans::{PolicyChange, PolicyRecord, Retirement, Room, Scrub, SourcePlan, Told};
 pub use replica::{Degraded, ReplicaChange, ReplicaRecord, Watermark};
 pub use restore::{RestoreOptions, RestoreSpec};
+pub use shortfall::{Deadline, FileCount, Loss, Shortfall};
 pub use snapshot::{Now, Snapshot, SnapshotState, WalRange};
 pub use source_spec::{SourceRestoreSpec, SourceSpec};
 pub use test_restore::{

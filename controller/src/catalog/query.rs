@@ -5,8 +5,8 @@ use super::{
     kv::{Read, decode},
     model::{
         Admin, Agent, Audit, ClockLeap, ClosedJournal, Degraded, GcRun, Job, JournalFile, JournalPage, Meta,
-        Pack, PolicyRecord, ReplicaRecord, Retirement, Room, Scrub, Session, Snapshot, SnapshotState, Source,
-        SourcePlan, Store, Token, Told, Vault, VaultUse,
+        Pack, PolicyRecord, ReplicaRecord, Retirement, Room, Scrub, Session, Shortfall, Snapshot,
+        SnapshotState, Source, SourcePlan, Store, Token, Told, Vault, VaultUse,
     },
     store::CatalogStore,
 };
@@ -279,6 +279,42 @@ pub trait Queries: Read + Sized {
         }
         let left = u128::from(free) * u128::from(passed) / u128::from(used);
         Ok(Some(u64::try_from(left).unwrap_or(u64::MAX)))
+    }
+
+    /// Unresolved problems with the backups of a source.
+    fn shortfall(&self, source: &SourceRef) -> Result<Shortfall> {
+        Ok(self.record(&keys::shortfall(source))?.unwrap_or_default())
+    }
+
+    /// Whether all hosts of a source were deleted.
+    fn is_retired(&self, source: &Source) -> Result<bool> {
+        for agent in source.agents() {
+            if self.agent(agent)?.is_some() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The newest visible snapshot of a source that satisfies `fits`.
+    fn find_snapshot(
+        &self,
+        source: &SourceRef,
+        mut fits: impl FnMut(&Snapshot) -> bool,
+    ) -> Result<Option<Snapshot>> {
+        // The newest one usually fits, so pages start small.
+        let (mut after, mut limit) = (None, 1);
+        loop {
+            let page = self.snapshots_of(source, after.as_deref(), limit)?;
+            let found = page
+                .items
+                .into_iter()
+                .find(|snapshot| snapshot.state == SnapshotState::Visible && fits(snapshot));
+            (after, limit) = (page.next, holdfast_core::limits::LIST_PAGE.min(limit * 4));
+            if found.is_some() || after.is_none() {
+                return Ok(found);
+            }
+        }
     }
 
     /// A hash over all that decides which snapshots of a source stay.

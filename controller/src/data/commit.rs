@@ -39,6 +39,7 @@ impl Data {
             problems,
             partial,
             left_out,
+            file_counts,
             unused_excludes,
             wal,
         } = request;
@@ -52,6 +53,7 @@ impl Data {
             partial,
             problems: wire::problems(problems, limits::LISTED_PROBLEMS_MAX),
             left_out: wire::problems(left_out, limits::LISTED_LEFT_OUT_MAX),
+            file_counts: wire::file_counts(file_counts),
             unused_excludes: wire::texts(unused_excludes, limits::LISTED_LEFT_OUT_MAX),
             wal: wal.map(wire::wal_range).transpose()?,
         };

@@ -1,7 +1,7 @@
 //! Between wire messages and the catalog's records, at the edge and nowhere else.
 
 use crate::{
-    catalog::model::{Problem, Snapshot, WalRange, segment_of},
+    catalog::model::{FileCount, Problem, Snapshot, WalRange, segment_of},
     error::{Error, Result},
     wire::wire_snapshot,
 };
@@ -57,6 +57,20 @@ pub(super) fn problems(problems: Vec<pb::Problem>, max: usize) -> Vec<Problem> {
             path: path[..path.len().min(limits::PROBLEM_TEXT_MAX)].to_vec(),
             reason: reason.chars().take(limits::PROBLEM_TEXT_MAX).collect(),
         })
+        .collect()
+}
+
+/// File counts, likewise.
+pub(super) fn file_counts(counts: Vec<pb::FileCount>) -> Vec<FileCount> {
+    let convert = |pb::FileCount { path, files, is_lost }| FileCount {
+        path: String::from_utf8_lossy(&path[..path.len().min(limits::PROBLEM_TEXT_MAX)]).into_owned(),
+        files,
+        is_lost,
+    };
+    counts
+        .into_iter()
+        .take(limits::FILE_COUNTS_MAX)
+        .map(convert)
         .collect()
 }
 

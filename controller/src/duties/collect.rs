@@ -27,6 +27,8 @@ pub struct Collect {
     next_at: UnixMillis,
     /// Also without deleted snapshots: what broken runs and pruned WAL left.
     anyway_at: Option<UnixMillis>,
+    /// Why the last collection failed.
+    failure: Option<String>,
 }
 
 impl Collect {
@@ -37,6 +39,7 @@ impl Collect {
             gc,
             next_at: 0,
             anyway_at: None,
+            failure: None,
         }
     }
 }
@@ -47,13 +50,17 @@ impl Duty for Collect {
         "collection"
     }
 
+    fn failure(&self) -> Option<String> {
+        self.failure.clone()
+    }
+
     async fn step(&mut self, leading: &Leading) -> Result<Next> {
         let now = leading.now();
         if now < self.next_at || leading.view().retention_paused_at()?.is_some() {
             return Ok(Next::idle(LOOK));
         }
         let anyway_at = *self.anyway_at.get_or_insert(now + BETWEEN_MS);
-        if now < anyway_at && !self.gc.has_forgettable()? {
+        if now < anyway_at && self.failure.is_none() && !self.gc.has_forgettable()? {
             self.next_at = now + LOOK_ANEW_MS;
             return Ok(Next::idle(LOOK));
         }
@@ -70,9 +77,11 @@ impl Duty for Collect {
             }
             Err(error) => {
                 self.next_at = now + BETWEEN_MS;
+                self.failure = Some(error.to_string());
                 return Err(error);
             }
         };
+        self.failure = None;
         let took = SystemClock.boot().saturating_sub(began).as_millis();
         let took = u64::try_from(took).unwrap_or(u64::MAX);
         self.anyway_at = Some(now + ANYWAY_MS);

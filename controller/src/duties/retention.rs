@@ -11,7 +11,7 @@ use std::{collections::HashMap, time::Duration};
 
 /// How often it is looked whether a source has a new snapshot.
 const LOOK: Duration = Duration::from_secs(2);
-/// After a change of the policy there is time to see what it deletes.
+/// Time to review the plan after a policy is changed, assigned or replaced by the built-in one.
 const PREVIEW_MS: u64 = 3600 * 1000;
 /// How often plans are made anew although nothing is new: holds end.
 const ANEW_MS: u64 = 6 * 3600 * 1000;
@@ -53,10 +53,13 @@ impl Duty for Retention {
                     self.seen.remove(&name);
                     continue;
                 };
+                let changed_at = plan
+                    .map_or(0, |plan| plan.assigned_at)
+                    .max(policy.record.changed_at);
                 let seen = Seen {
                     latest: source.latest,
                     snapshots: source.snapshots,
-                    policy_changed_at: policy.record.changed_at,
+                    policy_changed_at: changed_at,
                 };
                 if let Some((before, at)) = self.seen.get(&name)
                     && *before == seen
@@ -64,7 +67,7 @@ impl Duty for Retention {
                 {
                     continue;
                 }
-                if now.saturating_sub(policy.record.changed_at) < PREVIEW_MS {
+                if now.saturating_sub(changed_at) < PREVIEW_MS {
                     continue;
                 }
                 // Read before the plan is made: what changes after it is seen as new.

@@ -1,11 +1,14 @@
 //! Begins the runs that policies plan.
 
 use crate::{
-    catalog::{Command, Queries as _, model::JobWork},
+    catalog::{
+        Command, Queries as _,
+        model::{JobState, JobWork},
+    },
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     fleet::Fleet,
-    plans::{Policies, Wait, outlook, who},
+    plans::{Policies, Wait, outlook, waits_for_window, who},
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis, limits};
 use std::{sync::Arc, time::Duration};
@@ -62,6 +65,13 @@ impl Duty for Schedules {
                 let Some(outlook) = outlook(&view, &policies, source, now)? else {
                     continue;
                 };
+                if let Some(deadline) = outlook.deadline_to_fix {
+                    let source = source.source.clone();
+                    leading.propose(Command::FixDeadline { source, deadline }).await?;
+                }
+                if let Some(at) = outlook.fresh_until.filter(|at| *at >= now) {
+                    next_look = next_look.min(at);
+                }
                 let Some(run) = outlook.run else { continue };
                 if run.begins > now {
                     next_look = next_look.min(run.begins);
@@ -89,8 +99,13 @@ impl Duty for Schedules {
         }
         // Who waits longest is first.
         due.sort_by_key(|run| run.begins);
-        let running = view.active_jobs(None)?;
-        let running = running.iter().filter(|job| job.work == JobWork::Backup).count();
+        let mut running = 0;
+        for job in view.active_jobs(None)? {
+            // A backup that waits for its host or its window must not hold up the others.
+            let is_active = job.state == JobState::Running
+                || (self.fleet.is_connected(&job.agent) && !waits_for_window(&view, &job, now)?);
+            running += usize::from(job.work == JobWork::Backup && is_active);
+        }
         let mut begun = Vec::new();
         for run in due.into_iter().take(AT_ONCE.saturating_sub(running)) {
             let command = Command::RunPlanned {

@@ -1,14 +1,17 @@
 //! Tells people what is wrong: once, and again when it is over; and calls those who raise an alarm when nobody calls.
 
+mod channel;
+
 use crate::{
-    catalog::{Command, Queries as _, model::Told},
+    catalog::{Command, Queries as _, apply::TOLD_MAX, model::Told},
     duty::{Duty, Leading, Next},
-    error::{Error, Result},
-    health::{Concern, Health, MESSAGES, Report},
+    error::Result,
+    health::{Concern, Health, MESSAGES, Protection, Report},
     plans::Policies,
 };
-use holdfast_core::{ErrorKind, Name, UnixMillis};
-use holdfast_notify::{ChannelConfig, Message, Problem, Retry, SendError};
+use channel::Channel;
+use holdfast_core::{Name, UnixMillis};
+use holdfast_notify::{ChannelConfig, Message, Problem};
 use holdfast_policy::{Schedule, words};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,30 +29,17 @@ const MINUTE_MS: u64 = 60_000;
 const LOOK_ANEW_MS: u64 = 5 * MINUTE_MS;
 /// What lasts no longer than this is nothing to wake somebody for, and what is over for less may come back.
 const SETTLES_MS: u64 = 10 * MINUTE_MS;
-/// How often those are called who raise an alarm when nobody calls.
-const PING_MS: u64 = 60 * MINUTE_MS;
-/// First and longest pause of a channel that fails.
-const PAUSE_MS: (u64, u64) = (MINUTE_MS, 60 * MINUTE_MS);
+/// Most concerns listed in a report.
+const REPORTED_MAX: usize = 200;
 /// In the place of a concern: the last report.
 const REPORT: &str = "report";
-
-/// How a channel does.
-#[derive(Default)]
-struct ChannelState {
-    /// Nothing is sent before that.
-    not_before: UnixMillis,
-    pause: u64,
-    error: String,
-    /// Of a ping address: when it was last called, and whether all was well.
-    pinged: Option<(UnixMillis, bool)>,
-}
 
 /// Tells people.
 pub struct Tell {
     health: Health,
     channels: Channels,
     reports: Option<Schedule>,
-    states: BTreeMap<Name, ChannelState>,
+    states: Vec<Channel>,
     /// Since when each concern is there, or is gone.
     there: BTreeMap<String, UnixMillis>,
     gone: BTreeMap<String, UnixMillis>,
@@ -62,10 +52,13 @@ impl Tell {
     #[must_use]
     pub fn new(health: Health, channels: Channels, reports: Option<Schedule>) -> Self {
         Self {
+            states: channels
+                .iter()
+                .map(|(name, config)| Channel::new(name.clone(), config.clone()))
+                .collect(),
             health,
             channels,
             reports,
-            states: BTreeMap::new(),
             there: BTreeMap::new(),
             gone: BTreeMap::new(),
             seen: (0, 0),
@@ -81,7 +74,9 @@ impl Tell {
     ) -> (Vec<&'c Concern>, BTreeSet<String>) {
         let keys: BTreeSet<&str> = concerns.iter().map(|concern| concern.key.as_str()).collect();
         self.there.retain(|key, _| keys.contains(key.as_str()));
-        self.gone.retain(|key, _| !keys.contains(key.as_str()));
+        let alerts: BTreeSet<&String> = told.iter().map(|told| &told.key).collect();
+        self.gone
+            .retain(|key, _| alerts.contains(key) && !keys.contains(key.as_str()));
         let lasting = concerns.iter().filter(|concern| {
             let since = self.there.entry(concern.key.clone()).or_insert(now);
             now.saturating_sub(*since) >= SETTLES_MS
@@ -96,69 +91,18 @@ impl Tell {
         });
         (lasting, over.map(|told| told.key.clone()).collect())
     }
-
-    /// Sends, and notes how that went; true when it arrived.
-    async fn send(&mut self, name: &Name, message: &Message, now: UnixMillis) -> bool {
-        let Some(config) = self.channels.get(name) else {
-            return false;
-        };
-        let sent = holdfast_notify::send(config, message).await;
-        self.note(name, &sent, now);
-        sent.map_or_else(|error| error.has_reached_some(), |()| true)
-    }
-
-    fn note(&mut self, name: &Name, sent: &std::result::Result<(), SendError>, now: UnixMillis) {
-        let state = self.states.entry(name.clone()).or_default();
-        let Err(error) = sent else {
-            (state.pause, state.not_before) = (0, 0);
-            state.error.clear();
-            return;
-        };
-        tracing::warn!(channel = %name, %error, "a message could not be sent");
-        state.error = error.to_string();
-        state.pause = match error.retry() {
-            Retry::Never => PAUSE_MS.1,
-            Retry::Soon => (state.pause * 2).clamp(PAUSE_MS.0, PAUSE_MS.1),
-            Retry::After(time) => u64::try_from(time.as_millis())
-                .unwrap_or(PAUSE_MS.1)
-                .min(PAUSE_MS.1),
-        };
-        state.not_before = now.saturating_add(state.pause);
-    }
-
-    fn is_ready(&self, name: &Name, now: UnixMillis) -> bool {
-        self.states.get(name).is_none_or(|state| state.not_before <= now)
-    }
-
-    /// Calls a ping address when an hour has passed, or things have turned.
-    async fn ping(&mut self, name: &Name, wrong: Option<&str>, now: UnixMillis) {
-        let pinged = self.states.get(name).and_then(|state| state.pinged);
-        let is_due = pinged
-            .is_none_or(|(at, was_well)| now.saturating_sub(at) >= PING_MS || was_well != wrong.is_none());
-        let Some(config) = self.channels.get(name).filter(|_| is_due) else {
-            return;
-        };
-        let sent = holdfast_notify::ping(config, wrong.map_or(Ok(()), Err)).await;
-        self.note(name, &sent, now);
-        if sent.is_ok() {
-            self.states.entry(name.clone()).or_default().pinged = Some((now, wrong.is_none()));
-        }
-    }
-
-    /// What the channels fail with; none when they work.
-    fn failures(&self) -> Option<String> {
-        let failing = self.states.iter().filter(|(_, state)| !state.error.is_empty());
-        let texts: Vec<String> = failing
-            .map(|(name, state)| format!("{name}: {}", state.error))
-            .collect();
-        (!texts.is_empty()).then(|| texts.join("; "))
-    }
 }
 
 #[async_trait::async_trait]
 impl Duty for Tell {
     fn name(&self) -> &'static str {
         MESSAGES
+    }
+
+    fn failure(&self) -> Option<String> {
+        let describe = |channel: &Channel| Some(format!("{}: {}", channel.name, channel.error.as_ref()?));
+        let texts: Vec<String> = self.states.iter().filter_map(describe).collect();
+        (!texts.is_empty()).then(|| texts.join("; "))
     }
 
     async fn step(&mut self, leading: &Leading) -> Result<Next> {
@@ -173,7 +117,11 @@ impl Duty for Tell {
             .into_iter()
             .map(|told| (told.key.clone(), told))
             .collect();
-        let known: Vec<Told> = told.values().cloned().collect();
+        let known: Vec<Told> = told
+            .values()
+            .filter(|told| may_resolve(told, &report))
+            .cloned()
+            .collect();
         let concerns: Vec<Concern> = report
             .concerns
             .iter()
@@ -182,7 +130,7 @@ impl Duty for Tell {
             .collect();
         let (lasting, over) = self.settle(&concerns, &known, now);
         let cluster = view.meta()?.map(|meta| meta.name).unwrap_or_default();
-        let due = report_due(self.reports.as_ref(), told.get(REPORT), now);
+        let last_report = told.get(REPORT).cloned();
         let mut changed = BTreeSet::new();
         if self.reports.is_some() && !told.contains_key(REPORT) {
             // The first one comes at the next planned time: then there is something to report.
@@ -192,16 +140,20 @@ impl Duty for Tell {
             changed.insert(REPORT.to_owned());
         }
         let mut sent = 0;
-        for name in self.channels.keys().cloned().collect::<Vec<_>>() {
-            if !self.is_ready(&name, now) {
-                continue;
-            }
-            if self.channels.get(&name).is_some_and(ChannelConfig::is_ping) {
+        for channel in &mut self.states {
+            let name = channel.name.clone();
+            channel.retry(now).await;
+            if channel.config.is_ping() {
                 let wrong = lasting.iter().find(|concern| concern.is_broken);
                 let wrong = wrong.map(ToString::to_string);
                 // What is wrong and may be over soon is neither good news nor bad.
-                if wrong.is_some() || !concerns.iter().any(|concern| concern.is_broken) {
-                    self.ping(&name, wrong.as_deref(), now).await;
+                // A failed delivery does not count, because only another call can resolve it.
+                if wrong.is_some()
+                    || !concerns
+                        .iter()
+                        .any(|concern| concern.is_broken && concern.key != MESSAGES)
+                {
+                    channel.ping(wrong.as_deref(), now).await;
                 }
                 continue;
             }
@@ -225,11 +177,12 @@ impl Duty for Tell {
                 .values()
                 .filter(|told| over.contains(&told.key) && told.channels.contains(&name))
                 .collect();
-            let has_report = due.is_some() && !knows(told.get(REPORT).filter(|told| Some(told.since) == due));
+            let due = report_owed(self.reports.as_ref(), last_report.as_ref(), &name, now);
+            let has_report = due.is_some();
             if new.is_empty() && solved.is_empty() && !has_report {
                 continue;
             }
-            let message = Message {
+            let mut message = Message {
                 cluster: cluster.clone(),
                 new: new.iter().map(|concern| problem(concern)).collect(),
                 solved: solved.iter().map(|told| solved_problem(told)).collect(),
@@ -242,8 +195,12 @@ impl Duty for Tell {
                 report: has_report.then(|| report_text(&report, now)),
                 is_test: false,
             };
+            if has_report {
+                // A report covers all problems, including those whose alerts go to other channels.
+                message.open = message.open.max((concerns.len() - new.len()) as u64);
+            }
             let solved: Vec<String> = solved.iter().map(|told| told.key.clone()).collect();
-            if !self.send(&name, &message, now).await {
+            if !channel.send(message, now).await {
                 continue;
             }
             sent += 1;
@@ -275,19 +232,30 @@ impl Duty for Tell {
             }
         }
         let changed: Vec<Told> = changed.iter().filter_map(|key| told.get(key).cloned()).collect();
-        if !changed.is_empty() {
-            leading.propose(Command::NoteTold { told: changed }).await?;
+        for batch in changed.chunks(TOLD_MAX) {
+            leading
+                .propose(Command::NoteTold { told: batch.to_vec() })
+                .await?;
         }
         self.seen = (
             leading.view().applied_index(),
             next_look(now, &self.there, &self.gone),
         );
-        match self.failures() {
-            Some(error) => Err(Error::refused(ErrorKind::Unavailable, error)),
-            None if sent > 0 => Ok(Next::did(LOOK, format!("sent {sent} messages"))),
-            None => Ok(Next::idle(LOOK)),
-        }
+        Ok(if sent > 0 {
+            Next::did(LOOK, format!("sent {sent} messages"))
+        } else {
+            Next::idle(LOOK)
+        })
     }
+}
+
+/// Whether an alert may be announced as resolved. For a source, the mere absence of the problem is not enough.
+fn may_resolve(alert: &Told, report: &Report) -> bool {
+    let source = alert.subject.split(' ').next().and_then(|name| name.parse().ok());
+    let health = source.and_then(|source| report.sources.get(&source));
+    health.is_none_or(|health| {
+        health.is_observed && !matches!(health.state, Protection::AtRisk | Protection::Pending)
+    })
 }
 
 /// When something settles next.
@@ -308,6 +276,17 @@ fn next_look(
 fn report_due(schedule: Option<&Schedule>, last: Option<&Told>, now: UnixMillis) -> Option<UnixMillis> {
     let due = schedule?.due(last?.since.min(now), now)?;
     Some(due.planned)
+}
+
+/// The planned time of the report that a channel has yet to receive.
+fn report_owed(
+    schedule: Option<&Schedule>,
+    last: Option<&Told>,
+    channel: &Name,
+    now: UnixMillis,
+) -> Option<UnixMillis> {
+    let missed = last.filter(|last| schedule.is_some() && !last.channels.contains(channel));
+    report_due(schedule, last, now).or(missed.map(|last| last.since))
 }
 
 fn problem(concern: &Concern) -> Problem {
@@ -351,25 +330,11 @@ fn report_record(planned: UnixMillis) -> Told {
 /// Everything in a few lines, also when all is well: who reads nothing else knows from it that backups are made.
 pub(crate) fn report_text(report: &Report, now: UnixMillis) -> String {
     let counts = &report.counts;
-    let mut text = match counts.late {
-        0 => format!(
-            "All {} sources with a schedule have a backup in time.\n",
-            counts.in_time
-        ),
-        late => format!(
-            "{late} sources have no backup in time, {} have one.\n",
-            counts.in_time
-        ),
-    };
-    if counts.unplanned > 0 {
-        text.push_str(&format!(
-            "{} sources have no schedule: nothing backs them up by itself.\n",
-            counts.unplanned
-        ));
-    }
+    let states = Protection::ALL.map(|state| format!("{} {}", report.count(state), state.as_str()));
+    let mut text = format!("Sources: {}.\n", states.join(", "));
     if let Some((source, at)) = &counts.oldest {
         text.push_str(&format!(
-            "The oldest newest snapshot is that of {source}: {} old.\n",
+            "Least recent backup: {source}, {} old.\n",
             words(now.saturating_sub(*at))
         ));
     }
@@ -391,8 +356,11 @@ pub(crate) fn report_text(report: &Report, now: UnixMillis) -> String {
         }
         text.push_str(".\n");
     }
-    for concern in &report.concerns {
+    for concern in report.concerns.iter().take(REPORTED_MAX) {
         text.push_str(&format!("- {concern}\n"));
+    }
+    if report.concerns.len() > REPORTED_MAX {
+        text.push_str(&format!("- and {} more\n", report.concerns.len() - REPORTED_MAX));
     }
     text
 }

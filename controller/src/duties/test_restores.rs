@@ -9,7 +9,7 @@ use crate::{
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     fleet::Fleet,
-    plans::Policies,
+    plans::{Policies, connected_agent},
 };
 use holdfast_core::{ErrorKind, JobId, limits};
 use std::{sync::Arc, time::Duration};
@@ -57,9 +57,9 @@ impl Duty for TestRestores {
                 let Some(schedule) = policy.tests()? else { continue };
                 let since = plan.tested.max(plan.assigned_at).max(policy.record.changed_at);
                 let since = if since > now { 0 } else { since };
-                let Some(due) = schedule
+                let Some((due, agent)) = schedule
                     .due(since, now)
-                    .filter(|_| self.fleet.is_connected(&name.agent))
+                    .zip(connected_agent(source, &*self.fleet))
                 else {
                     continue;
                 };
@@ -67,6 +67,7 @@ impl Duty for TestRestores {
                     continue;
                 };
                 let command = Command::TestPlanned {
+                    agent: Some(agent.clone()),
                     job: JobId::generate(),
                     source: name.clone(),
                     snapshot: snapshot.id,

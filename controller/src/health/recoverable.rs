@@ -4,7 +4,7 @@ use super::{Concern, Health};
 use crate::{
     catalog::{
         CatalogView, Queries as _, keys,
-        model::{JournalFile, Snapshot, SnapshotState, Source, WalRange},
+        model::{JournalFile, Snapshot, Source, WalRange},
     },
     data::tails::queue_of,
     error::Result,
@@ -18,8 +18,6 @@ use holdfast_proto::v1;
 
 /// Timelines before the snapshot's in which an old primary that lives on is looked for.
 const EARLIER_TIMELINES: u32 = 4;
-/// Snapshots that are read at a time: as a rule the newest is the one.
-const SNAPSHOTS_PAGE: usize = 8;
 /// Where the position begins in a segment's name, behind the timeline.
 const POSITION_AT: usize = 8;
 
@@ -47,7 +45,7 @@ impl Health {
             }
         }
         // Nobody can repair what a deleted host left.
-        if view.agent(&name.agent)?.is_some() {
+        if !view.is_retired(&source)? {
             report(&source, answer.as_ref(), found, concerns);
         }
         Ok(answer)
@@ -97,7 +95,7 @@ fn report(
         let text = format!(
             "timelines {older} and {newer} both got WAL after they had parted: two primaries ran side by side"
         );
-        concerns.push(about("split", text).helps(format!(
+        concerns.push(about("split", text).broken().helps(format!(
             "turn archive_mode off on the one that is not production, then `holdfastctl backup run {name}`; restores choose \
              with --timeline"
         )));
@@ -216,18 +214,7 @@ fn newest_whole(
     name: &SourceRef,
     fits: impl Fn(&Snapshot) -> bool,
 ) -> Result<Option<Snapshot>> {
-    let mut after = None;
-    loop {
-        let page = view.snapshots_of(name, after.as_deref(), SNAPSHOTS_PAGE)?;
-        let is_it = |snapshot: &Snapshot| {
-            snapshot.state == SnapshotState::Visible && !snapshot.partial && fits(snapshot)
-        };
-        let found = page.items.into_iter().find(is_it);
-        after = page.next;
-        if found.is_some() || after.is_none() {
-            return Ok(found);
-        }
-    }
+    view.find_snapshot(name, |snapshot| !snapshot.partial && fits(snapshot))
 }
 
 /// The journal behind a segment; also the first file of that segment's timeline, and what earlier timelines have behind that one.

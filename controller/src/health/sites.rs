@@ -1,13 +1,76 @@
 //! What is wrong with copies at further sites.
 
-use super::{Concern, Health, Report};
+use super::{Concern, Health, Report, protection::Copies};
 use crate::{
-    catalog::{CatalogView, Queries as _},
+    catalog::{CatalogView, Queries as _, model::Snapshot},
     error::Result,
     sites::{Demand, Placement, ReplicaReport, rule},
 };
 use holdfast_core::{Name, UnixMillis};
-use holdfast_policy::words;
+use holdfast_policy::{Policy, words};
+use holdfast_store::ObjectKind;
+
+/// The state of all stores, as evidence for the verdict on each source.
+pub(super) struct Storage {
+    /// Why the primary store cannot be relied on.
+    primary_fault: Option<String>,
+    placement: Placement,
+    stores: Vec<ReplicaReport>,
+}
+
+impl Storage {
+    /// Whether a source has the copies that its policy demands, given its newest restorable snapshot.
+    pub fn copies(
+        &self,
+        view: &CatalogView,
+        policy: Option<&Policy>,
+        newest: Option<&Snapshot>,
+    ) -> Result<Copies> {
+        if let Some(fault) = &self.primary_fault {
+            return Ok(Copies::Failing(fault.clone()));
+        }
+        let Some(newest) = newest else {
+            return Ok(Copies::Awaited("there is no snapshot to copy".into()));
+        };
+        if !view.damaged_packs(Some(newest.vault))?.is_empty() {
+            return Ok(Copies::Failing("its vault has damaged or missing packs".into()));
+        }
+        let mut copies = Copies::Complete;
+        let Some(policy) = policy else {
+            return Ok(copies);
+        };
+        for site in policy
+            .all_sites()
+            .filter(|site| self.placement.sites.contains_key(*site))
+        {
+            let is_current = |store: &&ReplicaReport| {
+                store.document.site == *site
+                    && (store.status.error.is_empty() || (store.is_away && store.document.removable))
+                    && store
+                        .lags
+                        .get(&newest.vault)
+                        .is_none_or(|lag| *lag <= policy.max_lag_ms())
+            };
+            let stores: Vec<_> = self.stores.iter().filter(is_current).collect();
+            if stores.is_empty() {
+                return Ok(Copies::Failing(format!(
+                    "site {site} has no working store within max_lag"
+                )));
+            }
+            let is_copied = |snapshot: &Snapshot| {
+                let root = ObjectKind::Root(snapshot.vault, snapshot.id);
+                (!snapshot.partial || newest.partial)
+                    && stores.iter().any(|store| {
+                        store.lags.contains_key(&snapshot.vault) && !store.missing_roots.contains(&root)
+                    })
+            };
+            if view.find_snapshot(&newest.source, is_copied)?.is_none() {
+                copies = Copies::Awaited(format!("waiting for the first copy at site {site}"));
+            }
+        }
+        Ok(copies)
+    }
+}
 
 impl Health {
     pub(super) async fn copies(
@@ -15,7 +78,7 @@ impl Health {
         view: &CatalogView,
         now: UnixMillis,
         report: &mut Report,
-    ) -> Result<()> {
+    ) -> Result<Storage> {
         let placement = Placement::read(view)?;
         let stores = self.sites.reports(&placement).await?;
         let concerns = &mut report.concerns;
@@ -53,9 +116,18 @@ impl Health {
             && view.damaged_packs(None)?.is_empty()
             && report.stores.iter().all(|store| store.state != "unreachable");
         report.rule = rule::judge(view, &placement, &stores, is_sound, now)?;
-        report.copies = stores.into_iter().map(|store| store.status).collect();
+        report.copies = stores.iter().map(|store| store.status.clone()).collect();
         report.healed = healed;
-        Ok(())
+        let primary_fault = match report.stores.iter().find(|store| store.state != "ok") {
+            Some(store) => Some(format!("store {} is in state {}", store.location, store.state)),
+            None if report.stores.is_empty() => Some("no store is configured".into()),
+            None => (lacks > 0).then(|| format!("the primary store lacks {lacks} objects")),
+        };
+        Ok(Storage {
+            primary_fault,
+            placement,
+            stores,
+        })
     }
 }
 

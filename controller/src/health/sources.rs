@@ -1,6 +1,6 @@
 //! What is wrong with sources: no backup in time, not all of it, WAL that waits.
 
-use super::{Concern, Counts, HOUR_MS, Health, Report};
+use super::{Concern, Counts, HOUR_MS, Health, Report, SourceHealth, protection::Evidence, sites::Storage};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
@@ -8,13 +8,11 @@ use crate::{
     },
     data::tails::queue_of,
     error::Result,
-    plans::{Outlook, Policies, outlook, retired},
+    plans::{Outlook, Policies, Wait, newest_restorable, outlook, retired, waits_for_window, who},
 };
 use holdfast_core::{UnixMillis, limits};
-use holdfast_policy::words;
+use jiff::tz::{Offset, TimeZone};
 
-/// A backup that takes longer is told although it goes on.
-const RUNS_MAX_MS: u64 = 7 * 24 * HOUR_MS;
 /// So long before the snapshots of a deleted host go, that is told.
 const EXPIRY_NOTICE_MS: u64 = 14 * 24 * HOUR_MS;
 /// A job that nobody has taken on for so long is told.
@@ -25,17 +23,23 @@ impl Health {
         &self,
         view: &CatalogView,
         policies: &Policies,
+        storage: &Storage,
         now: UnixMillis,
         report: &mut Report,
     ) -> Result<()> {
+        // Concerns about copies can name a source too.
+        let earlier = report.concerns.len();
+        let mut defaults_to_utc = false;
         let mut after = None;
         loop {
             let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
             for source in &page.items {
                 let outlook = outlook(view, policies, source, now)?;
-                count(view, source, outlook.as_ref(), now, &mut report.counts)?;
+                let policy = outlook.as_ref().map(|outlook| outlook.policy);
+                defaults_to_utc |= policy
+                    .is_some_and(|used| used.policy.time_zone.is_none() && used.record.time_zone == "UTC");
                 let first = report.concerns.len();
-                backups(view, source, outlook.as_ref(), now, &mut report.concerns)?;
+                backups(view, source, outlook.as_ref(), &mut report.concerns)?;
                 report.concerns.extend(expires(
                     source,
                     retired::kept_until(view, policies, &source.source)?,
@@ -47,14 +51,56 @@ impl Health {
                         .extend(self.recoverable(source, &mut report.concerns)?);
                     self.queues(source, &mut report.concerns);
                 }
+                let of_copies = report.concerns[..earlier]
+                    .iter()
+                    .filter(|concern| concern.source.as_ref() == Some(&source.source));
+                let defect = report.concerns[first..]
+                    .iter()
+                    .chain(of_copies)
+                    .find(|concern| concern.is_broken);
+                let defect =
+                    defect
+                        .map(|concern| concern.text.clone())
+                        .or_else(|| match who(source, &*self.fleet) {
+                            Err(wait @ Wait::Double(_)) => Some(wait.to_string()),
+                            _ => None,
+                        });
+                let copies = storage.copies(
+                    view,
+                    policy.map(|used| &used.policy),
+                    newest_restorable(view, source)?.as_ref(),
+                )?;
+                let evidence = Evidence::read(view, source, outlook.as_ref(), copies, defect)?;
+                count(source, &evidence, now, &mut report.counts);
+                report
+                    .concerns
+                    .splice(first..first, shortfalls(source, &evidence, now));
+                report
+                    .sources
+                    .insert(source.source.clone(), self.judge(source, &evidence, now));
                 for concern in &mut report.concerns[first..] {
                     concern.source = Some(source.source.clone());
                 }
             }
             after = page.next;
             if after.is_none() {
+                if defaults_to_utc {
+                    report.concerns.extend(unnamed_zone(&TimeZone::system(), now));
+                }
                 return Ok(());
             }
+        }
+    }
+
+    fn judge(&self, source: &Source, evidence: &Evidence, now: UnixMillis) -> SourceHealth {
+        let (state, reason) = evidence.verdict(now);
+        let is_observed = evidence.is_retired
+            || source.journal.is_none()
+            || source.agents().any(|agent| self.fleet.is_connected(agent));
+        SourceHealth {
+            state,
+            reason,
+            is_observed,
         }
     }
 
@@ -103,7 +149,7 @@ impl Health {
         let is_waiting = |state| matches!(state, JobState::Queued | JobState::Offered);
         for job in view.active_jobs(None)? {
             let waits = now.saturating_sub(job.created_at);
-            if !is_waiting(job.state) || waits < WAITING_MS {
+            if !is_waiting(job.state) || waits < WAITING_MS || waits_for_window(view, &job, now)? {
                 continue;
             }
             let why = if !self.fleet.is_connected(&job.agent) {
@@ -122,68 +168,88 @@ impl Health {
     }
 }
 
-fn count(
-    view: &CatalogView,
-    source: &Source,
-    outlook: Option<&Outlook<'_>>,
-    now: UnixMillis,
-    counts: &mut Counts,
-) -> Result<()> {
+fn count(source: &Source, evidence: &Evidence, now: UnixMillis, counts: &mut Counts) {
     counts.sources += 1;
     counts.snapshots += source.snapshots;
     if let Some(test) = &source.last_test {
         counts.tested_at = counts.tested_at.max(test.at);
     }
     // Nobody can back up what a deleted host had.
-    if view.agent(&source.source.agent)?.is_none() {
-        return Ok(());
+    if evidence.is_retired {
+        return;
     }
-    if source.snapshots == 0 {
-        counts.unprotected += 1;
-    } else if counts
-        .oldest
-        .as_ref()
-        .is_none_or(|(_, at)| source.latest_at < *at)
+    counts.unprotected += u64::from(source.snapshots == 0);
+    if let Some(saved_at) = evidence.saved_at
+        && counts.oldest.as_ref().is_none_or(|(_, at)| saved_at < *at)
     {
-        counts.oldest = Some((source.source.clone(), source.latest_at));
+        counts.oldest = Some((source.source.clone(), saved_at));
     }
-    match outlook.map(|outlook| (outlook.overdue_at, outlook.is_overdue(now))) {
-        Some((Some(_), false)) if source.snapshots > 0 => counts.in_time += 1,
-        Some((Some(_), false)) => {}
-        Some((Some(_), true)) => counts.late += 1,
-        _ => counts.unplanned += 1,
+    match evidence.overdue_at {
+        Some(at) if at < now => counts.late += 1,
+        Some(_) => counts.in_time += u64::from(evidence.saved_at.is_some()),
+        None => counts.unplanned += 1,
     }
-    Ok(())
 }
 
-/// What is wrong with the backups of one source.
+/// The concerns that follow from the evidence. Defects and failing stores have concerns of their own.
+fn shortfalls(source: &Source, evidence: &Evidence, now: UnixMillis) -> Vec<Concern> {
+    let name = &source.source;
+    let about = |kind: &str, text: &str| Concern::new(format!("{kind} {name}"), name.to_string(), text);
+    let mut concerns = Vec::new();
+    if evidence.is_retired {
+        return concerns;
+    }
+    if let Some(text) = evidence.backup_problem(now) {
+        let since = evidence.overdue_at.filter(|at| *at < now).unwrap_or_default();
+        let remedy = format!("see `get schedule {name}`, fix the cause, then run `backup run {name} --wait`");
+        concerns.push(Concern {
+            since,
+            ..about("backup", &text).broken().helps(remedy)
+        });
+    } else if evidence.saved_at.is_none() {
+        concerns.push(Concern {
+            is_quiet: true,
+            ..about("first", "it has no snapshot yet").helps(format!("run `backup run {name}`"))
+        });
+    }
+    if let Some(obstacle) = &evidence.obstacle {
+        concerns.push(
+            about("plan", obstacle)
+                .broken()
+                .helps("no backup is scheduled until the policy is corrected"),
+        );
+    }
+    if let Some((since, text)) = &evidence.loss {
+        let remedy = format!(
+            "older snapshots are retained; if the files were removed on purpose, run `retention accept {name}`"
+        );
+        concerns.push(Concern {
+            since: *since,
+            ..about("lost", text).broken().helps(remedy)
+        });
+    }
+    concerns
+}
+
+/// Warns of a system time zone that differs from UTC and has no name. Policies store their zone by name.
+fn unnamed_zone(zone: &TimeZone, now: UnixMillis) -> Option<Concern> {
+    let now = jiff::Timestamp::from_millisecond(i64::try_from(now).ok()?).ok()?;
+    let is_utc = zone.to_offset(now) == Offset::UTC && zone.following(now).next().is_none();
+    let text = "the controller's time zone has no name, so policies without `time_zone` use UTC";
+    (zone.iana_name().is_none() && !is_utc).then(|| {
+        Concern::new("zone", "", text).helps("set `time_zone` in each policy, for example Asia/Tokyo")
+    })
+}
+
+/// Concerns about the content of a source's backups and about its test restores.
 fn backups(
     view: &CatalogView,
     source: &Source,
     outlook: Option<&Outlook<'_>>,
-    now: UnixMillis,
     concerns: &mut Vec<Concern>,
 ) -> Result<()> {
     let name = &source.source;
-    let is_retired = view.agent(&name.agent)?.is_none();
-    let mut is_told = false;
-    if let Some(outlook) = outlook
-        && let Some(concern) = not_in_time(source, outlook, runs(view, source, now)?, now)
-    {
-        concerns.push(concern);
-        is_told = true;
-    }
-    if let Some((outlook, since)) = outlook.and_then(|outlook| Some((outlook, outlook.plan.lost_since?))) {
-        let text = format!(
-            "its last backup lacks most of the {} files that were there before: is a disk not mounted?",
-            outlook.plan.files.unwrap_or_default()
-        );
-        let mut concern = Concern::new(format!("lost {name}"), name.to_string(), text).broken();
-        concern.since = since;
-        concerns.push(concern.helps(format!(
-            "older snapshots stay meanwhile; if the files are gone on purpose: `retention accept {name}`"
-        )));
-    }
+    let is_retired = view.is_retired(source)?;
     if let Some(outlook) = outlook.filter(|outlook| outlook.plan.usual.surged_at > 0) {
         let text = "far more of it than usual changed from one backup to the next: were its files encrypted or replaced?";
         let mut concern = Concern::new(format!("surge {name}"), name.to_string(), text);
@@ -192,15 +258,6 @@ fn backups(
             "compare with `holdfastctl diff {name}@SNAPSHOT {name}@latest`; for a week no older snapshot goes by any rule, or \
              until you say that it was meant: `holdfastctl retention accept {name}`"
         )));
-    }
-    if source.snapshots == 0 && !is_retired && !is_told {
-        let mut concern = Concern::new(
-            format!("first {name}"),
-            name.to_string(),
-            "it has no snapshot yet",
-        );
-        concern.is_quiet = true;
-        concerns.push(concern.helps(format!("run `backup run {name}`")));
     }
     let latest = source
         .latest
@@ -228,7 +285,7 @@ fn backups(
     if planned
         .is_some_and(|outlook| outlook.plan.tested > source.last_test.as_ref().map_or(0, |test| test.at))
         && !view
-            .active_jobs(Some(&name.agent))?
+            .active_jobs(None)?
             .iter()
             .any(|job| job.source == *name && matches!(job.work, JobWork::TestRestore(_)))
     {
@@ -260,43 +317,6 @@ fn expires(source: &Source, kept_until: Option<UnixMillis>, now: UnixMillis) -> 
     )))
 }
 
-/// Whether a backup of the source is under way, and has not been for longer than one takes.
-fn runs(view: &CatalogView, source: &Source, now: UnixMillis) -> Result<bool> {
-    let job = source.active_job.map(|job| view.job(job)).transpose()?.flatten();
-    Ok(job.is_some_and(|job| {
-        job.state == JobState::Running && now.saturating_sub(job.created_at) < RUNS_MAX_MS
-    }))
-}
-
-/// A source whose planned backups do not come.
-fn not_in_time(source: &Source, outlook: &Outlook<'_>, is_running: bool, now: UnixMillis) -> Option<Concern> {
-    let (name, plan) = (&source.source, &outlook.plan);
-    let has_failed = plan.failures > 0 && !outlook.run.is_some_and(|run| run.is_retry);
-    // After a failure, another attempt is no news until it succeeds.
-    if !has_failed && (!outlook.is_overdue(now) || (is_running && plan.error.is_empty())) {
-        return None;
-    }
-    let last = match plan.saved_at {
-        0 => "no backup of it was made since it has a policy".to_owned(),
-        at => format!("its last backup is {} old", words(now.saturating_sub(at))),
-    };
-    let why = if plan.error.is_empty() {
-        String::new()
-    } else {
-        format!("; the last run failed: {}", plan.error)
-    };
-    let mut concern =
-        Concern::new(format!("backup {name}"), name.to_string(), format!("{last}{why}")).broken();
-    concern.since = if plan.failures > 0 {
-        plan.failed_at
-    } else {
-        outlook.overdue_at.unwrap_or_default()
-    };
-    Some(concern.helps(format!(
-        "see `get schedule {name}`; when the cause is gone: `backup run {name} --wait`"
-    )))
-}
-
 /// A source whose newest snapshot lacks something.
 fn not_whole(source: &Source, latest: &Snapshot) -> Concern {
     let name = &source.source;
@@ -315,4 +335,25 @@ fn not_whole(source: &Source, latest: &Snapshot) -> Concern {
         "`describe snapshots {}` names them; exclude what need not be saved",
         latest.id
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unnamed_zone_is_reported_unless_it_equals_utc() {
+        for (rule, is_reported) in [
+            ("JST-9", true),
+            ("GMT0BST,M3.5.0/1,M10.5.0", true),
+            ("UTC0", false),
+        ] {
+            assert_eq!(
+                unnamed_zone(&TimeZone::posix(rule).unwrap(), 0).is_some(),
+                is_reported,
+                "{rule}"
+            );
+        }
+        assert_eq!(unnamed_zone(&TimeZone::get("Asia/Tokyo").unwrap(), 0), None);
+    }
 }

@@ -6,8 +6,9 @@ use crate::{
         Actor, CatalogView, Command, Queries as _,
         model::{Job, JobState, JobWork},
     },
-    error::Result,
+    error::{Error, Result},
     fleet::Fleet as _,
+    plans::{better_agent, waits_for_window},
     raft::Catalog,
     wire::{
         wire_cluster_restore, wire_files, wire_opaque_spec, wire_postgres, wire_ref, wire_restore,
@@ -58,6 +59,9 @@ async fn offer_queued(catalog: &Catalog, hub: &Hub, offered_too: bool) -> Result
             JobState::Offered => offered_too,
             _ => false,
         };
+        if is_due && move_backup(catalog, hub, &job).await? {
+            continue;
+        }
         if is_due && hub.is_connected(&job.agent) && !doubles.contains(&job.agent) {
             offer(catalog, hub, &job).await?;
         }
@@ -65,11 +69,41 @@ async fn offer_queued(catalog: &Catalog, hub: &Hub, offered_too: bool) -> Result
     Ok(())
 }
 
+/// Moves a waiting backup if another member should take it. Returns whether `job` is now out of date.
+async fn move_backup(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<bool> {
+    let source = catalog
+        .view()
+        .source(&job.source)?
+        .filter(|_| job.work == JobWork::Backup);
+    let Some(agent) = source
+        .as_ref()
+        .and_then(|source| better_agent(job, source, hub, catalog.now()))
+    else {
+        return Ok(false);
+    };
+    // A deleted agent can still be connected, and a refused entry would wake the dispatcher again.
+    if catalog.view().agent(agent)?.is_none() {
+        return Ok(false);
+    }
+    let command = Command::MoveJob {
+        job: job.id,
+        attempt: job.attempt,
+        agent: agent.clone(),
+    };
+    match catalog.propose(Actor::System, None, command).await {
+        Ok(_) | Err(Error::Refused(_)) => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
 /// Offers one job: noted in the catalog first, so that a new leader knows.
 ///
 /// # Errors
 /// When the catalog cannot answer.
 pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()> {
+    if waits_for_window(&catalog.view(), job, catalog.now())? {
+        return Ok(());
+    }
     let Some(body) = offer_of(&catalog.view(), job)? else {
         return Ok(());
     };

@@ -3,7 +3,7 @@
 use super::{Compiled, retired::day};
 use crate::{
     catalog::{
-        CatalogView, Queries as _,
+        Queries,
         model::{Now, RunStats, Snapshot, SnapshotState, Source},
         query::PackDamage,
     },
@@ -45,7 +45,7 @@ const DAMAGE_MS: u64 = 30 * 24 * 3600 * 1000;
 const LEAP_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// Why nothing of a source is deleted by any rule now.
-pub(super) fn why_nothing_goes(view: &CatalogView, visible: &[Snapshot]) -> Result<Option<String>> {
+pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Result<Option<String>> {
     if let Some(leap) = view
         .clock_leap()?
         .filter(|leap| leap.to.saturating_sub(leap.from) > LEAP_MS)
@@ -96,7 +96,7 @@ pub fn lost(newest_first: &[Snapshot], meant: Option<(UnixMillis, UnixMillis)>) 
 /// # Errors
 /// When the catalog cannot be read.
 pub fn retention(
-    view: &CatalogView,
+    view: &impl Queries,
     source: &SourceRef,
     policy: &Compiled,
     now: Now,
@@ -146,13 +146,23 @@ pub fn retention(
         |snapshot: &Snapshot| !snapshot.is_brought_back && (takes_all || snapshot.policy.is_some());
     let meant = view.source_plan(source)?.and_then(|plan| plan.meant);
     let lost = lost(&visible, meant);
+    let losses = view.shortfall(source)?.losses;
     let taken: Vec<Taken> = visible
         .iter()
         .filter(|snapshot| is_ruled(snapshot))
-        .map(|snapshot| Taken {
-            at: snapshot.finished_at,
-            counted: (snapshot.finished_counted > 0).then_some(snapshot.finished_counted),
-            is_whole: !snapshot.partial && !lost.contains(&snapshot.id),
+        .map(|snapshot| {
+            let took = match snapshot.started_at {
+                0 => 0,
+                started_at => snapshot.finished_at.saturating_sub(started_at),
+            };
+            let lacks_files =
+                lost.contains(&snapshot.id) || losses.iter().any(|loss| loss.since <= snapshot.finished_at);
+            Taken {
+                at: snapshot.finished_at - took,
+                counted: (snapshot.finished_counted > 0)
+                    .then(|| snapshot.finished_counted.saturating_sub(took)),
+                is_whole: !snapshot.partial && !lacks_files,
+            }
         })
         .collect();
     let mut reasons = plan(&taken, &rules, policy.timetable.zone()).into_iter();
@@ -183,6 +193,12 @@ pub fn retention(
             stays.push(format!(
                 "of the host that had this name before: kept until {until}"
             ));
+        }
+        if let Some(loss) = losses
+            .iter()
+            .find(|loss| !is_retired && loss.last_copy == Some(snapshot.id))
+        {
+            stays.push(format!("last copy of {:?}", loss.path));
         }
         if stays.is_empty() {
             stays.extend(waits.clone());

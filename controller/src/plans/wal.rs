@@ -3,7 +3,7 @@
 use super::{Compiled, Fate, why_nothing_goes};
 use crate::{
     catalog::{
-        CatalogView, Queries as _,
+        Queries,
         apply::GC_BATCH,
         model::{JournalFile, Now, Snapshot, SnapshotState, Source, segment_of},
     },
@@ -36,7 +36,7 @@ pub struct WalPlan {
 ///
 /// # Errors
 /// When the catalog cannot be read.
-pub fn wal(view: &CatalogView, source: &Source, policy: &Compiled, now: Now) -> Result<Option<WalPlan>> {
+pub fn wal(view: &impl Queries, source: &Source, policy: &Compiled, now: Now) -> Result<Option<WalPlan>> {
     let name = &source.source;
     if source.journal.is_none() || source.open_session.is_some() || policy.policy.keep.is_none() {
         return Ok(None);
@@ -161,7 +161,7 @@ fn age(base: &Snapshot, newest: &Snapshot) -> u64 {
 }
 
 fn each_file(
-    view: &CatalogView,
+    view: &impl Queries,
     source: &SourceRef,
     generation: Generation,
     mut look: impl FnMut(JournalFile) -> bool,
@@ -199,7 +199,7 @@ struct Timeline {
 type Timelines = BTreeMap<String, Timeline>;
 
 fn archived_timelines(
-    view: &CatalogView,
+    view: &impl Queries,
     source: &Source,
     is_recent: impl Fn(u64) -> bool,
 ) -> Result<Timelines> {
@@ -238,7 +238,7 @@ fn still_written<'t>(timelines: &'t Timelines, newest: &Snapshot, window: u64) -
 
 /// Keeps the last snapshot that leads to each such timeline: without it that WAL is of no use.
 pub(super) fn keep_live_timelines(
-    view: &CatalogView,
+    view: &impl Queries,
     source: &Source,
     newest_first: &mut [Fate],
     window: u64,

@@ -257,7 +257,10 @@ fn people_are_told_once_when_something_is_wrong_and_when_it_is_over() {
     });
     let _ = receiver.wait("/ping/fail", 1);
 
+    // Neither a new schedule nor a restart resolves the alert.
+    nights.cluster.apply(&NIGHTLY.replace("0 2", "45 8"));
     nights.restart_controller();
+    assert_eq!(nights.json(&["status"])["protection"][0]["state"], "at-risk");
     nights.ahead += HOUR;
     fs::write(nights.cluster.dir().join(CLOCK.1), nights.ahead.to_string()).unwrap();
     wait::pause_for(Duration::from_secs(4));

@@ -47,6 +47,18 @@ fn disks_that_are_not_mounted_cost_nothing_else() {
     fs::remove_file(desk.join("stick/under")).unwrap();
     let run = cluster.backup("web1/all").expect_code(3);
     assert!(run.stderr.contains("a disk with 3 files"), "{}", run.stderr);
+    // The loss is reported until the disk returns.
+    let is_reported = || {
+        let _ = cluster.backup("web1/all").ok();
+        cluster
+            .ctl(["status"])
+            .text()
+            .contains("retention accept web1/all")
+    };
+    assert!(is_reported());
+    let _stick = SmallDisk::new(&desk.join("stick"), 4);
+    fs::write(desk.join("stick/0"), "film").unwrap();
+    assert!(!is_reported());
 
     let disk = SmallDisk::new(&music, 4);
     (0..20).for_each(|n| fs::write(music.join(format!("{n}.ogg")), "song").unwrap());

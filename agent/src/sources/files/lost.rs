@@ -1,7 +1,8 @@
 //! Roots that lost most of their files since the last backup: a disk that is not mounted looks like that.
 
 use crate::engine::{self, Outcome, Stats};
-use holdfast_proto::v1::Problem;
+use holdfast_core::limits::{FILE_COUNTS_MAX, PROBLEM_TEXT_MAX};
+use holdfast_proto::v1::{FileCount, Problem};
 use holdfast_repo::{EntryKind, RootTree};
 use holdfast_restore::latest::lost_most;
 
@@ -10,7 +11,21 @@ const FEW: u64 = 10;
 
 /// Reports them, which makes the run partial. Not where the exclude rules changed: then it is meant.
 pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) {
+    let count = |tree: &RootTree, is_lost| FileCount {
+        path: tree.path.clone().into(),
+        files: files(tree),
+        is_lost,
+    };
+    // A root that could not be opened has a problem and no tree.
+    for before in parent.iter().filter(|before| files(before) > 0) {
+        if outcome.trees.iter().all(|tree| tree.path != before.path)
+            && outcome.problems.iter().any(|problem| problem.path == before.path)
+        {
+            outcome.file_counts.push(count(before, true));
+        }
+    }
     for tree in &outcome.trees {
+        outcome.file_counts.push(count(tree, false));
         let Some(before) = parent.iter().find(|before| before.path == tree.path) else {
             if matches!(tree.entry.kind, EntryKind::Dir { files: 0, .. }) {
                 outcome.mounts_left_out.push(Problem {
@@ -32,7 +47,13 @@ pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) 
             let reason =
                 format!("it had {had} files at the last backup and has {now} now: is its disk not mounted?");
             engine::report(stats, &mut outcome.problems, tree.path.clone(), &reason);
+            outcome.file_counts.push(count(before, true));
         }
+    }
+    outcome.file_counts.sort_by_key(|count| !count.is_lost);
+    outcome.file_counts.truncate(FILE_COUNTS_MAX);
+    for count in &mut outcome.file_counts {
+        count.path.truncate(PROBLEM_TEXT_MAX);
     }
 }
 
@@ -119,5 +140,7 @@ mod tests {
         assert_eq!(told, [&b"/music"[..], b"/some", b"/images"]);
         assert_eq!(stats.unreadable.load(Ordering::Relaxed), 3);
         assert!(outcome.problems[0].reason.contains("has none now"));
+        let lost = outcome.file_counts.iter().filter(|count| count.is_lost);
+        assert_eq!(lost.map(|count| count.files).collect::<Vec<_>>(), [40, 40, 2]);
     }
 }

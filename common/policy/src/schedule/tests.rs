@@ -185,3 +185,25 @@ fn mistakes_are_named() {
         assert!(Schedule::parse(good, "Europe/Berlin", 0).is_ok(), "{good}");
     }
 }
+
+#[test]
+fn day_steps_that_cron_reads_differently_are_recognised_and_keep_their_meaning() {
+    for text in ["0 3 */2 * 1", "0 3 1-7 * */7"] {
+        assert!(Schedule::differs_from_cron(text), "{text}");
+        // 1 January 1970 was a Thursday, so only the day of the month matches.
+        assert_eq!(
+            Schedule::parse(text, "UTC", 0).unwrap().next(0),
+            Some(3 * 3_600_000)
+        );
+    }
+    for text in [
+        "0 3 */2 * *",
+        "0 3 * * */2",
+        "0 3 1-31/2 * 1",
+        "0 3 * * 0#1",
+        "@daily",
+    ] {
+        assert!(!Schedule::differs_from_cron(text), "{text}");
+        assert!(Schedule::parse(text, "UTC", 0).is_ok(), "{text}");
+    }
+}

@@ -55,7 +55,9 @@ pub(super) async fn apply(cluster: &Cluster, file: &Path, format: Format) -> Res
     let mut applied = Vec::new();
     let mut ended = Ok(());
     let mut deletes = false;
-    for document in read(file)? {
+    let documents = read(file)?;
+    check_run_after(cluster, &documents).await?;
+    for document in documents {
         let outcome = match put(cluster, &document).await {
             Ok(outcome) => outcome,
             Err(fault) => {
@@ -84,6 +86,25 @@ pub(super) async fn apply(cluster: &Cluster, file: &Path, format: Format) -> Res
         message!("The policy deletes nothing for an hour. What it will: holdfastctl retention plan SOURCE");
     }
     ended
+}
+
+/// Refuses a `run_after` that names an unknown source. The controller cannot check this, because policies are applied before sources.
+async fn check_run_after(cluster: &Cluster, documents: &[Document]) -> Result<()> {
+    for document in documents {
+        let Document::Policy(policy) = document else {
+            continue;
+        };
+        let Some(first) = &policy.run_after else { continue };
+        let is_in_file = documents
+            .iter()
+            .any(|other| matches!(other, Document::Source(source) if source.name == *first));
+        if !is_in_file && !sources(cluster).await?.iter().any(|row| row.name == *first) {
+            let text = format!("policy {}: run_after: source {first} does not exist", policy.name);
+            return Err(fault(ErrorKind::Invalid, text)
+                .with_hint("correct the name, or apply that source first or in the same file"));
+        }
+    }
+    Ok(())
 }
 
 async fn put(cluster: &Cluster, document: &Document) -> Result<&'static str> {

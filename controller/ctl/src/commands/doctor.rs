@@ -188,7 +188,7 @@ async fn remote(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     }
     checks.certificates(&status.certificates);
     for warning in &status.warnings {
-        checks.bad("warning", warning.clone(), "look at the controller's log");
+        checks.bad("warning", warning.clone(), "holdfastctl status -o wide");
     }
     match status.jobs_failed_last_day {
         0 => checks.good("jobs", "none failed within a day"),
@@ -198,7 +198,14 @@ async fn remote(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
             "holdfastctl get jobs",
         ),
     }
-    if status.sources_unprotected > 0 {
+    if let Some(first) = status.protection.iter().find(|source| source.is_at_risk()) {
+        let text = format!(
+            "{} is at risk: {}",
+            first.source,
+            first.reason.as_deref().unwrap_or_default()
+        );
+        checks.bad("sources", text, "holdfastctl status -o wide");
+    } else if status.sources_unprotected > 0 {
         let text = format!("{} without any snapshot", status.sources_unprotected);
         checks.bad(
             "sources",

@@ -12,6 +12,7 @@ use holdfast_net::Fault;
 use holdfast_policy::words;
 use holdfast_proto::v1;
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 /// The cluster's state in its stable JSON form.
 #[derive(Debug, Serialize)]
@@ -40,9 +41,13 @@ pub(super) struct Status {
     /// Of controllers, as agents are told them.
     pub(super) addresses: Vec<String>,
     pub(super) certificates: Vec<Certificate>,
-    /// Whose last backup is as new as their policies want, also a partial one.
+    /// The number of sources in each state; empty if the controller predates states.
+    sources_by_state: BTreeMap<String, u64>,
+    /// The state of each source, the most urgent first.
+    pub(super) protection: Vec<Protection>,
+    /// Sources with a restorable snapshot that are not overdue.
     sources_in_time: u64,
-    /// Whose is not.
+    /// Overdue sources.
     sources_late: u64,
     /// Without a schedule.
     sources_unplanned: u64,
@@ -80,6 +85,36 @@ pub(super) struct Store {
     full_at: Option<String>,
     #[serde(skip)]
     full_millis: u64,
+}
+
+/// Whether a source could be restored as its policy promises.
+#[derive(Debug, Serialize)]
+pub(super) struct Protection {
+    pub(super) source: String,
+    state: String,
+    pub(super) reason: Option<String>,
+}
+
+impl Protection {
+    pub(super) fn is_at_risk(&self) -> bool {
+        self.state == "at-risk"
+    }
+}
+
+impl From<v1::SourceProtection> for Protection {
+    fn from(
+        v1::SourceProtection {
+            source,
+            state,
+            reason,
+        }: v1::SourceProtection,
+    ) -> Self {
+        Self {
+            source,
+            state,
+            reason: Some(reason).filter(|reason| !reason.is_empty()),
+        }
+    }
 }
 
 /// Until when a PostgreSQL source could be recovered now.
@@ -140,6 +175,8 @@ impl TryFrom<v1::StatusResponse> for Status {
             sources_in_time,
             sources_late,
             sources_unplanned,
+            sources_by_state,
+            protection,
             oldest_source,
             oldest_at,
             tested_at,
@@ -173,6 +210,8 @@ impl TryFrom<v1::StatusResponse> for Status {
             sources_in_time,
             sources_late,
             sources_unplanned,
+            sources_by_state: sources_by_state.into_iter().collect(),
+            protection: protection.into_iter().map(Protection::from).collect(),
             oldest_source: Some(oldest_source).filter(|source| !source.is_empty()),
             oldest_at: time(oldest_at),
             tested_at: time(tested_at),
@@ -239,7 +278,7 @@ pub(super) async fn run(cluster: &Cluster, is_check: bool, format: Format) -> Re
         Format::Table | Format::Wide => text(&status, format == Format::Wide),
     })?;
     if is_check && status.broken > 0 {
-        let text = format!("{} things are not protected as promised", status.broken);
+        let text = format!("{} found", output::count_of(status.broken, "problem"));
         return Err(fault(ErrorKind::Findings, text));
     }
     Ok(())
@@ -251,7 +290,7 @@ fn text(s: &Status, is_wide: bool) -> String {
     let mut text = format!("{}: {}\n", s.name, headline(s));
     if let Some(source) = &s.oldest_source {
         text.push_str(&format!(
-            "newest     {} old at most: the last snapshot of {source}\n",
+            "backups    least recent: {source}, {} old\n",
             ago(s.oldest_millis)
         ));
     }
@@ -298,6 +337,18 @@ fn text(s: &Status, is_wide: bool) -> String {
         s.jobs_failed_last_day,
     ));
     if is_wide {
+        for Protection {
+            source,
+            state,
+            reason,
+        } in &s.protection
+        {
+            let reason = reason
+                .as_ref()
+                .map(|reason| format!(": {reason}"))
+                .unwrap_or_default();
+            text.push_str(&format!("{state:<10} {source}{reason}\n"));
+        }
         for found in &s.recoverable {
             text.push_str(&format!("postgres   {}: {}\n", found.source, found.text));
         }
@@ -319,23 +370,32 @@ fn headline(s: &Status) -> String {
     }
     if s.broken > 0 {
         return format!(
-            "{} things need a hand; the first: {}",
-            s.broken,
+            "{}; most urgent: {}",
+            output::count_of(s.broken, "problem"),
             s.warnings.first().map_or("", String::as_str)
         );
     }
-    let planned = s.sources_in_time + s.sources_late;
-    match (s.sources_unprotected, planned) {
-        (0, 0) => {
-            "every source has a snapshot, and nothing is backed up by itself: give sources a policy".into()
-        }
-        (0, _) if s.sources_unplanned == 0 => "everything is protected".into(),
-        (0, planned) => format!(
-            "{planned} sources are protected, {} have no schedule",
-            s.sources_unplanned
-        ),
-        (without, _) => format!("{without} sources have no snapshot yet"),
+    let count = |state| s.sources_by_state.get(state).copied().unwrap_or_default();
+    if count("protected") > 0 && count("protected") + count("retired") == s.sources {
+        return "everything is protected".into();
     }
+    if s.sources_by_state.is_empty() {
+        return format!(
+            "{} of {} sources have a recent backup",
+            s.sources_in_time, s.sources
+        );
+    }
+    let others = s
+        .sources_by_state
+        .iter()
+        .filter(|(state, count)| *state != "protected" && **count > 0);
+    let others: Vec<String> = others.map(|(state, count)| format!("{count} {state}")).collect();
+    format!(
+        "{} of {} protected, {}; details: holdfastctl status -o wide",
+        count("protected"),
+        output::count_of(s.sources, "source"),
+        others.join(", ")
+    )
 }
 
 #[cfg(test)]
@@ -363,5 +423,24 @@ mod tests {
         );
         let json = output::value(&status, Format::Json).unwrap();
         assert!(json.contains("\"sources_unprotected\": 0"), "{json}");
+    }
+
+    #[test]
+    fn the_headline_claims_protection_only_for_protected_sources() {
+        for (other, expected) in [
+            ("retired", "everything is protected"),
+            ("pending", "1 of 2 sources protected, 1 pending"),
+            ("manual", "1 of 2 sources protected, 1 manual"),
+        ] {
+            let wire = v1::StatusResponse {
+                cluster: vec![1; 16].into(),
+                sources: 2,
+                sources_in_time: 2,
+                sources_by_state: [("protected".into(), 1), (other.into(), 1)].into(),
+                ..v1::StatusResponse::default()
+            };
+            let headline = headline(&wire.try_into().unwrap());
+            assert!(headline.starts_with(expected), "{headline}");
+        }
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     },
     error::{Error, Result},
     fleet::DOUBLE_HINT,
-    plans::serving_agent,
+    plans::{connected_agent, serving_agent},
     wire::{
         cluster_restore_spec, id, restore_spec, source_ref, source_restore_spec, test_restore_spec, wire_job,
     },
@@ -41,9 +41,21 @@ impl Control {
             job: JobId::generate(),
             work: JobWork::Backup,
             source,
-            agent,
+            agent: agent.clone(),
         };
-        let job = self.create(actor, &request_id, command).await?;
+        let mut job = self.create(actor.clone(), &request_id, command).await?;
+        // The request took over a scheduled backup that was waiting for another member.
+        if job.agent != agent {
+            let command = Command::MoveJob {
+                job: job.id,
+                attempt: job.attempt,
+                agent,
+            };
+            match self.catalog.propose(actor, None, command).await {
+                Ok(_) | Err(Error::Refused(_)) => job = self.catalog.view().job(job.id)?.unwrap_or(job),
+                Err(error) => return Err(error),
+            }
+        }
         Ok(v1::RunBackupResponse {
             job: job.id.as_bytes().to_vec().into(),
             agent: job.agent.to_string(),
@@ -59,6 +71,15 @@ impl Control {
         Ok(connected.unwrap_or(&name.agent).clone())
     }
 
+    /// The source's own agent, or a connected member while that one is offline.
+    async fn who_checks(&self, name: &SourceRef) -> Result<Name> {
+        let source = self.catalog.read().await?.source(name)?;
+        let connected = source
+            .as_ref()
+            .and_then(|source| connected_agent(source, &*self.fleet));
+        Ok(connected.unwrap_or(&name.agent).clone())
+    }
+
     pub(super) async fn run_check(
         &self,
         actor: Actor,
@@ -66,7 +87,7 @@ impl Control {
     ) -> Result<v1::RunCheckResponse> {
         let v1::RunCheckRequest { request_id, source } = request;
         let source = source_ref(source.as_ref())?;
-        let agent = source.agent.clone();
+        let agent = self.who_checks(&source).await?;
         let command = Command::CreateJob {
             job: JobId::generate(),
             work: JobWork::Check,
@@ -159,7 +180,7 @@ impl Control {
         let spec = test_restore_spec(&snapshot, recovery)?;
         let snapshot = self.visible_snapshot(spec.snapshot).await?;
         let agent = match agent.as_str() {
-            "" => snapshot.source.agent.clone(),
+            "" => self.who_checks(&snapshot.source).await?,
             named => name_of(named)?,
         };
         self.require_keys(

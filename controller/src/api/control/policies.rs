@@ -17,7 +17,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Name, limits};
 use holdfast_notify::Message;
-use holdfast_policy::Policy;
+use holdfast_policy::{Policy, Schedule};
 use holdfast_proto::v1;
 use std::collections::BTreeMap;
 
@@ -101,6 +101,7 @@ impl Control {
             )));
         }
         self.health.sites.check_policy(&policy)?;
+        check_day_fields(&self.catalog.read().await?, &policy)?;
         let command = Command::PutPolicy {
             name: policy.name,
             document,
@@ -217,7 +218,10 @@ impl Control {
         } else {
             None
         };
-        let waits_for = waits_for.map(|wait| wait.to_string());
+        let waits_for = outlook
+            .obstacle
+            .clone()
+            .or(waits_for.map(|wait| wait.to_string()));
         let follows = outlook.policy.policy.run_after.as_ref();
         let follows = follows.filter(|_| outlook.run.is_none());
         let waits_for = waits_for.or_else(|| follows.map(|first| format!("the next backup of {first}")));
@@ -364,6 +368,29 @@ impl Control {
             tasks: tasks.collect(),
         })
     }
+}
+
+/// Refuses a new schedule that cron would run on other days. A stored one keeps its meaning and can be applied again.
+fn check_day_fields(view: &CatalogView, policy: &Policy) -> Result<()> {
+    let stored = view
+        .policy(&policy.name)?
+        .and_then(|record| Policy::from_json(&record.document).ok());
+    let stored = stored
+        .map(|stored| [stored.schedule, stored.test_restore])
+        .unwrap_or_default();
+    for (new, old) in [&policy.schedule, &policy.test_restore].into_iter().zip(&stored) {
+        if let Some(text) = new
+            && new != old
+            && Schedule::differs_from_cron(text)
+        {
+            return Err(invalid(format!(
+                "policy {}: schedule {text:?} is ambiguous because it restricts both day fields and one begins with `*`; set one of \
+                 them to `*` (\"0 3 * * 0#1\" is the first Sunday of a month), or use a range such as 1-31/2 to run when either matches",
+                policy.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn no_source(name: &holdfast_core::SourceRef) -> Error {

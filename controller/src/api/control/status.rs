@@ -4,16 +4,22 @@ use super::Control;
 use crate::{
     catalog::{Actor, Queries as _, model::JobState},
     error::Result,
-    health::Report,
+    health::{Protection, Report},
 };
 use holdfast_proto::v1;
 
 /// Most warnings in one answer; more than fit a screen help nobody.
 const WARNINGS_MAX: usize = 50;
+/// Most sources listed in one answer, and the longest reason in characters.
+const SOURCES_MAX: usize = 500;
+const REASON_MAX: usize = 400;
 
 impl Control {
     pub(super) async fn status(&self, _: Actor, _: v1::StatusRequest) -> Result<v1::StatusResponse> {
+        let report = self.health.look().await?;
+        let sources_by_state = Protection::ALL.map(|state| (state.as_str().to_owned(), report.count(state)));
         let Report {
+            sources,
             copies,
             rule,
             healed: _,
@@ -21,7 +27,17 @@ impl Control {
             counts,
             concerns,
             recoverable,
-        } = self.health.look().await?;
+        } = report;
+        let mut sources: Vec<_> = sources.into_iter().collect();
+        sources.sort_by_key(|(_, health)| health.state);
+        let protection = sources
+            .into_iter()
+            .take(SOURCES_MAX)
+            .map(|(source, health)| v1::SourceProtection {
+                source: source.to_string(),
+                state: health.state.as_str().into(),
+                reason: health.reason.chars().take(REASON_MAX).collect(),
+            });
         let view = self.catalog.read().await?;
         let meta = view.meta()?;
         let (applied_index, catalog_hash) = view.hash();
@@ -60,6 +76,8 @@ impl Control {
                 .collect(),
             addresses: meta.map(|meta| meta.addresses).unwrap_or_default(),
             certificates: self.certificate_states(),
+            protection: protection.collect(),
+            sources_by_state: sources_by_state.into(),
             sources_in_time: counts.in_time,
             sources_late: counts.late,
             sources_unplanned: counts.unplanned,

@@ -177,6 +177,8 @@ fn describe(command: &Command) -> (&'static str, String) {
                 ),
             ),
         },
+        Command::MoveJob { job, .. } => ("job.move", job.to_string()),
+        Command::FixDeadline { source, .. } => ("source.deadline", source.to_string()),
         Command::OfferJob { job, .. } => ("job.offer", job.to_string()),
         Command::StartJob { job, .. } => ("job.start", job.to_string()),
         Command::FinishJob { job, .. } => ("job.finish", job.to_string()),

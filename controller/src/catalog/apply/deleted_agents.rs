@@ -5,10 +5,10 @@ use crate::catalog::{
     command::Reply,
     keys,
     kv::Read,
-    model::{Agent, Retirement},
+    model::{Agent, Retirement, Source},
     query::Queries,
 };
-use holdfast_core::{ErrorKind, Name, UnixMillis, VaultId, limits};
+use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId, limits};
 
 /// Refused while a job, a spool or another host's source still counts on it.
 pub(super) fn delete<R: Read>(
@@ -78,6 +78,23 @@ fn keep<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, until: UnixMillis) ->
     let at = snapshots::now(cx)?;
     cx.txn.put(keys::retirement(name), &Retirement { at, until })?;
     Ok(Reply::Done)
+}
+
+/// The agent that a source is named after. A deleted one counts while another member still serves the source.
+pub(super) fn owner_of<R: Read>(cx: &Context<'_, '_, R>, name: &SourceRef) -> Outcome<Option<Agent>> {
+    Ok(match (cx.txn.agent(&name.agent)?, cx.txn.source(name)?) {
+        (None, Some(source)) if !cx.txn.is_retired(&source)? => cx.txn.deleted_agent(&name.agent)?,
+        (agent, _) => agent,
+    })
+}
+
+/// Restarts the retention period of a deleted host when its source loses the last member. The original period may have expired already.
+pub(super) fn restart_retirement<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<()> {
+    if let Some(kept) = cx.txn.retirement(&source.source)? {
+        let until = cx.now.saturating_add(kept.until.saturating_sub(kept.at.date));
+        keep(cx, &source.source.agent, until)?;
+    }
+    Ok(())
 }
 
 /// Who had a name that no agent has now; the next host of that name goes on with its vault and its count of incarnations.

@@ -150,6 +150,36 @@ fn ask_for<R: Read>(cx: &mut Context<'_, '_, R>, mut planned: Job) -> Outcome {
     save(cx, planned)
 }
 
+pub(super) fn move_to<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: JobId,
+    attempt: u32,
+    agent: &Name,
+) -> Outcome {
+    let mut job = find(cx, id, attempt)?;
+    let is_waiting = job.work == JobWork::Backup && matches!(job.state, JobState::Queued | JobState::Offered);
+    let is_member = cx
+        .txn
+        .source(&job.source)?
+        .is_some_and(|source| source.is_served_by(agent));
+    if !is_waiting || !is_member || cx.txn.agent(agent)?.is_none() {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "job {id} is {} on agent {} and cannot move to {agent}",
+                job.state.as_str(),
+                job.agent
+            ),
+        );
+    }
+    cx.txn.delete(keys::job_active(&job.agent, id));
+    cx.txn.put(keys::job_active(agent, id), &id)?;
+    // A new attempt invalidates any offer that the previous agent still holds.
+    job.attempt = job.attempt.saturating_add(1);
+    (job.agent, job.state, job.not_before) = (agent.clone(), JobState::Queued, 0);
+    save(cx, job)
+}
+
 pub(super) fn offer<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome {
     let mut job = find(cx, id, attempt)?;
     if job.state == JobState::Queued {

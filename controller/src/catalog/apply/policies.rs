@@ -1,17 +1,17 @@
 //! Policies, and the runs that they plan.
 
-use super::{Context, Outcome, jobs, refuse};
+use super::{Context, Outcome, jobs, refuse, shortfalls};
 use crate::catalog::{
     command::Reply,
     keys,
     kv::Read,
     model::{
-        Job, JobOutcome, JobState, JobWork, PolicyChange, PolicyRecord, RecoverySpec, Room, Scrub,
+        Job, JobOutcome, JobState, JobWork, PolicyChange, PolicyRecord, RecoverySpec, Room, Scrub, Source,
         SourcePlan, TestRestoreSpec, Told,
     },
     query::Queries,
 };
-use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, SourceRef, UnixMillis, limits};
+use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, SourceRef, UnixMillis};
 use holdfast_policy::{Known, STANDARD, Usual};
 
 /// Longest document of one policy, in bytes.
@@ -21,7 +21,7 @@ const POLICIES_MAX: usize = 1000;
 /// Longest error that is kept with a source, in characters; its job has it whole.
 const ERROR_MAX: usize = 300;
 /// Most things of one entry that people were told of.
-const TOLD_MAX: usize = 1000;
+pub(crate) const TOLD_MAX: usize = 1000;
 /// Days of which the free room is kept.
 const ROOM_DAYS: usize = 30;
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -84,31 +84,21 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outco
         };
         return refuse(ErrorKind::NotFound, why);
     }
-    // Without its record the standard is what it was in the beginning.
-    if name.as_str() != STANDARD {
-        let mut after = None;
-        loop {
-            let page = cx.txn.sources(after.as_deref(), limits::LIST_PAGE)?;
-            for source in &page.items {
-                if cx
-                    .txn
-                    .source_plan(&source.source)?
-                    .is_some_and(|plan| plan.policy == *name)
-                {
-                    return refuse(
-                        ErrorKind::Conflict,
-                        format!(
-                            "source {} has policy {name}; give it another one first, or none (`policy: none` in its file)",
-                            source.source
-                        ),
-                    );
-                }
-            }
-            after = page.next;
-            if after.is_none() {
-                break;
-            }
+    for Source { source, .. } in cx.txn.all(&[keys::SOURCE])? {
+        let Some(mut plan) = cx.txn.source_plan(&source)?.filter(|plan| plan.policy == *name) else {
+            continue;
+        };
+        if name.as_str() != STANDARD {
+            return refuse(
+                ErrorKind::Conflict,
+                format!(
+                    "source {source} has policy {name}; give it another one first, or none (`policy: none` in its file)"
+                ),
+            );
         }
+        // The built-in policy takes its place, which counts as a new assignment.
+        plan.assigned_at = cx.now;
+        cx.txn.put(keys::source_plan(&source), &plan)?;
     }
     cx.txn.delete(keys::policy(name));
     Ok(Reply::Done)
@@ -188,7 +178,7 @@ pub(super) fn run<R: Read>(
 }
 
 /// By whose schedule a job was made.
-pub(super) fn of_job(job: &Job) -> Option<Name> {
+pub(crate) fn of_job(job: &Job) -> Option<Name> {
     job.requested_by.strip_prefix(REQUESTED_BY)?.parse().ok()
 }
 
@@ -196,6 +186,11 @@ pub(super) fn of_job(job: &Job) -> Option<Name> {
 pub(super) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome: &JobOutcome) -> Outcome<()> {
     if job.work != JobWork::Backup {
         return Ok(());
+    }
+    if outcome.state != JobState::Cancelled {
+        let has_failed = matches!(outcome.state, JobState::Failed | JobState::Interrupted);
+        let error = has_failed.then(|| outcome.error.chars().take(ERROR_MAX).collect());
+        shortfalls::update(cx, &job.source, |shortfall| shortfall.error = error)?;
     }
     let Some(mut plan) = cx.txn.source_plan(&job.source)? else {
         return Ok(());
@@ -245,10 +240,12 @@ pub(super) fn accept<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
     let Some(source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
+    let losses =
+        shortfalls::update(cx, name, |shortfall| std::mem::take(&mut shortfall.losses))?.len() as u64;
     let Some(mut plan) = cx.txn.source_plan(name)? else {
-        return Ok(Reply::Count(0));
+        return Ok(Reply::Count(losses));
     };
-    let mut count = u64::from(plan.usual.surged_at > 0);
+    let mut count = losses + u64::from(plan.usual.surged_at > 0);
     plan.usual.surged_at = 0;
     if let Some(since) = plan.lost_since.take() {
         count += 1;
@@ -317,6 +314,7 @@ pub(super) fn test<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: JobId,
     source: &SourceRef,
+    agent: Option<&Name>,
     snapshot: SnapshotId,
     planned: UnixMillis,
     recovery: Option<RecoverySpec>,
@@ -331,7 +329,7 @@ pub(super) fn test<R: Read>(
         );
     }
     let work = JobWork::TestRestore(TestRestoreSpec { snapshot, recovery });
-    let Reply::Job(mut job) = jobs::create(cx, id, &work, source, &source.agent)? else {
+    let Reply::Job(mut job) = jobs::create(cx, id, &work, source, agent.unwrap_or(&source.agent))? else {
         return refuse(ErrorKind::Internal, "a new job was answered by something else");
     };
     plan.tested = planned;

@@ -1,6 +1,6 @@
 //! Snapshots: made visible by one entry or not at all; deleted softly.
 
-use super::{Context, Outcome, gc, policies, refuse, sessions};
+use super::{Context, Outcome, gc, policies, refuse, sessions, shortfalls};
 use crate::catalog::{
     command::{NewSnapshot, Reply},
     keys,
@@ -43,6 +43,7 @@ pub(super) fn commit<R: Read>(
             unused_excludes: listed(&new.unused_excludes),
             ..snapshot
         };
+        shortfalls::count_files(cx, &session, &new.file_counts)?;
         cx.txn.put(keys::snapshot(told.id), &told)?;
         return Ok(Reply::Snapshot(Box::new(told)));
     }
@@ -111,6 +112,7 @@ pub(super) fn commit<R: Read>(
         wal: new.wal.clone(),
         last_test: None,
     };
+    shortfalls::count_files(cx, &session, &new.file_counts)?;
     source.latest = Some(snapshot.id);
     source.latest_at = cx.now;
     source.snapshots += 1;

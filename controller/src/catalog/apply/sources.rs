@@ -1,6 +1,6 @@
 //! Sources: what is to be protected.
 
-use super::{Context, Outcome, policies, refuse, sessions};
+use super::{Context, Outcome, deleted_agents, policies, refuse, sessions};
 use crate::catalog::{
     command::Reply,
     keys,
@@ -54,7 +54,7 @@ pub(super) fn put<R: Read>(
     if let Err(why) = limits.check() {
         return refuse(ErrorKind::Invalid, format!("source {name}: {why}"));
     }
-    let Some(owner) = cx.txn.agent(&name.agent)? else {
+    let Some(owner) = deleted_agents::owner_of(cx, name)? else {
         return refuse(
             ErrorKind::NotFound,
             format!(
@@ -95,6 +95,7 @@ pub(super) fn put<R: Read>(
         source.changed_at = cx.now;
         cx.txn.put(keys::source(name), &source)?;
         end_others(cx, &source)?;
+        deleted_agents::restart_retirement(cx, &source)?;
     }
     let has_other_policy = policies::assign(cx, name, policy, created)?;
     Ok(Reply::Put {
@@ -215,6 +216,7 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
             ),
         );
     }
+    cx.txn.delete(keys::shortfall(name));
     cx.txn.delete(keys::source_plan(name));
     cx.txn.delete(keys::source(name));
     Ok(Reply::Done)

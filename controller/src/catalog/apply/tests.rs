@@ -22,6 +22,7 @@ mod journal;
 mod members;
 mod policies;
 mod postgres_sources;
+mod protection;
 mod requests;
 mod restores;
 mod test_restores;
@@ -232,6 +233,7 @@ fn register(session: SessionId, fence: u64, pack: u8) -> Command {
 
 fn commit(session: SessionId, fence: u64, as_of_index: u64) -> Command {
     let snapshot = NewSnapshot {
+        file_counts: Vec::new(),
         root_hash: [session.0[0]; 32],
         root_len: 10,
         prev_root_hash: None,

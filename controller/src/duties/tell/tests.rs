@@ -1,25 +1,53 @@
 //! What a report says.
 
 use super::*;
-use crate::health::Counts;
+use crate::health::SourceHealth;
+
+fn report_with(state: Protection, is_observed: bool) -> Report {
+    let health = SourceHealth {
+        state,
+        reason: String::new(),
+        is_observed,
+    };
+    Report {
+        sources: [("web1/data".parse().unwrap(), health)].into(),
+        ..Report::default()
+    }
+}
 
 #[test]
-fn a_report_says_first_whether_all_is_well() {
-    let mut report = Report {
-        counts: Counts {
-            in_time: 12,
-            oldest: Some(("web1/data".parse().unwrap(), 1000)),
-            ..Counts::default()
-        },
-        ..Report::default()
+fn a_report_begins_with_the_states_of_the_sources() {
+    let mut report = report_with(Protection::Pending, true);
+    report.counts.oldest = Some(("web1/data".parse().unwrap(), 1000));
+    let text = report_text(&report, 26 * 3_600_000);
+    assert!(
+        text.starts_with("Sources: 0 at-risk, 1 pending, 0 protected"),
+        "{text}"
+    );
+    assert!(text.contains("web1/data, 25 h old"), "{text}");
+}
+
+#[test]
+fn an_alert_resolves_only_on_evidence() {
+    let alert = Told {
+        subject: "web1/data at web2".into(),
+        ..report_record(0)
     };
-    let now = 26 * 3_600_000;
-    let text = report_text(&report, now);
-    assert!(text.starts_with("All 12 sources"), "{text}");
-    assert!(text.contains("web1/data: 25 h old"), "{text}");
-    report.counts.late = 2;
-    let text = report_text(&report, now);
-    assert!(text.starts_with("2 sources have no backup in time"), "{text}");
+    assert!(may_resolve(&alert, &report_with(Protection::Protected, true)));
+    assert!(!may_resolve(&alert, &report_with(Protection::Protected, false)));
+    assert!(!may_resolve(&alert, &report_with(Protection::Pending, true)));
+    assert!(!may_resolve(&alert, &report_with(Protection::AtRisk, true)));
+}
+
+#[test]
+fn a_channel_that_missed_the_report_still_receives_it() {
+    let daily = Schedule::parse("@daily", "UTC", 0).unwrap();
+    let [reached, missed]: [Name; 2] = ["chat", "mail"].map(|name| name.parse().unwrap());
+    let mut last = report_record(5);
+    last.channels.push(reached.clone());
+    assert_eq!(report_owed(Some(&daily), Some(&last), &reached, 9), None);
+    assert_eq!(report_owed(Some(&daily), Some(&last), &missed, 9), Some(5));
+    assert_eq!(report_owed(None, Some(&last), &missed, 9), None);
 }
 
 #[test]

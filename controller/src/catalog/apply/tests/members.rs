@@ -28,7 +28,7 @@ fn put(members: &[&str]) -> Command {
     }
 }
 
-fn join(world: &mut World, agent: &str, vault: VaultId) {
+pub(super) fn join(world: &mut World, agent: &str, vault: VaultId) {
     let auth_hash = [agent.as_bytes()[agent.len() - 1]; 32];
     world.ok(Command::CreateToken {
         auth_hash,

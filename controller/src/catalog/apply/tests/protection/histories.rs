@@ -1,0 +1,163 @@
+//! Random histories: whenever a source is reported as protected, `restore` selects a snapshot within the promised age.
+
+use super::*;
+use holdfast_restore::latest::{Candidate, Wanted, latest};
+use proptest::{
+    prelude::*,
+    sample::select,
+    test_runner::{RngSeed, TestRunner},
+};
+use std::{cell::RefCell, collections::BTreeSet, env};
+
+#[derive(Debug, Clone)]
+enum Event {
+    Pass(u64),
+    BackUp(Run, u64),
+    /// An interval in hours, or a `run_after` that names no source.
+    Schedule(Option<u64>),
+    Assign(bool),
+    Stores(Copies),
+    DeleteNewest,
+    /// A database fails over to its second member; a file source is retired.
+    DeleteFirstHost,
+    Retention,
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    let runs = vec![
+        Run::Complete,
+        Run::Complete,
+        Run::Partial,
+        Run::Unmounted,
+        Run::Failed,
+    ];
+    let stores = vec![
+        Copies::Complete,
+        Copies::Complete,
+        Copies::Awaited("new".into()),
+        Copies::Failing("offline".into()),
+    ];
+    prop_oneof![
+        10 => (0_u64..40).prop_map(Event::Pass),
+        16 => (select(runs), 0_u64..3).prop_map(|(run, hours)| Event::BackUp(run, hours)),
+        4 => select(vec![Some(1), Some(6), Some(24), Some(168), None]).prop_map(Event::Schedule),
+        3 => prop::bool::weighted(0.7).prop_map(Event::Assign),
+        2 => select(stores).prop_map(Event::Stores),
+        2 => Just(Event::DeleteNewest),
+        1 => Just(Event::DeleteFirstHost),
+        3 => Just(Event::Retention),
+    ]
+}
+
+fn settings(interval: Option<u64>) -> String {
+    match interval {
+        Some(hours) => format!(r#""schedule":"@every {hours}h","keep":{{"last":2}}"#),
+        None => r#""run_after":"web1/typo""#.into(),
+    }
+}
+
+/// The snapshot that `restore` selects when none is named.
+fn selected(scene: &Scene) -> Option<Snapshot> {
+    let all = scene.snapshots();
+    let candidate = |snapshot: &Snapshot| Candidate {
+        finished_at: snapshot.finished_at,
+        files: Some(snapshot.stats.files),
+        partial: snapshot.partial,
+    };
+    let wanted = if scene.is_database {
+        Wanted::Cluster
+    } else {
+        Wanted::Files
+    };
+    latest(&all.iter().map(candidate).collect::<Vec<_>>(), wanted).map(|index| all[index].clone())
+}
+
+/// Checks the verdict after each event, and returns the states that occurred.
+fn replay(is_database: bool, events: Vec<Event>) -> BTreeSet<Protection> {
+    let (mut interval, mut has_policy, mut has_host) = (Some(24), true, true);
+    let mut scene = Scene::new(is_database, &settings(interval));
+    let mut states = BTreeSet::new();
+    for event in events {
+        match event.clone() {
+            Event::Pass(hours) => scene.pass(hours),
+            Event::BackUp(run, hours) => scene.back_up(run, hours),
+            Event::Schedule(hours) => {
+                interval = hours;
+                scene.policy(&settings(hours));
+            }
+            Event::Assign(is_on) => {
+                has_policy = is_on;
+                scene.assign(if is_on {
+                    PolicyChange::Is(name("p"))
+                } else {
+                    PolicyChange::None
+                });
+            }
+            Event::Stores(copies) => scene.copies = copies,
+            Event::DeleteNewest => {
+                if let Some(snapshot) = scene.source().latest {
+                    scene.world.ok(Command::DeleteSnapshot {
+                        snapshot,
+                        undo_ms: HOUR,
+                    });
+                }
+            }
+            Event::DeleteFirstHost => {
+                has_host = is_database;
+                scene.delete_first_host();
+            }
+            Event::Retention => scene.apply_retention(),
+        }
+        let state = scene.state();
+        let is_operable = has_policy && has_host && interval.is_some() && scene.copies == Copies::Complete;
+        if state == Protected {
+            assert!(is_operable && scene.is_mounted);
+            let age = scene.world.time - selected(&scene).expect("nothing can be restored").finished_at;
+            let interval = interval.unwrap() * HOUR;
+            assert!(
+                age <= interval + (interval / 4).min(6 * HOUR),
+                "the snapshot is {age} ms old"
+            );
+        } else {
+            assert!(
+                !(is_operable && matches!(event, Event::BackUp(Run::Complete, _))),
+                "{state:?} after a complete backup"
+            );
+        }
+        states.insert(state);
+    }
+    states
+}
+
+#[test]
+fn a_protected_source_can_be_restored_within_the_promised_age() {
+    let seed = env::var("HOLDFAST_SEED").map_or_else(
+        |_| holdfast_core::unix_millis(holdfast_core::now()),
+        |seed| seed.parse().unwrap(),
+    );
+    let mut runner = TestRunner::new(ProptestConfig {
+        cases: if env::var_os("HOLDFAST_LONG").is_some() {
+            3000
+        } else {
+            100
+        },
+        rng_seed: RngSeed::Fixed(seed),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    });
+    let states = RefCell::new(BTreeSet::new());
+    let result = runner.run(
+        &(any::<bool>(), prop::collection::vec(event(), 1..50)),
+        |(is_database, events)| {
+            let seen = replay(is_database, events);
+            states.borrow_mut().extend(seen);
+            Ok(())
+        },
+    );
+    assert!(result.is_ok(), "HOLDFAST_SEED={seed}: {result:?}");
+    assert_eq!(
+        states.into_inner(),
+        Protection::ALL.into(),
+        "HOLDFAST_SEED={seed}"
+    );
+}

@@ -1,0 +1,149 @@
+//! Delivery over one notification channel, with backoff and retries for deferred mail recipients.
+
+use holdfast_core::{Name, UnixMillis};
+use holdfast_notify::{ChannelConfig, Message, Retry, SendError};
+use std::collections::VecDeque;
+
+const MINUTE_MS: u64 = 60_000;
+/// Interval between calls of a ping address.
+const PING_INTERVAL_MS: u64 = 60 * MINUTE_MS;
+/// First and longest pause after a failure.
+const BACKOFF_MS: (u64, u64) = (MINUTE_MS, 60 * MINUTE_MS);
+/// Most messages kept for deferred recipients. The oldest is dropped first.
+const DEFERRED_MAX: usize = 16;
+
+/// A channel and the state of its deliveries.
+pub(super) struct Channel {
+    pub name: Name,
+    pub config: ChannelConfig,
+    /// The last failure, until a delivery succeeds.
+    pub error: Option<SendError>,
+    retry_at: UnixMillis,
+    backoff: u64,
+    /// The last new message reached nobody. A single failing recipient does not delay the others.
+    is_down: bool,
+    /// Messages with the recipients that have yet to receive them, oldest first.
+    deferred: VecDeque<(Message, Vec<String>)>,
+    /// When the ping address was last called, and whether that call reported success.
+    pinged: Option<(UnixMillis, bool)>,
+}
+
+impl Channel {
+    pub fn new(name: Name, config: ChannelConfig) -> Self {
+        Self {
+            name,
+            config,
+            error: None,
+            retry_at: 0,
+            backoff: 0,
+            is_down: false,
+            deferred: VecDeque::new(),
+            pinged: None,
+        }
+    }
+
+    /// Returns whether the message reached at least one recipient. If not, the caller offers it again later.
+    pub async fn send(&mut self, message: Message, now: UnixMillis) -> bool {
+        if self.is_down && now < self.retry_at {
+            return false;
+        }
+        // An alert should arrive before its resolution.
+        self.send_deferred(now).await;
+        let sent = holdfast_notify::send(&self.config, &message).await;
+        self.is_down = sent.as_ref().is_err_and(|error| !error.has_reached_some());
+        if let Err(error) = &sent
+            && !self.is_down
+            && !error.deferred().is_empty()
+        {
+            if self.deferred.len() == DEFERRED_MAX {
+                self.deferred.pop_front();
+            }
+            self.deferred.push_back((message, error.deferred().to_vec()));
+        }
+        self.record(sent, now);
+        !self.is_down
+    }
+
+    /// Retries deferred recipients once the backoff has elapsed.
+    pub async fn retry(&mut self, now: UnixMillis) {
+        if self.retry_at <= now {
+            self.send_deferred(now).await;
+        }
+    }
+
+    async fn send_deferred(&mut self, now: UnixMillis) {
+        for _ in 0..self.deferred.len() {
+            let Some((message, recipients)) = self.deferred.pop_front() else {
+                return;
+            };
+            let sent = holdfast_notify::send(&self.config.for_recipients(&recipients), &message).await;
+            match &sent {
+                Err(error) if !error.deferred().is_empty() => {
+                    self.deferred.push_back((message, error.deferred().to_vec()))
+                }
+                // The server is unavailable, so the remaining messages would fail too.
+                Err(error) if error.retry() != Retry::Never => {
+                    self.deferred.push_front((message, recipients));
+                    return self.record(sent, now);
+                }
+                _ => {}
+            }
+            self.record(sent, now);
+        }
+    }
+
+    /// Calls a ping address when the interval has elapsed or the state has changed.
+    pub async fn ping(&mut self, problem: Option<&str>, now: UnixMillis) {
+        let is_due = self.error.is_some()
+            || self.pinged.is_none_or(|(at, was_well)| {
+                now.saturating_sub(at) >= PING_INTERVAL_MS || was_well != problem.is_none()
+            });
+        if !is_due || now < self.retry_at {
+            return;
+        }
+        let sent = holdfast_notify::ping(&self.config, problem.map_or(Ok(()), Err)).await;
+        if sent.is_ok() {
+            self.pinged = Some((now, problem.is_none()));
+        }
+        self.record(sent, now);
+    }
+
+    fn record(&mut self, sent: Result<(), SendError>, now: UnixMillis) {
+        let Err(error) = sent else {
+            if self.deferred.is_empty() {
+                (self.backoff, self.retry_at, self.error) = (0, 0, None);
+            }
+            return;
+        };
+        tracing::warn!(channel = %self.name, %error, "a message could not be sent");
+        self.backoff = match error.retry() {
+            Retry::Never => BACKOFF_MS.1,
+            Retry::Soon => (self.backoff * 2).clamp(BACKOFF_MS.0, BACKOFF_MS.1),
+            Retry::After(time) => u64::try_from(time.as_millis())
+                .unwrap_or(u64::MAX)
+                .min(BACKOFF_MS.1),
+        };
+        self.retry_at = now.saturating_add(self.backoff);
+        self.error = Some(error);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_error_remains_until_a_delivery_succeeds() {
+        let dir = tempfile::tempdir().unwrap();
+        let inbox = dir.path().join("inbox");
+        let config = format!("program = ['/bin/sh', '-c', 'cat > {}/message']", inbox.display());
+        let mut channel = Channel::new("ops".parse().unwrap(), toml::from_str(&config).unwrap());
+        assert!(!channel.send(Message::default(), 0).await);
+        std::fs::create_dir(inbox).unwrap();
+        assert!(!channel.send(Message::default(), 1).await, "the backoff applies");
+        channel.retry(BACKOFF_MS.1).await;
+        assert!(channel.error.is_some());
+        assert!(channel.send(Message::default(), BACKOFF_MS.1).await);
+        assert_eq!(channel.error, None);
+    }
+}

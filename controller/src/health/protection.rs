@@ -1,0 +1,193 @@
+//! Decides from evidence whether a source is protected. `status`, `doctor`, metrics and notifications all report this verdict.
+
+use crate::{
+    catalog::{
+        Queries,
+        model::{JobState, Source},
+    },
+    error::Result,
+    plans::{Outlook, newest_restorable},
+};
+use holdfast_core::UnixMillis;
+use holdfast_policy::words;
+
+/// A backup that runs longer than this no longer excuses a missed deadline.
+const RUN_TIME_MAX_MS: u64 = 7 * 24 * 3600 * 1000;
+
+/// The state of a source, the most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protection {
+    /// It needs attention.
+    AtRisk,
+    /// A backup or a copy is outstanding, but not overdue.
+    Pending,
+    /// It has a recent restorable snapshot, a plan that can run, and the copies that its policy demands.
+    Protected,
+    /// It has a restorable snapshot, but no schedule.
+    Manual,
+    /// All its hosts were deleted.
+    Retired,
+}
+
+impl Protection {
+    /// All states, in order.
+    pub const ALL: [Self; 5] = [
+        Self::AtRisk,
+        Self::Pending,
+        Self::Protected,
+        Self::Manual,
+        Self::Retired,
+    ];
+
+    /// The name in the API and in metrics.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::AtRisk => "at-risk",
+            Self::Pending => "pending",
+            Self::Protected => "protected",
+            Self::Manual => "manual",
+            Self::Retired => "retired",
+        }
+    }
+}
+
+/// The state of the stores that should hold a source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Copies {
+    /// Every required site has a copy within the tolerated lag.
+    Complete,
+    /// A site is waiting for its first copy.
+    Awaited(String),
+    /// A store is unusable, or a site lags too far.
+    Failing(String),
+}
+
+/// The facts that the verdict rests on.
+#[derive(Debug, Clone)]
+pub(crate) struct Evidence {
+    pub is_retired: bool,
+    /// When the newest restorable snapshot finished.
+    pub saved_at: Option<UnixMillis>,
+    /// Whether any snapshot exists, restorable or not.
+    pub has_snapshots: bool,
+    /// See [`Outlook`] for this field and the next two.
+    pub fresh_until: Option<UnixMillis>,
+    pub overdue_at: Option<UnixMillis>,
+    pub obstacle: Option<String>,
+    /// When the running backup started.
+    pub running_since: Option<UnixMillis>,
+    /// The error of the last backup, if it failed.
+    pub error: Option<String>,
+    /// Since when files are missing from the backups, and which.
+    pub loss: Option<(UnixMillis, String)>,
+    /// Any other finding against the source, such as a gap in its journal or a failed test restore.
+    pub defect: Option<String>,
+    pub copies: Copies,
+}
+
+impl Evidence {
+    /// Adds the facts in the catalog to those that the caller observed.
+    pub fn read(
+        view: &impl Queries,
+        source: &Source,
+        outlook: Option<&Outlook<'_>>,
+        copies: Copies,
+        defect: Option<String>,
+    ) -> Result<Self> {
+        let (shortfall, plan) = (view.shortfall(&source.source)?, view.source_plan(&source.source)?);
+        let newest = newest_restorable(view, source)?;
+        let job = source.active_job.map(|job| view.job(job)).transpose()?.flatten();
+        let of_directory = shortfall
+            .losses
+            .first()
+            .map(|loss| (loss.since, format!("most files of {:?}", loss.path)));
+        let of_source = plan
+            .as_ref()
+            .and_then(|plan| Some((plan.lost_since?, format!("most of its {} files", plan.files?))));
+        let (overdue_at, obstacle) = match outlook {
+            Some(outlook) => (outlook.overdue_at, outlook.obstacle.clone()),
+            None => (
+                shortfall.deadline_after(newest.as_ref().map_or(0, |snapshot| snapshot.sequence)),
+                plan.as_ref()
+                    .map(|plan| format!("policy {} is invalid", plan.policy)),
+            ),
+        };
+        Ok(Self {
+            is_retired: view.is_retired(source)?,
+            saved_at: newest.map(|snapshot| snapshot.finished_at),
+            has_snapshots: source.snapshots > 0,
+            fresh_until: outlook.and_then(|outlook| outlook.fresh_until),
+            overdue_at,
+            obstacle,
+            running_since: job
+                .filter(|job| job.state == JobState::Running)
+                .map(|job| job.started_at),
+            error: shortfall
+                .error
+                .or(plan.map(|plan| plan.error).filter(|error| !error.is_empty())),
+            loss: of_directory.or(of_source).map(|(since, files)| {
+                (
+                    since,
+                    format!("the last backup lacks {files}: is a disk not mounted?"),
+                )
+            }),
+            defect,
+            copies,
+        })
+    }
+
+    /// The state of the source, and the reason unless it is protected.
+    pub fn verdict(&self, now: UnixMillis) -> (Protection, String) {
+        if self.is_retired {
+            return (Protection::Retired, "all its hosts were deleted".into());
+        }
+        let loss = self.loss.as_ref().map(|(_, text)| text);
+        if let Some(reason) = self
+            .backup_problem(now)
+            .as_ref()
+            .or(self.obstacle.as_ref())
+            .or(loss)
+            .or(self.defect.as_ref())
+        {
+            return (Protection::AtRisk, reason.clone());
+        }
+        let (state, reason) = match (self.saved_at, self.fresh_until, &self.copies) {
+            (Some(_), Some(until), Copies::Complete) if now <= until => (Protection::Protected, ""),
+            (_, _, Copies::Failing(reason)) => (Protection::AtRisk, reason.as_str()),
+            (None, ..) => (Protection::Pending, "waiting for the first backup"),
+            (_, _, Copies::Awaited(reason)) => (Protection::Pending, reason.as_str()),
+            (_, None, _) => (Protection::Manual, "no backup is scheduled"),
+            _ if self.running_since.is_some() => (Protection::Pending, "the backup is still running"),
+            _ => (
+                Protection::Pending,
+                "waiting for the first backup of the new schedule",
+            ),
+        };
+        (state, reason.into())
+    }
+
+    /// Describes a backup that is overdue, or attempts that have left nothing to restore.
+    pub fn backup_problem(&self, now: UnixMillis) -> Option<String> {
+        let is_excused = |deadline| {
+            self.error.is_none()
+                && self
+                    .running_since
+                    .is_some_and(|since| since <= deadline && now.saturating_sub(since) < RUN_TIME_MAX_MS)
+        };
+        let is_overdue = self.overdue_at.is_some_and(|at| at < now && !is_excused(at));
+        let state = match self.saved_at {
+            Some(at) if is_overdue => format!(
+                "its last restorable backup is {} old",
+                words(now.saturating_sub(at))
+            ),
+            None if self.has_snapshots => "none of its snapshots is complete enough to restore".into(),
+            None if is_overdue || self.error.is_some() => "it has no backup".into(),
+            _ => return None,
+        };
+        Some(match &self.error {
+            Some(error) => format!("{state}; the last run failed: {error}"),
+            None => state,
+        })
+    }
+}
