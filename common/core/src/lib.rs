@@ -42,5 +42,5 @@ pub use modes::{keep_files_private, make_shared_dir};
 pub use name::{Name, NameError, SourceRef};
 pub use names::Names;
 pub use path_link::PathLink;
-pub use size::{Size, format_size};
+pub use size::{Size, format_size, parse_rate};
 pub use suggest::{nearest, nearest_in};

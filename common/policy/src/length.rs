@@ -1,19 +1,23 @@
-//! Lengths of time as people write them: `90s`, `30m`, `6h`, `2d`, `3w`.
+//! Durations as people write them: `90s`, `1h30m`, `30 days`, `1y`.
 
-/// Milliseconds of such a text.
+/// Parses a duration into milliseconds. `M` is refused, because it could mean minutes or months.
 #[must_use]
 pub fn millis(text: &str) -> Option<u64> {
-    let unit = text.chars().last()?;
-    let each = match unit {
-        's' => 1000,
-        'm' => 60_000,
-        'h' => 3_600_000,
-        'd' => 24 * 3_600_000,
-        'w' => 7 * 24 * 3_600_000,
-        _ => return None,
-    };
-    let number: u64 = text.strip_suffix(unit)?.trim().parse().ok()?;
-    number.checked_mul(each)
+    if units(text).next().is_none() || units(text).any(|unit| unit == "M") {
+        return None;
+    }
+    let duration = humantime::parse_duration(text.trim().trim_start_matches('+')).ok()?;
+    u64::try_from(duration.as_millis()).ok()
+}
+
+/// Whether every unit of a duration is an hour or longer. In a retention rule, `6m` is probably meant as months.
+pub(crate) fn has_only_long_units(text: &str) -> bool {
+    units(text).all(|unit| unit.starts_with(['h', 'd', 'w', 'y']) || unit.starts_with("month"))
+}
+
+fn units(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_alphabetic())
+        .filter(|unit| !unit.is_empty())
 }
 
 /// The same in words that fit a sentence: the largest unit of which there are two.
@@ -33,10 +37,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_have_one_number_and_one_unit() {
+    fn durations_need_unambiguous_units() {
+        assert_eq!(millis("1h30m"), Some(5_400_000));
+        assert_eq!(millis("30 days"), Some(30 * 24 * 3_600_000));
+        assert!(has_only_long_units("1y 6 months") && !has_only_long_units("1y6m"));
         assert_eq!(millis("90s"), Some(90_000));
         assert_eq!(millis("3w"), Some(21 * 24 * 3_600_000));
-        for bad in ["", "5", "m", "-5m", "1.5h", "1h30m", "99999999999999999d", "5 µ"] {
+        for bad in ["", "5", "m", "-5m", "0", "6M", "99999999999999999d", "5 µ"] {
             assert_eq!(millis(bad), None, "{bad:?}");
         }
         assert_eq!(words(90_000), "1 min");

@@ -393,7 +393,7 @@ impl Policy {
 /// An age in milliseconds. In other programs `6m` is half a year: what is below an hour is a mistake.
 fn age(name: &'static str, text: &str) -> Result<u64, PolicyError> {
     match length::millis(text) {
-        Some(millis) if !text.ends_with(['s', 'm']) => Ok(millis),
+        Some(millis) if length::has_only_long_units(text) => Ok(millis),
         Some(_) => Err(setting(
             name,
             text,

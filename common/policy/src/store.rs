@@ -5,7 +5,7 @@ use crate::{
     policy::{PolicyError, setting},
     window::Window,
 };
-use holdfast_core::{Name, Size, UnixMillis};
+use holdfast_core::{Name, Size, UnixMillis, parse_rate};
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use std::ops::{Not, RangeInclusive};
@@ -174,7 +174,9 @@ impl StoreDocument {
     /// Most bytes a second while it catches up.
     #[must_use]
     pub fn bandwidth(&self) -> Option<u64> {
-        bytes(self.bandwidth.as_deref()?.trim_end_matches("/s")).filter(|rate| *rate >= BANDWIDTH_MIN)
+        parse_rate(self.bandwidth.as_deref()?)
+            .ok()
+            .filter(|rate| *rate >= BANDWIDTH_MIN)
     }
 
     /// Whether it may catch up at that time, by the clock of that zone.
@@ -190,9 +192,7 @@ impl StoreDocument {
 }
 
 fn bytes(text: &str) -> Option<u64> {
-    serde_json::from_value::<Size>(text.into())
-        .ok()
-        .map(|size| size.0)
+    text.parse().ok().map(|Size(bytes)| bytes)
 }
 
 #[cfg(test)]

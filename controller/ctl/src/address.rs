@@ -48,11 +48,7 @@ pub fn parse_at(text: &str) -> Result<At> {
     if let Ok(id) = text.parse() {
         return Ok(At::Snapshot(id));
     }
-    let time = text
-        .parse::<jiff::Timestamp>()
-        .ok()
-        .or_else(|| text.parse::<jiff::Zoned>().ok().map(|zoned| zoned.timestamp()));
-    if let Some(time) = time {
+    if let Some(time) = parse_time(text) {
         let millis = u64::try_from(time.as_millisecond())
             .map_err(|_| invalid(format!("{text:?} lies before 1970")))?;
         return Ok(At::Time(millis));
@@ -67,6 +63,19 @@ pub fn parse_at(text: &str) -> Result<At> {
         invalid(format!("{text:?} is neither `latest`, a snapshot id nor a time"))
             .with_hint("holdfastctl get snapshots"),
     )
+}
+
+/// Parses a time with an offset, a bracketed zone, or a trailing `UTC` or `Area/City`. Other abbreviations are ambiguous.
+pub(crate) fn parse_time(text: &str) -> Option<jiff::Timestamp> {
+    let zoned = match text.rsplit_once(' ') {
+        Some((time, zone)) if zone == "UTC" || (zone.contains('/') && !zone.contains('[')) => {
+            format!("{time}[{zone}]")
+        }
+        _ => text.to_owned(),
+    };
+    text.parse()
+        .or_else(|_| zoned.parse().map(|zoned: jiff::Zoned| zoned.timestamp()))
+        .ok()
 }
 
 /// Reads a snapshot's id, alone or behind its source.
@@ -109,6 +118,8 @@ mod tests {
             "2024-11-20T18:30:00Z",
             "2024-11-20T19:30:00+01:00",
             "2024-11-20 18:30:00Z",
+            "2024-11-20 18:30 UTC",
+            "2024-11-20 19:30 Europe/Berlin",
             "2024-11-20T19:30:00[Europe/Berlin]",
         ] {
             assert_eq!(at(&format!("web1/uploads@{text}")).unwrap(), expected, "{text}");

@@ -406,22 +406,9 @@ fn joinable(text: &str) -> Result<Role, String> {
 /// Reads `90s`, `15m`, `2h` or `1d`.
 fn duration(text: &str) -> Result<Duration, String> {
     let bad = || format!("{text:?} is not a duration: write for example 15m, 2h or 1d");
-    let split = text.len() - text.chars().next_back().map_or(0, char::len_utf8);
-    let (number, unit) = text.split_at(split);
-    let number: u64 = number.parse().map_err(|_| bad())?;
-    let seconds = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 24 * 3600,
-        _ => return Err(bad()),
-    };
-    let duration = number
-        .checked_mul(seconds)
-        .map(Duration::from_secs)
-        .ok_or_else(bad)?;
+    let duration = Duration::from_millis(holdfast_policy::millis(text).ok_or_else(bad)?);
     let most = holdfast_core::limits::TOKEN_TTL_MAX;
-    if duration.is_zero() || duration > most {
+    if duration.as_secs() == 0 || duration > most {
         return Err(format!(
             "must be between 1s and {}d",
             most.as_secs() / (24 * 3600)

@@ -1,6 +1,6 @@
 //! The limits of a source as people write them: rates with units, names for classes.
 
-use holdfast_core::{HostLimits, IoClass};
+use holdfast_core::{HostLimits, IoClass, parse_rate};
 use serde::{Deserialize, Serialize};
 
 /// `limits` of a document; what is left out is not limited.
@@ -64,9 +64,7 @@ const UNITS: &[(&str, u64)] = &[
     ("GB", 1_000_000_000),
     ("MB", 1_000_000),
     ("kB", 1000),
-    ("KB", 1000),
     ("B", 1),
-    ("", 1),
 ];
 
 impl TryFrom<RateText> for Rate {
@@ -75,28 +73,9 @@ impl TryFrom<RateText> for Rate {
     fn try_from(text: RateText) -> Result<Self, String> {
         match text {
             RateText::Bytes(bytes) => Ok(Self(bytes)),
-            RateText::Text(text) => parse(&text).map(Self),
+            RateText::Text(text) => parse_rate(&text).map(Self),
         }
     }
-}
-
-fn parse(text: &str) -> Result<u64, String> {
-    let rate = text.trim();
-    let rate = rate.strip_suffix("/s").unwrap_or(rate).trim_end();
-    let digits = rate.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = &rate[digits.len()..];
-    let Some((_, factor)) = UNITS.iter().find(|(name, _)| *name == unit) else {
-        return Err(format!(
-            "{text:?}: {unit:?} is not a unit: use KiB, MiB, GiB, kB, MB or GB, of bytes"
-        ));
-    };
-    let number: u64 = digits
-        .trim_end()
-        .parse()
-        .map_err(|_| format!("{text:?} is not a rate: write a whole number, for example 20MiB/s"))?;
-    number
-        .checked_mul(*factor)
-        .ok_or_else(|| format!("{text:?} is too large"))
 }
 
 impl From<Rate> for String {
@@ -143,7 +122,7 @@ mod tests {
             ("2048", 2048),
             ("64KiB", 65536),
         ] {
-            assert_eq!(parse(text), Ok(bytes), "{text}");
+            assert_eq!(parse_rate(text), Ok(bytes), "{text}");
         }
         for (bytes, text) in [
             (5 << 20, "5MiB/s"),
@@ -158,9 +137,8 @@ mod tests {
     #[test]
     fn mistakes_are_told_as_what_they_are() {
         for (yaml, why) in [
-            ("{bandwidth: 10Mbit/s}", "not a unit"),
+            ("{bandwidth: 10Mb/s}", "not a unit"),
             ("{bandwidth: fast}", "not a unit"),
-            ("{bandwidth: 1.5MiB/s}", "whole number"),
             ("{bandwidth: 99999999999GiB}", "too large"),
             ("{bandwidth: 0}", "leave it out"),
             ("{read_rate: 5B/s}", "1KiB/s"),

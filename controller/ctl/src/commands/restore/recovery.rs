@@ -2,7 +2,7 @@
 
 use super::super::{data::Opener, get};
 use crate::{
-    address::{Address, At, parse_at},
+    address::{Address, At, parse_at, parse_time},
     cli::{Action, TargetArgs, Timeline},
     cluster::Cluster,
     error::{Result, fault, invalid, lift},
@@ -194,10 +194,7 @@ pub(in super::super) fn implied(asked: &TargetArgs) -> Option<RecoveryTarget> {
 fn time(text: &str) -> Result<RecoveryTarget> {
     // In words for people where it has no zone.
     parse_at(text)?;
-    let at = text
-        .parse::<jiff::Timestamp>()
-        .or_else(|_| text.parse::<jiff::Zoned>().map(|zoned| zoned.timestamp()))
-        .map_err(|error| invalid(format!("--at {text:?} is no time: {error}")))?;
+    let at = parse_time(text).ok_or_else(|| invalid(format!("--at {text:?} is not a valid time")))?;
     Ok(RecoveryTarget::Time(at))
 }
 
