@@ -1,6 +1,7 @@
 //! Catalog records to wire messages and back; nothing else knows both.
 
 mod cluster_restore;
+mod document;
 mod opaque;
 mod restore;
 mod test_restore;
@@ -379,7 +380,7 @@ fn text_max(text: String, max: usize) -> String {
 pub fn wire_source(source: &Source, policy: Option<holdfast_core::Name>) -> v1::Source {
     v1::Source {
         r#ref: Some(wire_ref(&source.source)),
-        document: source.document.clone(),
+        document: document::effective(source, policy.as_ref()),
         files: source.files.as_ref().map(wire_files),
         postgres: source.postgres.as_ref().map(wire_postgres),
         spec: source.spec.as_ref().map(wire_opaque_spec),
