@@ -54,7 +54,7 @@ impl Concern {
         Self {
             key: key.into(),
             subject: subject.into(),
-            text: text.into(),
+            text: holdfast_core::escape(&text.into()),
             remedy: String::new(),
             since: 0,
             source: None,

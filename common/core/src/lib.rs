@@ -30,7 +30,7 @@ pub mod text;
 
 pub use accounts::Accounts;
 pub use clock::{Clock, ManualClock, SystemClock, UnixMillis, now, unix_millis};
-pub use console::{message, report};
+pub use console::{escape, escape_lines, message, report};
 pub use error::{ErrorKind, HasKind};
 pub use host_limits::{HostLimits, IoClass, nice_of_weight, weight_of_nice};
 pub use id::{

@@ -1,6 +1,7 @@
 //! Logs to standard error, spans to an OpenTelemetry collector.
 
 mod environment;
+mod fields;
 mod journald;
 
 use crate::error::{NetError, Result};
@@ -131,7 +132,10 @@ fn install(config: &TelemetryConfig, provider: Option<SdkTracerProvider>) -> Res
         form => form,
     };
     let log = match form {
-        LogForm::Console => log.with_ansi(io::stderr().is_terminal()).boxed(),
+        LogForm::Console => log
+            .with_ansi(io::stderr().is_terminal())
+            .fmt_fields(fields::EscapedFields)
+            .boxed(),
         LogForm::Json => log.json().flatten_event(true).boxed(),
         LogForm::Journald => log.with_ansi(false).event_format(journald::Journald).boxed(),
     };

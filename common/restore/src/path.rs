@@ -9,13 +9,7 @@ use std::fmt::Write as _;
 pub fn shown(path: &[u8]) -> String {
     let mut text = String::with_capacity(path.len());
     for chunk in path.utf8_chunks() {
-        for character in chunk.valid().chars() {
-            if character.is_control() {
-                let _ = write!(text, "{}", character.escape_default());
-            } else {
-                text.push(character);
-            }
-        }
+        text.push_str(&holdfast_core::escape(chunk.valid()));
         for byte in chunk.invalid() {
             let _ = write!(text, "\\x{byte:02x}");
         }

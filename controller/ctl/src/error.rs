@@ -37,7 +37,8 @@ pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Faul
 
 /// Prints an error as the last thing a command says.
 pub(crate) fn report(fault: &Fault) {
-    message!("error: {}", fault.message.trim_end());
+    // Indentation keeps quoted text from posing as a separate message.
+    message!("error: {}", fault.message.trim_end().replace('\n', "\n       "));
     if let Some(hint) = &fault.hint {
         message!("  next: {hint}");
     }

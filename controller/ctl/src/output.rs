@@ -2,6 +2,7 @@
 
 use crate::error::{Result, io, lift_display};
 use clap::ValueEnum;
+use holdfast_core::{escape, escape_lines};
 pub(crate) use holdfast_core::{format_size as bytes, report};
 use holdfast_restore::shown;
 use serde::Serialize;
@@ -74,7 +75,7 @@ pub(crate) fn value<T: Serialize>(value: &T, format: Format) -> Result<String> {
 pub(crate) fn report_as<T: Serialize>(done: &T, format: Format, text: impl FnOnce() -> String) -> Result<()> {
     report(&match format {
         Format::Json | Format::Yaml => value(done, format)?,
-        Format::Table | Format::Wide | Format::Name => text(),
+        Format::Table | Format::Wide | Format::Name => escape_lines(&text()),
     });
     Ok(())
 }
@@ -96,6 +97,7 @@ pub(crate) fn print_bytes(bytes: &[u8]) -> Result<()> {
 
 fn table(columns: &[&str], shown: usize, rows: impl Iterator<Item = Vec<String>>) -> String {
     let header = columns.iter().map(|c| (*c).to_owned()).collect();
+    let rows = rows.map(|cells| cells.iter().map(|cell| escape(cell)).collect());
     let lines: Vec<Vec<String>> = std::iter::once(header).chain(rows).collect();
     let width = |column: usize| {
         lines
@@ -110,12 +112,7 @@ fn table(columns: &[&str], shown: usize, rows: impl Iterator<Item = Vec<String>>
     for line in &lines {
         let mut out = String::new();
         for (cell, width) in line.iter().zip(&widths) {
-            // What an agent sent may hold anything; a terminal must not obey it.
-            let clean: String = cell
-                .chars()
-                .map(|c| if c.is_control() { '?' } else { c })
-                .collect();
-            out.push_str(&format!("{clean:<width$}  "));
+            out.push_str(&format!("{cell:<width$}  "));
         }
         text.push_str(out.trim_end());
         text.push('\n');

@@ -39,7 +39,7 @@ where
             writer,
             "<{}>{}",
             priority(*metadata.level()),
-            line.replace(['\n', '\r'], " ")
+            holdfast_core::escape(&line.replace(['\n', '\r'], " "))
         )
     }
 }

@@ -126,7 +126,11 @@ fn line(check: &Check) -> String {
         .as_ref()
         .map(|next| format!("\n       next: {next}"))
         .unwrap_or_default();
-    format!("{mark}  {}: {}{next}\n", check.check, check.detail)
+    format!(
+        "{mark}  {}: {}{next}\n",
+        check.check,
+        holdfast_core::escape(&check.detail)
+    )
 }
 
 /// The admin's own files.

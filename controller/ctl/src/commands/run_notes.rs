@@ -26,7 +26,7 @@ pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
         return;
     };
     for line in lines(&newest[at], newest.get(at + 1)) {
-        message!("{line}");
+        message!("{}", holdfast_core::escape(&line));
     }
     let latest = Address {
         source: job.source.clone(),

@@ -345,7 +345,7 @@ fn text(s: &Status, is_wide: bool) -> String {
         {
             let reason = reason
                 .as_ref()
-                .map(|reason| format!(": {reason}"))
+                .map(|reason| format!(": {}", holdfast_core::escape(reason)))
                 .unwrap_or_default();
             text.push_str(&format!("{state:<10} {source}{reason}\n"));
         }
