@@ -241,18 +241,18 @@ pub(crate) struct TokenArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct FileArgs {
-    /// YAML file with one or more documents, or - for standard input.
-    #[arg(short, long)]
-    pub(crate) file: PathBuf,
+    /// YAML file, directory of YAML files, or - for standard input. May be repeated.
+    #[arg(short, long, required = true)]
+    pub(crate) file: Vec<PathBuf>,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct DiffArgs {
-    /// YAML file with one or more documents, or - for standard input.
+    /// YAML file, directory of YAML files, or - for standard input. May be repeated.
     #[arg(short, long, required_unless_present = "before", conflicts_with_all = ["before", "after"])]
-    pub(crate) file: Option<PathBuf>,
+    pub(crate) file: Vec<PathBuf>,
     /// First snapshot: SOURCE@SNAPSHOT, SOURCE@latest or SOURCE@TIME.
     #[arg(requires = "after")]
     pub(crate) before: Option<String>,

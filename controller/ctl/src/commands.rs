@@ -84,10 +84,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             let (before, after): (Address, Address) = (before.parse()?, after.parse()?);
             compare::run(&connect(config_dir).await?, &before, &after, output.output).await
         }
-        Command::Diff(args) => {
-            let file = args.file.unwrap_or_else(|| PathBuf::from("-"));
-            apply::diff(&connect(config_dir).await?, &file, args.output.output).await
-        }
+        Command::Diff(args) => apply::diff(&connect(config_dir).await?, &args.file, args.output.output).await,
         Command::Store(command) => store::run(&connect(config_dir).await?, command).await,
         Command::Address(command) => address::run(&connect(config_dir).await?, command).await,
         Command::Delete {

@@ -1,10 +1,13 @@
 //! YAML documents: what `apply`, `diff` and `delete` work on.
 
+mod bounds;
+mod input;
 mod kinds;
 mod limits;
 mod mistakes;
 mod postgres;
 
+pub(crate) use input::load;
 pub use kinds::{Document, parse};
 
 use crate::error::{Result, invalid, lift_display};

@@ -5,16 +5,15 @@ use crate::{
     cli::DeleteKind,
     cluster::{Cluster, pages, request_id, retry, wire_source},
     document::{self, Document, SourceDocument, SourceSpec},
-    error::{Result, fault, io, lift, lift_display},
+    error::{Result, fault, lift_display},
     output::{self, Format, List},
     rows::{PolicyRow, SourceRow},
 };
-use holdfast_core::{ErrorKind, Name, SourceRef, message, text};
-use holdfast_net::{Fault, durable};
+use holdfast_core::{ErrorKind, Name, SourceRef, message};
 use holdfast_policy::Policy;
 use holdfast_proto::v1;
 use serde::Serialize;
-use std::{collections::BTreeMap, io::Read as _, path::Path};
+use std::{collections::BTreeMap, path::PathBuf};
 
 /// What became of a document.
 #[derive(Serialize)]
@@ -51,11 +50,11 @@ impl Subject {
     }
 }
 
-pub(super) async fn apply(cluster: &Cluster, file: &Path, format: Format) -> Result<()> {
+pub(super) async fn apply(cluster: &Cluster, files: &[PathBuf], format: Format) -> Result<()> {
     let mut applied = Vec::new();
     let mut ended = Ok(());
     let mut deletes = false;
-    let documents = read(file)?;
+    let documents = document::load(files)?;
     check_run_after(cluster, &documents).await?;
     for document in documents {
         let outcome = match put(cluster, &document).await {
@@ -168,8 +167,8 @@ struct Change {
     after: serde_json::Value,
 }
 
-pub(super) async fn diff(cluster: &Cluster, file: &Path, format: Format) -> Result<()> {
-    let documents = read(file)?;
+pub(super) async fn diff(cluster: &Cluster, files: &[PathBuf], format: Format) -> Result<()> {
+    let documents = document::load(files)?;
     let mut current: BTreeMap<String, Document> = BTreeMap::new();
     for row in sources(cluster).await? {
         let document = Document::Source(Box::new(SourceDocument::from_json(&row.document_text)?));
@@ -222,8 +221,15 @@ pub(super) async fn diff(cluster: &Cluster, file: &Path, format: Format) -> Resu
     if changes.is_empty() {
         Ok(())
     } else {
-        Err(fault(ErrorKind::Findings, "the cluster differs from the file")
-            .with_hint(format!("holdfastctl apply -f {}", file.display())))
+        Err(
+            fault(ErrorKind::Findings, "the cluster differs from the file").with_hint(
+                files
+                    .iter()
+                    .fold("holdfastctl apply".to_owned(), |command, file| {
+                        format!("{command} -f {}", file.display())
+                    }),
+            ),
+        )
     }
 }
 
@@ -363,32 +369,6 @@ pub(super) async fn sources(cluster: &Cluster) -> Result<Vec<SourceRow>> {
     })
     .await?;
     found.into_iter().map(SourceRow::try_from).collect()
-}
-
-fn read(file: &Path) -> Result<Vec<Document>> {
-    let bytes = if file == Path::new("-") {
-        let mut bytes = Vec::new();
-        let limit = document::FILE_MAX as u64 + 1;
-        std::io::stdin()
-            .take(limit)
-            .read_to_end(&mut bytes)
-            .map_err(io("read standard input"))?;
-        if bytes.len() > document::FILE_MAX {
-            return Err(fault(
-                ErrorKind::TooLarge,
-                "standard input is too long for documents",
-            ));
-        }
-        bytes
-    } else {
-        durable::read(file, document::FILE_MAX).map_err(lift)?
-    };
-    let named = |mut fault: Fault| {
-        fault.message = format!("{}: {}", file.display(), fault.message);
-        fault
-    };
-    let text = text::decode(&bytes).map_err(|why| named(lift_display(why)))?;
-    document::parse(&text).map_err(named)
 }
 
 /// What `apply` would change, line by line; empty when nothing.

@@ -1,6 +1,6 @@
 //! Documents of every kind that a file may hold.
 
-use super::{SourceDocument, mistakes};
+use super::{SourceDocument, bounds, mistakes};
 use crate::error::{invalid, lift_display};
 use holdfast_policy::{Policy, StoreDocument};
 use serde::Deserialize;
@@ -116,7 +116,10 @@ fn as_policy(
 /// # Errors
 /// `Invalid` with line and suggestion.
 pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
+    bounds::check(text)?;
     mistakes::refuse_tags(text)?;
+    let listed = listed_documents(text);
+    let text = listed.as_deref().unwrap_or(text);
     let mut documents: Vec<Document> = Vec::new();
     for document in read(text) {
         let document = document.map_err(|error| mistakes::explain(text, &error))?;
@@ -132,10 +135,37 @@ pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
                 source.check()?;
             }
         }
-        if documents.iter().any(|other| other.title() == document.title()) {
-            return Err(invalid(format!("{} is described twice", document.title())));
-        }
         documents.push(document);
+    }
+    in_order(documents)
+}
+
+/// The documents within the output of `get -o yaml` or `get -o json`; none for any other text.
+fn listed_documents(text: &str) -> Option<String> {
+    #[derive(Deserialize)]
+    struct List {
+        kind: String,
+        items: Vec<Item>,
+    }
+    #[derive(Deserialize)]
+    struct Item {
+        document: serde_json::Value,
+    }
+    let mut documents = String::new();
+    for part in serde_norway::Deserializer::from_str(text) {
+        let list = List::deserialize(part)
+            .ok()
+            .filter(|list| list.kind.ends_with("List"))?;
+        documents.extend(list.items.iter().map(|item| format!("---\n{}\n", item.document)));
+    }
+    Some(documents)
+}
+
+/// Sorts documents into the order in which they are applied, and refuses duplicates.
+pub(super) fn in_order(mut documents: Vec<Document>) -> crate::error::Result<Vec<Document>> {
+    let mut titles = std::collections::BTreeSet::new();
+    if let Some(twice) = documents.iter().find(|document| !titles.insert(document.title())) {
+        return Err(invalid(format!("{} is described twice", twice.title())));
     }
     if documents.is_empty() {
         return Err(invalid("there is no document in this file")

@@ -59,7 +59,7 @@ fn needs_quotes(text: &str, line: usize) -> Fault {
 /// Refuses tags, which no document has: `- !keep this` is the text "this" to YAML.
 pub(super) fn refuse_tags(text: &str) -> Result<()> {
     let mut parts =
-        serde_norway::Deserializer::from_str(text).filter_map(|part| Value::deserialize(part).ok());
+        serde_norway::Deserializer::from_str(text).map_while(|part| Value::deserialize(part).ok());
     if !text.contains('!') || !parts.any(|part| has_tag(&part)) {
         return Ok(());
     }
