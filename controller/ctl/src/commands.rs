@@ -43,6 +43,7 @@ use crate::{
     cluster::Cluster,
     context::{self, Context},
     error::{Result, lift_display},
+    selector::Selector,
 };
 use holdfast_core::SourceRef;
 use std::path::PathBuf;
@@ -81,8 +82,10 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             output,
             ..
         }) => {
-            let (before, after): (Address, Address) = (before.parse()?, after.parse()?);
-            compare::run(&connect(config_dir).await?, &before, &after, output.output).await
+            let after: Selector = after.parse()?;
+            let (cluster, before) = locate(config_dir, &before).await?;
+            let after = after.resolve(&cluster).await?;
+            compare::run(&cluster, &before, &after, output.output).await
         }
         Command::Diff(args) => apply::diff(&connect(config_dir).await?, &args.file, args.output.output).await,
         Command::Store(command) => store::run(&connect(config_dir).await?, command).await,
@@ -115,8 +118,8 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         }
         // What is written wrong is said before anyone is asked.
         Command::Restore(args) => {
-            let address: Address = args.source.parse()?;
-            restore::run(&connect(config_dir).await?, address, args).await
+            let (cluster, address) = locate(config_dir, &args.source).await?;
+            restore::run(&cluster, address, args).await
         }
         Command::Ls {
             source,
@@ -124,20 +127,13 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             recursive,
             output,
         } => {
-            let address: Address = source.parse()?;
-            browse::ls(
-                &connect(config_dir).await?,
-                &address,
-                path.as_deref(),
-                recursive,
-                output.output,
-            )
-            .await
+            let (cluster, address) = locate(config_dir, &source).await?;
+            browse::ls(&cluster, &address, path.as_deref(), recursive, output.output).await
         }
         Command::Find(args) => find::run(&connect(config_dir).await?, &args).await,
         Command::Cat { source, path } => {
-            let address: Address = source.parse()?;
-            browse::cat(&connect(config_dir).await?, &address, &path).await
+            let (cluster, address) = locate(config_dir, &source).await?;
+            browse::cat(&cluster, &address, &path).await
         }
         Command::Verify {
             source: Some(source),
@@ -147,8 +143,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             output,
             read_data: _,
         } => {
-            let address: Address = source.parse()?;
-            let cluster = connect(config_dir).await?;
+            let (cluster, address) = locate(config_dir, &source).await?;
             verify::test_restore::run(&cluster, &address, agent.as_ref(), wait, output.output).await
         }
         Command::Verify {
@@ -228,6 +223,14 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         }
         Command::Audit(args) => audit::run(&connect(config_dir).await?, args.output).await,
     }
+}
+
+/// Connects and resolves a snapshot argument. Syntax errors are reported without connecting.
+async fn locate(config_dir: Option<PathBuf>, text: &str) -> Result<(Cluster, Address)> {
+    let selector: Selector = text.parse()?;
+    let cluster = connect(config_dir).await?;
+    let address = selector.resolve(&cluster).await?;
+    Ok((cluster, address))
 }
 
 async fn connect(config_dir: Option<PathBuf>) -> Result<Cluster> {

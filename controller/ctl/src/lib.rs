@@ -27,6 +27,7 @@ mod origins;
 mod output;
 mod progress;
 mod rows;
+mod selector;
 
 use clap::Parser as _;
 use holdfast_core::ErrorKind;

@@ -2,7 +2,7 @@
 
 use super::apply;
 use crate::{
-    address::{Address, At, snapshot_id},
+    address::{Address, At},
     cli::{DescribeArgs, GetArgs, Kind},
     cluster::{Cluster, pages, wire_source},
     error::{Result, fault, invalid, lift_display},
@@ -11,6 +11,7 @@ use crate::{
         AgentRow, JobRow, JournalDescription, JournalFileRow, MemberRow, ScheduleRow, SnapshotRow, TailRow,
         TaskRow, TimelineRow, VaultRow,
     },
+    selector::resolve_id,
 };
 use holdfast_core::{ErrorKind, SourceRef, message};
 use holdfast_proto::v1;
@@ -121,7 +122,7 @@ impl Query<'_> {
                     }
                     found
                 }
-                Err(_) => vec![cluster.snapshot(snapshot_id(name)?.1).await?],
+                Err(_) => vec![cluster.snapshot(resolve_id(cluster, name).await?.1).await?],
             },
         };
         output::rows(&rows, format)

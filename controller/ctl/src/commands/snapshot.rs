@@ -1,10 +1,11 @@
 //! `snapshot delete`, `undelete`, `hold` and `release`.
 
 use crate::{
-    address::{At, parse_at, snapshot_id},
+    address::{At, parse_at},
     cluster::{Cluster, bytes_of, request_id, retry},
     error::{Result, fault, invalid},
     output::{Format, report_as, short_time, time},
+    selector::resolve_id,
 };
 use holdfast_core::{ErrorKind, SnapshotId, message};
 use holdfast_proto::v1;
@@ -123,7 +124,7 @@ pub(super) async fn hold(cluster: &Cluster, text: &str, hold: &Hold, format: For
 
 /// The id that is meant. A source given with it must be the snapshot's: whoever mistypes one of the two is told.
 async fn named(cluster: &Cluster, text: &str) -> Result<SnapshotId> {
-    let (source, snapshot) = snapshot_id(text)?;
+    let (source, snapshot) = resolve_id(cluster, text).await?;
     if let Some(source) = source {
         let found = cluster.snapshot(snapshot).await?;
         if found.source != source {

@@ -1,12 +1,12 @@
 //! `store`, `snapshot protect`, and what `apply`, `get` and `delete` do with stores.
 
 use crate::{
-    address::snapshot_id,
     cli::{ProtectArgs, StoreCommand},
     cluster::{Cluster, bytes_of, request_id, retry},
     error::{Result, invalid, lift_display},
     output::{self, Format, bytes, count_of},
     rows::StoreRow,
+    selector::resolve_id,
 };
 use holdfast_core::{Name, SnapshotId};
 use holdfast_policy::StoreDocument;
@@ -90,7 +90,7 @@ struct Protected<'a> {
 
 pub(super) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()> {
     let (snapshot, until) = (
-        snapshot_id(&args.snapshot)?.1,
+        resolve_id(cluster, &args.snapshot).await?.1,
         super::snapshot::time_of("--until", &args.until)?,
     );
     let request = v1::ProtectSnapshotRequest {
