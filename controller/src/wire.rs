@@ -25,6 +25,9 @@ use holdfast_core::{ErrorKind, HostLimits, IdError, NameError, SourceRef, limits
 use holdfast_net::host_limits;
 use holdfast_proto::v1;
 
+/// Most roots or exclude patterns of a source. An agent matches every pattern against every name.
+const FILES_LIST_MAX: usize = 4096;
+
 /// Longest text of a finding, in characters: a command with long paths.
 const FINDING_TEXT_MAX: usize = 600;
 /// Longest text that an agent may say of limits, in characters.
@@ -113,6 +116,11 @@ fn files_spec(wire: v1::FilesSpec) -> Result<FilesSpec> {
     } = wire;
     if roots.is_empty() {
         return Err(invalid("spec.files.roots is empty: name at least one directory"));
+    }
+    if roots.len().max(exclude.len()) > FILES_LIST_MAX {
+        return Err(invalid(format!(
+            "spec.files has more than {FILES_LIST_MAX} roots or patterns"
+        )));
     }
     if let Some(relative) = roots.iter().find(|root| !root.starts_with('/')) {
         return Err(invalid(format!("root {relative:?} is not an absolute path")));
