@@ -258,7 +258,7 @@ fn people_are_told_once_when_something_is_wrong_and_when_it_is_over() {
     let _ = receiver.wait("/ping/fail", 1);
 
     // Neither a new schedule nor a restart resolves the alert.
-    nights.cluster.apply(&NIGHTLY.replace("0 2", "45 8"));
+    nights.cluster.apply(&NIGHTLY.replace("0 2", "0 11"));
     nights.restart_controller();
     assert_eq!(nights.json(&["status"])["protection"][0]["state"], "at-risk");
     nights.ahead += HOUR;
