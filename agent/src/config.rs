@@ -271,7 +271,7 @@ mod tests {
             ("conection = ''", "conection"),
             ("connection = 'host=db.example'", "[postgres.main]"),
             ("password_file = 'p'", "absolute"),
-            ("spool = '1GB'", "KiB, MiB, GiB or TiB"),
+            ("spool = '1Gb'", "is not a unit"),
             ("spool = 'lots'", "spool"),
             ("spool = 1000", "32MiB"),
             ("spool = '5TiB'", "4TiB"),

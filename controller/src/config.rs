@@ -208,7 +208,7 @@ mod tests {
         let config = load(&format!("{GOOD}[[store]]\npath = '/s'\nreserve = '10GiB'\n")).unwrap();
         assert_eq!(config.store[0].reserve, Some(Size(10 << 30)));
         assert_eq!(config.store[0].site, "primary");
-        for bad in ["'10 GB'", "'x'", "'99999999999TiB'", "-1"] {
+        for bad in ["'10 Gb'", "'x'", "'99999999999TiB'", "-1"] {
             assert!(
                 load(&format!("{GOOD}[[store]]\npath = '/s'\nreserve = {bad}\n")).is_err(),
                 "{bad}"
