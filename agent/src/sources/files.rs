@@ -56,6 +56,9 @@ impl FilesCapture {
             .run(Pass::Repeat(first.trees), Arc::clone(&self.0), None)
             .await?;
         stats.files_unchanged.store(unchanged, Ordering::Relaxed);
+        outcome
+            .file_counts
+            .extend(first.file_counts.into_iter().filter(|count| count.is_lost));
         for (path, reason) in first.lost {
             engine::report(stats, &mut outcome.problems, path, &reason);
         }
