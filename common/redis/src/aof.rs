@@ -1,7 +1,12 @@
 //! The multi-part append-only file (AOF): its manifest and the framing of its commands.
 
-use crate::{RedisError, Result};
-use std::io::{self, BufRead, Read as _};
+use crate::{Connection, RedisError, Result};
+use holdfast_core::ErrorKind;
+use redis::{Value, cmd};
+use std::{
+    collections::BTreeSet,
+    io::{self, BufRead, Read as _},
+};
 
 /// The default `appenddirname`.
 pub const DIR: &str = "appendonlydir";
@@ -11,6 +16,83 @@ pub const MANIFEST: &str = "appendonly.aof.manifest";
 pub const PARTS_MAX: usize = 256;
 /// Longest length prefix or annotation.
 const LINE_MAX: u64 = 1024;
+/// Most distinct command names in one AOF.
+const NAMES_MAX: usize = 4096;
+/// Commands that a standalone server rejects.
+const CLUSTER_COMMANDS: &str = "cluster trimslots";
+/// Built-in commands that occur in an AOF. They are accepted without asking the server.
+const STANDARD_COMMANDS: &str = "\
+    append ardel ardelrange arinsert armset arring arseek arset bitfield bitop blmove blmpop blpop brpop \
+    brpoplpush bzmpop bzpopmax bzpopmin copy decr decrby del delex delifeq eval exec expire expireat \
+    flushall flushdb function geoadd georadius georadiusbymember geosearchstore getdel getex getset hdel \
+    hexpire hexpireat hgetdel hgetex hincrby hincrbyfloat hmset hpersist hpexpire hpexpireat hset hsetex \
+    hsetnx incr incrby incrbyfloat increx linsert lmove lmpop lpop lpush lpushx lrem lset ltrim migrate \
+    move mset msetex msetnx multi persist pexpire pexpireat pfadd pfdebug pfmerge ping psetex publish \
+    rename renamenx restore restore-asking rpop rpoplpush rpush rpushx sadd script sdiffstore select set \
+    setbit setex setnx setrange sinterstore smove sort spop spublish srem sunionstore swapdb unlink vadd \
+    vrem vsetattr xack xackdel xadd xautoclaim xcfgset xclaim xdel xdelex xgroup xidmprecord xnack \
+    xreadgroup xsetid xtrim zadd zdiffstore zincrby zinterstore zmpop zpopmax zpopmin zrangestore zrem \
+    zremrangebylex zremrangebyrank zremrangebyscore zunionstore";
+
+/// Command names in lower case. The name of a renamed command is a secret, so this type has no `Debug`.
+#[derive(Default)]
+pub struct CommandNames(BTreeSet<Vec<u8>>);
+
+impl CommandNames {
+    /// Checks that a standalone server without `rename-command` accepts every name.
+    ///
+    /// # Errors
+    /// `Unsupported` if it does not, or any failure of the connection.
+    pub fn check_replayable(&self, source: &mut Connection) -> Result<()> {
+        for name in &self.0 {
+            let is_in = |list: &str| list.split(' ').any(|known| known.as_bytes() == name.as_slice());
+            if is_in(CLUSTER_COMMANDS) {
+                return Err(not_replayable("a cluster command"));
+            }
+            if !is_in(STANDARD_COMMANDS) && !is_original_name(source, name)? {
+                return Err(not_replayable("a renamed or unknown command"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// `COMMAND INFO` and `INFO commandstats` both report a renamed command under its original name.
+fn is_original_name(source: &mut Connection, name: &[u8]) -> Result<bool> {
+    let reply: Option<Value> = source.query_optional(cmd("COMMAND").arg("INFO").arg(name))?;
+    if let Some(Value::Array(commands)) = &reply
+        && let Some(Value::Array(fields)) = commands.first()
+        && let Some(Value::BulkString(original)) = fields.first()
+    {
+        return Ok(original.eq_ignore_ascii_case(name));
+    }
+    // A user with minimal rights may run only INFO.
+    let info: Vec<u8> = source.query(cmd("INFO").arg("commandstats").arg("modules"))?;
+    Ok(info_confirms(
+        &String::from_utf8_lossy(&info),
+        &String::from_utf8_lossy(name),
+    ))
+}
+
+/// Statistics omit commands that a module only propagates, so `module.command` is accepted as well.
+fn info_confirms(info: &str, name: &str) -> bool {
+    info.to_ascii_lowercase().lines().any(|line| {
+        if let Some(module) = line.strip_prefix("module:name=") {
+            let is_built_in = matches!(module.split(',').next(), Some("lua" | "vectorset"));
+            return name.contains('.') && !is_built_in;
+        }
+        line.strip_prefix("cmdstat_")
+            .and_then(|rest| rest.split([':', '|']).next())
+            == Some(name)
+    })
+}
+
+fn not_replayable(what: &str) -> RedisError {
+    let message = format!(
+        "the AOF contains {what}, which a restore cannot replay; use the default `method: replication`, or run BGREWRITEAOF on the server"
+    );
+    RedisError::new(ErrorKind::Unsupported, message)
+}
 
 /// The file name of a part in snapshots and restored directories. Part 0 is the base.
 ///
@@ -66,13 +148,28 @@ pub fn parse_manifest(text: &str) -> Result<Vec<String>> {
 /// # Errors
 /// `Corrupt` if the input is not a sequence of commands.
 pub fn complete_len(input: impl BufRead) -> Result<u64> {
+    scan(input, &mut CommandNames::default())
+}
+
+/// Returns [`complete_len`] and adds the names of the commands to `names`.
+///
+/// # Errors
+/// `Corrupt` if the input is not a sequence of commands.
+pub fn scan(input: impl BufRead, names: &mut CommandNames) -> Result<u64> {
     let mut input = input.take(u64::MAX);
     let (mut complete, mut in_transaction) = (0, false);
     loop {
         match read_command(&mut input) {
             Ok(name) if name.eq_ignore_ascii_case(b"MULTI") => in_transaction = true,
             Ok(name) if name.eq_ignore_ascii_case(b"EXEC") => in_transaction = false,
-            Ok(_) => {}
+            Ok(name) if name.is_empty() => {}
+            Ok(mut name) => {
+                name.make_ascii_lowercase();
+                names.0.insert(name);
+                if names.0.len() > NAMES_MAX {
+                    return Err(corrupt().into());
+                }
+            }
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(complete),
             Err(error) => return Err(error.into()),
         }
@@ -128,6 +225,15 @@ fn corrupt() -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn info_confirms_only_original_and_module_commands() {
+        let info = "module:name=lua,ver=1\r\ncmdstat_NEW|sub:calls=1\r\n";
+        assert!(info_confirms(info, "new"));
+        assert!(!info_confirms(info, "my.flush"));
+        assert!(info_confirms("module:name=ReJSON,ver=1", "json.set"));
+        assert!(!info_confirms("module:name=ReJSON,ver=1", "myflush"));
+    }
 
     #[test]
     fn a_copy_never_ends_inside_a_command_or_transaction() {

@@ -168,3 +168,16 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
     assert_reports(cluster.backup(SOURCE), 12, "[redis.absent]");
     assert!(cluster.snapshots(SOURCE).is_empty());
 }
+
+#[test]
+fn an_aof_with_a_renamed_command_leaves_no_snapshot() {
+    let (cluster, server) = setup("--appendonly yes --rename-command FLUSHDB MYFLUSH");
+    cluster.apply_redis(SOURCE, "method: aof");
+    server.run("SET a 1; MYFLUSH");
+    let failed = cluster.backup(SOURCE);
+    assert!(!format!("{failed:?}").to_lowercase().contains("myflush"));
+    assert_reports(failed, 1, "BGREWRITEAOF");
+    assert!(cluster.snapshots(SOURCE).is_empty());
+    server.run("BGREWRITEAOF");
+    let _ = cluster.backup(SOURCE).ok();
+}

@@ -97,8 +97,16 @@ impl DataDir {
             // The server writes whole transactions, so the size it reported earlier must be complete.
             let appended = size - before.number("aof_current_size");
             let last = parts.len() - 1;
-            let verify = |(index, part)| Ok(verify_part(part, if index == last { appended } else { 0 })?);
-            return parts.into_iter().enumerate().map(verify).collect();
+            let mut names = aof::CommandNames::default();
+            let verify =
+                |(index, part)| verify_part(part, if index == last { appended } else { 0 }, &mut names);
+            let parts = parts
+                .into_iter()
+                .enumerate()
+                .map(verify)
+                .collect::<Result<Vec<_>, RedisError>>()?;
+            names.check_replayable(&mut self.connection)?;
+            return Ok(parts);
         }
         Err(RedisError::new(
             ErrorKind::Conflict,
@@ -154,14 +162,18 @@ pub(super) fn check_aof(info: &Info) -> Result<()> {
 }
 
 /// Verifies a part. An incomplete command within its last `appended` bytes is omitted.
-fn verify_part(mut part: Take<File>, appended: u64) -> Result<Box<dyn Read>, RedisError> {
+fn verify_part(
+    mut part: Take<File>,
+    appended: u64,
+    names: &mut aof::CommandNames,
+) -> Result<Box<dyn Read>, RedisError> {
     let mut header = [0; rdb::HEADER_LEN];
     part.get_ref().read_at(&mut header, 0)?;
     if rdb::has_magic(&header) {
         return Ok(Box::new(rdb::VerifyingReader::new(part)));
     }
     let len = part.limit();
-    let complete = aof::complete_len(BufReader::new(&mut part))?;
+    let complete = aof::scan(BufReader::new(&mut part), names)?;
     if len - complete > appended {
         return Err(truncated());
     }

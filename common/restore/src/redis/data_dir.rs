@@ -19,10 +19,15 @@ use holdfast_core::{ErrorKind, RequestId, format_size};
 use holdfast_redis::{
     RedisError, aof, cluster,
     manifest::{DEFAULT_DATABASES, RDB_FILE, shard_name},
+    rdb,
     topology::Mode,
 };
 use rustix::fs::{FlockOperation, flock};
-use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf};
+use std::{
+    fs,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
+    path::PathBuf,
+};
 
 const STAGING: &str = ".holdfast-restore";
 
@@ -276,6 +281,14 @@ fn check_target(target: &Dir, in_place: bool) -> Result<bool> {
         ));
     }
     // A server with other file names would ignore the restored files and load its previous data.
+    for name in &names {
+        if name != RDB_FILE && !name.starts_with("temp-") && is_rdb(target, name)? {
+            let reason = format!(
+                "has an RDB file with a non-default name, {name:?}; move it away and use `dbfilename {RDB_FILE}`"
+            );
+            return Err(conflict(target, &reason));
+        }
+    }
     let has_other_rdb = !target.contains(RDB_FILE)
         && names
             .iter()
@@ -298,6 +311,22 @@ fn check_target(target: &Dir, in_place: bool) -> Result<bool> {
     Ok(names.is_empty())
 }
 
+/// Whether an entry is a regular file that starts with the RDB magic and a version number.
+fn is_rdb(dir: &Dir, name: &str) -> Result<bool> {
+    if !dir
+        .entry(name)
+        .symlink_metadata()
+        .is_ok_and(|metadata| metadata.is_file())
+    {
+        return Ok(false);
+    }
+    let mut header = [0; rdb::HEADER_LEN];
+    let len = holdfast_fs::open_file(&dir.fd, name.as_bytes())
+        .and_then(|file| file.read_at(&mut header, 0))
+        .map_err(dir.error("read", name))?;
+    Ok(len == rdb::HEADER_LEN && rdb::has_magic(&header) && header.last().is_some_and(u8::is_ascii_digit))
+}
+
 /// A server's working directory is its data directory. Comparing inodes also finds servers in containers.
 fn running_server(dir: &Dir) -> Option<u32> {
     let identity = |path: PathBuf| {
@@ -316,4 +345,27 @@ fn running_server(dir: &Dir) -> Option<u32> {
 
 fn conflict(target: &Dir, reason: &str) -> RestoreError {
     RedisError::new(ErrorKind::Conflict, format!("{} {reason}", target.path.display())).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rdb_files_are_detected_by_their_content() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = Dir {
+            fd: fs::File::open(temp.path()).unwrap().into(),
+            path: temp.path().into(),
+        };
+        fs::write(dir.entry(RDB_FILE), "REDIS0010").unwrap();
+        fs::write(dir.entry("env"), "REDIS_PORT=1").unwrap();
+        fs::create_dir(dir.entry("logs")).unwrap();
+        assert!(!check_target(&dir, true).unwrap());
+        for header in ["REDIS0010", "VALKEY080"] {
+            fs::write(dir.entry("redis.db"), header).unwrap();
+            let error = check_target(&dir, true).unwrap_err();
+            assert!(error.to_string().contains("redis.db"), "{error}");
+        }
+    }
 }

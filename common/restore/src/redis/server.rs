@@ -80,11 +80,11 @@ impl Server {
             })?;
         let mut process = Process(Some(child));
         let Some((connection, info)) = process.wait_until_loaded(dir, cancel)? else {
-            return Err(load_failure(program, &log));
+            return Err(load_failure(program, &log, false));
         };
         // A server logs and skips the AOF commands that fail.
         if info.number("unexpected_error_replies") > 0 {
-            return Err(load_failure(program, &log));
+            return Err(load_failure(program, &log, true));
         }
         Ok(Self {
             process,
@@ -194,19 +194,12 @@ impl Drop for Process {
 }
 
 /// The server's log may quote keys, so it is logged on this host and omitted from the error.
-fn load_failure(program: &Program, log: &File) -> RestoreError {
+fn load_failure(program: &Program, log: &File, has_failed_commands: bool) -> RestoreError {
     let mut bytes = vec![0; LOG_MAX];
     let len = log.read_at(&mut bytes, 0).unwrap_or(0);
     let text = String::from_utf8_lossy(&bytes[..len]);
     tracing::warn!("the Redis server failed; its log follows:\n{text}");
-    let text = text.to_lowercase();
-    let (kind, reason) = if text.contains("no matching module") {
-        (ErrorKind::Unsupported, "lacks a module that the data requires")
-    } else if CORRUPTION_MESSAGES.iter().any(|message| text.contains(message)) {
-        (ErrorKind::Corrupt, "rejected the data as corrupt")
-    } else {
-        (ErrorKind::Unavailable, "failed to start or to load the data")
-    };
+    let (kind, reason) = classify_failure(&text, has_failed_commands);
     RedisError::new(
         kind,
         format!(
@@ -215,4 +208,31 @@ fn load_failure(program: &Program, log: &File) -> RestoreError {
         ),
     )
     .into()
+}
+
+/// `Corrupt` makes a snapshot fail its test restore.
+fn classify_failure(log: &str, has_failed_commands: bool) -> (ErrorKind, &'static str) {
+    let text = log.to_lowercase();
+    if text.contains("no matching module") {
+        (ErrorKind::Unsupported, "lacks a module that the data requires")
+    } else if CORRUPTION_MESSAGES.iter().any(|message| text.contains(message)) {
+        (ErrorKind::Corrupt, "rejected the data as corrupt")
+    } else if has_failed_commands || text.contains("unknown command") {
+        (ErrorKind::Corrupt, "could not replay a command in the AOF")
+    } else {
+        (ErrorKind::Unavailable, "failed to start or to load the data")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_that_cannot_be_replayed_fail_the_snapshot() {
+        let log = "Unknown command 'x' reading the append only file";
+        assert_eq!(classify_failure(log, false).0, ErrorKind::Corrupt);
+        assert_eq!(classify_failure("", true).0, ErrorKind::Corrupt);
+        assert_eq!(classify_failure("", false).0, ErrorKind::Unavailable);
+    }
 }
