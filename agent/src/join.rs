@@ -65,6 +65,7 @@ pub async fn join(request: &Join) -> Result<(Membership, bool)> {
         name: token.name.to_string(),
         csr_der: key.certificate_request()?.into(),
         version: env!("CARGO_PKG_VERSION").into(),
+        controller: None,
     };
     let (answer, root) = ask(&token, asked).await?;
     let chain = answer.chain_der.iter().map(|der| der.to_vec()).collect();

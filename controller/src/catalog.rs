@@ -11,6 +11,7 @@ pub mod dump;
 pub mod keys;
 pub mod kv;
 pub mod model;
+mod new_objects;
 pub mod query;
 pub mod store;
 

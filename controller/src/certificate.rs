@@ -177,7 +177,7 @@ impl Certificates {
 }
 
 /// A new certificate of the controller itself.
-fn own(issuing: &IssuingCa, identity: &Identity) -> Result<TlsIdentity> {
+pub(crate) fn own(issuing: &IssuingCa, identity: &Identity) -> Result<TlsIdentity> {
     let key = TlsKey::generate().map_err(lift)?;
     let request = key.certificate_request().map_err(lift)?;
     let chain = issuing

@@ -1,7 +1,7 @@
 //! `run --check`: whether a controller would start with this configuration, here, now and as this user. Changes nothing.
 
 use crate::{
-    config::Config,
+    config::{Config, MEMBER_FILE},
     error::{Error, Result},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
@@ -13,7 +13,7 @@ use holdfast_net::{NetError, client::with_port, metrics, preflight, seed::Contro
 /// What the start would fail with, and what helps.
 pub fn check(config: &Config) -> Result<()> {
     telemetry::check(&config.telemetry).map_err(lift)?;
-    identity(config)?;
+    check_identity(config)?;
     for dir in [&config.data_dir, &config.served_store()?.path] {
         preflight::check_writable(dir).map_err(lift)?;
     }
@@ -28,6 +28,15 @@ pub fn check(config: &Config) -> Result<()> {
         preflight::check_listen(&address.to_string()).map_err(lift)?;
     }
     Ok(())
+}
+
+/// Accepts a complete identity, or that of a controller which has joined and waits to be added.
+pub(crate) fn check_identity(config: &Config) -> Result<()> {
+    let dir = &config.identity_dir;
+    if dir.join(MEMBER_FILE).exists() && !ControllerIdentity::exists(dir) {
+        return Ok(());
+    }
+    identity(config).map(drop)
 }
 
 /// Who this controller is.

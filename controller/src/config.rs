@@ -19,6 +19,9 @@ const STORES_MAX: usize = 1;
 /// Sites have names like everything else.
 const DEFAULT_SITE: &str = "primary";
 
+/// In the identity directory of a cluster member.
+pub(crate) const MEMBER_FILE: &str = "member.json";
+
 /// The configuration of a controller.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -47,7 +50,7 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Node {
-    /// Its number in the cluster; never given to another node again.
+    /// Its number in the cluster; never given to another node again. A controller that has joined uses the number that it was assigned.
     pub id: u64,
     /// Where it listens, host:port.
     pub listen: String,

@@ -42,6 +42,8 @@ const FIELD_MAX: u64 = (1 << 48) - 1;
 pub struct Copies {
     catalog: Catalog,
     store: Arc<dyn Store>,
+    /// A follower's catalog may lag behind its own copies, and nothing else writes its key objects.
+    is_follower: bool,
     written: Mutex<Written>,
     error: parking_lot::Mutex<Option<String>>,
 }
@@ -57,7 +59,17 @@ impl Copies {
     /// The keeper of a store.
     #[must_use]
     pub fn new(catalog: Catalog, store: Arc<dyn Store>) -> Arc<Self> {
+        Self::with_role(catalog, store, false)
+    }
+
+    /// The same for a cluster member that is not active.
+    pub(crate) fn for_follower(catalog: Catalog, store: Arc<dyn Store>) -> Arc<Self> {
+        Self::with_role(catalog, store, true)
+    }
+
+    fn with_role(catalog: Catalog, store: Arc<dyn Store>, is_follower: bool) -> Arc<Self> {
         Arc::new(Self {
+            is_follower,
             catalog,
             store,
             written: Mutex::default(),
@@ -135,6 +147,8 @@ impl Copies {
             }
             is_due |= now != written.of || !repaired.is_empty();
             repaired.extend(repair_keys(&view, &*self.store).await?);
+        } else if is_due && self.is_follower {
+            repair_keys(&view, &*self.store).await?;
         }
         // A catalog that knows nothing must not hide the copy of one that did.
         let (Some(meta), false) = (view.meta()?, view.vaults()?.is_empty()) else {
@@ -185,7 +199,9 @@ impl Copies {
 
     async fn write(&self, tag: u32) -> Result<Vec<ObjectName>> {
         // A virtual machine can be rolled back without a restart.
-        self.detect_rollback().await?;
+        if !self.is_follower {
+            self.detect_rollback().await?;
+        }
         let (view, now) = (self.catalog.view(), self.catalog.now());
         let sealed = tokio::task::spawn_blocking(move || CatalogCopy::of(&view, now)?.seal());
         let bytes = Bytes::from(

@@ -284,6 +284,7 @@ impl Gc {
         report: &mut GcReport,
     ) -> Result<()> {
         let view = self.catalog.view();
+        tracing::debug!(target: "holdfast::phase", phase = "gc-mark");
         // Before the marking: what comes later may be reached by what is not marked.
         let as_of = view.applied_index();
         let mut live = Live::default();

@@ -1,6 +1,7 @@
 //! What is wrong, asked by `status`, by messages to people and by metrics alike: one list, so that none of them says something else.
 
 mod cluster;
+mod members;
 pub(crate) mod protection;
 mod recoverable;
 mod sites;
@@ -13,6 +14,7 @@ pub use protection::Protection;
 use crate::{
     catalog::{CatalogView, Queries as _, model::JobState},
     certificate::Certificates,
+    cluster::LocalMember,
     duty::Board,
     error::Result,
     fleet::Fleet,
@@ -172,6 +174,8 @@ pub struct Health {
     pub certificates: Arc<Certificates>,
     /// The duties.
     pub board: Board,
+    /// The controllers.
+    pub member: Arc<LocalMember>,
 }
 
 impl Health {
@@ -198,6 +202,7 @@ impl Health {
         self.cluster(&view, now, &mut report)?;
         let storage = self.copies(&view, now, &mut report).await?;
         self.sources(&view, &policies, &storage, now, &mut report)?;
+        report.concerns.extend(members::concerns(&self.member.statuses()));
         count_agents(&view, &mut report.counts)?;
         report.counts.scrubbed_at = view.scrub()?.finished_at;
         report.counts.failed_last_day = failed_jobs(&view, now)?;

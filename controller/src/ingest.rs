@@ -74,7 +74,7 @@ impl Ingest {
     /// Bytes that the store keeps free.
     #[must_use]
     pub fn reserve_of(&self, total: u64) -> u64 {
-        self.reserve.unwrap_or_else(|| (total / 50).min(RESERVE_MAX))
+        reserve_of(self.reserve, total)
     }
 
     /// Receives one pack for an open session, from `offset` on; returns whether it was there already. Acknowledge when it
@@ -265,6 +265,11 @@ impl Ingest {
             }
         }
     }
+}
+
+/// The reserve of a store of `total` bytes.
+pub(crate) fn reserve_of(configured: Option<u64>, total: u64) -> u64 {
+    configured.unwrap_or_else(|| (total / 50).min(RESERVE_MAX))
 }
 
 /// What a session must leave free of a store. WAL may use half of the reserve: a backup can be taken again when there is room,

@@ -12,9 +12,11 @@
 )]
 
 pub mod api;
+mod blocking;
 pub mod catalog;
 mod certificate;
 pub mod check;
+pub mod cluster;
 pub mod config;
 pub mod copies;
 pub mod data;
@@ -30,6 +32,7 @@ pub mod ingest;
 pub mod jobs;
 pub mod maintenance;
 mod moved;
+mod object;
 pub mod open_store;
 pub mod plans;
 pub mod raft;

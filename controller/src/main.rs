@@ -1,7 +1,13 @@
 //! Entry point of `holdfast-controller`.
 
 use clap::{Parser, Subcommand};
-use holdfast_controller::{check::check as would_start, config::Config, serve};
+use holdfast_controller::{
+    Error, Result,
+    check::check as would_start,
+    cluster::join::{Join, join},
+    config::Config,
+    serve,
+};
 use holdfast_core::{HasKind as _, message, report};
 use std::{path::PathBuf, process::ExitCode};
 
@@ -24,31 +30,51 @@ enum Command {
         #[arg(long)]
         check: bool,
     },
+    /// Join an existing cluster as an additional controller.
+    #[command(
+        after_help = "Example:\n  holdfast-controller join --token-file ctl2.token --address ctl2.example.com"
+    )]
+    Join(Join),
 }
 
 fn main() -> ExitCode {
     holdfast_core::keep_files_private();
     holdfast_core::share_heaps();
     holdfast_core::keep_freed_buffers();
-    let Command::Run { config: path, check } = Cli::parse().command;
-    let done = Config::load(&path).and_then(|config| {
-        if check {
-            would_start(&config)?;
-            report(&format!("{} is valid\n", path.display()));
-            return Ok(());
-        }
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .thread_name("controller")
-            .enable_all()
-            .build();
-        let runtime = runtime.map_err(|error| holdfast_controller::Error::Internal(error.to_string()))?;
-        runtime.block_on(serve::run(config, &path))
-    });
-    match done {
+    match execute(Cli::parse().command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             message!("holdfast-controller: {error}");
             ExitCode::from(error.kind().exit_code())
         }
     }
+}
+
+fn execute(command: Command) -> Result<()> {
+    let runtime = || {
+        let built = tokio::runtime::Builder::new_multi_thread()
+            .thread_name("member")
+            .enable_all()
+            .build();
+        built.map_err(|error| Error::Internal(error.to_string()))
+    };
+    match command {
+        Command::Run { config, check: true } => {
+            would_start(&Config::load(&config)?)?;
+            report(&format!("{} is valid\n", config.display()));
+        }
+        Command::Run { config, check: false } => {
+            runtime()?.block_on(serve::run(Config::load(&config)?, &config))?
+        }
+        Command::Join(args) => {
+            let name = runtime()?.block_on(join(&args))?;
+            message!(
+                "Joined as controller {name}.\n\
+                 Next, start it: systemctl enable --now holdfast-controller (or: holdfast-controller run --config {})\n\
+                 Then, as an administrator: holdfastctl cluster add {name} --kit FILE",
+                args.config.display()
+            );
+        }
+    }
+    Ok(())
 }

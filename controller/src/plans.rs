@@ -91,7 +91,7 @@ impl Policies {
             document: Policy::standard(name)
                 .to_json()
                 .map_err(|error| Error::Internal(error.to_string()))?,
-            time_zone: local_zone(),
+            time_zone: default_zone(view)?,
             created_at: BUILT_IN,
             changed_at: BUILT_IN,
             schedule_at: BUILT_IN,
@@ -135,6 +135,11 @@ impl Policies {
 pub fn local_zone() -> String {
     let zone = jiff::tz::TimeZone::system();
     zone.iana_name().unwrap_or("UTC").to_owned()
+}
+
+/// The time zone of schedules that name none: the founder's in a cluster, otherwise this machine's.
+pub(crate) fn default_zone(view: &impl Queries) -> Result<String> {
+    Ok(view.roster()?.map_or_else(local_zone, |roster| roster.time_zone))
 }
 
 /// Why a run that is due does not begin.

@@ -1,6 +1,6 @@
 //! Raft through openraft: the log, the state machine, and the node that others propose to.
 //!
-//! One node now. Everything but [`network`] is written for several: log and vote are durable before
+//! Elections and the transport between members are in `cluster`. Log and vote are durable before
 //! they are acknowledged, snapshots are files of one applied index, `apply` is a pure function.
 
 pub mod catalog;

@@ -6,9 +6,8 @@ use crate::{
         authorise::{authorizer, cut_revoked},
         control::Control,
     },
-    catalog::model::{AdminKey, Meta},
-    certificate::Certificates,
-    check::{identity, lift},
+    check::{check_identity, lift},
+    cluster::{self, LocalMember, Services},
     config::Config,
     copies::Copies,
     data::{Data, DataParts},
@@ -18,27 +17,17 @@ use crate::{
     gauges,
     gc::Gc,
     health::Health,
-    index::{ChunkIndex, IndexOptions, sync},
+    index::sync,
     ingest::Ingest,
     jobs::{Hub, dispatch, lose_jobs_without_agent},
-    moved::refuse_if_moved,
-    open_store::open_store,
-    raft::{Catalog, Node, NodeOptions, node::SNAPSHOT_LOG_BYTES},
+    raft::Catalog,
     session::{Leases, expire_leases},
     sites::Sites,
     upkeep::Upkeep,
     verify::Verify,
 };
-use holdfast_core::{Clock, SystemClock, limits};
-use holdfast_net::{
-    client::with_port,
-    metrics::Metrics,
-    notify,
-    pki::Fingerprint,
-    seed::ControllerIdentity,
-    server::{Server, ServerTls},
-    shutdown, telemetry,
-};
+use holdfast_core::{SystemClock, limits};
+use holdfast_net::{metrics::Metrics, notify, server::ServerHandle, shutdown, telemetry};
 use holdfast_proto::v1::{
     agent_service_server::AgentServiceServer, control_service_server::ControlServiceServer,
 };
@@ -94,90 +83,64 @@ async fn serve(config: &Config, stop: CancellationToken) -> Result<()> {
     if let Some(listen) = &config.telemetry.metrics_listen {
         metrics.serve(listen, stop.clone()).await.map_err(lift)?;
     }
-    let identity = identity(config)?;
+    check_identity(config)?;
     std::fs::create_dir_all(&config.data_dir).map_err(|e| Error::io("create", &config.data_dir, e))?;
     let _lock = lock(&config.lock_path())?;
-    let certificates = Certificates::new(config.identity_dir.clone(), identity);
-    let identity = certificates.current();
-    let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-    let options = NodeOptions {
-        id: config.node.id,
-        address: config.address().into(),
-        snapshot_log_bytes: snapshot_log_bytes(),
-        clock: Arc::clone(&clock),
-    };
-    let node = Node::start(
-        &config.data_dir,
-        options,
-        Some(meta_of(&identity, clock.as_ref())),
-    )
-    .await?;
-    let catalog = node.catalog().clone();
-    let tls = ServerTls {
-        identity: identity.tls.clone(),
-        root: identity.root().clone(),
-    };
-    let listen = with_port(&config.node.listen).map_err(lift)?;
-    refuse_if_moved(config, &catalog.view(), &tls).await?;
-    let server = Server::bind(&listen, &tls, authorizer(&catalog))
-        .await
-        .map_err(lift)?;
-    let renewal = tokio::spawn(Arc::clone(&certificates).keep_fresh(server.handle(), stop.clone()));
-    let (routes, tasks) = assemble(config, &catalog, &clock, certificates, &metrics, &stop).await?;
-    let revoked = tokio::spawn(cut_revoked(catalog.clone(), server.handle(), stop.clone()));
-    tracing::info!(%listen, node = config.node.id, "the controller serves");
-    notify::ready();
+    let (node, listener, member) = cluster::open(config).await?;
     notify::spawn_watchdog(stop.clone(), || true);
-    server.serve(routes, stop).await;
-    for task in tasks.into_iter().chain([revoked, renewal]) {
-        task.abort();
-    }
+    let services = |server: ServerHandle| -> Services {
+        let (member, metrics) = (Arc::clone(&member), metrics.clone());
+        Arc::new(move |catalog, stop| {
+            tokio::spawn(cut_revoked(catalog.clone(), server.clone(), stop.clone()));
+            let (member, metrics) = (Arc::clone(&member), metrics.clone());
+            Box::pin(async move { assemble(&member, &catalog, &metrics, &stop).await })
+        })
+    };
+    let served = cluster::run(
+        Arc::clone(&member),
+        listener,
+        authorizer(node.catalog()),
+        services,
+        metrics.clone(),
+        stop,
+    )
+    .await;
     node.shutdown().await;
-    Ok(())
+    served
 }
 
-/// Bytes of Raft log between snapshots; a variable lets tests see many of them.
-fn snapshot_log_bytes() -> u64 {
-    std::env::var("HOLDFAST_SNAPSHOT_LOG_BYTES")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(SNAPSHOT_LOG_BYTES)
-}
-
-/// The services of one node over its parts, and the tasks that keep them going.
+/// Starts the services and background tasks of one tenure. They end with its runtime.
 async fn assemble(
-    config: &Config,
+    member: &Arc<LocalMember>,
     catalog: &Catalog,
-    clock: &Arc<dyn Clock>,
-    certificates: Arc<Certificates>,
     metrics: &Metrics,
     stop: &CancellationToken,
-) -> Result<(Routes, Vec<tokio::task::JoinHandle<()>>)> {
-    let store_config = config.served_store()?;
-    let sites = Sites::new(catalog.clone(), open_store(catalog, store_config).await?)?;
+) -> Result<Routes> {
+    let (config, index, certificates) = (member.config(), member.index(), member.certificates()?);
+
+    let sites = Sites::new(catalog.clone(), member.store())?;
     let store = sites.store();
-    let index = Arc::new(ChunkIndex::open(
-        &config.data_dir.join("index"),
-        IndexOptions::default(),
-    )?);
-    let report = sync::sync(&index, &catalog.view(), store.as_ref()).await?;
-    if report != sync::SyncReport::default() {
-        tracing::info!(
-            indexed = report.indexed,
-            dropped = report.dropped,
-            failed = report.failed_count,
-            "index synced"
-        );
+    // A cluster member keeps its index current as a follower.
+    if !member.is_clustered() {
+        let report = sync::sync(&index, &catalog.view(), store.as_ref()).await?;
+        if report != sync::SyncReport::default() {
+            tracing::info!(
+                indexed = report.indexed,
+                dropped = report.dropped,
+                failed = report.failed_count,
+                "index synced"
+            );
+        }
     }
-    let reserve = store_config.reserve.map(|size| size.0);
+    let reserve = config.served_store()?.reserve.map(|size| size.0);
     let ingest = Arc::new(Ingest::new(
         Arc::clone(&store),
         Arc::clone(&index),
         catalog,
         reserve,
     ));
-    let leases = Leases::new(Arc::clone(clock));
-    let hub = Hub::new(Arc::clone(clock));
+    let leases = Leases::new(Arc::new(SystemClock));
+    let hub = Hub::new(Arc::new(SystemClock));
     let data = Data::new(DataParts {
         catalog: catalog.clone(),
         leases: leases.clone(),
@@ -190,7 +153,10 @@ async fn assemble(
     let gc = Gc::new(catalog.clone(), Arc::clone(&store), Arc::clone(&index));
     // Backups are refused until a collection that a crash broke off has ended.
     gc.resume().await?;
-    gc.take_back().await?;
+    // In a cluster the catalog cannot be older than the store, and missing packs are copied from other members.
+    if !member.is_clustered() {
+        gc.take_back().await?;
+    }
     let verify = Verify {
         catalog: catalog.clone(),
         store: Arc::clone(&store),
@@ -213,8 +179,9 @@ async fn assemble(
         ingest: Arc::clone(&ingest),
     };
     let board = Board::default();
-    let node = (config.node.id, config.address().to_owned());
+    let node = (member.id(), config.address().to_owned());
     let health = Health {
+        member: Arc::clone(member),
         sites: Arc::clone(&sites),
         catalog: catalog.clone(),
         fleet: hub.clone(),
@@ -240,6 +207,7 @@ async fn assemble(
     let gauges = gauges::show(metrics.clone(), health.clone(), stop.clone());
     let control = Control::new(health, Arc::clone(&channels), node);
     let agents = Agents {
+        member: Arc::clone(member),
         catalog: catalog.clone(),
         hub: Arc::clone(&hub),
         certificates,
@@ -248,40 +216,21 @@ async fn assemble(
     let routes = Routes::new(data.into_server())
         .add_service(AgentServiceServer::new(agents).max_decoding_message_size(limits::MESSAGE_MAX))
         .add_service(ControlServiceServer::new(control).max_decoding_message_size(limits::MESSAGE_MAX));
-    let mut tasks = vec![
-        tokio::spawn(gauges),
-        tokio::spawn(log_clock_steps(catalog.clone())),
-        tokio::spawn(dispatch(catalog.clone(), Arc::clone(&hub), stop.clone())),
-        tokio::spawn(lose_jobs_without_agent(catalog.clone(), hub, stop.clone())),
-        tokio::spawn(expire_leases(catalog.clone(), leases, stop.clone())),
-        tokio::spawn(ingest.give_up_broken(stop.clone())),
-        tokio::spawn(copies.keep(stop.clone())),
-        tokio::spawn(sites.run(verify.clone(), stop.clone())),
-        tokio::spawn(verify.examine_suspected(stop.clone())),
-    ];
+    tokio::spawn(gauges);
+    tokio::spawn(log_clock_steps(catalog.clone()));
+    tokio::spawn(dispatch(catalog.clone(), Arc::clone(&hub), stop.clone()));
+    tokio::spawn(lose_jobs_without_agent(catalog.clone(), hub, stop.clone()));
+    tokio::spawn(expire_leases(catalog.clone(), leases, stop.clone()));
+    tokio::spawn(ingest.give_up_broken(stop.clone()));
+    tokio::spawn(copies.keep(stop.clone()));
+    tokio::spawn(sites.run(verify.clone(), stop.clone()));
+    tokio::spawn(verify.examine_suspected(stop.clone()));
+
     for duty in duties {
         let carried = carry_out(duty, catalog.clone(), board.clone(), stop.clone());
-        tasks.push(tokio::spawn(carried));
+        tokio::spawn(carried);
     }
-    Ok((routes, tasks))
-}
-
-fn meta_of(identity: &ControllerIdentity, clock: &dyn Clock) -> Meta {
-    let seed = &identity.seed;
-    Meta {
-        cluster: seed.cluster,
-        name: seed.name.to_string(),
-        generation: 1,
-        recovery_recipient: seed.recovery_recipient.to_string(),
-        admin_keys: seed
-            .admin_public_keys
-            .iter()
-            .map(|key| AdminKey(key.0.to_vec()))
-            .collect(),
-        root_ca_fingerprint: Fingerprint::of(identity.root()).0.to_vec(),
-        founded_at: clock.wall(),
-        addresses: Vec::new(),
-    }
+    Ok(routes)
 }
 
 /// Keeps a second process off the same state; the kernel frees it when this one ends, however.

@@ -9,7 +9,6 @@ mod check;
 mod heal;
 mod location;
 mod locks;
-mod object;
 mod ownership;
 mod placement;
 mod primary;
@@ -26,8 +25,10 @@ pub(crate) use placement::{Demand, Placement};
 pub(crate) use report::ReplicaReport;
 
 use crate::{
+    blocking::blocking,
     catalog::{Actor, Command, Queries as _, model::ReplicaChange},
     error::{Error, Result},
+    object,
     raft::Catalog,
     verify::Verify,
 };
@@ -160,11 +161,4 @@ impl Sites {
             .await
             .map(drop)
     }
-}
-
-/// Runs hashing, scans of the catalog and calls of the file system off the async threads.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| Error::Internal(error.to_string()))?
 }

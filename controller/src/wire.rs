@@ -3,11 +3,13 @@
 mod cluster_restore;
 mod document;
 mod opaque;
+mod peer;
 mod restore;
 mod test_restore;
 
 pub use cluster_restore::{cluster_report, cluster_restore_spec, wire_cluster_report, wire_cluster_restore};
 pub use opaque::{opaque_spec, source_restore_spec, wire_opaque_spec, wire_source_restore};
+pub use peer::{peer, wire_peer};
 pub use restore::{restore_spec, wire_restore};
 pub use test_restore::{
     test_report, test_restore_spec, wire_test_report, wire_test_restore, wire_test_summary,

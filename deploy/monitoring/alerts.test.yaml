@@ -49,3 +49,18 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations: {summary: "2 things are not protected as promised", description: "See: holdfastctl status"}
+  # One of the members stops. Only the leader's view counts.
+  - interval: 5m
+    input_series:
+      - {series: 'holdfast_catalog_has_leader{instance="a"}', values: '1x24'}
+      - {series: 'holdfast_member_in_sync{instance="a", member="ctl3"}', values: '1x12 0x12'}
+      - {series: 'holdfast_member_in_sync{instance="b", member="ctl3"}', values: '1x12 0x12'}
+    alert_rule_test:
+      - {eval_time: 70m, alertname: HoldfastMemberNotInSync}
+      - eval_time: 90m
+        alertname: HoldfastMemberNotInSync
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, member: ctl3}
+            exp_annotations:
+              summary: "Controller ctl3 is unreachable or lacks data"
+              description: "The cluster tolerates one failure fewer. See: holdfastctl cluster members"

@@ -30,3 +30,10 @@ groups:
         annotations:
           summary: "No controller answers"
           description: "Nothing is backed up until one does. On its host: systemctl status holdfast-controller"
+      - alert: HoldfastMemberNotInSync
+        expr: holdfast_member_in_sync == 0 and on (instance) holdfast_catalog_has_leader == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Controller {{ $labels.member }} is unreachable or lacks data"
+          description: "The cluster tolerates one failure fewer. See: holdfastctl cluster members"

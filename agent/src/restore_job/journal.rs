@@ -7,7 +7,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use holdfast_core::{SnapshotId, SourceRef};
-use holdfast_net::{Fault, client::Connection};
+use holdfast_net::{client::Connection, retry::across_failover};
 use holdfast_postgres::Generation;
 use holdfast_proto::v1::{self, BrowseJournalRequest};
 use holdfast_repo::{Root, VaultKeys};
@@ -40,11 +40,12 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
             after: after.clone(),
             generation: Some(Generation::of_snapshot(snapshot.root().clear.sequence).0),
         };
-        let page = data_client(connection.clone())
-            .browse_journal(request)
-            .await
-            .map_err(Fault::from)?
-            .into_inner();
+        let page = across_failover(|| async {
+            data_client(connection.clone())
+                .browse_journal(request.clone())
+                .await
+        })
+        .await?;
         let Some(last) = page.files.last().map(|file| file.name.clone()) else {
             break;
         };

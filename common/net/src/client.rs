@@ -3,6 +3,7 @@
 mod addresses;
 mod race;
 mod refusal;
+mod silence;
 
 pub use addresses::{ADDRESSES_MAX, Addresses, ControllerAddresses, merged};
 
@@ -11,12 +12,14 @@ use crate::{
     identity::CONTROLLER_DNS_NAME,
     pki::{
         Fingerprint, TlsIdentity,
+        peer::{OneKey, PeerRule},
         verify::{ServerRule, provider, time},
     },
     read_ahead::ReadAhead,
+    relay::PEER_MARKER,
     trace::TraceInterceptor,
 };
-use holdfast_core::{ClusterId, limits};
+use holdfast_core::{ClusterId, Name, limits};
 use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
 use race::race;
@@ -26,8 +29,9 @@ use rustls::{
     sign::CertifiedKey,
 };
 use rustls_pki_types::{CertificateDer, ServerName};
+use silence::Watched;
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
-use tokio::net::TcpStream;
+use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::{
     service::interceptor::InterceptedService,
@@ -40,6 +44,10 @@ pub type Connection = InterceptedService<Channel, TraceInterceptor>;
 
 /// The port of controllers unless an address names another.
 pub const DEFAULT_PORT: u16 = 7443;
+/// How long a silent controller may take to answer a probe, both before another one is tried and after that one has answered.
+const PROBE_HEAD_START: Duration = Duration::from_secs(1);
+/// Connection timeout between cluster members.
+const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Who we are and whom we trust. Clones share the certificate, so that one renewal serves all connections.
 #[derive(Clone)]
@@ -168,22 +176,37 @@ pub async fn connect_join(
     Ok((connection, root))
 }
 
-async fn open(
-    addresses: Addresses,
-    mut config: ClientConfig,
-    options: &ConnectOptions,
-) -> Result<Connection> {
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    // The server keeps no sessions.
-    config.resumption = Resumption::disabled();
+/// A channel to the cluster member with that peer key. It connects on first use, and again after a failure.
+///
+/// # Errors
+/// `Invalid` for a malformed address or an unusable key.
+pub fn connect_peer(address: &str, key: &Name, own: &TlsIdentity) -> Result<Channel> {
+    let config = ClientConfig::builder_with_details(provider(), time())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(NetError::internal("prepare TLS 1.3"))?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(PeerRule(Arc::new(OneKey(key.clone())))))
+        .with_client_cert_resolver(Arc::new(Certificate(RwLock::new(certified_key(own)?))));
     let dialer = Dialer {
-        addresses,
-        tls: TlsConnector::from(Arc::new(config)),
-        timeout: options.connect_timeout,
+        is_peer: true,
+        ..Dialer::new(
+            Addresses::new(&[address.to_owned()])?,
+            config,
+            PEER_CONNECT_TIMEOUT,
+        )
     };
+    Ok(
+        endpoint()?.connect_with_connector_lazy(tower::service_fn(move |_| {
+            let dialer = dialer.clone();
+            async move { dialer.dial().await.map(TokioIo::new) }
+        })),
+    )
+}
+
+fn endpoint() -> Result<Endpoint> {
     let (interval, timeout) = limits::KEEPALIVE;
     // "http": TLS is the connector's affair, and tonic would look for a TLS layer of its own.
-    let mut endpoint = Endpoint::from_shared(format!("http://{CONTROLLER_DNS_NAME}"))
+    Ok(Endpoint::from_shared(format!("http://{CONTROLLER_DNS_NAME}"))
         .map_err(NetError::internal("prepare a connection"))?
         .initial_stream_window_size(limits::STREAM_WINDOW)
         .initial_connection_window_size(limits::CONNECTION_WINDOW)
@@ -191,7 +214,12 @@ async fn open(
         .http2_max_header_list_size(limits::HEADERS_MAX)
         .http2_keep_alive_interval(interval)
         .keep_alive_timeout(timeout)
-        .keep_alive_while_idle(true);
+        .keep_alive_while_idle(true))
+}
+
+async fn open(addresses: Addresses, config: ClientConfig, options: &ConnectOptions) -> Result<Connection> {
+    let dialer = Dialer::new(addresses, config, options.connect_timeout);
+    let mut endpoint = endpoint()?;
     if let Some(timeout) = options.call_timeout {
         endpoint = endpoint.timeout(timeout);
     }
@@ -219,12 +247,32 @@ struct Dialer {
     addresses: Addresses,
     tls: TlsConnector,
     timeout: Duration,
+    is_peer: bool,
 }
 
 impl Dialer {
+    fn new(addresses: Addresses, mut config: ClientConfig, timeout: Duration) -> Self {
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        // The server keeps no sessions.
+        config.resumption = Resumption::disabled();
+        Self {
+            addresses,
+            tls: TlsConnector::from(Arc::new(config)),
+            timeout,
+            is_peer: false,
+        }
+    }
+
     /// Tries each address once, beginning with the one that last answered.
-    async fn dial(&self) -> Result<TlsStream<ReadAhead<TcpStream>>> {
-        let order = self.addresses.in_order();
+    async fn dial(&self) -> Result<Watched<TlsStream<ReadAhead<TcpStream>>>> {
+        let (address, stream) = self.dial_any(self.addresses.in_order()).await?;
+        let dialer = self.clone();
+        Ok(Watched::new(stream, move || {
+            Box::pin(dialer.clone().should_abandon(address.clone()))
+        }))
+    }
+
+    async fn dial_any(&self, order: Vec<String>) -> Result<(String, TlsStream<ReadAhead<TcpStream>>)> {
         let attempts = order
             .iter()
             .map(|address| self.clone().dial_one(address.clone()))
@@ -232,9 +280,28 @@ impl Dialer {
         match race(attempts).await {
             Ok((at, stream)) => {
                 self.addresses.answered(&order[at]);
-                Ok(stream)
+                Ok((order[at].clone(), stream))
             }
             Err(failures) => Err(refusal::of_all(order.iter().zip(failures).collect())),
+        }
+    }
+
+    /// Whether another address completes a handshake while this one does not.
+    async fn should_abandon(self, address: String) -> bool {
+        let mut others = self.addresses.in_order();
+        others.retain(|other| *other != address);
+        if others.is_empty() {
+            return false;
+        }
+        let another_answers = async {
+            tokio::time::sleep(PROBE_HEAD_START).await;
+            let answers = self.dial_any(others).await.is_ok();
+            tokio::time::sleep(PROBE_HEAD_START).await;
+            answers
+        };
+        tokio::select! {
+            Ok(_) = self.clone().dial_one(address) => false,
+            answers = another_answers => answers,
         }
     }
 
@@ -262,7 +329,10 @@ impl Dialer {
 
     async fn dial_socket(self, socket: SocketAddr) -> Result<TlsStream<ReadAhead<TcpStream>>> {
         let socket = TcpStream::connect(socket).await.map_err(refusal::of_socket)?;
-        let socket = ReadAhead::of(socket).map_err(refusal::of_socket)?;
+        let mut socket = ReadAhead::of(socket).map_err(refusal::of_socket)?;
+        if self.is_peer {
+            socket.write_u8(PEER_MARKER).await.map_err(refusal::of_socket)?;
+        }
         let name =
             ServerName::try_from(CONTROLLER_DNS_NAME).map_err(NetError::internal("name the server"))?;
         let connecting = self.tls.connect_with(name, socket, |tls| {

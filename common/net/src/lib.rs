@@ -27,6 +27,7 @@ pub mod pem;
 pub mod pki;
 pub mod preflight;
 mod read_ahead;
+pub mod relay;
 pub mod retry;
 pub mod sealed;
 pub mod seed;

@@ -15,6 +15,7 @@ use std::{fmt, net::SocketAddr, sync::Arc};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+const PREFIX: &str = "holdfast";
 const OPEN_METRICS: &str = "application/openmetrics-text";
 
 /// Where metrics are served.
@@ -42,7 +43,7 @@ pub struct Metrics(Arc<Mutex<Registry>>);
 
 impl Default for Metrics {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(Registry::with_prefix("holdfast"))))
+        Self(Arc::new(Mutex::new(Registry::with_prefix(PREFIX))))
     }
 }
 
@@ -56,6 +57,11 @@ impl Metrics {
     /// Registers metrics; the registry is locked only meanwhile.
     pub fn register<T>(&self, register: impl FnOnce(&mut Registry) -> T) -> T {
         register(&mut self.0.lock())
+    }
+
+    /// Unregisters all metrics.
+    pub fn clear(&self) {
+        *self.0.lock() = Registry::with_prefix(PREFIX);
     }
 
     /// All metrics in OpenMetrics text form.

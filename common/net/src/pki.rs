@@ -5,6 +5,7 @@
 
 mod ca;
 mod identity_file;
+pub mod peer;
 pub mod verify;
 
 pub use ca::{Fingerprint, IssuingCa, RootCa};

@@ -5,6 +5,29 @@ use holdfast_core::limits::{RECONNECT_PAUSE, REFUSAL_MAX};
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// How long a short call is retried so that it survives a change of leader.
+const FAILOVER_MAX: Duration = Duration::from_secs(15);
+
+/// Repeats an idempotent call for as long as a change of leader may take.
+///
+/// # Errors
+/// The last attempt's.
+pub async fn across_failover<T, F>(mut call: impl FnMut() -> F) -> Result<T, Fault>
+where
+    F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+{
+    let mut backoff = Backoff::within(FAILOVER_MAX);
+    loop {
+        let fault = match call().await {
+            Ok(answer) => return Ok(answer.into_inner()),
+            Err(status) => Fault::from(status),
+        };
+        if !backoff.retry_after(&fault).await {
+            return Err(fault);
+        }
+    }
+}
+
 /// Exponential backoff with jitter, up to a deadline.
 #[derive(Debug)]
 pub struct Backoff {

@@ -2,13 +2,17 @@
 //! off while it runs. TLS 1.3 and HTTP/2 only; a client without a certificate can call nothing but `Join`.
 
 mod connection;
+mod refusal;
 mod strangers;
+
+pub use refusal::refuse;
 
 use crate::{
     error::{NetError, Result},
     identity::{Identity, Role},
     pki::{
         TlsIdentity,
+        peer::PeerRule,
         verify::{Authorizer, ClientRule, provider, time},
     },
 };
@@ -16,7 +20,7 @@ use holdfast_core::{ClusterId, limits};
 use parking_lot::{Mutex, RwLock};
 use rustls::{
     ServerConfig,
-    server::{ClientHello, NoServerSessionStorage, ResolvesServerCert},
+    server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, danger::ClientCertVerifier},
     sign::CertifiedKey,
 };
 use rustls_pki_types::CertificateDer;
@@ -28,14 +32,23 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
-use tokio::{net::TcpListener, sync::Semaphore};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::Semaphore,
+};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::service::Routes;
 
 /// Calls that need no client certificate.
 const OPEN_CALLS: &[&str] = &["/holdfast.v1.AgentService/Join"];
+
+/// Pause after a failed `accept`, which usually means that descriptors or memory ran out.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+/// Pause before each new connection while all handshake slots are taken, so that a reconnecting fleet does not evict its own handshakes.
+const HANDSHAKE_PACE: Duration = Duration::from_millis(4);
 
 /// What a server shows and whom it trusts.
 #[derive(Debug, Clone)]
@@ -71,12 +84,30 @@ pub struct PeerAddress(pub SocketAddr);
 /// A bound server that does not accept yet.
 pub struct Server {
     listener: TcpListener,
-    acceptor: TlsAcceptor,
+    acceptor: Acceptor,
+}
+
+/// A server without a listener: the caller supplies the connections. Clones share their state.
+#[derive(Clone)]
+pub struct Acceptor {
+    tls: TlsAcceptor,
     shared: Arc<Shared>,
+}
+
+/// Connection timing that differs between a single controller and a cluster member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Timing {
+    /// Silence after which a client is pinged.
+    pub ping_interval: Duration,
+    /// Time for running requests to finish at shutdown.
+    pub shutdown_grace: Duration,
 }
 
 /// State of a server that its connections and handles share.
 struct Shared {
+    /// Calls between members are too frequent to be traced.
+    is_traced: bool,
+    timing: Mutex<Timing>,
     cluster: ClusterId,
     authorizer: Arc<dyn Authorizer>,
     certificate: Arc<Certificate>,
@@ -97,6 +128,11 @@ struct Live {
 pub struct ServerHandle(Arc<Shared>);
 
 impl ServerHandle {
+    /// Sets the timing of later connections; returns whether it changed.
+    pub fn set_timing(&self, timing: Timing) -> bool {
+        std::mem::replace(&mut *self.0.timing.lock(), timing) != timing
+    }
+
     /// Cuts every live connection whose identity matches, requests and streams included; tells how many.
     pub fn cut(&self, matches: impl Fn(&Identity) -> bool) -> usize {
         let mut count = 0;
@@ -152,34 +188,9 @@ impl Server {
     /// # Errors
     /// `Io` when the address is taken or not ours; `Invalid` when the certificates do not fit.
     pub async fn bind(listen: &str, tls: &ServerTls, authorizer: Arc<dyn Authorizer>) -> Result<Self> {
-        let cluster = tls.identity.identity().cluster;
-        let certificate = Arc::new(Certificate(RwLock::new(certified(&tls.identity, cluster)?)));
-        let rule = ClientRule::new(&tls.root, cluster)?;
-        let mut config = ServerConfig::builder_with_details(provider(), time())
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(NetError::internal("prepare TLS 1.3"))?
-            .with_client_cert_verifier(rule)
-            .with_cert_resolver(Arc::clone(&certificate) as _);
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        // A resumed session would skip the check of the client's certificate, and with it revocation.
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.send_tls13_tickets = 0;
-        let listener = TcpListener::bind(listen)
-            .await
-            .map_err(NetError::io(format!("listen on {listen}")))?;
-        let shared = Shared {
-            cluster,
-            authorizer,
-            certificate,
-            next_id: AtomicU64::new(0),
-            handshakes: Mutex::default(),
-            connections: Mutex::default(),
-            strangers: Arc::default(),
-        };
         Ok(Self {
-            listener,
-            acceptor: TlsAcceptor::from(Arc::new(config)),
-            shared: Arc::new(shared),
+            acceptor: Acceptor::new(tls, authorizer)?,
+            listener: bind(listen).await?,
         })
     }
 
@@ -196,15 +207,123 @@ impl Server {
     /// A handle that outlives [`Server::serve`].
     #[must_use]
     pub fn handle(&self) -> ServerHandle {
-        ServerHandle(Arc::clone(&self.shared))
+        self.acceptor.handle()
     }
 
     /// Accepts and serves until told to stop; then refuses new requests, gives running ones
     /// `limits::SHUTDOWN_GRACE`, and cuts the rest. Streams that never end should watch the same token.
     pub async fn serve(self, routes: Routes, shutdown: CancellationToken) {
+        let listener = Arc::new(self.listener);
+        let next = move || {
+            let listener = Arc::clone(&listener);
+            async move { accept(&listener).await }
+        };
+        self.acceptor.serve(next, routes, shutdown).await;
+    }
+}
+
+/// Listens on `host:port`.
+///
+/// # Errors
+/// `Io` when the address is in use or not local.
+pub async fn bind(listen: &str) -> Result<TcpListener> {
+    let bound = async {
+        let listener = TcpListener::bind(listen).await?;
+        // The default backlog is too short for a fleet that reconnects at once.
+        socket2::SockRef::from(&listener).listen(limits::CONNECTIONS_MAX as i32)?;
+        Ok(listener)
+    };
+    bound.await.map_err(NetError::io(format!("listen on {listen}")))
+}
+
+/// The next connection. Failures are logged and retried.
+pub async fn accept(listener: &TcpListener) -> TcpStream {
+    loop {
+        match listener.accept().await {
+            Ok((socket, _)) => return socket,
+            Err(error) => {
+                tracing::warn!(%error, "accepting a connection failed");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+            }
+        }
+    }
+}
+
+impl Acceptor {
+    /// For agents and operators.
+    ///
+    /// # Errors
+    /// `Invalid` when the certificates do not fit.
+    pub fn new(tls: &ServerTls, authorizer: Arc<dyn Authorizer>) -> Result<Self> {
+        let rule = ClientRule::new(&tls.root, tls.identity.identity().cluster)?;
+        Self::with_rule(&tls.identity, rule, authorizer, true)
+    }
+
+    /// For other members, whose peer keys the authorizer knows.
+    ///
+    /// # Errors
+    /// `Invalid` when the key cannot be used.
+    pub fn for_peers(own: &TlsIdentity, authorizer: Arc<dyn Authorizer>) -> Result<Self> {
+        Self::with_rule(
+            own,
+            Arc::new(PeerRule(Arc::clone(&authorizer))),
+            authorizer,
+            false,
+        )
+    }
+
+    fn with_rule(
+        own: &TlsIdentity,
+        rule: Arc<dyn ClientCertVerifier>,
+        authorizer: Arc<dyn Authorizer>,
+        is_traced: bool,
+    ) -> Result<Self> {
+        let cluster = own.identity().cluster;
+        let certificate = Arc::new(Certificate(RwLock::new(certified(own, cluster)?)));
+        let mut config = ServerConfig::builder_with_details(provider(), time())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(NetError::internal("prepare TLS 1.3"))?
+            .with_client_cert_verifier(rule)
+            .with_cert_resolver(Arc::clone(&certificate) as _);
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        // A resumed session would skip the check of the client's certificate, and with it revocation.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        let shared = Shared {
+            is_traced,
+            timing: Mutex::new(Timing {
+                ping_interval: limits::KEEPALIVE.0,
+                shutdown_grace: limits::SHUTDOWN_GRACE,
+            }),
+            cluster,
+            authorizer,
+            certificate,
+            next_id: AtomicU64::new(0),
+            handshakes: Mutex::default(),
+            connections: Mutex::default(),
+            strangers: Arc::default(),
+        };
+        Ok(Self {
+            tls: TlsAcceptor::from(Arc::new(config)),
+            shared: Arc::new(shared),
+        })
+    }
+
+    /// A handle that outlives [`Acceptor::serve`].
+    #[must_use]
+    pub fn handle(&self) -> ServerHandle {
+        ServerHandle(Arc::clone(&self.shared))
+    }
+
+    /// Like [`Server::serve`], for the connections that `next` yields.
+    pub async fn serve<F: Future<Output = TcpStream>>(
+        self,
+        mut next: impl FnMut() -> F,
+        routes: Routes,
+        shutdown: CancellationToken,
+    ) {
         let Self {
-            listener,
-            acceptor,
+            tls: acceptor,
             shared,
         } = self;
         let routes = routes.prepare();
@@ -212,19 +331,13 @@ impl Server {
         let tasks = TaskTracker::new();
         let cut_all = CancellationToken::new();
         loop {
-            let accepted = tokio::select! {
-                () = shutdown.cancelled() => break,
-                accepted = listener.accept() => accepted,
+            if shared.handshakes.lock().len() >= limits::HANDSHAKES_MAX {
+                tokio::time::sleep(HANDSHAKE_PACE).await;
+            }
+            let Some(socket) = shutdown.run_until_cancelled(next()).await else {
+                break;
             };
-            let (socket, address) = match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    // Out of descriptors or memory: a pause lets others finish instead of spinning.
-                    tracing::warn!(%error, "accepting a connection failed");
-                    tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-                    continue;
-                }
-            };
+            let Ok(address) = socket.peer_addr() else { continue };
             let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {
                 tracing::warn!(%address, "too many connections; this one is dropped");
                 continue;
@@ -238,17 +351,16 @@ impl Server {
                 cut: cut_all.child_token(),
             };
             let acceptor = acceptor.clone();
+            let given_up = task.take_handshake_slot();
             tasks.spawn(async move {
-                task.run(socket, acceptor).await;
+                task.run(socket, acceptor, given_up).await;
                 drop(slot);
             });
         }
-        drop(listener);
+        drop(next);
+        let grace = shared.timing.lock().shutdown_grace;
         tasks.close();
-        if tokio::time::timeout(limits::SHUTDOWN_GRACE, tasks.wait())
-            .await
-            .is_err()
-        {
+        if tokio::time::timeout(grace, tasks.wait()).await.is_err() {
             cut_all.cancel();
             tasks.wait().await;
         }

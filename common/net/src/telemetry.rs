@@ -143,8 +143,9 @@ fn install(config: &TelemetryConfig, provider: Option<SdkTracerProvider>) -> Res
         Some(provider) => {
             let tracer = provider.tracer("holdfast");
             // What the exporter itself does over gRPC must not become spans, or it feeds itself for ever.
-            let own =
-                EnvFilter::new("info,h2=off,hyper=off,hyper_util=off,tonic=off,tower=off,opentelemetry=off");
+            let own = EnvFilter::new(
+                "info,h2=off,hyper=off,hyper_util=off,tonic=off,tower=off,opentelemetry=off,openraft=off",
+            );
             Some(
                 tracing_opentelemetry::layer()
                     .with_tracer(tracer)
@@ -167,7 +168,13 @@ fn filter(config: &TelemetryConfig) -> Result<EnvFilter> {
     let text = text
         .or_else(|| config.level.clone())
         .unwrap_or_else(|| "info".into());
-    EnvFilter::try_new(&text).map_err(|e| {
+    // openraft logs several errors a second while a member is down. The controller reports such events once.
+    let raft = if text.contains("openraft") {
+        ""
+    } else {
+        "openraft=off,"
+    };
+    EnvFilter::try_new(format!("{raft}{text}")).map_err(|e| {
         NetError::Invalid(format!(
             "log filter {text:?}: {e}; write for example info,holdfast_net=debug"
         ))

@@ -2,6 +2,7 @@
 
 mod disaster;
 mod fleet;
+mod members;
 mod restore;
 mod snapshots;
 mod stores;
@@ -9,6 +10,7 @@ mod watch;
 
 pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
 pub(crate) use fleet::{AddressCommand, DeleteKind};
+pub(crate) use members::{AddMembersArgs, ClusterCommand};
 pub(crate) use restore::{
     Action, FilesArgs, FindArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline,
 };
@@ -162,6 +164,9 @@ pub(crate) enum Command {
     /// Tell hosts where controllers are, before the server moves.
     #[command(subcommand)]
     Address(AddressCommand),
+    /// Add, remove and list controllers, or change the leader.
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
     /// Manage administrators.
     #[command(subcommand)]
     Admin(AdminCommand),

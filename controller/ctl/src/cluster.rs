@@ -11,7 +11,7 @@ use bytes::Bytes;
 use holdfast_core::{ErrorKind, RequestId, SnapshotId, SourceRef, VaultId, limits, message};
 use holdfast_net::{
     Fault,
-    client::{ClientTls, ConnectOptions, Connection, connect},
+    client::{ADDRESSES_MAX, Addresses, ClientTls, ConnectOptions, Connection, connect, merged},
 };
 use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
 use holdfast_repo::VaultKeys;
@@ -32,6 +32,8 @@ pub(crate) type Control = ControlServiceClient<Connection>;
 pub(crate) struct Cluster {
     pub(crate) context: Context,
     pub(crate) connection: Connection,
+    /// Shared by all connections of this command; the one that answered last comes first.
+    pub(crate) addresses: Addresses,
     /// What was said of snapshots: commands that look for one twice say it once.
     said: Mutex<BTreeSet<String>>,
     /// Snapshots that the user named by their ids.
@@ -49,15 +51,40 @@ impl Cluster {
             .with_hint("renew it with the recovery kit: holdfastctl admin renew --kit FILE"));
         }
         let tls = ClientTls::new(&context.tls, &context.root).map_err(lift)?;
-        let connection = connect(&context.addresses, &tls, &ConnectOptions::default())
+        let addresses = Addresses::new(&context.addresses).map_err(lift)?;
+        let connection = connect(&addresses, &tls, &ConnectOptions::default())
             .await
             .map_err(lift)?;
-        Ok(Self {
+        let cluster = Self {
             context,
             connection,
+            addresses,
             said: Mutex::default(),
             named: Mutex::default(),
-        })
+        };
+        // Every command learns the members' addresses. It reports other errors at its own first call.
+        match cluster.members().await {
+            Err(fault) if fault.kind == ErrorKind::NoQuorum => Err(fault),
+            _ => Ok(cluster),
+        }
+    }
+
+    /// The address of the controller that answered.
+    pub(crate) fn address(&self) -> String {
+        self.addresses.in_order().into_iter().next().unwrap_or_default()
+    }
+
+    /// Lists the controllers, and remembers their addresses.
+    pub(crate) async fn members(&self) -> Result<Vec<v1::Member>> {
+        let answer = retry(|| async { self.control().list_members(v1::ListRequest::default()).await })
+            .await?
+            .into_inner();
+        let known = self.addresses.in_order();
+        if let Some(all) = merged(&answer.addresses, &known, ADDRESSES_MAX) {
+            self.addresses.replace(&all).map_err(lift)?;
+            self.context.learn_addresses(&answer.addresses);
+        }
+        Ok(answer.members)
     }
 
     /// The operators' service.
@@ -96,7 +123,9 @@ impl Cluster {
             limit: 1,
             id: bytes_of(wanted.as_bytes()),
         };
-        let answer = self.control().list_snapshots(request).await?.into_inner();
+        let answer = retry(|| async { self.control().list_snapshots(request.clone()).await })
+            .await?
+            .into_inner();
         let found = answer
             .snapshots
             .into_iter()
@@ -120,7 +149,9 @@ impl Cluster {
             limit,
             ..v1::ListSnapshotsRequest::default()
         };
-        let answer = self.control().list_snapshots(request).await?.into_inner();
+        let answer = retry(|| async { self.control().list_snapshots(request.clone()).await })
+            .await?
+            .into_inner();
         warn_stores_ahead(&answer);
         rows_of(source, answer.snapshots)
     }
@@ -223,9 +254,7 @@ impl Cluster {
         if let Some(keys) = self.context.keys(vault)? {
             return Ok(keys);
         }
-        let answer = self
-            .control()
-            .list_vaults(v1::ListVaultsRequest {})
+        let answer = retry(|| async { self.control().list_vaults(v1::ListVaultsRequest {}).await })
             .await?
             .into_inner();
         let found = answer
@@ -278,7 +307,7 @@ where
     let mut all = Vec::new();
     let mut after = String::new();
     for _ in 0..PAGES_MAX {
-        let (rows, next) = page(after).await?;
+        let (rows, next) = retry(|| page(after.clone())).await?;
         all.extend(rows);
         if next.is_empty() {
             return Ok(all);
@@ -292,14 +321,16 @@ where
 }
 
 /// Repeats a call while the cluster is away for a moment. The call must carry the same request id each time.
-pub(crate) async fn retry<T, F, R>(mut call: F) -> Result<T>
+pub(crate) async fn retry<T, E: Into<Fault>, F, R>(mut call: F) -> Result<T>
 where
     F: FnMut() -> R,
-    R: Future<Output = Result<T, tonic::Status>>,
+    R: Future<Output = Result<T, E>>,
 {
     let mut pause = PAUSE;
     for attempt in 1.. {
-        match call().await.map_err(Fault::from) {
+        match call().await.map_err(E::into) {
+            // The controller has already waited for an election.
+            Err(fault) if fault.kind == ErrorKind::NoQuorum => return Err(fault),
             Err(fault) if fault.kind.is_transient() && attempt < ATTEMPTS => {
                 tokio::time::sleep(pause).await;
                 pause *= 2;

@@ -19,6 +19,7 @@ mod init;
 mod job;
 mod journal;
 mod manual;
+mod members;
 mod notify;
 mod recover;
 mod restore;
@@ -89,6 +90,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         }
         Command::Diff(args) => apply::diff(&connect(config_dir).await?, &args.file, args.output.output).await,
         Command::Store(command) => store::run(&connect(config_dir).await?, command).await,
+        Command::Cluster(command) => members::run(&connect(config_dir).await?, command).await,
         Command::Address(command) => address::run(&connect(config_dir).await?, command).await,
         Command::Delete {
             kind,

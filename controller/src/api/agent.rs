@@ -4,14 +4,15 @@ use super::authorise::{Right, require};
 use crate::{
     catalog::{
         Actor, Command, Queries as _, Reply,
-        model::{Job, JobOutcome, JobState},
+        model::{Job, JobOutcome, JobState, TokenRole},
     },
     certificate::Certificates,
+    cluster::LocalMember,
     error::{Error, Result},
     fleet::{DOUBLE_HINT, Fleet as _},
     jobs::{Hub, Registration},
     raft::Catalog,
-    wire::{limits_in_force, wire_limits_in_force},
+    wire::{limits_in_force, peer, wire_limits_in_force, wire_peer},
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, limits};
@@ -45,6 +46,8 @@ const ALERTS_MAX: usize = 8;
 /// The service; one for all connections.
 #[derive(Clone)]
 pub struct Agents {
+    /// This controller.
+    pub member: Arc<LocalMember>,
     /// The catalog.
     pub catalog: Catalog,
     /// The control streams.
@@ -100,6 +103,7 @@ impl Agents {
             name,
             csr_der,
             version,
+            controller,
         } = request;
         let name: Name = name
             .parse()
@@ -111,10 +115,23 @@ impl Agents {
             .ok_or_else(|| Error::Unavailable("the cluster is not founded".into()))?;
         let auth_hash = hash_join_auth(&join_auth);
         let token = self.catalog.read().await?.token(&auth_hash)?;
-        if !token.is_some_and(|token| token.is_good(&name, self.catalog.now())) {
+        let Some(token) = token.filter(|token| token.is_good(&name, self.catalog.now())) else {
             // Anyone may call this: without a good token it costs neither a signature nor an entry and a sync.
             return Err(Error::refused(ErrorKind::Unauthenticated, NOT_VALID));
-        }
+        };
+        let controller = controller.filter(|_| token.role == TokenRole::Controller);
+        let controller = controller
+            .map(|info| {
+                peer(v1::PeerInfo {
+                    node: self.member.id().saturating_add(1),
+                    ..info
+                })
+            })
+            .transpose()?;
+        let peers = match controller {
+            Some(_) => self.member.introduce(&name).await?,
+            None => Vec::new(),
+        };
         // A request that cannot be certified must not use the token up.
         let probe = Identity {
             cluster: meta.cluster,
@@ -124,6 +141,7 @@ impl Agents {
         };
         self.certify(&probe, &csr_der)?;
         let command = Command::UseToken {
+            controller,
             auth_hash,
             name: name.clone(),
             version: version.chars().take(TEXT_MAX).collect(),
@@ -138,8 +156,8 @@ impl Agents {
             ));
         };
         let role = match token.role {
-            crate::catalog::model::TokenRole::Agent => Role::Agent,
-            crate::catalog::model::TokenRole::Controller => Role::Controller,
+            TokenRole::Agent => Role::Agent,
+            TokenRole::Controller => Role::Controller,
         };
         let identity = Identity {
             cluster: meta.cluster,
@@ -154,6 +172,13 @@ impl Agents {
         };
         tracing::info!(%name, incarnation, "joined");
         Ok(v1::JoinResponse {
+            node: self
+                .catalog
+                .view()
+                .applicants()?
+                .named(&name)
+                .map_or(0, |peer| peer.id),
+            peers: peers.into_iter().map(wire_peer).collect(),
             chain_der,
             wrapped_vault: token.wrapped_vault.into(),
             vault: token

@@ -4,6 +4,7 @@ mod addresses;
 mod jobs;
 mod journals;
 mod lists;
+mod members;
 mod policies;
 mod renewal;
 mod status;
@@ -416,7 +417,7 @@ macro_rules! control_service {
                 request: Request<v1::VerifyStoresRequest>,
             ) -> Result<Response<Self::VerifyStoresStream>, Status> {
                 admin(&request)?;
-                let stream = self.maintenance.verify(request.into_inner().read_data);
+                let stream = self.verify_all_members(request.into_inner().read_data);
                 Ok(Response::new(stream.map(|item| item.map_err(|error| to_status(&error))).boxed()))
             }
         }
@@ -446,6 +447,11 @@ control_service! {
     give_up_tail: GiveUpTailRequest -> GiveUpTailResponse;
     list_audit: ListRequest -> ListAuditResponse;
     list_members: ListRequest -> ListMembersResponse;
+    request_member_ca: RequestMemberCaRequest -> RequestMemberCaResponse;
+    install_member_ca: InstallMemberCaRequest -> InstallMemberCaResponse;
+    add_member: AddMemberRequest -> AddMemberResponse;
+    remove_member: RemoveMemberRequest -> RemoveMemberResponse;
+    transfer_leader: TransferLeaderRequest -> TransferLeaderResponse;
     run_backup: RunBackupRequest -> RunBackupResponse;
     run_restore: RunRestoreRequest -> RunRestoreResponse;
     run_cluster_restore: RunClusterRestoreRequest -> RunClusterRestoreResponse;

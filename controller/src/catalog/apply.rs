@@ -20,6 +20,7 @@ mod policies;
 mod prune;
 mod replicas;
 mod requests;
+mod roster;
 mod sessions;
 mod shortfalls;
 mod snapshots;
@@ -32,11 +33,12 @@ mod tokens;
 
 pub(crate) use gc::GC_BATCH;
 pub(crate) use policies::{TOLD_MAX, of_job as policy_of_job};
+pub(crate) use roster::check_removal;
 
 use super::{
     command::{Actor, Command, Proposal, Refusal, Reply},
     kv::{Read, Txn},
-    model::ReplicaChange,
+    model::{ReplicaChange, RosterChange},
     query::Queries,
 };
 use crate::error::{Error, Result};
@@ -77,6 +79,9 @@ fn refuse<T>(kind: ErrorKind, text: impl Into<String>) -> Outcome<T> {
 /// # Errors
 /// Only when the state cannot be read; then nothing of the transaction may be written.
 pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> Result<Reply> {
+    if let Some(refusal) = roster::check_tenure(txn, proposal)? {
+        return Ok(Reply::Refused(refusal));
+    }
     let before = txn.catalog_time()?;
     let now = clock::advance(txn, proposal.time, proposal.elapsed)?;
     clock::count(txn, proposal.elapsed)?;
@@ -91,7 +96,8 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
         now,
         proposal,
     };
-    let reply = match run(&mut context) {
+    let outcome = run(&mut context).and_then(|reply| roster::track_objects(&mut context).map(|()| reply));
+    let reply = match outcome {
         Ok(reply) => {
             txn.keep();
             reply
@@ -153,7 +159,8 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             auth_hash,
             name,
             version,
-        } => identity::use_token(cx, auth_hash, name, version),
+            controller,
+        } => identity::use_token(cx, auth_hash, name, version, controller.as_ref()),
         Command::AgentHello {
             agent,
             incarnation,
@@ -174,6 +181,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
                 allow,
             },
         ),
+        Command::Roster(change) => roster::change(cx, change),
         Command::Replica(change) => replicas::change(cx, change),
         Command::AddStore { store, site, path } => identity::add_store(cx, *store, site, path),
         Command::PutSource {
@@ -411,6 +419,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
 fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
     match (&proposal.actor, &proposal.command) {
         (Actor::Admin(_), _) | (_, Command::Init { .. } | Command::PauseRetention) => true,
+        (_, Command::Roster(RosterChange::Activate { .. } | RosterChange::Fail { .. })) => true,
         (_, Command::Replica(ReplicaChange::Degrade { .. } | ReplicaChange::CaughtUp { .. })) => true,
         (_, Command::UseToken { .. } | Command::DeleteByPolicy { .. } | Command::PruneJournal { .. }) => {
             !matches!(reply, Reply::Refused(_))

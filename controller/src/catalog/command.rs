@@ -2,8 +2,8 @@
 
 use super::model::{
     Admin, AdminKey, Agent, Deadline, FileCount, FilesSpec, Job, JobOutcome, JobWork, JournalOutcome, Meta,
-    PolicyChange, PostgresSpec, Problem, RecoverySpec, ReplicaChange, RunStats, Scrub, Session, Snapshot,
-    Source, SourceSpec, Token, TokenRole, Told, WalRange, is_zero,
+    Peer, PolicyChange, PostgresSpec, Problem, RecoverySpec, ReplicaChange, Replication, RosterChange,
+    RunStats, Scrub, Session, Snapshot, Source, SourceSpec, Token, TokenRole, Told, WalRange, is_zero,
 };
 use holdfast_core::{
     ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
@@ -50,6 +50,9 @@ pub struct Proposal {
     pub trace: String,
     /// What is asked.
     pub command: Command,
+    /// Tenure and holders, in a cluster.
+    #[serde(default, skip_serializing_if = "Replication::is_empty")]
+    pub replication: Replication,
 }
 
 /// A pack to be registered.
@@ -174,6 +177,9 @@ pub enum Command {
         auth_hash: [u8; 32],
         name: Name,
         version: String,
+        /// Set by a joining controller. Its `id` is the lowest node ID that may be assigned.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        controller: Option<Peer>,
     },
     /// What an agent says of itself when it connects.
     AgentHello {
@@ -442,6 +448,8 @@ pub enum Command {
     },
     /// Changes what is known of stores that hold copies.
     Replica(ReplicaChange),
+    /// Changes the members of the cluster.
+    Roster(RosterChange),
     /// The catalog was rolled back, and may lack holds: nothing is deleted automatically.
     PauseRetention,
     /// An operator has checked holds and policies.

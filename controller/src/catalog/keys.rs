@@ -63,6 +63,9 @@ pub const ROOT_FORGOTTEN: Table = 0x93;
 pub const LAST_FORGOTTEN: Table = 0x94;
 pub const REPLICA_DAMAGE: Table = 0x95;
 pub const PROTECTION: Table = 0x96;
+pub const ROSTER: Table = 0x98;
+pub const APPLICANTS: Table = 0x99;
+pub const PENDING_ROOT: Table = 0x9a;
 pub const AUDIT: Table = 0xa0;
 pub const AUDIT_HEAD: Table = 0xa1;
 pub const REQUEST: Table = 0xb0;
@@ -322,6 +325,11 @@ pub fn degraded(site: &Name, source: &SourceRef) -> Vec<u8> {
 #[must_use]
 pub fn root_forgotten(id: SnapshotId) -> Vec<u8> {
     key(ROOT_FORGOTTEN, &[id.as_bytes()])
+}
+
+#[must_use]
+pub fn pending_root(id: SnapshotId) -> Vec<u8> {
+    key(PENDING_ROOT, &[id.as_bytes()])
 }
 
 #[must_use]

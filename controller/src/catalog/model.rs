@@ -8,6 +8,7 @@ mod packs;
 mod plans;
 mod replica;
 mod restore;
+mod roster;
 mod shortfall;
 mod snapshot;
 mod source_spec;
@@ -24,6 +25,9 @@ pub use packs::{ClockLeap, GcRun, Pack, Store};
 pub use plans::{PolicyChange, PolicyRecord, Retirement, Room, Scrub, SourcePlan, Told};
 pub use replica::{Degraded, ReplicaChange, ReplicaRecord, Watermark};
 pub use restore::{RestoreOptions, RestoreSpec};
+pub use roster::{
+    Applicants, CLUSTER_LEVEL, Member, Peer, PendingRoot, Replication, Roster, RosterChange, VOTERS_MAX,
+};
 pub use shortfall::{Deadline, FileCount, Loss, Shortfall};
 pub use snapshot::{Now, Snapshot, SnapshotState, WalRange};
 pub use source_spec::{SourceRestoreSpec, SourceSpec};
@@ -580,6 +584,6 @@ pub struct Audit {
     pub object: String,
     /// `ok`, or the kind and text of the refusal.
     pub outcome: String,
-    /// BLAKE3 over the hash before it and all fields above.
+    /// BLAKE3 over the hash before it and all fields above, without the text of a refusal.
     pub hash: [u8; 32],
 }

@@ -4,9 +4,9 @@ use super::{
     keys,
     kv::{Read, decode},
     model::{
-        Admin, Agent, Audit, ClockLeap, ClosedJournal, Degraded, GcRun, Job, JournalFile, JournalPage, Meta,
-        Pack, PolicyRecord, ReplicaRecord, Retirement, Room, Scrub, Session, Shortfall, Snapshot,
-        SnapshotState, Source, SourcePlan, Store, Token, Told, Vault, VaultUse,
+        Admin, Agent, Applicants, Audit, ClockLeap, ClosedJournal, Degraded, GcRun, Job, JournalFile,
+        JournalPage, Meta, Pack, PendingRoot, PolicyRecord, ReplicaRecord, Retirement, Room, Roster, Scrub,
+        Session, Shortfall, Snapshot, SnapshotState, Source, SourcePlan, Store, Token, Told, Vault, VaultUse,
     },
     store::CatalogStore,
 };
@@ -510,6 +510,21 @@ pub trait Queries: Read + Sized {
             after = page.next;
         }
         Ok(found)
+    }
+
+    /// The members of the cluster; none on a single controller.
+    fn roster(&self) -> Result<Option<Roster>> {
+        self.record(&[keys::ROSTER])
+    }
+
+    /// Controllers that wait to be added.
+    fn applicants(&self) -> Result<Applicants> {
+        Ok(self.record(&[keys::APPLICANTS])?.unwrap_or_default())
+    }
+
+    /// A committed root that too few stores have yet.
+    fn pending_root(&self, id: SnapshotId) -> Result<Option<PendingRoot>> {
+        self.record(&keys::pending_root(id))
     }
 
     /// All stores.

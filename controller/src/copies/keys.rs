@@ -64,7 +64,11 @@ pub(crate) async fn repair_keys(view: &CatalogView, store: &dyn Store) -> Result
             } else {
                 store.put(&name, object.clone()).await?;
             }
-            tracing::warn!(%name, store = %store.id(), "a key object was not in the store, or damaged, and was written");
+            if damaged.is_some() {
+                tracing::warn!(%name, store = %store.id(), "replaced a corrupt key object");
+            } else {
+                tracing::info!(%name, store = %store.id(), "wrote a missing key object");
+            }
             stored.insert(number, object);
             repaired.push(name);
         }

@@ -16,7 +16,7 @@ use crate::{
 };
 use bytes::Bytes;
 use holdfast_core::{SessionId, limits};
-use holdfast_net::{retry::Backoff, trace::current_traceparent};
+use holdfast_net::retry::Backoff;
 use holdfast_proto::v1 as pb;
 use holdfast_repo::{Root, RootClear};
 use holdfast_store::ObjectName;
@@ -239,7 +239,7 @@ impl Data {
         snapshot: NewSnapshot,
     ) -> Result<Option<Snapshot>> {
         let name = ObjectName::root(&session.vault, &session.snapshot);
-        self.put_root(&name, root).await?;
+
         let command = Command::CommitSnapshot {
             session: session.id,
             fence: session.fence,
@@ -247,9 +247,9 @@ impl Data {
             snapshot,
         };
         let catalog = &self.parts.catalog;
-        match catalog
-            .propose_traced(peer.actor(), None, current_traceparent(), command)
-            .await
+        match self
+            .propose_root(peer.actor(), command, (session.vault, session.snapshot), root)
+            .await?
         {
             Ok((_, Reply::Snapshot(snapshot))) => Ok(Some(*snapshot)),
             Ok((_, other)) => Err(Error::Internal(format!("a commit was answered by {other:?}"))),

@@ -127,6 +127,7 @@ impl World {
             let auth_hash = vault.0.repeat(2).try_into().unwrap();
             world
                 .propose(Command::UseToken {
+                    controller: None,
                     auth_hash,
                     name: name(agent),
                     version: "1".into(),

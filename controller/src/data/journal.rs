@@ -135,7 +135,7 @@ impl Data {
     ) -> Result<Option<pb::AppendJournalResponse>> {
         let name = ObjectName::root(&session.vault, &page.id);
         tracing::debug!(target: "holdfast::phase", phase = "journal-page");
-        self.put_root(&name, root).await?;
+
         let id = page.id;
         let command = Command::AppendJournal {
             session: session.id,
@@ -144,9 +144,9 @@ impl Data {
             page,
         };
         let catalog = &self.parts.catalog;
-        match catalog
-            .propose_traced(peer.actor(), None, current_traceparent(), command)
-            .await
+        match self
+            .propose_root(peer.actor(), command, (session.vault, id), root)
+            .await?
         {
             Ok((
                 _,

@@ -3,13 +3,14 @@
 use super::{Data, closure, links::LinkReader};
 use crate::{
     catalog::{
-        CatalogView, Queries,
-        model::{JournalPage, Session, Snapshot},
+        Actor, CatalogView, Command, Queries, Reply,
+        model::{JournalPage, PendingRoot, Session, Snapshot},
     },
     error::{Error, Result},
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, HasKind, SnapshotId, VaultId, limits};
+use holdfast_net::trace::current_traceparent;
 use holdfast_repo::{Root, RootClear};
 use holdfast_store::{Finished, ObjectName, Store};
 use std::sync::Arc;
@@ -76,8 +77,35 @@ impl Data {
         }
     }
 
+    /// Makes a root durable and proposes the command that records it. The inner result is that of the proposal.
+    ///
+    /// In a cluster the root travels in the entry, so no member ever stores a root that was not committed.
+    pub(super) async fn propose_root(
+        &self,
+        actor: Actor,
+        command: Command,
+        (vault, id): (VaultId, SnapshotId),
+        root: &Bytes,
+    ) -> Result<Result<(u64, Reply)>> {
+        let catalog = &self.parts.catalog;
+        if catalog.view().roster()?.is_some() {
+            let root = PendingRoot {
+                vault,
+                id,
+                bytes: root.to_vec(),
+            };
+            return Ok(catalog
+                .propose_with_root(actor, current_traceparent(), command, root)
+                .await);
+        }
+        self.put_root(&ObjectName::root(&vault, &id), root).await?;
+        Ok(catalog
+            .propose_traced(actor, None, current_traceparent(), command)
+            .await)
+    }
+
     /// Stores a root under its name. Another root that is there stays: what came of it is not known.
-    pub(super) async fn put_root(&self, name: &ObjectName, root: &Bytes) -> Result<()> {
+    async fn put_root(&self, name: &ObjectName, root: &Bytes) -> Result<()> {
         if self.parts.store.put(name, root.clone()).await? == Finished::AlreadyThere
             && self.parts.store.get(name, limits::ROOT_MAX).await? != *root
         {
@@ -91,6 +119,10 @@ impl Data {
 
     /// Deletes a root that the catalog will never know. Only for one whose refusal is final.
     pub(super) async fn take_root_back(&self, name: &ObjectName) {
+        // A cluster member stores a root only after it was committed, possibly by a later leader.
+        if !matches!(self.parts.catalog.view().roster(), Ok(None)) {
+            return;
+        }
         if let Err(error) = self.parts.store.delete(name).await {
             tracing::warn!(%name, %error, "a refused root object stays behind until the next gc");
         }

@@ -49,6 +49,14 @@ impl Gc {
         unknown.dead = take_dead(view, &mut roots, false)?;
         let gone = view.roots_gone()?.into_iter();
         unknown.dead.extend(gone.filter(|root| roots.remove(root)));
+        // Another leader forgot these, and this member had not followed the tombstones yet.
+        if view.roster()?.is_some() {
+            for root in roots.clone() {
+                if view.root_forgotten_at(root.1)?.is_some() && roots.remove(&root) {
+                    unknown.dead.push(root);
+                }
+            }
+        }
         // A page that seems to repeat others may be on its way into the catalog.
         let repeated = if options.beside {
             HashSet::new()

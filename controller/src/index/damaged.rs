@@ -58,6 +58,14 @@ impl ChunkIndex {
         Ok(())
     }
 
+    /// Forgets which packs are damaged or condemned. Only between tenures: another leader may have changed both sets.
+    pub fn clear_verdicts(&self) {
+        self.damaged.packs.lock().clear();
+        let mut live = self.live.write();
+        live.damaged.clear();
+        live.condemned.clear();
+    }
+
     pub(super) fn numbers(&self, packs: &[PackId]) -> Result<Vec<u32>> {
         self.reading(|database| {
             let numbers = packs.iter().map(|pack| database.pack_number(*pack));

@@ -2,7 +2,7 @@
 
 use super::{ChunkIndex, IndexedPack};
 use crate::{
-    catalog::{CatalogView, Queries},
+    catalog::{CatalogView, Page, Queries, keys, model::Pack},
     error::{Error, Result},
 };
 use holdfast_core::{HasKind as _, PackId, VaultId, limits};
@@ -40,10 +40,59 @@ pub async fn sync(index: &Arc<ChunkIndex>, view: &CatalogView, store: &dyn Store
         dropped: drop_gone(index, view).await?,
         ..SyncReport::default()
     };
-    let mut after: Option<Vec<u8>> = None;
+    add_missing(
+        index,
+        store,
+        None,
+        |after| view.packs(after, limits::LIST_PAGE),
+        &mut report,
+    )
+    .await?;
+    load_verdicts(index, view).await?;
+    if index.blocking(ChunkIndex::needs_sweep).await? {
+        index.blocking(ChunkIndex::sweep).await?;
+    }
+    Ok(report)
+}
+
+/// Indexes the packs that were registered after the entry `since`.
+///
+/// # Errors
+/// As [`sync`].
+pub async fn add_since(
+    index: &Arc<ChunkIndex>,
+    view: &CatalogView,
+    store: &dyn Store,
+    since: u64,
+) -> Result<SyncReport> {
+    let mut report = SyncReport::default();
+    for vault in view.vaults()? {
+        let from = Some(keys::pack(vault.id, since, u32::MAX));
+        add_missing(
+            index,
+            store,
+            from,
+            |after| view.packs_of(vault.id, after, limits::LIST_PAGE),
+            &mut report,
+        )
+        .await?;
+    }
+    Ok(report)
+}
+
+async fn add_missing(
+    index: &Arc<ChunkIndex>,
+    store: &dyn Store,
+    mut after: Option<Vec<u8>>,
+    packs: impl Fn(Option<&[u8]>) -> Result<Page<Pack>>,
+    report: &mut SyncReport,
+) -> Result<()> {
     let mut ready: Vec<IndexedPack> = Vec::new();
     loop {
-        let page = view.packs(after.as_deref(), limits::LIST_PAGE)?;
+        let page = packs(after.as_deref())?;
+        if page.items.is_empty() {
+            break;
+        }
         let ids: Vec<PackId> = page.items.iter().map(|pack| pack.id).collect();
         let known = index
             .blocking(move |index| {
@@ -77,16 +126,22 @@ pub async fn sync(index: &Arc<ChunkIndex>, view: &CatalogView, store: &dyn Store
             break;
         }
     }
-    report.indexed += add(index, ready).await?;
+    if !ready.is_empty() {
+        report.indexed += add(index, ready).await?;
+    }
+    Ok(())
+}
+
+/// Marks the packs that the catalog records as damaged or condemned.
+///
+/// # Errors
+/// Those of the catalog and the index.
+pub async fn load_verdicts(index: &Arc<ChunkIndex>, view: &CatalogView) -> Result<()> {
     let damaged: Vec<PackId> = view.damaged_packs(None)?.iter().map(|damage| damage.id).collect();
     index.blocking(move |index| index.distrust(&damaged)).await?;
     // Of a collection that broke off: whoever ends it spares them.
     let condemned = view.condemned_packs()?;
-    index.blocking(move |index| index.condemn(&condemned)).await?;
-    if index.blocking(ChunkIndex::needs_sweep).await? {
-        index.blocking(ChunkIndex::sweep).await?;
-    }
-    Ok(report)
+    index.blocking(move |index| index.condemn(&condemned)).await
 }
 
 async fn add(index: &Arc<ChunkIndex>, packs: Vec<IndexedPack>) -> Result<u64> {

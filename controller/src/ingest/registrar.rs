@@ -4,18 +4,26 @@
 //! for nothing; under load the batches grow by themselves.
 
 use crate::{
-    catalog::{Actor, Command, PackOutcome, PackRegistration, Reply},
+    catalog::{Command, PackOutcome, PackRegistration, Reply},
     error::{Error, Result},
     raft::Catalog,
 };
 use holdfast_core::limits;
+use holdfast_store::ObjectKind;
+use std::collections::BTreeSet;
 use tokio::sync::{mpsc, oneshot};
 
-type Waiting = (PackRegistration, oneshot::Sender<Result<PackOutcome>>);
+/// A pack, the members that hold it, and where to send the outcome.
+type Waiting = (
+    PackRegistration,
+    BTreeSet<u64>,
+    oneshot::Sender<Result<PackOutcome>>,
+);
 
 /// The way to the catalog for packs. Cheap to clone; ends when all clones are dropped.
 #[derive(Clone)]
 pub struct Registrar {
+    catalog: Catalog,
     queue: mpsc::Sender<Waiting>,
 }
 
@@ -24,8 +32,8 @@ impl Registrar {
     #[must_use]
     pub fn start(catalog: Catalog) -> Self {
         let (queue, waiting) = mpsc::channel(limits::REGISTER_BATCH);
-        tokio::spawn(run(catalog, waiting));
-        Self { queue }
+        tokio::spawn(run(catalog.clone(), waiting));
+        Self { catalog, queue }
     }
 
     /// Registers one pack; returns when the catalog has applied it.
@@ -35,7 +43,12 @@ impl Registrar {
     pub async fn register(&self, pack: PackRegistration) -> Result<PackOutcome> {
         let ended = || Error::Unavailable("the controller stops".into());
         let (answer, outcome) = oneshot::channel();
-        self.queue.send((pack, answer)).await.map_err(|_| ended())?;
+        // Outside the batch, so that packs are mirrored concurrently.
+        let holders = self.catalog.mirror(&[ObjectKind::Pack(pack.pack)]).await?;
+        self.queue
+            .send((pack, holders, answer))
+            .await
+            .map_err(|_| ended())?;
         outcome.await.map_err(|_| ended())?
     }
 }
@@ -43,19 +56,20 @@ impl Registrar {
 async fn run(catalog: Catalog, mut queue: mpsc::Receiver<Waiting>) {
     let mut batch: Vec<Waiting> = Vec::with_capacity(limits::REGISTER_BATCH);
     while queue.recv_many(&mut batch, limits::REGISTER_BATCH).await > 0 {
-        let packs = batch.iter().map(|(pack, _)| pack.clone()).collect();
+        let packs = batch.iter().map(|(pack, ..)| pack.clone()).collect();
+        let holders = batch
+            .iter()
+            .map(|(_, holders, _)| holders.clone())
+            .reduce(|all, one| &all & &one);
+        let command = Command::RegisterPacks {
+            packs,
+            damaged: Vec::new(),
+            whole: Vec::new(),
+        };
         let reply = catalog
-            .propose(
-                Actor::System,
-                None,
-                Command::RegisterPacks {
-                    packs,
-                    damaged: Vec::new(),
-                    whole: Vec::new(),
-                },
-            )
+            .propose_mirrored(command, holders.unwrap_or_default())
             .await;
-        answer(batch.drain(..).map(|(_, answer)| answer).collect(), reply);
+        answer(batch.drain(..).map(|(.., answer)| answer).collect(), reply);
     }
 }
 

@@ -2,12 +2,18 @@
 
 use super::{storage::LogStore, time::CatalogTime, types::Raft};
 use crate::{
-    catalog::{Actor, CatalogView, Command, Proposal, Queries as _, Reply, model::Now, store::CatalogStore},
+    catalog::{
+        Actor, CatalogView, Command, Proposal, Queries as _, Reply,
+        model::{Now, PendingRoot, Replication},
+        store::CatalogStore,
+    },
     error::{Error, Result},
 };
 use holdfast_core::{ErrorKind, RequestId};
+use holdfast_store::ObjectKind;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError};
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,6 +25,18 @@ use tokio::sync::watch;
 /// A proposal that took this long has lost its quorum.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Pause before the leader asks its followers again to confirm a read.
+const READ_RETRY: Duration = Duration::from_millis(50);
+
+/// Copies objects from the active member's store to the other members.
+#[async_trait::async_trait]
+pub trait Mirror: Send + Sync {
+    /// Returns the members that have synced all of these objects, once there are enough of them.
+    async fn mirror(&self, objects: &[ObjectKind]) -> Result<BTreeSet<u64>>;
+    /// Writes a committed root to the stores. A failure loses nothing: the catalog keeps the root until a retry succeeds.
+    async fn publish(&self, catalog: &Catalog, root: PendingRoot);
+}
+
 /// The catalog: propose, read, wait. Cheap to clone.
 #[derive(Clone)]
 pub struct Catalog {
@@ -29,6 +47,8 @@ pub struct Catalog {
     log: LogStore,
     /// This node has led since it started, so that all that was ever acknowledged is applied here.
     has_led: Arc<AtomicBool>,
+    /// The tenure on whose behalf this handle reads and proposes.
+    tenure: Option<(u64, Arc<dyn Mirror>)>,
 }
 
 impl Catalog {
@@ -46,7 +66,72 @@ impl Catalog {
             time,
             log,
             has_led: Arc::default(),
+            tenure: None,
         }
+    }
+
+    /// A handle for the services of one tenure. It mirrors objects before it registers them, and stops working when
+    /// another tenure begins.
+    #[must_use]
+    pub fn for_tenure(&self, tenure: u64, mirror: Arc<dyn Mirror>) -> Self {
+        Self {
+            tenure: Some((tenure, mirror)),
+            ..self.clone()
+        }
+    }
+
+    /// Discards the time since this node's last proposal, which another leader has already counted.
+    pub fn discard_elapsed(&self) {
+        self.time.take_elapsed();
+    }
+
+    /// See [`Mirror::mirror`].
+    ///
+    /// # Errors
+    /// When too few members store the objects.
+    pub async fn mirror(&self, objects: &[ObjectKind]) -> Result<BTreeSet<u64>> {
+        match &self.tenure {
+            Some((_, mirror)) if !objects.is_empty() => mirror.mirror(objects).await,
+            _ => Ok(BTreeSet::new()),
+        }
+    }
+
+    /// Proposes a command whose objects the caller has mirrored to `holders`.
+    ///
+    /// # Errors
+    /// As [`Self::propose`].
+    pub async fn propose_mirrored(&self, command: Command, holders: BTreeSet<u64>) -> Result<Reply> {
+        let replication = Replication {
+            holders,
+            ..Replication::default()
+        };
+        Ok(self
+            .write(Actor::System, None, String::new(), command, replication)
+            .await?
+            .1)
+    }
+
+    /// Commits a snapshot or page together with its root object, then writes that to the members' stores.
+    ///
+    /// # Errors
+    /// As [`Self::propose`].
+    pub async fn propose_with_root(
+        &self,
+        actor: Actor,
+        trace: String,
+        command: Command,
+        root: PendingRoot,
+    ) -> Result<(u64, Reply)> {
+        let id = root.id;
+        let replication = Replication {
+            root: Some(root),
+            ..Replication::default()
+        };
+        let written = self.write(actor, None, trace, command, replication).await?;
+        if let (Some((_, mirror)), Some(root)) = (&self.tenure, self.view.pending_root(id)?) {
+            mirror.publish(self, root).await;
+        }
+        Ok(written)
     }
 
     /// Whether nobody else can have acknowledged anything meanwhile. Then reads need no answer of the Raft core, which waits when
@@ -96,6 +181,29 @@ impl Catalog {
         trace: String,
         command: Command,
     ) -> Result<(u64, Reply)> {
+        let holders = self.mirror(&command.new_objects()).await?;
+        self.write(
+            actor,
+            request,
+            trace,
+            command,
+            Replication {
+                holders,
+                ..Replication::default()
+            },
+        )
+        .await
+    }
+
+    async fn write(
+        &self,
+        actor: Actor,
+        request: Option<RequestId>,
+        trace: String,
+        command: Command,
+        mut replication: Replication,
+    ) -> Result<(u64, Reply)> {
+        replication.tenure = self.tenure.as_ref().map_or(0, |(tenure, _)| *tenure);
         match &command {
             Command::RegisterPacks { .. } => tracing::debug!(target: "holdfast::phase", phase = "register"),
             Command::CommitSnapshot { .. } => tracing::debug!(target: "holdfast::phase", phase = "commit"),
@@ -111,6 +219,7 @@ impl Catalog {
             actor,
             trace,
             command,
+            replication,
         };
         // openraft runs in its own tasks: a caller that goes away here does not undo anything.
         let written = tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.client_write(proposal))
@@ -146,14 +255,23 @@ impl Catalog {
         if self.decides_alone() {
             return Ok(self.view.clone());
         }
-        let confirmed = tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.ensure_linearizable());
-        let confirmed = confirmed.await.map_err(|_| self.no_answer())?;
-        confirmed.map_err(|e| match e {
-            RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(e)) => {
-                Error::refused(ErrorKind::NoQuorum, format!("too few controllers answer: {e}"))
+        let confirmed = tokio::time::timeout(PROPOSE_TIMEOUT, async {
+            loop {
+                match self.raft.ensure_linearizable().await {
+                    // openraft waits only one heartbeat for the followers.
+                    Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
+                        tokio::time::sleep(READ_RETRY).await
+                    }
+                    outcome => return outcome.map_err(|error| Error::Unavailable(error.to_string())),
+                }
             }
-            other => Error::Unavailable(other.to_string()),
-        })?;
+        });
+        confirmed.await.map_err(|_| self.no_answer())??;
+        if let (Some((tenure, _)), Some(roster)) = (&self.tenure, self.view.roster()?)
+            && roster.tenure != *tenure
+        {
+            return Err(Error::Unavailable("the leader has changed".into()));
+        }
         self.has_led.store(true, Ordering::Relaxed);
         Ok(self.view.clone())
     }

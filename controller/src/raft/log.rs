@@ -9,7 +9,10 @@ use super::{
     frame::{self, Frame},
     types::{Entry, LogId},
 };
-use crate::error::{Error, Result};
+use crate::{
+    catalog::model::CLUSTER_LEVEL,
+    error::{Error, Result},
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,6 +24,9 @@ use std::{
 
 /// A segment that has reached this length is closed and a new one begun.
 pub const SEGMENT_BYTES: usize = 8 << 20;
+/// The file with the last purged entry. The cluster level is added to its version byte. Every release reads this file
+/// before any other state and refuses an unknown version, so an older program cannot open, or change, a cluster member.
+const PURGED: &str = "purged";
 
 /// The log of one node. Its methods block; one thread at a time appends.
 pub struct Log {
@@ -30,6 +36,8 @@ pub struct Log {
     places: BTreeMap<u64, Place>,
     last: Option<LogId>,
     purged: Option<LogId>,
+    /// The cluster level; 0 on a single controller.
+    level: u8,
 }
 
 struct Segment {
@@ -67,7 +75,7 @@ impl Log {
     /// As there.
     pub fn open_with(dir: &Path, segment_bytes: usize) -> Result<Self> {
         files::create_dir(dir)?;
-        let purged = read_small::<Option<LogId>>(&dir.join("purged"))?.flatten();
+        let (level, purged) = read_purged(&dir.join(PURGED))?;
         let mut log = Self {
             dir: dir.to_owned(),
             segment_bytes,
@@ -75,6 +83,7 @@ impl Log {
             places: BTreeMap::new(),
             last: purged,
             purged,
+            level,
         };
         let numbers = segment_numbers(dir)?;
         for (position, number) in numbers.iter().enumerate() {
@@ -259,7 +268,7 @@ impl Log {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
         }
-        write_small(&self.dir.join("purged"), &Some(upto))?;
+        self.write_purged(self.level, Some(upto))?;
         self.purged = Some(upto);
         self.places = self.places.split_off(&(upto.index + 1));
         if self.last.is_none_or(|last| last.index < upto.index) {
@@ -295,6 +304,30 @@ impl Log {
             );
         }
         Ok(())
+    }
+
+    /// The cluster level; 0 on a single controller.
+    #[must_use]
+    pub fn level(&self) -> u8 {
+        self.level
+    }
+
+    /// Durably locks out programs that do not implement this cluster level.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub fn raise_level(&mut self, level: u8) -> Result<()> {
+        if level > self.level {
+            self.write_purged(level, self.purged)?;
+            self.level = level;
+        }
+        Ok(())
+    }
+
+    fn write_purged(&self, level: u8, purged: Option<LogId>) -> Result<()> {
+        let mut bytes = small_bytes(&purged)?;
+        bytes[0] += level;
+        files::replace(&self.dir.join(PURGED), &bytes)
     }
 
     fn write_frame(&mut self, bytes: &[u8], highest: u64) -> Result<(Arc<File>, u64, usize)> {
@@ -352,6 +385,12 @@ impl Log {
 }
 
 impl EntryPlace {
+    /// Encoded length of the entry.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.0.len
+    }
+
     /// Reads and checks the entry.
     ///
     /// # Errors
@@ -458,22 +497,36 @@ pub fn small_bytes<T: Serialize>(record: &T) -> Result<Vec<u8>> {
 /// # Errors
 /// `Corrupt` when it is not what was written.
 pub fn read_small<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    let Some(bytes) = files::read(path)? else {
-        return Ok(None);
+    files::read(path)?
+        .map(|bytes| decode_small(path, &bytes))
+        .transpose()
+}
+
+fn read_purged(path: &Path) -> Result<(u8, Option<LogId>)> {
+    let Some(mut bytes) = files::read(path)? else {
+        return Ok((0, None));
     };
+    let mut level = 0;
+    if let Some(version) = bytes.first_mut()
+        && (1..=1 + CLUSTER_LEVEL).contains(version)
+    {
+        level = std::mem::replace(version, 1) - 1;
+    }
+    Ok((level, decode_small(path, &bytes)?))
+}
+
+fn decode_small<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T> {
     let damaged = |why: String| {
         Error::corrupt(
             path.display().to_string(),
             format!("{why}; restore the node from its peers or a backup"),
         )
     };
-    let small: Small = crate::catalog::kv::decode(&bytes).map_err(|e| damaged(e.to_string()))?;
+    let small: Small = crate::catalog::kv::decode(bytes).map_err(|e| damaged(e.to_string()))?;
     if crc32c::crc32c(&small.content) != small.crc32c {
         return Err(damaged("its checksum is wrong".into()));
     }
-    crate::catalog::kv::decode(&small.content)
-        .map(Some)
-        .map_err(|e| damaged(e.to_string()))
+    crate::catalog::kv::decode(&small.content).map_err(|e| damaged(e.to_string()))
 }
 
 #[cfg(test)]

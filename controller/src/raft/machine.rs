@@ -41,6 +41,8 @@ pub struct Machine {
     // Other nodes' entries carry time too: our own clock must not fall behind it.
     time: Arc<Mutex<Option<Arc<CatalogTime>>>>,
     building: Arc<Mutex<()>>,
+    /// Held while snapshot files are removed, or one is chosen and opened.
+    listing: Arc<Mutex<()>>,
 }
 
 impl Machine {
@@ -73,6 +75,7 @@ impl Machine {
             applied,
             time: Arc::new(Mutex::new(None)),
             building: Arc::new(Mutex::new(())),
+            listing: Arc::default(),
         })
     }
 
@@ -152,13 +155,14 @@ impl Machine {
             }
         };
         let path = self.adopt(&aside, &header)?;
+        self.remove_superseded()?;
         Ok(Snapshot {
             meta: meta(&header),
             snapshot: Box::new(SnapshotFile { path }),
         })
     }
 
-    /// Gives a synced dump its name, durably, and removes older ones.
+    /// Gives a synced dump its name, durably.
     fn adopt(&self, aside: &Path, header: &DumpHeader) -> Result<PathBuf> {
         let path = self.snapshots.join(format!(
             "{:020}-{}.snap",
@@ -166,16 +170,51 @@ impl Machine {
             header.snapshot_id
         ));
         files::rename_durably(aside, &path)?;
-        for older in snapshot_files(&self.snapshots)? {
-            if older != path {
-                files::remove(&older)?;
-            }
-        }
-        files::sync_dir(&self.snapshots)?;
         Ok(path)
     }
 
+    /// Removes all snapshots except the newest one that the catalog has reached, and later ones, which wait to be installed.
+    fn remove_superseded(&self) -> Result<()> {
+        let _stable = self.listing.lock();
+        for older in self.reached_snapshots()?.iter().rev().skip(1) {
+            files::remove(older)?;
+        }
+        files::sync_dir(&self.snapshots)
+    }
+
+    fn reached_snapshots(&self) -> Result<Vec<PathBuf>> {
+        let mut paths = snapshot_files(&self.snapshots)?;
+        paths.retain(|path| snapshot_index(path) <= Some(self.store.applied_index()));
+        Ok(paths)
+    }
+
+    /// A new temporary path for a snapshot that is being received.
+    #[must_use]
+    pub fn incoming_path(&self) -> PathBuf {
+        self.snapshots
+            .join(format!("incoming-{}.tmp", ulid::Ulid::generate()))
+    }
+
+    /// Verifies a received snapshot, syncs it and gives it its final name. This must precede the installation: openraft purges
+    /// the log concurrently, so a crash would otherwise leave neither log nor snapshot.
+    ///
+    /// # Errors
+    /// `Corrupt` for an invalid file; those of the disk.
+    pub fn accept(&self, incoming: &Path) -> Result<Snapshot<TypeConfig>> {
+        let header = dump::verify(incoming)?;
+        std::fs::File::open(incoming)
+            .and_then(|file| file.sync_all())
+            .map_err(|e| Error::io("sync", incoming, e))?;
+        let path = self.adopt(incoming, &header)?;
+        Ok(Snapshot {
+            meta: meta(&header),
+            snapshot: Box::new(SnapshotFile { path }),
+        })
+    }
+
     fn install(&self, meta: &SnapshotMeta<u64, openraft::BasicNode>, from: &Path) -> Result<()> {
+        // Replacing the catalog would make a running build fail.
+        let _one_at_a_time = self.building.lock();
         let header = dump::verify(from)?;
         if header.applied.last != meta.last_log_id || header.snapshot_id != meta.snapshot_id {
             return Err(Error::corrupt(
@@ -183,19 +222,16 @@ impl Machine {
                 "it is not the one that was announced",
             ));
         }
-        let aside = self
-            .snapshots
-            .join(format!("installing-{}.tmp", ulid::Ulid::generate()));
-        std::fs::copy(from, &aside).map_err(|e| Error::io("copy", from, e))?;
-        std::fs::File::open(&aside)
-            .and_then(|file| file.sync_all())
-            .map_err(|e| Error::io("sync", &aside, e))?;
-        let path = self.adopt(&aside, &header)?;
-        self.store.replace(DumpReader::open(&path)?, header.applied)?;
-        if from.starts_with(&self.snapshots) && from != path {
-            files::remove(from)?;
+        let mut own = from.to_owned();
+        if !from.starts_with(&self.snapshots) {
+            own = self.incoming_path();
+            std::fs::copy(from, &own).map_err(|e| Error::io("copy", from, e))?;
         }
-        Ok(())
+        if own.extension().is_none_or(|extension| extension != "snap") {
+            own = self.accept(&own)?.snapshot.path;
+        }
+        self.store.replace(DumpReader::open(&own)?, header.applied)?;
+        self.remove_superseded()
     }
 }
 
@@ -227,9 +263,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, StorageError> {
-        let path = self
-            .snapshots
-            .join(format!("incoming-{}.tmp", ulid::Ulid::generate()));
+        let path = self.incoming_path();
         Ok(Box::new(SnapshotFile { path }))
     }
 
@@ -256,9 +290,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
-        let dir = self.snapshots.clone();
+        let machine = self.clone();
         blocking(ErrorSubject::Snapshot(None), ErrorVerb::Read, move || {
-            let Some(path) = newest_snapshot(&dir)? else {
+            let _stable = machine.listing.lock();
+            let Some(path) = machine.reached_snapshots()?.pop() else {
                 return Ok(None);
             };
             let meta = meta(DumpReader::open(&path)?.header());

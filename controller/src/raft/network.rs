@@ -1,5 +1,4 @@
-//! Calls between the nodes of a cluster. Until the peer protocol exists there is one node, and every
-//! other one is unreachable: openraft then waits and tries again, as for a node that is down.
+//! The network of a node that runs without a cluster around it: every other node is unreachable.
 
 use super::types::{TypeConfig, Vote};
 use openraft::{
@@ -31,7 +30,7 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 impl Peer {
     fn unreachable(&self) -> Unreachable {
         Unreachable::new(&std::io::Error::other(format!(
-            "node {} cannot be reached: this version runs one node",
+            "node {} cannot be reached: this node has no transport",
             self.target
         )))
     }

@@ -1,26 +1,30 @@
 //! Starting a node: open its storage, found or rejoin its cluster, keep its log short.
 
 use super::{
-    catalog::Catalog, machine::Machine, network::Peers, storage::LogStore, time::CatalogTime, types::Raft,
+    catalog::Catalog,
+    machine::Machine,
+    network::Peers,
+    storage::LogStore,
+    time::CatalogTime,
+    types::{Raft, TypeConfig},
 };
 use crate::{
-    catalog::{
-        Actor, Command, Queries,
-        apply::{GC_BATCH, clock::undoes},
-        model::Meta,
-    },
+    catalog::{Actor, Command, Queries, apply::clock::undoes, model::Meta},
     error::{Error, Result},
 };
 use holdfast_core::{Clock, message};
-use openraft::{BasicNode, Config, SnapshotPolicy};
+use openraft::{BasicNode, Config, RaftNetworkFactory, SnapshotPolicy};
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 /// Heartbeats of a leader, milliseconds. Generous: an fsync may take hundreds of them on a bad day.
 const HEARTBEAT_MS: u64 = 500;
-/// Bounds of the election timeout, milliseconds.
-const ELECTION_MS: (u64, u64) = (2_000, 4_000);
-/// Entries kept behind a snapshot, for followers that are a little behind.
+/// A voter refuses candidates for this long after a heartbeat. Reads do not rely on it. openraft uses the same
+/// value as the timeout of a vote, which takes the voter two syncs.
+pub const LEASE_MS: u64 = 1200;
+/// Entries kept behind a snapshot, for followers that are a little behind. openraft also keeps those that it is sending.
 const ENTRIES_KEPT: u64 = 256;
+/// How long the daily purge waits for followers, which would otherwise need a snapshot.
+const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A snapshot is built when this many bytes of entries were written since the last.
 pub const SNAPSHOT_LOG_BYTES: u64 = 32 << 20;
 /// And after this time, if anything was; then no entry is kept: what the catalog forgot, such as keys that were wrapped for joining
@@ -59,13 +63,26 @@ impl Node {
     /// `Corrupt` when state is damaged beyond what the node mends itself; `Conflict` when the state is another
     /// cluster's.
     pub async fn start(data_dir: &Path, options: NodeOptions, seed: Option<Meta>) -> Result<Self> {
+        Self::start_with(data_dir, options, seed, Peers).await
+    }
+
+    /// The same, with a transport to other nodes.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_with(
+        data_dir: &Path,
+        options: NodeOptions,
+        seed: Option<Meta>,
+        network: impl RaftNetworkFactory<TypeConfig>,
+    ) -> Result<Self> {
         let (raft_dir, catalog_dir, snapshot_dir) = (
             data_dir.join("raft"),
             data_dir.join("catalog"),
             data_dir.join("snapshots"),
         );
         // Both read whole files.
-        let (log, machine) = tokio::task::spawn_blocking(move || -> Result<_> {
+        let (mut log, machine) = tokio::task::spawn_blocking(move || -> Result<_> {
             Ok((
                 LogStore::open(&raft_dir)?,
                 Machine::open(&catalog_dir, &snapshot_dir)?,
@@ -73,6 +90,7 @@ impl Node {
         })
         .await
         .map_err(|e| Error::Internal(e.to_string()))??;
+        log.demote(options.id);
         let (last_time, leap) = (machine.store().catalog_time()?, machine.store().clock_leap()?);
         let last_time = if undoes(leap, last_time, options.clock.wall()) {
             tracing::warn!(
@@ -88,15 +106,17 @@ impl Node {
         let config = Config {
             cluster_name: "holdfast".into(),
             heartbeat_interval: HEARTBEAT_MS,
-            election_timeout_min: ELECTION_MS.0,
-            election_timeout_max: ELECTION_MS.1,
+            // openraft has no pre-vote, so `cluster::election` starts elections.
+            enable_elect: false,
+            election_timeout_min: LEASE_MS - 1,
+            election_timeout_max: LEASE_MS,
             // By bytes, not by entries: see `build_snapshots`.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: ENTRIES_KEPT,
             ..Config::default()
         };
         let config = Arc::new(config.validate().map_err(|e| Error::Internal(e.to_string()))?);
-        let raft = Raft::new(options.id, config, Peers, log.clone(), machine.clone())
+        let raft = Raft::new(options.id, config, network, log.clone(), machine.clone())
             .await
             .map_err(stopped)?;
         if seed.is_some() && !raft.is_initialized().await.map_err(stopped)? {
@@ -105,7 +125,7 @@ impl Node {
                 .await
                 .map_err(|e| Error::Unavailable(e.to_string()))?;
         } else {
-            elect_alone(&raft, &machine, options.id).await?;
+            elect_alone(&raft, options.id).await?;
         }
         let catalog = Catalog::new(
             raft.clone(),
@@ -128,7 +148,6 @@ impl Node {
         };
         if let Some(meta) = seed {
             node.found(&raft, meta).await?;
-            node.end_abandoned_gc().await?;
         }
         Ok(node)
     }
@@ -147,26 +166,6 @@ impl Node {
                 .await
                 .map(|_| ()),
         }
-    }
-
-    /// Whoever ran a garbage collection ran in the process before this one: it is over, and backups go on.
-    async fn end_abandoned_gc(&self) -> Result<()> {
-        let Some(run) = self.catalog.view().gc_run()? else {
-            return Ok(());
-        };
-        tracing::warn!(
-            began = run.started_at,
-            "a garbage collection was cut off; what it did not delete stays until the next"
-        );
-        for packs in self.catalog.view().condemned_packs()?.chunks(GC_BATCH) {
-            let spare = Command::GcSpare {
-                fence: run.fence,
-                packs: packs.to_vec(),
-            };
-            self.catalog.propose(Actor::System, None, spare).await?;
-        }
-        let end = Command::GcEnd { fence: run.fence };
-        self.catalog.propose(Actor::System, None, end).await.map(|_| ())
     }
 
     /// The handle for everything else.
@@ -201,10 +200,9 @@ impl Node {
 }
 
 /// A single voter need not wait for an election timeout: nobody else could lead.
-async fn elect_alone(raft: &Raft, machine: &Machine, id: u64) -> Result<()> {
-    let applied = machine.store().applied();
-    let mut voters = applied.membership.membership().voter_ids();
-    if voters.next() == Some(id) && voters.next().is_none() {
+async fn elect_alone(raft: &Raft, id: u64) -> Result<()> {
+    let is_alone = raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([id]));
+    if is_alone.await.map_err(stopped)? {
         raft.trigger().elect().await.map_err(stopped)?;
     }
     Ok(())
@@ -244,7 +242,10 @@ async fn build_snapshots(
 }
 
 /// Builds a snapshot and forgets all entries up to the one that was applied last. A follower that still needs one gets the snapshot.
-async fn clear_log(raft: &Raft, applied: u64) -> std::result::Result<(), openraft::error::Fatal<u64>> {
+pub(crate) async fn clear_log(
+    raft: &Raft,
+    applied: u64,
+) -> std::result::Result<(), openraft::error::Fatal<u64>> {
     raft.trigger().snapshot().await?;
     let built = raft
         .wait(Some(SNAPSHOT_TIMEOUT))
@@ -254,7 +255,23 @@ async fn clear_log(raft: &Raft, applied: u64) -> std::result::Result<(), openraf
         )
         .await;
     match built {
-        Ok(_) => raft.trigger().purge_log(applied).await,
+        Ok(_) => {
+            let wait = raft.wait(Some(FOLLOWER_TIMEOUT));
+            let replicated = wait.metrics(
+                |metrics| {
+                    metrics
+                        .replication
+                        .iter()
+                        .flatten()
+                        .all(|(_, matched)| matched.is_some_and(|id| id.index >= applied))
+                },
+                "followers",
+            );
+            if replicated.await.is_err() {
+                tracing::debug!("a follower will need a snapshot");
+            }
+            raft.trigger().purge_log(applied).await
+        }
         Err(error) => {
             tracing::warn!(%error, "old entries stay in the Raft log for another day");
             Ok(())

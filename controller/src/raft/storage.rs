@@ -33,6 +33,8 @@ const QUEUE: usize = 256;
 const GROUP: usize = 64;
 /// Most entries read at a time.
 const READ_BATCH: u64 = 512;
+/// A batch for a follower ends after this many bytes, because it must be acknowledged within one heartbeat.
+const READ_BATCH_BYTES: usize = 128 * 1024;
 /// Pause before a full disk is tried again.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
 
@@ -50,6 +52,7 @@ struct Shared {
     waiting: Mutex<BTreeMap<u64, Entry>>,
     written_bytes: AtomicU64,
     disk_full: AtomicBool,
+    sync_millis: AtomicU64,
 }
 
 /// openraft's view of the log of this node.
@@ -61,6 +64,8 @@ pub struct LogStore {
     committed: Arc<File>,
     committed_path: PathBuf,
     last: Arc<Mutex<Option<LogId>>>,
+    /// This node, if it must not resume leadership after a restart.
+    demoted: Option<u64>,
 }
 
 impl LogStore {
@@ -89,6 +94,7 @@ impl LogStore {
             waiting: Mutex::new(BTreeMap::new()),
             written_bytes: AtomicU64::new(0),
             disk_full: AtomicBool::new(false),
+            sync_millis: AtomicU64::new(0),
         });
         let (ops, queue) = mpsc::channel(QUEUE);
         let writer = Writer {
@@ -107,6 +113,7 @@ impl LogStore {
             committed: Arc::new(committed),
             committed_path,
             last: Arc::new(Mutex::new(last)),
+            demoted: None,
         };
         if let Some(committed) = store.load_committed()
             && store.last.lock().is_none_or(|last| last.index < committed.index)
@@ -132,6 +139,32 @@ impl LogStore {
     #[must_use]
     pub fn len_bytes(&self) -> u64 {
         self.shared.log.lock().len_bytes()
+    }
+
+    /// Duration of the last append, including its sync.
+    #[must_use]
+    pub fn sync_millis(&self) -> u64 {
+        self.shared.sync_millis.load(Ordering::Relaxed)
+    }
+
+    /// See [`Log::level`].
+    #[must_use]
+    pub fn level(&self) -> u8 {
+        self.shared.log.lock().level()
+    }
+
+    /// See [`Log::raise_level`]. Blocks on the disk.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub fn raise_level(&self, level: u8) -> Result<()> {
+        self.shared.log.lock().raise_level(level)
+    }
+
+    /// Makes a cluster member that was the leader win a new election first. Its commit index is not synced, so it could
+    /// otherwise serve stale reads.
+    pub(super) fn demote(&mut self, id: u64) {
+        self.demoted = (self.level() > 0).then_some(id);
     }
 
     /// Whether appends wait for space.
@@ -204,8 +237,20 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
-        self.try_get_log_entries(start..end.min(start.saturating_add(READ_BATCH)))
-            .await
+        let mut end = end.min(start.saturating_add(READ_BATCH));
+        if end > start.saturating_add(1) {
+            let shared = self.shared.clone();
+            let places = tokio::task::spawn_blocking(move || shared.log.lock().places(start..end))
+                .await
+                .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Read, &e.to_string()))?;
+            let mut bytes = 0;
+            let last = places.iter().find(|(_, place)| {
+                bytes += place.size();
+                bytes >= READ_BATCH_BYTES
+            });
+            end = last.map_or(end, |(index, _)| index + 1);
+        }
+        self.try_get_log_entries(start..end).await
     }
 }
 
@@ -234,8 +279,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        log::read_small(&self.vote_path)
-            .map_err(|e| storage_error(ErrorSubject::Vote, ErrorVerb::Read, &e.to_string()))
+        let vote: Option<Vote> = log::read_small(&self.vote_path)
+            .map_err(|e| storage_error(ErrorSubject::Vote, ErrorVerb::Read, &e.to_string()))?;
+        Ok(vote.map(|vote| Vote {
+            committed: vote.committed && Some(vote.leader_id.node_id) != self.demoted,
+            ..vote
+        }))
     }
 
     /// Written in place, without a sync: losing it costs nothing, since what is committed is found anew in the
@@ -363,7 +412,10 @@ impl Writer {
         if let (Some((first, _)), Some((last, _))) = (batch.first(), batch.last()) {
             tracing::debug!(target: "holdfast::phase", phase = "raft-append", first = first.index, last = last.index);
         }
+        let began = std::time::Instant::now();
         self.until_space(|log| log.append(batch));
+        let took = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.shared.sync_millis.store(took, Ordering::Relaxed);
         let bytes: usize = batch.iter().map(|(_, bytes)| bytes.len()).sum();
         self.shared
             .written_bytes

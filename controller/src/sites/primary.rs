@@ -68,7 +68,9 @@ impl Store for Primary {
     }
 
     async fn heal(&self, name: &ObjectName) -> bool {
-        self.bypass(name, 0, 1).await.is_some() || self.whole(name).await.is_some()
+        self.bypass(name, 0, 1).await.is_some()
+            || self.0.primary.heal(name).await
+            || self.whole(name).await.is_some()
     }
 
     async fn head(&self, name: &ObjectName) -> Result<Option<u64>, StoreError> {

@@ -9,7 +9,7 @@ use crate::{
     catalog::Queries as _,
     copies::repair_keys,
     error::{Error, Result},
-    plans::local_zone,
+    plans::default_zone,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -230,7 +230,10 @@ impl<'a> Transfer<'a> {
             return Ok(());
         };
         let document = &self.replica.document;
-        if !document.is_open(self.sites.catalog.now(), &local_zone()) {
+        if !document.is_open(
+            self.sites.catalog.now(),
+            &default_zone(&self.sites.catalog.view())?,
+        ) {
             return Err(Error::refused(ErrorKind::Interrupted, "the window is closed"));
         }
         if let Some(rate) = document.bandwidth() {

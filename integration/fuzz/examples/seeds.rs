@@ -192,6 +192,7 @@ fn meta() -> model::Meta {
 
 fn records() -> Fallible {
     let proposal = Proposal {
+        replication: Default::default(),
         request: None,
         time: 1_700_000_000_000,
         actor: Actor::Admin(name("alice")),

@@ -40,8 +40,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) async fn run(self, socket: TcpStream, acceptor: TlsAcceptor) {
-        let Some(stream) = self.handshake(socket, acceptor).await else {
+    pub(super) async fn run(self, socket: TcpStream, acceptor: TlsAcceptor, given_up: CancellationToken) {
+        let Some(stream) = self.handshake(socket, acceptor, given_up).await else {
             return;
         };
         let certificates = stream.get_ref().1.peer_certificates();
@@ -65,23 +65,27 @@ impl Connection {
         self.shared.connections.lock().remove(&self.id);
     }
 
-    /// The TLS handshake, in bounded time. When too many are pending the oldest is given up: honest peers need
-    /// milliseconds, so the oldest is the likeliest to be stuck.
+    /// When too many handshakes are pending the oldest is given up: honest peers need milliseconds, so the oldest is the
+    /// likeliest to be stuck.
+    pub(super) fn take_handshake_slot(&self) -> CancellationToken {
+        let given_up = self.cut.child_token();
+        let mut pending = self.shared.handshakes.lock();
+        if pending.len() >= limits::HANDSHAKES_MAX
+            && let Some((_, oldest)) = pending.pop_first()
+        {
+            oldest.cancel();
+        }
+        pending.insert(self.id, given_up.clone());
+        given_up
+    }
+
+    /// The TLS handshake, in bounded time.
     async fn handshake(
         &self,
         socket: TcpStream,
         acceptor: TlsAcceptor,
+        given_up: CancellationToken,
     ) -> Option<TlsStream<ReadAhead<TcpStream>>> {
-        let given_up = self.cut.child_token();
-        {
-            let mut pending = self.shared.handshakes.lock();
-            if pending.len() >= limits::HANDSHAKES_MAX
-                && let Some((_, oldest)) = pending.pop_first()
-            {
-                oldest.cancel();
-            }
-            pending.insert(self.id, given_up.clone());
-        }
         let outcome = tokio::select! {
             () = given_up.cancelled() => Err("given up for a newer one".to_owned()),
             () = self.shutdown.cancelled() => Err("the server stops".to_owned()),
@@ -139,7 +143,7 @@ impl Connection {
                 )
             })
         };
-        let (interval, timeout) = limits::KEEPALIVE;
+        let (interval, timeout) = (self.shared.timing.lock().ping_interval, limits::KEEPALIVE.1);
         let message = limits::STRANGER_MESSAGE_MAX as u32;
         let (streams, window, all_windows, frame) = match &place {
             Some(_) => (1, message, message, SMALLEST_FRAME),
@@ -223,7 +227,11 @@ async fn answer(
     if let Some(status) = refused {
         return Ok(status.into_http());
     }
-    let span = trace::server_span(path, identity.as_deref(), request.headers());
+    let span = if shared.is_traced {
+        trace::server_span(path, identity.as_deref(), request.headers())
+    } else {
+        tracing::Span::none()
+    };
     request.extensions_mut().insert(PeerIdentity(identity));
     request.extensions_mut().insert(PeerAddress(address));
     // Routes are always ready.

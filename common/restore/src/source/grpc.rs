@@ -10,7 +10,11 @@ use holdfast_core::{
     ChunkId, PackId, SnapshotId, VaultId,
     limits::{IDS_PER_QUERY, INTERRUPTION_MAX, MESSAGE_MAX},
 };
-use holdfast_net::{Fault, client::Connection, retry::Backoff};
+use holdfast_net::{
+    Fault,
+    client::Connection,
+    retry::{Backoff, across_failover},
+};
 use holdfast_proto::v1::{self, data_service_client::DataServiceClient};
 use holdfast_repo::{BlobHeader, blob::BLOB_MAX};
 use holdfast_store::{DirStore, Location, ObjectName, Store, StoreError, read_places};
@@ -99,12 +103,10 @@ impl GrpcSource {
         let request = v1::GetRootRequest {
             snapshot: Bytes::copy_from_slice(snapshot.as_bytes()),
         };
-        let answer = DataServiceClient::new(connection)
-            .max_decoding_message_size(MESSAGE_MAX)
-            .get_root(request)
+        let client = DataServiceClient::new(connection).max_decoding_message_size(MESSAGE_MAX);
+        let answer = across_failover(|| async { client.clone().get_root(request.clone()).await })
             .await
-            .map_err(|status| RestoreError::Fetch(status.into()))?
-            .into_inner();
+            .map_err(RestoreError::Fetch)?;
         Ok((answer.root, answer.store))
     }
 

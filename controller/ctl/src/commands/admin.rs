@@ -231,6 +231,19 @@ async fn finish(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Result<u64>
             signing_key: bytes_of(&context.signing.public().0),
         })
         .await?;
+    let members = control
+        .list_members(v1::ListRequest::default())
+        .await?
+        .into_inner()
+        .members;
+    for member in members.iter().filter(|member| member.role != "leader") {
+        if let Err(fault) = super::members::issue_ca(&mut control, kit, &member.name).await {
+            message!(
+                "warning: controller {} keeps its old CA; repeat this command when it is back: {fault}",
+                member.name
+            );
+        }
+    }
     let vaults = control.list_vaults(v1::ListVaultsRequest {}).await?.into_inner();
     for vault in vaults.vaults {
         let vault = VaultRow::try_from(vault)?;

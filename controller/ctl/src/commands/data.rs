@@ -29,7 +29,7 @@ pub(super) struct Opener<'c> {
 impl<'c> Opener<'c> {
     pub(super) async fn new(cluster: &'c Cluster) -> Result<Self> {
         let tls = ClientTls::new(&cluster.context.tls, &cluster.context.root).map_err(lift)?;
-        let addresses = &cluster.context.addresses;
+        let addresses = &cluster.addresses;
         let connections = connect_pool(addresses, &tls, &ConnectOptions::default(), CONNECTIONS)
             .await
             .map_err(lift)?;

@@ -4,7 +4,7 @@ use super::apply;
 use crate::{
     address::{Address, At},
     cli::{DescribeArgs, GetArgs, Kind},
-    cluster::{Cluster, pages, wire_source},
+    cluster::{Cluster, pages, retry, wire_source},
     error::{Result, fault, invalid, lift_display},
     output::{self, Format, Row},
     rows::{
@@ -86,18 +86,16 @@ impl Query<'_> {
             Kind::Sources => self.named(apply::sources(cluster).await?, "source", format),
             Kind::Agents => self.named(agents(cluster).await?, "agent", format),
             Kind::Jobs => self.named(jobs(cluster).await?, "job", format),
-            Kind::Members => {
-                let request = v1::ListRequest {
-                    after: String::new(),
-                    limit: 0,
-                };
-                let answer = cluster.control().list_members(request).await?.into_inner();
-                self.named(
-                    answer.members.into_iter().map(MemberRow::from).collect(),
-                    "member",
-                    format,
-                )
-            }
+            Kind::Members => self.named(
+                cluster
+                    .members()
+                    .await?
+                    .into_iter()
+                    .map(MemberRow::from)
+                    .collect(),
+                "member",
+                format,
+            ),
             Kind::Vaults => self.named(vaults(cluster).await?, "vault", format),
             Kind::Policies => self.named(apply::policies(cluster).await?, "policy", format),
             Kind::Stores => self.named(super::store::list(cluster).await?, "store", format),
@@ -254,7 +252,11 @@ pub(super) async fn journal_summary(
         limit: 1,
         ..v1::ListJournalRequest::default()
     };
-    Ok(cluster.control().list_journal(request).await?.into_inner())
+    Ok(
+        retry(|| async { cluster.control().list_journal(request.clone()).await })
+            .await?
+            .into_inner(),
+    )
 }
 
 /// One generation of a source's journal, all of it; the current one unless named.

@@ -2,10 +2,10 @@
 
 use super::certificates::{self, Certificate};
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, retry},
     error::{Result, fault, lift},
     output::{self, Format, bytes, time},
-    rows::{Rule, StoreRow, id, optional_id},
+    rows::{MemberRow, Rule, StoreRow, id, optional_id},
 };
 use holdfast_core::{Clock as _, ClusterId, ErrorKind, StoreId, SystemClock};
 use holdfast_net::Fault;
@@ -27,6 +27,7 @@ pub(super) struct Status {
     catalog_hash: String,
     pub(super) leader: u64,
     node: u64,
+    members: Vec<MemberRow>,
     pub(super) stores: Vec<Store>,
     pub(super) copies: Vec<StoreRow>,
     rule_3_2_1_1_0: Rule,
@@ -159,6 +160,7 @@ impl TryFrom<v1::StatusResponse> for Status {
             catalog_hash,
             leader,
             node,
+            members,
             stores,
             copies,
             rule,
@@ -194,6 +196,7 @@ impl TryFrom<v1::StatusResponse> for Status {
             catalog_hash,
             leader,
             node,
+            members: members.into_iter().map(MemberRow::from).collect(),
             copies: copies.into_iter().map(StoreRow::from).collect(),
             rule_3_2_1_1_0: rule.into(),
             stores: stores.into_iter().map(Store::try_from).collect::<Result<_>>()?,
@@ -259,7 +262,7 @@ impl TryFrom<v1::StoreStatus> for Store {
 
 /// Asks the cluster.
 pub(super) async fn ask(cluster: &Cluster) -> Result<Status> {
-    let answer = cluster.control().status(v1::StatusRequest {}).await?;
+    let answer = retry(|| async { cluster.control().status(v1::StatusRequest {}).await }).await?;
     let status: Status = answer.into_inner().try_into()?;
     cluster.context.learn_addresses(&status.addresses);
     Ok(status)
@@ -303,6 +306,9 @@ fn text(s: &Status, is_wide: bool) -> String {
             "verified   all data of the primary store was read again {} ago\n",
             ago(s.scrubbed_millis)
         ));
+    }
+    if s.members.len() > 1 {
+        text.extend(s.members.iter().map(MemberRow::line));
     }
     for store in &s.stores {
         let full = match store.full_millis.checked_sub(s.now_millis) {

@@ -30,7 +30,7 @@ pub(super) async fn create(cluster: &Cluster, args: &TokenArgs) -> Result<()> {
     let mut token = JoinToken {
         cluster: context.cluster,
         ca_fingerprint: Fingerprint::of(&context.root),
-        addresses: context.addresses.clone(),
+        addresses: cluster.addresses.in_order(),
         name: args.name.clone(),
         role: args.role,
         vault: vault
@@ -92,6 +92,10 @@ fn hand_out(args: &TokenArgs, token: &JoinToken, vault: Option<&Invited>) -> Res
         token: args.out.is_none().then_some(text.as_str()),
     };
     let is_for_programs = matches!(format, Format::Json | Format::Yaml);
+    let (program, options) = match args.role {
+        Role::Controller => ("holdfast-controller", "--address HOST"),
+        _ => ("holdfast-agent", "--allow DIR"),
+    };
     let until = output::short_time(token.expires_at);
     let opens = vault.map(|vault| vault.in_words() + "\n").unwrap_or_default();
     match &args.out {
@@ -105,7 +109,7 @@ fn hand_out(args: &TokenArgs, token: &JoinToken, vault: Option<&Invited>) -> Res
             message!(
                 "Token for {} {} in {}, good once, until {until}.\n\
                  {opens}\
-                 Next, on that host: holdfast-agent join --token-file {} --allow DIR",
+                 Next, on that host: {program} join --token-file {} {options}",
                 args.role,
                 args.name,
                 out.display(),

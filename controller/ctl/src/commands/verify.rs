@@ -101,6 +101,21 @@ pub(super) async fn run(
     output::report_as(&report, format, || text(&report, read_data))?;
     match report.findings_count {
         0 => Ok(()),
+        count
+            if report
+                .findings
+                .iter()
+                .all(|finding| finding.object.starts_with("controller ")) =>
+        {
+            Err(fault(
+                ErrorKind::Findings,
+                format!(
+                    "the leader's store is intact, but {} could not be verified",
+                    count_of(count, "other controller")
+                ),
+            )
+            .with_hint("holdfastctl cluster members"))
+        }
         count => Err(fault(
             ErrorKind::Findings,
             format!("{} damaged or missing", count_of(count, "object")),

@@ -3,7 +3,7 @@
 use super::id;
 use crate::{
     error::Result,
-    output::{Row, short_time, time},
+    output::{Row, bytes, short_time, time},
 };
 use holdfast_core::VaultId;
 use holdfast_net::Fault;
@@ -17,6 +17,14 @@ pub(crate) struct MemberRow {
     address: String,
     role: String,
     version: String,
+    name: String,
+    state: String,
+    lag_entries: u64,
+    missing_bytes: u64,
+    applied_index: u64,
+    catalog_hash: String,
+    log_sync_ms: u64,
+    problems: Vec<String>,
 }
 
 impl From<v1::Member> for MemberRow {
@@ -26,6 +34,14 @@ impl From<v1::Member> for MemberRow {
             address,
             role,
             version,
+            name,
+            state,
+            lag_entries,
+            missing_bytes,
+            applied_index,
+            catalog_hash,
+            log_sync_ms,
+            problems,
         }: v1::Member,
     ) -> Self {
         Self {
@@ -33,14 +49,42 @@ impl From<v1::Member> for MemberRow {
             address,
             role,
             version,
+            name,
+            state,
+            lag_entries,
+            missing_bytes,
+            applied_index,
+            catalog_hash,
+            log_sync_ms,
+            problems,
         }
+    }
+}
+
+impl MemberRow {
+    /// Its line in `status`.
+    pub(crate) fn line(&self) -> String {
+        let lag = match self.state.as_str() {
+            "catching-up" => format!(
+                "; {} catalog entries and {} behind",
+                self.lag_entries,
+                bytes(self.missing_bytes)
+            ),
+            _ => String::new(),
+        };
+        format!(
+            "member     {} {}: {}, {}{lag}\n",
+            self.name, self.address, self.role, self.state
+        )
     }
 }
 
 impl Row for MemberRow {
     const LIST: &'static str = "MemberList";
-    const COLUMNS: &'static [&'static str] = &["NODE", "ADDRESS", "ROLE", "VERSION"];
-    const NARROW: usize = 4;
+    const COLUMNS: &'static [&'static str] = &[
+        "NODE", "ADDRESS", "ROLE", "VERSION", "NAME", "STATE", "LAG", "TO COPY", "LOG SYNC",
+    ];
+    const NARROW: usize = 8;
 
     fn name(&self) -> String {
         self.node.to_string()
@@ -52,6 +96,11 @@ impl Row for MemberRow {
             self.address.clone(),
             self.role.clone(),
             self.version.clone(),
+            self.name.clone(),
+            self.state.clone(),
+            self.lag_entries.to_string(),
+            bytes(self.missing_bytes),
+            format!("{} ms", self.log_sync_ms),
         ]
     }
 }

@@ -178,30 +178,6 @@ impl Control {
             })
         })
     }
-
-    pub(super) async fn list_members(&self, _: Actor, _: v1::ListRequest) -> Result<v1::ListMembersResponse> {
-        let leader = self.catalog.leader().map(|(node, _)| node);
-        let metrics = self.catalog.raft().metrics().borrow().clone();
-        let members = metrics.membership_config.nodes().map(|(node, basic)| v1::Member {
-            node: *node,
-            address: basic.addr.clone(),
-            role: if leader == Some(*node) {
-                "leader"
-            } else {
-                "follower"
-            }
-            .into(),
-            // Only our own is known until controllers speak to each other.
-            version: if *node == self.node.0 {
-                env!("CARGO_PKG_VERSION").into()
-            } else {
-                String::new()
-            },
-        });
-        Ok(v1::ListMembersResponse {
-            members: members.collect(),
-        })
-    }
 }
 
 #[cfg(test)]

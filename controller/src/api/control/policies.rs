@@ -12,7 +12,7 @@ use crate::{
     },
     duties::why_waits,
     error::{Error, Result},
-    plans::{Policies, local_zone, outlook, retention},
+    plans::{Policies, default_zone, outlook, retention},
     wire::{id, invalid, source_ref, wire_ref},
 };
 use holdfast_core::{ErrorKind, Name, limits};
@@ -105,7 +105,7 @@ impl Control {
         let command = Command::PutPolicy {
             name: policy.name,
             document,
-            time_zone: policy.time_zone.unwrap_or_else(local_zone),
+            time_zone: policy.time_zone.unwrap_or(default_zone(&self.catalog.view())?),
         };
         match self
             .catalog

@@ -55,6 +55,7 @@ impl Control {
             catalog_hash,
             leader: self.catalog.leader().map_or(0, |(node, _)| node),
             node: self.node.0,
+            members: self.members(),
             copies,
             rule,
             stores,

@@ -7,6 +7,7 @@ use crate::{
         keys,
         kv::{Read, Txn},
         model::{Audit, TokenRole},
+        query::Queries as _,
     },
     error::Result,
 };
@@ -33,6 +34,8 @@ pub(super) fn record<R: Read>(
     let head: Head = txn.record(&[keys::AUDIT_HEAD])?.unwrap_or_default();
     let (action, object) = describe(&proposal.command);
     let outcome = match reply {
+        // Members may run versions that word a refusal differently, and must still store identical records.
+        Reply::Refused(refusal) if txn.roster()?.is_some() => format!("{}: refused", refusal.kind.as_str()),
         Reply::Refused(refusal) => format!("{}: {}", refusal.kind.as_str(), refusal.text),
         _ => "ok".to_owned(),
     };
@@ -56,13 +59,14 @@ pub(super) fn record<R: Read>(
     txn.put(keys::audit(audit.sequence), &audit)
 }
 
-/// The hash that a record must have, given the one before it.
+/// The hash that a record must have, given the one before it. It covers the kind of a refusal, but not its message.
 pub fn chain(before: &[u8; 32], audit: &Audit) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(before);
     hasher.update(&audit.sequence.to_le_bytes());
     hasher.update(&audit.at.to_le_bytes());
-    for text in [&audit.actor, &audit.action, &audit.object, &audit.outcome] {
+    let outcome = audit.outcome.split(':').next().unwrap_or_default();
+    for text in [audit.actor.as_str(), &audit.action, &audit.object, outcome] {
         hasher.update(&(text.len() as u64).to_le_bytes());
         hasher.update(text.as_bytes());
     }
@@ -212,6 +216,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::GcRegister { packs, .. } => ("gc.register", packs.len().to_string()),
         Command::GcDelete { packs, .. } => ("gc.delete", format!("{} packs", packs.len())),
         Command::GcEnd { .. } => ("gc.end", String::new()),
+        Command::Roster(change) => super::roster::describe(change),
         Command::Replica(change) => super::replicas::describe(change),
         Command::AddStore { store, site, .. } => ("store.add", format!("{site} ({store})")),
     }

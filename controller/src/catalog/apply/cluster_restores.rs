@@ -71,7 +71,7 @@ pub(super) fn check_backup<R: Read>(
     if !is_postgres {
         return refuse(
             ErrorKind::Invalid,
-            format!("source {source_name} is of files, and not a PostgreSQL cluster"),
+            format!("source {source_name} is not a PostgreSQL cluster"),
         );
     }
     let texts = recovery

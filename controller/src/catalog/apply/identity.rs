@@ -1,11 +1,11 @@
 //! The cluster, its vaults and stores, tokens and agents.
 
-use super::{Context, Outcome, deleted_agents, refuse, sessions};
+use super::{Context, Outcome, deleted_agents, refuse, roster, sessions};
 use crate::catalog::{
     command::Reply,
     keys,
     kv::Read,
-    model::{AdminKey, Agent, Meta, SessionState, Store, Token, TokenRole, Vault},
+    model::{AdminKey, Agent, Meta, Peer, SessionState, Store, Token, TokenRole, Vault},
     query::Queries,
 };
 use holdfast_core::{ErrorKind, Name, StoreId, VaultId, limits};
@@ -197,6 +197,8 @@ pub(super) fn create_token<R: Read>(cx: &mut Context<'_, '_, R>, new: NewToken<'
             return refuse(ErrorKind::NotFound, format!("there is no vault {vault}"));
         }
         check_name(cx, new.name, vault, new.replace)?;
+    } else {
+        roster::check_name_is_free(cx, new.name)?;
     }
     let expires_at = cx.now.saturating_add(new.ttl_ms);
     let token = Token {
@@ -246,6 +248,7 @@ pub(super) fn use_token<R: Read>(
     auth_hash: &[u8; 32],
     name: &Name,
     version: &str,
+    controller: Option<&Peer>,
 ) -> Outcome {
     // One text for all that is wrong with a token: a stranger learns nothing from it.
     let not_valid = super::TOKEN_NOT_VALID;
@@ -256,7 +259,12 @@ pub(super) fn use_token<R: Read>(
         return refuse(ErrorKind::Unauthenticated, not_valid);
     }
     let incarnation = match (token.role, token.vault) {
-        (TokenRole::Controller, _) => 1,
+        (TokenRole::Controller, _) => {
+            if let Some(peer) = controller {
+                roster::enrol(cx, name, peer)?;
+            }
+            1
+        }
         (TokenRole::Agent, None) => return refuse(ErrorKind::Invalid, "the token names no vault"),
         (TokenRole::Agent, Some(vault)) => {
             let before = check_name(cx, name, vault, token.replace)?;

@@ -72,7 +72,7 @@ pub(super) fn create<R: Read>(
             if source.files.is_some() {
                 return refuse(
                     ErrorKind::Invalid,
-                    format!("source {source_name} is of files; only PostgreSQL sources are checked"),
+                    format!("source {source_name} is a file source, which has no server to check"),
                 );
             }
             sessions::check_serves(&source, agent)?;

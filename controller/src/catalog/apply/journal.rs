@@ -37,7 +37,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
         return refuse(
             ErrorKind::Invalid,
             format!(
-                "source {} is of files; only PostgreSQL sources have a journal",
+                "source {} has no journal; only PostgreSQL sources have one",
                 new.source
             ),
         );

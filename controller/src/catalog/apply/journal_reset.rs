@@ -18,7 +18,7 @@ pub(super) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> O
     if !source.has_journal() {
         return refuse(
             ErrorKind::Invalid,
-            format!("source {name} is of files; only PostgreSQL sources have a journal"),
+            format!("source {name} has no journal; only PostgreSQL sources have one"),
         );
     }
     if source.open_session.is_some() {

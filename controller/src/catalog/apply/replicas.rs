@@ -126,7 +126,7 @@ fn update<R: Read>(
 
 /// Leaves a tombstone of a snapshot or page: copies delete nothing without one.
 pub(super) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
-    if !cx.txn.page(&[keys::REPLICA], None, 1)?.is_empty() {
+    if !cx.txn.page(&[keys::REPLICA], None, 1)?.is_empty() || cx.txn.roster()?.is_some() {
         cx.txn.put(keys::root_forgotten(id), &cx.now)?;
         cx.txn.delete(keys::protection(id));
         cx.txn.put(vec![keys::LAST_FORGOTTEN], &cx.index)?;

@@ -41,7 +41,7 @@ pub(super) fn open<R: Read>(
     if !source.has_journal() {
         return refuse(
             ErrorKind::Invalid,
-            format!("source {name} is of files; only PostgreSQL sources have a journal"),
+            format!("source {name} has no journal; only PostgreSQL sources have one"),
         );
     }
     clusters::check_same(cx, &source, system_id, ErrorKind::Conflict)?;

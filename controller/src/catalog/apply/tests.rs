@@ -25,6 +25,7 @@ mod postgres_sources;
 mod protection;
 mod requests;
 mod restores;
+mod roster;
 mod test_restores;
 mod tokens;
 
@@ -37,6 +38,7 @@ struct World {
     time: u64,
     /// Of the next entry.
     elapsed: u64,
+    replication: crate::catalog::model::Replication,
 }
 
 impl World {
@@ -48,6 +50,7 @@ impl World {
             index: 0,
             time: 1_000_000,
             elapsed: 0,
+            replication: Default::default(),
         };
         let meta = Meta {
             cluster: ClusterId([5; 16]),
@@ -87,6 +90,7 @@ impl World {
             request,
             time: self.time,
             elapsed: std::mem::take(&mut self.elapsed),
+            replication: self.replication.clone(),
             actor,
             trace: String::new(),
             command,
@@ -188,6 +192,7 @@ fn source() -> SourceRef {
 
 fn use_token(token: u8) -> Command {
     Command::UseToken {
+        controller: None,
         auth_hash: [token; 32],
         name: name("web1"),
         version: "1".into(),

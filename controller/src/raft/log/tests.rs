@@ -14,6 +14,7 @@ fn entry(term: u64, index: u64) -> Entry {
         request: None,
         time: index * 10,
         elapsed: 0,
+        replication: Default::default(),
         actor: Actor::System,
         trace: "x".repeat((index % 7) as usize * 9),
         command: Command::GcEnd {
@@ -258,4 +259,21 @@ proptest! {
             prop_assert_eq!(log.last().map(|id| id.index), next.checked_sub(1));
         }
     }
+}
+
+#[test]
+fn a_raised_level_survives_purges_and_locks_older_programs_out() {
+    let dir = tempfile::tempdir().unwrap();
+    // This is how releases without levels read the file.
+    let as_released = || read_small::<Option<LogId>>(&dir.path().join(PURGED));
+    let mut log = Log::open(dir.path()).unwrap();
+    log.purge(LogId::new(Default::default(), 1)).unwrap();
+    assert!(as_released().is_ok());
+    log.raise_level(CLUSTER_LEVEL).unwrap();
+    log.purge(LogId::new(Default::default(), 2)).unwrap();
+    assert!(as_released().unwrap_err().to_string().contains("use a newer"));
+    let mut log = Log::open(dir.path()).unwrap();
+    assert_eq!((log.level(), log.purged().unwrap().index), (CLUSTER_LEVEL, 2));
+    log.raise_level(CLUSTER_LEVEL + 1).unwrap();
+    assert!(Log::open(dir.path()).is_err());
 }

@@ -37,6 +37,7 @@ fn entry(index: u64, command: Command) -> Entry {
         request: None,
         time: index * 1000,
         elapsed: 0,
+        replication: Default::default(),
         actor: Actor::Admin("alice".parse().unwrap()),
         trace: String::new(),
         command,
@@ -171,4 +172,22 @@ async fn a_damaged_snapshot_is_refused_and_leaves_the_catalog_alone() {
         assert_eq!(follower.store.index_and_hash(), before);
     }
     assert!(follower.get_current_snapshot().await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn a_received_snapshot_survives_a_late_build_and_a_crash_before_its_installation() {
+    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (mut leader, mut follower) = (open(&from), open(&to));
+    leader.apply(entries(20)).await.unwrap();
+    follower.apply(entries(3)).await.unwrap();
+    let incoming = follower.incoming_path();
+    std::fs::copy(leader.build_snapshot().await.unwrap().snapshot.path, &incoming).unwrap();
+    follower.accept(&incoming).unwrap();
+    let own = follower.build_snapshot().await.unwrap();
+    assert_eq!(
+        follower.get_current_snapshot().await.unwrap().unwrap().meta,
+        own.meta
+    );
+    drop(follower);
+    assert_eq!(open(&to).store.index_and_hash(), leader.store.index_and_hash());
 }

@@ -40,6 +40,7 @@ pub(super) fn join(world: &mut World, agent: &str, vault: VaultId) {
         replace: false,
     });
     world.ok(Command::UseToken {
+        controller: None,
         auth_hash,
         name: name(agent),
         version: "1".into(),

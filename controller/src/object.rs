@@ -1,7 +1,7 @@
 //! Packs and roots as the catalog knows them: enough to tell a whole copy from a damaged one.
 
-use super::blocking;
 use crate::{
+    blocking::blocking,
     catalog::{
         CatalogView, Page, Queries as _, keys,
         model::{JournalPage, Pack, Snapshot, Watermark},
@@ -16,11 +16,11 @@ use std::collections::HashMap;
 use tokio::sync::{Mutex, MutexGuard};
 
 /// The packs and roots of a store, with their lengths.
-pub(super) type Inventory = HashMap<ObjectKind, u64>;
+pub(crate) type Inventory = HashMap<ObjectKind, u64>;
 
 /// A pack, or the root of a snapshot or page.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Object {
+pub(crate) struct Object {
     pub kind: ObjectKind,
     pub vault: VaultId,
     pub len: u64,
@@ -32,7 +32,7 @@ pub(super) struct Object {
 }
 
 /// What a store has under an object's name.
-pub(super) enum Content {
+pub(crate) enum Content {
     Whole(Bytes),
     /// Empty where it is missing or cannot be read.
     Damaged(Bytes),
@@ -129,13 +129,13 @@ impl Object {
 }
 
 /// Writes an object in place of whatever has its name.
-pub(super) async fn write(store: &dyn Store, kind: ObjectKind, bytes: Bytes) -> Result<()> {
+pub(crate) async fn write(store: &dyn Store, kind: ObjectKind, bytes: Bytes) -> Result<()> {
     let mut upload = store.begin_upload().await?;
     upload.write(bytes).await?;
     Ok(upload.replace(&kind.into()).await?)
 }
 
-pub(super) async fn list(store: &dyn Store) -> Result<Inventory> {
+pub(crate) async fn list(store: &dyn Store) -> Result<Inventory> {
     let mut inventory = Inventory::new();
     for area in [Area::Roots, Area::Packs] {
         let mut after = None;
@@ -153,7 +153,7 @@ pub(super) async fn list(store: &dyn Store) -> Result<Inventory> {
 }
 
 /// The newest root of each vault of which the catalog has neither record nor tombstone.
-pub(super) fn newest_unknown(
+pub(crate) fn newest_unknown(
     view: &CatalogView,
     inventory: &Inventory,
 ) -> Result<HashMap<VaultId, SnapshotId>> {
@@ -171,7 +171,7 @@ pub(super) fn newest_unknown(
 }
 
 /// The wanted ones of all roots.
-pub(super) fn roots(view: &CatalogView, wanted: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
+pub(crate) fn roots(view: &CatalogView, wanted: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
     let mut roots = select(None, |after| view.snapshots(after, limits::LIST_PAGE), &wanted)?;
     roots.extend(select(
         None,
@@ -182,7 +182,7 @@ pub(super) fn roots(view: &CatalogView, wanted: impl Fn(&Object) -> bool) -> Res
 }
 
 /// The wanted ones of a vault's packs that were registered after an entry, youngest first.
-pub(super) fn packs(
+pub(crate) fn packs(
     view: &CatalogView,
     vault: VaultId,
     after: u64,
@@ -199,7 +199,7 @@ pub(super) fn packs(
 }
 
 /// The wanted ones of all objects, packs first.
-pub(super) fn all(view: &CatalogView, wanted: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
+pub(crate) fn all(view: &CatalogView, wanted: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
     let mut all = select(None, |after| view.packs(after, limits::LIST_PAGE), &wanted)?;
     all.extend(roots(view, wanted)?);
     Ok(all)
@@ -223,7 +223,7 @@ fn select<T: Into<Object>>(
 
 /// Lets one task at a time work on an object.
 #[derive(Default)]
-pub(super) struct Locks([Mutex<()>; 32]);
+pub(crate) struct Locks([Mutex<()>; 32]);
 
 impl Locks {
     pub async fn lock(&self, object: &Object) -> MutexGuard<'_, ()> {

@@ -1,0 +1,174 @@
+//! Authentication between controllers, by pinned keys.
+//!
+//! Every member has an issuing CA and could issue itself any controller certificate, so members do not trust the CA
+//! hierarchy among themselves. A peer certificate is self-signed, and its name is the fingerprint of its key. Dates are
+//! not checked: a cluster whose CAs have expired must still elect the leader that renews them.
+
+use super::{
+    TlsIdentity,
+    verify::{Authorizer, provider},
+};
+use crate::{
+    error::{NetError, Result},
+    identity::{Identity, Role},
+    keys::TlsKey,
+};
+use holdfast_core::{ClusterId, Name};
+use rcgen::{CertificateParams, PublicKeyData as _, SanType};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error as TlsError, SignatureScheme,
+    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    server::danger::{ClientCertVerified, ClientCertVerifier},
+};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use std::sync::Arc;
+
+/// Bytes of the key's hash in a fingerprint; in hexadecimal they must fit a [`Name`].
+const FINGERPRINT_LEN: usize = 30;
+
+/// Generates a peer key and its certificate.
+///
+/// # Errors
+/// `Internal` when the library fails.
+pub fn generate(cluster: ClusterId) -> Result<TlsIdentity> {
+    let key = TlsKey::generate()?;
+    let name = fingerprint(key.pair()?.der_bytes())?;
+    self_signed(cluster, name, key)
+}
+
+fn self_signed(cluster: ClusterId, name: Name, key: TlsKey) -> Result<TlsIdentity> {
+    let identity = Identity {
+        cluster,
+        role: Role::Controller,
+        name,
+        incarnation: 1,
+    };
+    let uri = identity
+        .to_string()
+        .try_into()
+        .map_err(NetError::internal("name a certificate"))?;
+    let mut params = CertificateParams::default();
+    params.subject_alt_names = vec![SanType::URI(uri)];
+    let certificate = params
+        .self_signed(&key.pair()?)
+        .map_err(NetError::internal("create a peer certificate"))?;
+    TlsIdentity::new(vec![certificate.into()], key)
+}
+
+fn fingerprint(public_key: &[u8]) -> Result<Name> {
+    hex::encode(&blake3::hash(public_key).as_bytes()[..FINGERPRINT_LEN])
+        .parse()
+        .map_err(NetError::internal("name a peer key"))
+}
+
+/// Accepts exactly one fingerprint.
+pub(crate) struct OneKey(pub Name);
+
+impl Authorizer for OneKey {
+    fn check(&self, identity: &Identity) -> Result<(), String> {
+        if identity.name == self.0 {
+            Ok(())
+        } else {
+            Err("unexpected peer key".into())
+        }
+    }
+}
+
+/// Accepts a peer, as client or server, if the authorizer accepts its fingerprint.
+pub(crate) struct PeerRule(pub Arc<dyn Authorizer>);
+
+impl PeerRule {
+    fn check(&self, leaf: &CertificateDer<'_>) -> Result<(), TlsError> {
+        let accepted = || {
+            let identity = Identity::from_certificate(leaf).ok()?;
+            let (_, parsed) = x509_parser::parse_x509_certificate(leaf).ok()?;
+            let actual = fingerprint(&parsed.public_key().subject_public_key.data).ok()?;
+            self.0.check(&identity).ok().filter(|()| identity.name == actual)
+        };
+        accepted().ok_or(CertificateError::ApplicationVerificationFailure.into())
+    }
+}
+
+impl std::fmt::Debug for PeerRule {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("PeerRule")
+    }
+}
+
+/// The handshake signature checks, which both verifier traits declare separately.
+macro_rules! signature_checks {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            _: &[u8],
+            _: &CertificateDer<'_>,
+            _: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, TlsError> {
+            Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            leaf: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, TlsError> {
+            let algorithms = provider().signature_verification_algorithms;
+            rustls::crypto::verify_tls13_signature(message, leaf, signature, &algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            vec![SignatureScheme::ECDSA_NISTP256_SHA256]
+        }
+    };
+}
+
+impl ClientCertVerifier for PeerRule {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, TlsError> {
+        self.check(leaf).map(|()| ClientCertVerified::assertion())
+    }
+
+    signature_checks!();
+}
+
+impl ServerCertVerifier for PeerRule {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, TlsError> {
+        self.check(leaf).map(|()| ServerCertVerified::assertion())
+    }
+
+    signature_checks!();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_pinned_key_is_accepted() {
+        let cluster = ClusterId::generate();
+        let member = generate(cluster).unwrap();
+        let name = member.identity().name.clone();
+        let rule = PeerRule(Arc::new(OneKey(name.clone())));
+        assert!(rule.client_auth_mandatory());
+        assert!(rule.check(&member.chain()[0]).is_ok());
+        assert!(rule.check(&generate(cluster).unwrap().chain()[0]).is_err());
+        let same_name = self_signed(cluster, name, TlsKey::generate().unwrap()).unwrap();
+        assert!(rule.check(&same_name.chain()[0]).is_err());
+    }
+}

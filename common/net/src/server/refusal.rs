@@ -1,0 +1,44 @@
+//! Explains to a client why this controller cannot serve it.
+
+use super::{Acceptor, PeerIdentity, ServerTls};
+use crate::{error::Result, identity::Role, pki::verify::AllowAll, status::Fault};
+use axum::{Extension, Router};
+use holdfast_core::limits;
+use std::sync::Arc;
+use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+/// Answers a client's first call with `fault`, then closes the connection so that the client tries other controllers.
+/// Only operators get the fault itself. Agents get a bare `UNAVAILABLE`, which they retry like a network outage.
+///
+/// # Errors
+/// `Invalid` when the certificates do not fit.
+pub async fn refuse(socket: TcpStream, tls: &ServerTls, fault: Fault) -> Result<()> {
+    let answered = CancellationToken::new();
+    let close = answered.clone();
+    let router = Router::new().fallback(async move |Extension(peer): Extension<PeerIdentity>| {
+        close.cancel();
+        let status = match peer.0 {
+            Some(identity) if identity.role == Role::Admin => Status::from(fault),
+            _ => Status::unavailable("the controllers have no leader"),
+        };
+        status.into_http::<axum::body::Body>()
+    });
+    let mut socket = Some(socket);
+    let next = || {
+        let (socket, answered) = (socket.take(), &answered);
+        async move {
+            if let Some(socket) = socket {
+                return socket;
+            }
+            tokio::time::sleep(limits::HANDSHAKE_TIMEOUT).await;
+            answered.cancel();
+            std::future::pending().await
+        }
+    };
+    Acceptor::new(tls, Arc::new(AllowAll))?
+        .serve(next, router.into(), answered.clone())
+        .await;
+    Ok(())
+}

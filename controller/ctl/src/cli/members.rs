@@ -1,0 +1,50 @@
+//! `cluster`: the controllers of a cluster.
+
+use super::OutputArgs;
+use clap::{Args, Subcommand};
+use holdfast_core::Name;
+use std::path::PathBuf;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// List the controllers with their role, state and lag.
+    Members(OutputArgs),
+    /// Add controllers that have joined and are running.
+    #[command(after_help = "Example:\n  holdfastctl cluster add ctl2 ctl3 --kit recovery-kit.txt --wait")]
+    Add(AddMembersArgs),
+    /// Remove a controller. Its files are not deleted.
+    Remove {
+        /// The controller's name.
+        name: Name,
+        /// Proceed even if fewer complete copies of the data remain than a write requires now.
+        #[arg(long)]
+        allow_fewer_copies: bool,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Make another controller the leader, for example before maintenance.
+    TransferLeader {
+        /// The new leader [default: any in-sync follower].
+        name: Option<Name>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct AddMembersArgs {
+    /// The names of their join tokens.
+    #[arg(required = true)]
+    pub(crate) names: Vec<Name>,
+    /// The recovery kit, which signs each controller's issuing CA. It is not sent anywhere.
+    #[arg(long)]
+    pub(crate) kit: PathBuf,
+    /// Wait until they have copied all data.
+    #[arg(long)]
+    pub(crate) wait: bool,
+    /// Address of the first controller, if it listens on all interfaces [default: the one that this command uses].
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) leader_address: Option<String>,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}

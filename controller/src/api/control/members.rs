@@ -1,0 +1,189 @@
+//! The calls behind `holdfastctl cluster`.
+
+use super::{Control, name_of};
+use crate::{
+    catalog::{Actor, Queries as _},
+    error::{Error, Result},
+    gc::TAKEOVER,
+};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use holdfast_core::ErrorKind;
+use holdfast_proto::v1::{self, verify_stores_response::Body};
+
+impl Control {
+    pub(super) fn members(&self) -> Vec<v1::Member> {
+        let members = self.health.member.statuses().into_iter();
+        members
+            .map(|member| v1::Member {
+                node: member.id,
+                address: member.address,
+                role: match (member.id == self.node.0, member.is_voter) {
+                    (true, _) => "leader",
+                    (false, true) => "follower",
+                    (false, false) => "learner",
+                }
+                .into(),
+                version: member.version,
+                name: member.name.to_string(),
+                state: member.state.as_str().into(),
+                lag_entries: member.lag_entries,
+                missing_bytes: member.missing_bytes,
+                applied_index: member.applied_index,
+                catalog_hash: member.catalog_hash,
+                log_sync_ms: member.log_sync_ms,
+                problems: member.problems,
+            })
+            .collect()
+    }
+
+    fn addresses(&self) -> Result<Vec<String>> {
+        Ok(self
+            .catalog
+            .view()
+            .meta()?
+            .map(|meta| meta.addresses)
+            .unwrap_or_default())
+    }
+
+    pub(super) async fn list_members(&self, _: Actor, _: v1::ListRequest) -> Result<v1::ListMembersResponse> {
+        self.catalog.read().await?;
+        Ok(v1::ListMembersResponse {
+            members: self.members(),
+            addresses: self.addresses()?,
+        })
+    }
+
+    pub(super) async fn request_member_ca(
+        &self,
+        _: Actor,
+        request: v1::RequestMemberCaRequest,
+    ) -> Result<v1::RequestMemberCaResponse> {
+        let csr = self.health.member.request_ca_of(&name_of(&request.name)?).await?;
+        Ok(v1::RequestMemberCaResponse { csr_der: csr.into() })
+    }
+
+    pub(super) async fn install_member_ca(
+        &self,
+        _: Actor,
+        request: v1::InstallMemberCaRequest,
+    ) -> Result<v1::InstallMemberCaResponse> {
+        self.health
+            .member
+            .install_ca_of(&name_of(&request.name)?, request.certificate_der.into())
+            .await?;
+        Ok(v1::InstallMemberCaResponse {})
+    }
+
+    pub(super) async fn add_member(
+        &self,
+        actor: Actor,
+        request: v1::AddMemberRequest,
+    ) -> Result<v1::AddMemberResponse> {
+        if !self.maintenance.unknown_roots().vaults.is_empty() {
+            let text = format!(
+                "the store holds backups of an earlier controller, which new members would not copy; first {TAKEOVER}"
+            );
+            return Err(Error::refused(ErrorKind::Conflict, text));
+        }
+        let (this, name) = (self.clone(), name_of(&request.name)?);
+        // In its own task: a client that disconnects must not leave a half-formed cluster.
+        let added = tokio::spawn(async move {
+            this.health
+                .member
+                .add(&this.catalog, actor, name, &request.leader_address)
+                .await?;
+            this.fleet.addresses_changed(&this.addresses()?);
+            Ok(v1::AddMemberResponse {})
+        });
+        added.await.map_err(|error| Error::Internal(error.to_string()))?
+    }
+
+    pub(super) async fn remove_member(
+        &self,
+        actor: Actor,
+        request: v1::RemoveMemberRequest,
+    ) -> Result<v1::RemoveMemberResponse> {
+        self.health
+            .member
+            .remove(
+                &self.catalog,
+                actor,
+                name_of(&request.name)?,
+                request.allow_fewer_copies,
+            )
+            .await?;
+        self.fleet.addresses_changed(&self.addresses()?);
+        Ok(v1::RemoveMemberResponse {})
+    }
+
+    pub(super) async fn transfer_leader(
+        &self,
+        actor: Actor,
+        request: v1::TransferLeaderRequest,
+    ) -> Result<v1::TransferLeaderResponse> {
+        let name = (!request.name.is_empty())
+            .then(|| name_of(&request.name))
+            .transpose()?;
+        let name = self
+            .health
+            .member
+            .transfer_leader(&self.catalog, actor, name)
+            .await?;
+        Ok(v1::TransferLeaderResponse {
+            name: name.to_string(),
+        })
+    }
+
+    /// Verifies this member's stores, and adds the other members' results before the summary.
+    pub(super) fn verify_all_members(
+        &self,
+        read_data: bool,
+    ) -> BoxStream<'static, Result<v1::VerifyStoresResponse>> {
+        let this = self.clone();
+        let repaired_before = self.health.member.repaired();
+        let bodies = self.maintenance.verify(read_data).and_then(move |message| {
+            let this = this.clone();
+            async move {
+                let bodies = match message.body {
+                    Some(Body::Summary(mut summary)) => {
+                        summary.healed += this.health.member.repaired() - repaired_before;
+                        this.verify_followers(read_data, summary).await
+                    }
+                    other => other.into_iter().collect(),
+                };
+                Ok(stream::iter(bodies).map(|body| Ok(v1::VerifyStoresResponse { body: Some(body) })))
+            }
+        });
+        bodies.try_flatten().boxed()
+    }
+
+    async fn verify_followers(&self, read_data: bool, mut summary: v1::VerifySummary) -> Vec<Body> {
+        let mut bodies = Vec::new();
+        for (name, outcome) in self.health.member.verify_others(read_data).await {
+            let object = format!("controller {name}");
+            summary.healed += outcome.as_ref().map_or(0, |scan| scan.repaired);
+            let problem = match outcome {
+                Ok(scan) if scan.lost == 0 => {
+                    summary.notes.push(format!("{object}: store checked"));
+                    continue;
+                }
+                Ok(scan) => format!(
+                    "{} objects are missing or corrupt, and no member has an intact copy",
+                    scan.lost
+                ),
+                Err(error) => format!("its store could not be checked: {error}"),
+            };
+            bodies.push(Body::Finding(v1::Finding {
+                object,
+                problem,
+                snapshots: Vec::new(),
+            }));
+        }
+        summary.findings += bodies.len() as u64;
+        bodies.push(Body::Summary(summary));
+        bodies
+    }
+}

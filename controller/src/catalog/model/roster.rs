@@ -1,0 +1,216 @@
+//! The members of a controller cluster, and which of them hold all data. A single controller has no roster.
+
+use holdfast_core::{Name, SnapshotId, VaultId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The highest cluster level that this program implements. Members at one level apply every entry identically, so any
+/// change to what `apply` stores needs a new level.
+pub const CLUSTER_LEVEL: u8 = 1;
+/// Most voters.
+pub const VOTERS_MAX: usize = 5;
+
+/// How to reach and authenticate a controller.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peer {
+    /// Raft node ID; never reused.
+    pub id: u64,
+    /// `host:port`.
+    pub address: String,
+    /// Fingerprint of its peer key.
+    pub key: Name,
+}
+
+/// A member of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Its name.
+    pub name: Name,
+    /// How to reach it.
+    pub peer: Peer,
+    /// Whether it should vote. The leader brings Raft's membership in line with this.
+    pub is_voter: bool,
+    /// Its Raft log was rolled back, so it must be replaced.
+    pub is_failed: bool,
+    /// The last entry that registered an object without this member holding it.
+    pub missed: u64,
+    /// It has reported holding every object registered up to this entry.
+    pub filled: u64,
+}
+
+impl Member {
+    /// Whether its store holds every registered object.
+    #[must_use]
+    pub fn is_in_sync(&self) -> bool {
+        !self.is_failed && self.filled >= self.missed
+    }
+}
+
+/// The cluster's members and its active one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Roster {
+    /// The level at which entries are applied.
+    pub level: u8,
+    /// Time zone of the built-in policy and of copy windows, so that a failover does not shift them.
+    pub time_zone: String,
+    /// In the order in which they were added.
+    pub members: Vec<Member>,
+    /// Peer keys of recently removed or failed members, which are informed of that when they connect.
+    pub retired: Vec<Name>,
+    /// The member that serves clients.
+    pub active: u64,
+    /// Index of the entry that activated it; 0 for the founder until its first failover or restart.
+    pub tenure: u64,
+    /// The entry that created this record.
+    pub formed_at: u64,
+    /// The last entry that changed the set of peers.
+    pub changed_at: u64,
+    /// The last entry that left a tombstone for a pack or root.
+    pub deleted_at: u64,
+}
+
+impl Roster {
+    /// The member with that node ID.
+    #[must_use]
+    pub fn member(&self, id: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.peer.id == id)
+    }
+
+    /// The member with that name.
+    #[must_use]
+    pub fn named(&self, name: &Name) -> Option<&Member> {
+        self.members.iter().find(|member| member.name == *name)
+    }
+
+    /// Whether that node is a member and in sync.
+    #[must_use]
+    pub fn is_in_sync(&self, id: u64) -> bool {
+        self.member(id).is_some_and(Member::is_in_sync)
+    }
+
+    /// Node IDs of the voters.
+    #[must_use]
+    pub fn voters(&self) -> BTreeSet<u64> {
+        self.members
+            .iter()
+            .filter(|member| member.is_voter)
+            .map(|member| member.peer.id)
+            .collect()
+    }
+
+    /// How many in-sync voters must hold an object before it is registered: a majority.
+    #[must_use]
+    pub fn min_copies(&self) -> usize {
+        self.voters().len() / 2 + 1
+    }
+
+    /// Whether enough of the selected members are in-sync voters.
+    pub fn has_min_copies(&self, selected: impl Fn(u64) -> bool) -> bool {
+        self.voters()
+            .into_iter()
+            .filter(|id| self.is_in_sync(*id) && selected(*id))
+            .count()
+            >= self.min_copies()
+    }
+
+    /// The learners to promote: as many as are ready and leave an odd number of voters, because an even number tolerates
+    /// no more failures than the odd one below it.
+    pub fn promotable(&self, is_ready: impl Fn(u64) -> bool) -> Vec<u64> {
+        let voters = self.voters().len();
+        let learners = self
+            .members
+            .iter()
+            .filter(|member| !member.is_voter && member.is_in_sync());
+        let mut ready: Vec<u64> = learners
+            .map(|member| member.peer.id)
+            .filter(|id| is_ready(*id))
+            .collect();
+        ready.truncate(VOTERS_MAX.saturating_sub(voters));
+        if (voters + ready.len()).is_multiple_of(2) {
+            ready.pop();
+        }
+        ready
+    }
+}
+
+/// Controllers that have used a join token and have not been added yet.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applicants {
+    /// The highest node ID assigned so far.
+    pub last_id: u64,
+    /// Oldest first.
+    pub waiting: Vec<(Name, Peer)>,
+}
+
+impl Applicants {
+    /// The applicant with that name.
+    #[must_use]
+    pub fn named(&self, name: &Name) -> Option<&Peer> {
+        self.waiting
+            .iter()
+            .find(|(known, _)| known == name)
+            .map(|(_, peer)| peer)
+    }
+}
+
+/// A root object in the catalog. It is committed with its snapshot or page, and kept until enough stores have it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingRoot {
+    /// Its vault.
+    pub vault: VaultId,
+    /// Its snapshot or page.
+    pub id: SnapshotId,
+    /// The object.
+    #[serde(with = "serde_bytes")]
+    pub bytes: Vec<u8>,
+}
+
+/// What a proposal carries in a cluster; empty on a single controller.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replication {
+    /// The proposer's tenure. Entries of any other tenure than the current one are refused.
+    pub tenure: u64,
+    /// The members that have synced the objects which this entry registers. The active member is implied.
+    pub holders: BTreeSet<u64>,
+    /// The root of the snapshot or page that this entry commits.
+    pub root: Option<PendingRoot>,
+}
+
+impl Replication {
+    /// Whether there is nothing to serialise.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A change of the roster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are those of the records")]
+pub enum RosterChange {
+    /// Turns a single controller into a cluster of one.
+    Form {
+        name: Name,
+        founder: Peer,
+        level: u8,
+        time_zone: String,
+    },
+    /// Adds an applicant as a learner.
+    Add { name: Name },
+    /// Makes in-sync learners voters.
+    Promote { ids: Vec<u64> },
+    /// Removes a member.
+    Remove { name: Name, allow_fewer_copies: bool },
+    /// Starts a tenure. Accepted only for an in-sync voter.
+    Activate { id: u64 },
+    /// The member holds everything up to `index`, which it read before it scanned its store.
+    Filled { id: u64, index: u64 },
+    /// The member found objects missing from its store.
+    Missed { id: u64 },
+    /// The member's Raft log was rolled back.
+    Fail { id: u64 },
+    /// The entry's holders have stored a pending root.
+    RootStored { vault: VaultId, id: SnapshotId },
+    /// For the audit log: an operator asked for another leader.
+    TransferLeader { name: Name },
+}

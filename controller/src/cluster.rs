@@ -1,0 +1,33 @@
+//! Several controllers as one. The Raft leader is the *active* member and runs all services; the others mirror its
+//! store and relay client connections to it. A single controller runs the same code without peers.
+//!
+//! **Architecture invariants.** Only an in-sync member becomes active. Packs are mirrored before they are registered.
+//! A member accepts no mirrored write until its own tenure has stopped completely. Nobody deletes remotely: in-sync
+//! members follow the catalog's tombstones. See `docs/design/cluster.md`.
+
+mod catch_up;
+mod credentials;
+mod directory;
+mod election;
+mod healing;
+pub mod join;
+mod listener;
+mod local_copy;
+mod member;
+mod membership;
+mod mirror;
+mod outage;
+mod peers;
+mod protocol;
+mod service;
+mod start;
+mod status;
+mod supervisor;
+mod tenure;
+mod transport;
+mod watch;
+
+pub use member::LocalMember;
+pub(crate) use start::{open, run};
+pub use status::{MemberState, MemberStatus};
+pub(crate) use tenure::Services;

@@ -1,0 +1,181 @@
+//! `holdfast-controller join`: exchanges a token for a node ID and the members' keys, and writes a configuration.
+
+use super::directory::{Directory, MemberFile, PEER_KEY_FILE};
+use crate::{
+    check::lift,
+    config::Config,
+    error::{Error, Result},
+    wire::{self, invalid},
+};
+use holdfast_core::{ErrorKind, Name};
+use holdfast_net::{
+    Fault, Role,
+    client::{ConnectOptions, connect_join, with_port},
+    durable,
+    pki::peer,
+    seed::ControllerIdentity,
+    token::JoinToken,
+};
+use holdfast_proto::v1::{JoinRequest, PeerInfo, agent_service_client::AgentServiceClient};
+use std::{
+    net::SocketAddr,
+    os::unix::fs::{MetadataExt as _, lchown},
+    path::{Path, PathBuf},
+};
+
+/// The arguments of `join`.
+#[derive(Debug, clap::Args)]
+pub struct Join {
+    /// File with the token from `holdfastctl token create NAME --role controller`, or - for standard input.
+    #[arg(long)]
+    pub token_file: PathBuf,
+    /// Address at which agents and the other controllers reach this one (HOST or HOST:PORT).
+    #[arg(long)]
+    pub address: String,
+    /// The configuration file; written unless it exists.
+    #[arg(long, default_value = "/etc/holdfast/controller.toml")]
+    pub config: PathBuf,
+    /// Directory for identity, catalog and store; ignored if the configuration exists.
+    #[arg(long, default_value = "/var/lib/holdfast-controller")]
+    pub state_dir: PathBuf,
+}
+
+/// Joins, and returns this controller's name. It becomes a member with `holdfastctl cluster add`.
+///
+/// # Errors
+/// When the token is refused, the cluster is unreachable, or this host already has an identity.
+pub async fn join(args: &Join) -> Result<Name> {
+    let token = JoinToken::load(&args.token_file).map_err(lift)?;
+    if token.role != Role::Controller {
+        return Err(invalid(
+            "this token is for an agent; create one with --role controller",
+        ));
+    }
+    let address = with_port(&args.address).map_err(lift)?;
+    if address
+        .parse::<SocketAddr>()
+        .is_ok_and(|address| address.ip().is_unspecified())
+    {
+        return Err(invalid(
+            "--address must be an address that other hosts can connect to, not a wildcard",
+        ));
+    }
+    let state_dir =
+        std::path::absolute(&args.state_dir).map_err(|error| Error::io("resolve", &args.state_dir, error))?;
+    let has_config = args.config.exists();
+    let dir = if has_config {
+        Config::load(&args.config)?.identity_dir
+    } else {
+        state_dir.join("identity")
+    };
+    if ControllerIdentity::exists(&dir) || MemberFile::load(&dir)?.is_some() {
+        return Err(Error::refused(
+            ErrorKind::Conflict,
+            format!(
+                "{} already holds a controller's identity; to join again, move the identity, data and store directories away",
+                dir.display()
+            ),
+        ));
+    }
+    // Before the token is used, so that a permission error does not waste it.
+    let key = peer::generate(token.cluster).map_err(lift)?;
+    durable::create_private_dir(&dir)
+        .and_then(|()| key.save(&dir.join(PEER_KEY_FILE)))
+        .map_err(lift)?;
+    if let Some(parent) = args
+        .config
+        .parent()
+        .filter(|parent| !has_config && !parent.as_os_str().is_empty())
+    {
+        holdfast_core::make_shared_dir(parent, 0o755).map_err(|error| Error::io("create", parent, error))?;
+        holdfast_net::preflight::check_writable(parent).map_err(lift)?;
+    }
+
+    let request = JoinRequest {
+        join_auth: token.join_auth().to_vec().into(),
+        name: token.name.to_string(),
+        csr_der: key.key().certificate_request().map_err(lift)?.into(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        controller: Some(PeerInfo {
+            node: 0,
+            address: address.clone(),
+            key: key.identity().name.to_string(),
+        }),
+    };
+    let (connection, _) = connect_join(
+        &token.addresses,
+        token.ca_fingerprint,
+        token.cluster,
+        &ConnectOptions::default(),
+    )
+    .await
+    .map_err(lift)?;
+    let answer = AgentServiceClient::new(connection)
+        .join(request)
+        .await
+        .map_err(Fault::from);
+    let answer = answer
+        .map_err(|fault| Error::refused(fault.kind, fault.message))?
+        .into_inner();
+    if answer.peers.is_empty() {
+        return Err(Error::refused(
+            ErrorKind::Unsupported,
+            "the existing controller is too old to form a cluster; upgrade it, then create a new token",
+        ));
+    }
+    let peers = answer.peers.into_iter().map(wire::peer).collect::<Result<_>>()?;
+    MemberFile {
+        id: answer.node,
+        name: token.name.clone(),
+        store: None,
+        directory: Directory {
+            peers,
+            ..Directory::default()
+        },
+    }
+    .save(&dir)?;
+    inherit_owner(&dir).map_err(|error| Error::io("change the owner of", &dir, error))?;
+    if !has_config {
+        durable::create(
+            &args.config,
+            config_text(&state_dir, answer.node, &address).as_bytes(),
+            0o644,
+        )
+        .map_err(lift)?;
+    }
+    Ok(token.name)
+}
+
+/// Gives files that root has written to the owner of the state directory. systemd does so only if that directory is new.
+fn inherit_owner(dir: &Path) -> std::io::Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let parent = dir.parent().unwrap_or(dir).metadata()?;
+    let owner = Some(dir.metadata()?)
+        .filter(|own| own.uid() != 0)
+        .unwrap_or(parent);
+    [
+        dir.join(PEER_KEY_FILE),
+        dir.join(crate::config::MEMBER_FILE),
+        dir.to_owned(),
+    ]
+    .iter()
+    .try_for_each(|path| lchown(path, Some(owner.uid()), Some(owner.gid())))
+}
+
+fn config_text(state_dir: &Path, id: u64, address: &str) -> String {
+    let path = |name: &str| toml::Value::from(state_dir.join(name).display().to_string());
+    let listen = match address.rsplit_once(':') {
+        Some(("localhost", port)) => format!("127.0.0.1:{port}"),
+        Some((_, port)) if address.parse::<SocketAddr>().is_err() => format!("0.0.0.0:{port}"),
+        _ => address.to_owned(),
+    };
+    format!(
+        "# Written by `holdfast-controller join`. Copy any [notify] sections from the other controllers.\n\
+         data_dir = {}\nidentity_dir = {}\n\n[node]\nid = {id}\nlisten = \"{listen}\"\n\n[[store]]\npath = {}\n\n[telemetry]\nlog = \"console\"\n",
+        path("data"),
+        path("identity"),
+        path("store"),
+    )
+}

@@ -1,0 +1,316 @@
+//! This process as a member of its cluster: the parts and the state that outlive tenures.
+
+use super::{
+    credentials::Credentials,
+    directory::{Directory, MemberFile},
+    election::is_quorum,
+    healing::HealingStore,
+    local_copy::LocalCopy,
+    peers::{POLL_INTERVAL, Peers},
+    protocol::Report,
+};
+use crate::{
+    catalog::{
+        Queries as _,
+        model::{CLUSTER_LEVEL, Roster},
+    },
+    certificate::Certificates,
+    config::Config,
+    error::Result,
+    index::ChunkIndex,
+    raft::{Catalog, machine::Machine, storage::LogStore},
+};
+use holdfast_core::{Name, UnixMillis, unix_millis};
+use holdfast_net::pki::ends_at;
+use holdfast_store::Store;
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
+
+/// A leader that cannot confirm a read for this long has lost its quorum, or its disk is stalled.
+const UNCONFIRMED_MAX: Duration = Duration::from_secs(5);
+/// Problems that keep a member from serving.
+pub(super) const STORE_FAILED: &str = "its store is not usable";
+pub(super) const CATCH_UP_FAILED: &str = "cannot update its copy of the data";
+pub(super) const ACTIVATION_FAILED: &str = "it could not start serving";
+
+/// This controller, alone or as a cluster member.
+pub struct LocalMember {
+    pub(super) name: Name,
+    pub(super) config: Config,
+    /// Not bound to a tenure.
+    pub(super) catalog: Catalog,
+    pub(super) log: LogStore,
+    pub(super) machine: Machine,
+    pub(super) peers: Arc<Peers>,
+    pub(super) copy: Arc<LocalCopy>,
+    pub(super) credentials: Credentials,
+    pub(super) state: Mutex<State>,
+    /// The directory version in the member file. Locked during a refresh.
+    pub(super) saved_version: Mutex<u64>,
+    /// Takes client connections while this member is active.
+    pub(super) clients: watch::Sender<Option<mpsc::Sender<std::net::TcpStream>>>,
+    /// The address of the other member that leads.
+    pub(super) leader_address: watch::Sender<Option<String>>,
+    /// One membership change at a time.
+    pub(super) reconfiguring: tokio::sync::Mutex<()>,
+}
+
+/// Held in memory, so that elections and reports work while the catalog is being replaced by a snapshot.
+#[derive(Default)]
+pub(super) struct State {
+    pub roster: Option<Arc<Roster>>,
+    /// Applied index and catalog hash.
+    pub applied: (u64, String),
+    pub ca_expires_at: UnixMillis,
+    pub leadership: Option<Leadership>,
+    /// The member that an operator chose as the next leader.
+    pub transfer_to: Option<u64>,
+    /// The member to which this one is handing over.
+    pub successor: Option<u64>,
+    /// Since when no member is known to be active.
+    pub inactive_since: Option<Instant>,
+    /// Since when the catalog lacks entries that the leader has confirmed.
+    pub behind_since: Option<Instant>,
+    /// Members whose catalog hash differed from this one's at the same index.
+    pub diverged: BTreeSet<u64>,
+    pub problems: BTreeMap<&'static str, String>,
+}
+
+/// The evidence that this member leads.
+#[derive(Clone, Copy)]
+pub(super) struct Leadership {
+    pub term: u64,
+    /// When a quorum last voted for it or confirmed a read.
+    pub confirmed_at: Instant,
+    /// The applied index after that read.
+    pub confirmed_index: Option<u64>,
+}
+
+impl LocalMember {
+    /// Raft node ID.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.peers.id
+    }
+
+    /// False for a single controller that never added a member.
+    #[must_use]
+    pub fn is_clustered(&self) -> bool {
+        self.peers.is_clustered()
+    }
+
+    /// Returns once this controller is part of a cluster.
+    pub(super) async fn clustered(&self) {
+        while !self.is_clustered() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    pub(crate) fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// The store for the services of a tenure.
+    pub(crate) fn store(&self) -> Arc<dyn Store> {
+        Arc::new(HealingStore::new(Arc::clone(&self.copy)))
+    }
+
+    pub(crate) fn index(&self) -> Arc<ChunkIndex> {
+        Arc::clone(&self.copy.index)
+    }
+
+    pub(crate) fn certificates(&self) -> Result<Arc<Certificates>> {
+        self.credentials.get().cloned()
+    }
+
+    /// The roster as of the last refresh.
+    pub(super) fn roster(&self) -> Option<Arc<Roster>> {
+        self.state.lock().roster.clone()
+    }
+
+    /// Updates the cached state from the catalog, and the member file from the directory. Blocks on the disk.
+    pub(super) fn refresh(&self) -> Result<()> {
+        let mut saved_version = self.saved_version.lock();
+        let view = self.catalog.view();
+        let (applied, roster) = (view.hash(), view.roster()?);
+        if let Some(roster) = &roster {
+            self.peers.learn(&Directory::from(roster));
+        }
+        let ca_end = self
+            .credentials
+            .get()
+            .ok()
+            .and_then(|own| ends_at(own.current().issuing.certificate()).ok());
+        {
+            let mut state = self.state.lock();
+            (state.applied, state.roster) = (applied, roster.map(Arc::new));
+            state.ca_expires_at = ca_end.map_or(0, unix_millis);
+        }
+        let directory = self.peers.directory();
+        if directory.version > *saved_version {
+            let file = MemberFile {
+                id: self.id(),
+                name: self.name.clone(),
+                store: Some(self.copy.store.id()),
+                directory,
+            };
+            file.save(&self.config.identity_dir)?;
+            *saved_version = file.directory.version;
+        }
+        Ok(())
+    }
+
+    /// Raft's voter sets: two during a membership change.
+    pub(super) fn voter_sets(&self) -> Vec<BTreeSet<u64>> {
+        self.catalog
+            .raft()
+            .server_metrics()
+            .borrow()
+            .membership_config
+            .membership()
+            .get_joint_config()
+            .clone()
+    }
+
+    pub(super) fn reaches_quorum(&self) -> bool {
+        let reachable = self.peers.reachable();
+        is_quorum(&self.voter_sets(), |id| {
+            id == self.id() || reachable.contains_key(&id)
+        })
+    }
+
+    /// The term in which openraft considers this member the leader. It does so indefinitely while isolated.
+    pub(super) fn leader_term(&self) -> Option<u64> {
+        self.catalog
+            .leader()
+            .filter(|(id, _)| *id == self.id())
+            .map(|(_, term)| term)
+    }
+
+    fn leadership(&self) -> Option<Leadership> {
+        let term = self.leader_term()?;
+        self.state.lock().leadership.filter(|known| known.term == term)
+    }
+
+    /// Whether this member is the Raft leader and a quorum has confirmed that recently.
+    pub(super) fn is_confirmed_leader(&self) -> bool {
+        match self.leadership() {
+            Some(known) => {
+                known.confirmed_at.elapsed() < UNCONFIRMED_MAX
+                    || is_quorum(&self.voter_sets(), |id| id == self.id())
+            }
+            // Elected just now.
+            None => self.leader_term().is_some(),
+        }
+    }
+
+    /// Whether the other members should refrain from an election.
+    pub(super) fn leads(&self) -> bool {
+        self.is_confirmed_leader() && self.reaches_quorum() && self.state.lock().successor.is_none()
+    }
+
+    /// A recent commit index of the cluster; none without a leader.
+    pub(super) fn confirmed_index(&self) -> Option<u64> {
+        if self.leads() {
+            self.leadership()?.confirmed_index
+        } else {
+            self.peers.leader()?.1.confirmed_index
+        }
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.clients.borrow().is_some()
+    }
+
+    pub(super) fn can_serve(&self) -> bool {
+        let copy = self.copy.state.lock().clone();
+        let state = self.state.lock();
+        let own = state.roster.as_ref().and_then(|roster| roster.member(self.id()));
+        copy.missing == 0
+            && (copy.is_verified || !state.problems.contains_key(CATCH_UP_FAILED))
+            && !self.log.is_disk_full()
+            && own.is_some_and(|own| own.is_voter && own.is_in_sync())
+            && ![STORE_FAILED, ACTIVATION_FAILED]
+                .iter()
+                .any(|problem| state.problems.contains_key(problem))
+    }
+
+    /// The other voters that could take over now.
+    pub(super) fn successors(&self) -> Vec<u64> {
+        let (roster, voters) = (self.roster(), self.voter_sets());
+        let mut ready = self.peers.reachable();
+        ready.retain(|id, report| {
+            report.can_serve
+                && !report.is_behind
+                && voters.iter().all(|set| set.contains(id))
+                && roster.as_ref().is_some_and(|roster| roster.is_in_sync(*id))
+        });
+        ready.into_keys().collect()
+    }
+
+    /// Records or clears a problem for `status`, and logs it when it first appears.
+    pub(super) fn set_problem(&self, problem: &'static str, cause: Option<impl Display>) {
+        let Some(cause) = cause else {
+            self.state.lock().problems.remove(problem);
+            return;
+        };
+        if self
+            .state
+            .lock()
+            .problems
+            .insert(problem, cause.to_string())
+            .is_none()
+        {
+            tracing::warn!(problem, %cause, "this controller has a problem");
+        }
+    }
+
+    pub(super) fn report(&self) -> Report {
+        let (leads, can_serve) = (self.leads(), self.can_serve());
+        let confirmed_index = self.leadership().and_then(|known| known.confirmed_index);
+        let copy = self.copy.state.lock().clone();
+        let state = self.state.lock();
+        let mut problems: Vec<_> = state
+            .problems
+            .iter()
+            .map(|(problem, cause)| format!("{problem}: {cause}"))
+            .collect();
+        problems.extend(
+            self.log
+                .is_disk_full()
+                .then(|| "the disk of its Raft log is full".to_owned()),
+        );
+        Report {
+            version: env!("CARGO_PKG_VERSION").into(),
+            level: CLUSTER_LEVEL,
+            directory: self.peers.directory(),
+            leads,
+            is_active: self.is_active(),
+            sees_leader: leads || self.peers.leader().is_some(),
+            successor: state.successor,
+            confirmed_index,
+            can_serve,
+            has_disk_failure: self.log.is_disk_full() || state.problems.contains_key(STORE_FAILED),
+            is_behind: state
+                .behind_since
+                .is_some_and(|since| since.elapsed() > UNCONFIRMED_MAX),
+            last_log: self.catalog.raft().data_metrics().borrow().last_log,
+            applied_index: state.applied.0,
+            catalog_hash: state.applied.1.clone(),
+            log_sync_ms: self.log.sync_millis(),
+            copy,
+            ca_expires_at: state.ca_expires_at,
+            channels: self.config.notify.keys().cloned().collect(),
+            problems,
+        }
+    }
+}

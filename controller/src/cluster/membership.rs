@@ -1,0 +1,367 @@
+//! Membership changes on the active member. The roster is the desired state; Raft's membership is aligned with it, so a
+//! change that a failover interrupts is completed by the next leader.
+
+use super::{
+    directory::PEER_KEY_FILE,
+    member::LocalMember,
+    peers::{POLL_INTERVAL, STALL_TIMEOUT},
+    protocol::{CaGrant, Report, Request},
+};
+use crate::{
+    blocking::blocking,
+    catalog::{
+        Actor, Command, Queries as _,
+        apply::check_removal,
+        model::{CLUSTER_LEVEL, Peer, Roster, RosterChange},
+    },
+    check::lift,
+    error::{Error, Result},
+    plans::local_zone,
+    raft::{Catalog, node::clear_log},
+};
+use holdfast_core::{ErrorKind, Name};
+use holdfast_net::client::with_port;
+use openraft::{BasicNode, ChangeMembers};
+use serde::de::DeserializeOwned;
+use serde_bytes::ByteBuf;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+};
+use tokio::time::{sleep, timeout};
+
+impl LocalMember {
+    /// The members that a joining controller must trust.
+    pub(crate) async fn introduce(self: &Arc<Self>, applicant: &Name) -> Result<Vec<Peer>> {
+        if self.is_clustered() {
+            return Ok(self.peers.directory().peers);
+        }
+        if *applicant == self.name {
+            return Err(conflict(format!(
+                "{applicant} is the name of the first controller; create a token for another name"
+            )));
+        }
+        let _alone = self.reconfiguring.lock().await;
+        let own = Arc::clone(self);
+        blocking(move || {
+            own.peers
+                .key
+                .save(&own.config.identity_dir.join(PEER_KEY_FILE))
+                .map_err(lift)
+        })
+        .await?;
+        Ok(vec![self.as_peer(self.config.address())?])
+    }
+
+    /// This controller, at its configured address unless that is a wildcard.
+    fn as_peer(&self, fallback: &str) -> Result<Peer> {
+        let mut address = with_port(self.config.address()).map_err(lift)?;
+        if address
+            .parse::<SocketAddr>()
+            .is_ok_and(|address| address.ip().is_unspecified())
+        {
+            address = with_port(fallback).map_err(lift)?;
+        }
+        Ok(Peer {
+            id: self.id(),
+            address,
+            key: self.peers.fingerprint().clone(),
+        })
+    }
+
+    /// Calls a member or an applicant.
+    async fn ask<T: DeserializeOwned>(&self, name: &Name, request: Request) -> Result<T> {
+        let view = self.catalog.view();
+        let member = view
+            .roster()?
+            .and_then(|roster| Some(roster.named(name)?.peer.clone()));
+        let Some(peer) = member.or(view.applicants()?.named(name).cloned()) else {
+            return Err(Error::refused(
+                ErrorKind::NotFound,
+                format!(
+                    "controller {name} has not joined; run `holdfastctl token create {name} --role controller`, then `holdfast-controller join` on its host"
+                ),
+            ));
+        };
+        let reply = self.peers.call(&peer, &request).await;
+        reply.map_err(|error| conflict(match &request {
+            Request::ReachLeader(address) => format!("controller {name} cannot connect to the leader at {address}: {error}"),
+            Request::InstallCa(_) => format!("controller {name} did not accept its CA: {error}"),
+            _ => format!("controller {name} does not answer at {}; check that it is running and reachable from {}: {error}", peer.address, self.name),
+        }))
+    }
+
+    /// The certificate request for another controller's next issuing CA.
+    pub(crate) async fn request_ca_of(&self, name: &Name) -> Result<Vec<u8>> {
+        self.ask(name, Request::RequestCa).await.map(ByteBuf::into_vec)
+    }
+
+    pub(crate) async fn install_ca_of(&self, name: &Name, certificate: Vec<u8>) -> Result<()> {
+        let own = self.credentials.get()?.current();
+        let grant = CaGrant {
+            certificate: certificate.into(),
+            root: own.root().to_vec().into(),
+            seed: own.seed.to_toml().map_err(lift)?,
+        };
+        self.ask(name, Request::InstallCa(grant)).await
+    }
+
+    /// Adds an applicant as a learner. The first addition forms the cluster.
+    pub(crate) async fn add(
+        self: &Arc<Self>,
+        catalog: &Catalog,
+        actor: Actor,
+        name: Name,
+        leader_address: &str,
+    ) -> Result<()> {
+        let _alone = self.reconfiguring.lock().await;
+        let roster = catalog.read().await?.roster()?;
+        if roster
+            .as_ref()
+            .is_some_and(|roster| roster.named(&name).is_some())
+        {
+            return Ok(());
+        }
+        let level = roster.as_ref().map_or(CLUSTER_LEVEL, |roster| roster.level);
+        let report: Report = self.ask(&name, Request::Report).await?;
+        if report.level < level {
+            return Err(conflict(format!(
+                "controller {name} runs version {}, which is too old for this cluster",
+                report.version
+            )));
+        }
+        if report.ca_expires_at == 0 {
+            return Err(conflict(format!("controller {name} has no issuing CA yet")));
+        }
+        let own = self
+            .peers
+            .get(self.id())
+            .or_else(|_| self.as_peer(leader_address))?;
+        let is_loopback = |peer: &Peer| {
+            peer.address
+                .parse::<SocketAddr>()
+                .is_ok_and(|address| address.ip().is_loopback())
+        };
+        if is_loopback(&own)
+            && catalog
+                .view()
+                .applicants()?
+                .named(&name)
+                .is_some_and(|peer| !is_loopback(peer))
+        {
+            return Err(conflict(format!(
+                "other hosts cannot reach {} at {}; correct `listen` or `advertise` in its controller.toml, or use --leader-address",
+                self.name, own.address
+            )));
+        }
+        self.ask::<()>(&name, Request::ReachLeader(own.address.clone()))
+            .await?;
+        if roster.is_none() {
+            let log = self.log.clone();
+            blocking(move || log.raise_level(level)).await?;
+            let form = RosterChange::Form {
+                name: self.name.clone(),
+                founder: own,
+                level,
+                time_zone: local_zone(),
+            };
+            self.change(catalog, actor.clone(), form).await?;
+        }
+        self.change(catalog, actor, RosterChange::Add { name }).await
+    }
+
+    pub(crate) async fn remove(
+        self: &Arc<Self>,
+        catalog: &Catalog,
+        actor: Actor,
+        name: Name,
+        allow_fewer_copies: bool,
+    ) -> Result<()> {
+        let _alone = self.reconfiguring.lock().await;
+        let mut roster = current_roster(catalog).await?;
+        let id = check_removal(&roster, &name, allow_fewer_copies)?.id;
+        roster.members.retain(|member| member.peer.id != id);
+        let reachable = self.peers.reachable();
+        if roster
+            .voters()
+            .iter()
+            .filter(|id| **id == self.id() || reachable.contains_key(id))
+            .count()
+            < roster.min_copies()
+        {
+            return Err(conflict(format!(
+                "without {name}, too few members are reachable for a quorum; remove the unreachable ones first"
+            )));
+        }
+        // Raft first: the change may need the vote of the member that is leaving.
+        self.align(&roster).await?;
+        self.change(
+            catalog,
+            actor,
+            RosterChange::Remove {
+                name,
+                allow_fewer_copies,
+            },
+        )
+        .await
+    }
+
+    /// Starts a handover, and returns the name of the next leader.
+    pub(crate) async fn transfer_leader(
+        self: &Arc<Self>,
+        catalog: &Catalog,
+        actor: Actor,
+        name: Option<Name>,
+    ) -> Result<Name> {
+        let (roster, ready) = (current_roster(catalog).await?, self.successors());
+        let target = match &name {
+            Some(name) if *name == self.name => return Ok(name.clone()),
+            Some(name) => roster
+                .named(name)
+                .ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no member {name}")))?,
+            None => ready
+                .first()
+                .and_then(|id| roster.member(*id))
+                .ok_or_else(|| conflict("no other voter is reachable and in sync".into()))?,
+        };
+        if !ready.contains(&target.peer.id) {
+            return Err(conflict(format!(
+                "{} is not a reachable, in-sync voter; see `holdfastctl cluster members`",
+                target.name
+            )));
+        }
+        self.change(
+            catalog,
+            actor,
+            RosterChange::TransferLeader {
+                name: target.name.clone(),
+            },
+        )
+        .await?;
+        self.state.lock().transfer_to = Some(target.peer.id);
+        Ok(target.name.clone())
+    }
+
+    async fn change(self: &Arc<Self>, catalog: &Catalog, actor: Actor, change: RosterChange) -> Result<()> {
+        catalog.propose(actor, None, Command::Roster(change)).await?;
+        let own = Arc::clone(self);
+        blocking(move || own.refresh()).await
+    }
+
+    /// Makes Raft's membership match a roster.
+    async fn align(&self, roster: &Roster) -> Result<()> {
+        let raft = self.catalog.raft();
+        let metrics = raft.metrics().borrow().clone();
+        let current = metrics.membership_config.membership();
+        let peers = roster.members.iter().map(|member| &member.peer);
+        let new: BTreeMap<_, _> = peers
+            .filter(|peer| current.get_node(&peer.id).is_none())
+            .map(|peer| (peer.id, BasicNode::new(&peer.address)))
+            .collect();
+        let gone: BTreeSet<_> = current
+            .nodes()
+            .map(|(id, _)| *id)
+            .filter(|id| roster.member(*id).is_none())
+            .collect();
+        // Earlier entries were applied by earlier releases. A newcomer gets their result as a snapshot instead of replaying them.
+        if !new.is_empty()
+            && metrics
+                .purged
+                .is_none_or(|purged| purged.index < roster.formed_at)
+        {
+            clear_log(raft, roster.formed_at)
+                .await
+                .map_err(|error| Error::Unavailable(error.to_string()))?;
+        }
+        let changes = [
+            (!new.is_empty()).then_some(ChangeMembers::AddNodes(new)),
+            (*current.get_joint_config() != [roster.voters()])
+                .then(|| ChangeMembers::ReplaceAllVoters(roster.voters())),
+            (!gone.is_empty()).then_some(ChangeMembers::RemoveNodes(gone)),
+        ];
+        for change in changes.into_iter().flatten() {
+            timeout(STALL_TIMEOUT, raft.change_membership(change, true))
+                .await
+                .map_err(|_| Error::refused(ErrorKind::NoQuorum, "the membership change timed out"))?
+                .map_err(|error| Error::Unavailable(error.to_string()))?;
+        }
+        Ok(())
+    }
+}
+
+/// Promotes learners that are in sync, and completes membership changes. Runs for the whole tenure.
+pub(super) async fn keep_aligned(member: Arc<LocalMember>, catalog: Catalog) {
+    member.clustered().await;
+    loop {
+        let step = async {
+            let _alone = member.reconfiguring.lock().await;
+            let Some(roster) = catalog.view().roster()? else {
+                return Ok(());
+            };
+            member.align(&roster).await?;
+            let reachable = member.peers.reachable();
+            let ids = roster.promotable(|id| reachable.contains_key(&id));
+            if ids.is_empty() {
+                Ok(())
+            } else {
+                member
+                    .change(&catalog, Actor::System, RosterChange::Promote { ids })
+                    .await
+            }
+        };
+        if let Err(error) = step.await {
+            tracing::warn!(%error, "cannot change the cluster membership; will retry");
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Records in the roster what the followers report about their stores. Runs for the whole tenure.
+pub(super) async fn record_reports(member: Arc<LocalMember>, catalog: Catalog) {
+    member.clustered().await;
+    loop {
+        for (id, report) in member.peers.reachable() {
+            let Some(known) = member.roster().and_then(|roster| roster.member(id).cloned()) else {
+                continue;
+            };
+            let (event, change) = if member.peers.reverted.lock().contains(&id) && !known.is_failed {
+                (
+                    "a member's disk was rolled back; it must be replaced",
+                    RosterChange::Fail { id },
+                )
+            } else if known.is_in_sync() && report.copy.missing > 0 {
+                ("a member is missing data", RosterChange::Missed { id })
+            } else if known.filled < known.missed && report.copy.filled >= known.missed {
+                (
+                    "a member has caught up",
+                    RosterChange::Filled {
+                        id,
+                        index: report.copy.filled,
+                    },
+                )
+            } else {
+                continue;
+            };
+            match member.change(&catalog, Actor::System, change).await {
+                Ok(()) => tracing::info!(member = %known.name, "{event}"),
+                Err(error) => {
+                    tracing::warn!(member = %known.name, %error, "cannot record a member's state; will retry")
+                }
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn current_roster(catalog: &Catalog) -> Result<Roster> {
+    catalog
+        .read()
+        .await?
+        .roster()?
+        .ok_or_else(|| conflict("this cluster has only one controller".into()))
+}
+
+fn conflict(text: String) -> Error {
+    Error::refused(ErrorKind::Conflict, text)
+}

@@ -1,0 +1,119 @@
+//! The records that members exchange inside `PeerService` frames.
+
+use super::directory::Directory;
+use crate::{
+    catalog::{kv, model::PendingRoot},
+    error::Result,
+    raft::types::{LogId, TypeConfig, Vote},
+};
+use holdfast_core::{Name, PackId, UnixMillis, limits};
+use holdfast_proto::v1::PeerFrame;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_bytes::ByteBuf;
+
+/// Largest frame: a batch of entries whose last one holds the largest client request.
+pub(super) const FRAME_MAX: usize = 3 * limits::MESSAGE_MAX;
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Answered with a [`Report`].
+    Report,
+    Append(AppendEntriesRequest<TypeConfig>),
+    Vote(VoteRequest<u64>),
+    StoreRoot(PendingRoot),
+    /// Answered with a certificate request.
+    RequestCa,
+    InstallCa(CaGrant),
+    /// Succeeds if the member can open a TCP connection to the leader at this address.
+    ReachLeader(String),
+    /// Checks and repairs the member's store; answered with a [`ScanOutcome`].
+    Verify {
+        read_data: bool,
+    },
+}
+
+/// The first frame of a push.
+#[derive(Serialize, Deserialize)]
+pub(super) enum PushHeader {
+    Pack { id: PackId, len: u64 },
+    Snapshot { vote: Vote },
+}
+
+/// A signed issuing CA, and the rest of an identity directory for a member that has none yet.
+#[derive(Serialize, Deserialize)]
+pub(super) struct CaGrant {
+    pub certificate: ByteBuf,
+    pub root: ByteBuf,
+    pub seed: String,
+}
+
+/// A member's state. Fields default, so that versions can add to it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Report {
+    pub version: String,
+    /// The highest cluster level that its program implements.
+    pub level: u8,
+    pub directory: Directory,
+    /// It is the Raft leader and has a working quorum.
+    pub leads: bool,
+    /// It accepts clients.
+    pub is_active: bool,
+    /// It, or a member that it reaches, leads.
+    pub sees_leader: bool,
+    /// The member to which it is handing over.
+    pub successor: Option<u64>,
+    /// Of a leader: an applied index that includes every entry of earlier leaders.
+    pub confirmed_index: Option<u64>,
+    /// It could become active.
+    pub can_serve: bool,
+    /// Its store or the disk of its log accepts no writes.
+    pub has_disk_failure: bool,
+    /// Its catalog has not kept up with the leader's.
+    pub is_behind: bool,
+    pub last_log: Option<LogId>,
+    pub applied_index: u64,
+    pub catalog_hash: String,
+    pub log_sync_ms: u64,
+    pub copy: CopyState,
+    /// 0 while it has no CA.
+    pub ca_expires_at: UnixMillis,
+    /// Its notification channels.
+    pub channels: Vec<Name>,
+    pub problems: Vec<String>,
+}
+
+/// How a member's store compares with its catalog.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct CopyState {
+    /// The store was compared with a current catalog since the process started.
+    pub is_verified: bool,
+    /// Objects that the current or failed scan found missing, and the bytes left to copy.
+    pub missing: u64,
+    pub missing_bytes: u64,
+    /// The catalog index of its last complete scan.
+    pub filled: u64,
+    /// Objects that it should have held, but had to copy again, since the process started.
+    pub repaired: u64,
+    /// Objects of which a majority of the members has no intact copy.
+    pub lost: u64,
+}
+
+/// The result of comparing a store with the catalog.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct ScanOutcome {
+    pub repaired: u64,
+    pub lost: u64,
+}
+
+pub(super) fn encode<T: Serialize>(record: &T) -> Result<PeerFrame> {
+    Ok(PeerFrame {
+        payload: kv::encode(record)?.into(),
+    })
+}
+
+pub(super) fn decode<T: DeserializeOwned>(frame: &PeerFrame) -> Result<T> {
+    kv::decode(&frame.payload)
+}

@@ -1,0 +1,268 @@
+//! Opens the state of a single controller or a cluster member, and runs the tasks that outlive tenures.
+
+use super::{
+    catch_up,
+    credentials::Credentials,
+    directory::{MemberFile, PEER_KEY_FILE},
+    listener,
+    local_copy::LocalCopy,
+    member::LocalMember,
+    outage,
+    peers::Peers,
+    supervisor::{Supervisor, check_not_retired},
+    tenure::Services,
+    transport::Transport,
+    watch,
+};
+use crate::{
+    catalog::model::{AdminKey, CLUSTER_LEVEL, Meta},
+    check::{identity, lift},
+    config::Config,
+    error::{Error, Result},
+    index::{ChunkIndex, IndexOptions},
+    moved::refuse_if_moved,
+    open_store::open_store,
+    raft::{Node, NodeOptions, node::SNAPSHOT_LOG_BYTES},
+};
+use holdfast_core::{Clock as _, ErrorKind, StoreId, SystemClock};
+use holdfast_net::{
+    client::with_port,
+    metrics::Metrics,
+    notify,
+    pki::{Fingerprint, TlsIdentity, peer, verify::Authorizer},
+    seed::ControllerIdentity,
+    server::{self, Acceptor, ServerHandle},
+};
+use holdfast_store::{Area, DirStore, Store};
+use std::sync::Arc;
+use tokio::{net::TcpListener, task::JoinSet};
+use tokio_util::sync::CancellationToken;
+
+/// Starts the Raft node, binds the port, and opens the store and the index. The caller holds the lock on the data directory.
+pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<LocalMember>)> {
+    let dir = &config.identity_dir;
+    let (mut file, seed, identity) = match MemberFile::load(dir)? {
+        Some(file) => (
+            file,
+            None,
+            ControllerIdentity::exists(dir)
+                .then(|| identity(config))
+                .transpose()?,
+        ),
+        None => {
+            let identity = identity(config)?;
+            let file = MemberFile {
+                id: config.node.id,
+                name: identity.tls.identity().name.clone(),
+                store: None,
+                directory: Default::default(),
+            };
+            (file, Some(meta_of(&identity)), Some(identity))
+        }
+    };
+    let key_file = dir.join(PEER_KEY_FILE);
+    let key = match &seed {
+        // Saved when the first other controller joins.
+        Some(meta) if !key_file.exists() => peer::generate(meta.cluster),
+        _ => TlsIdentity::load(&key_file),
+    };
+    let peers = Peers::new(file.id, key.map_err(lift)?, file.directory.clone());
+    let credentials = Credentials::new(dir.clone(), identity)?;
+    let options = NodeOptions {
+        id: file.id,
+        address: config.address().into(),
+        snapshot_log_bytes: snapshot_log_bytes(),
+        clock: Arc::new(SystemClock),
+    };
+    let node = Node::start_with(
+        &config.data_dir,
+        options,
+        seed,
+        Transport::new(Arc::clone(&peers)),
+    )
+    .await?;
+    let (catalog, store_config) = (node.catalog().clone(), config.served_store()?);
+    if !peers.is_clustered() {
+        refuse_if_moved(config, &catalog.view(), &credentials.server_tls()?).await?;
+    }
+    let listener = server::bind(&with_port(&config.node.listen).map_err(lift)?)
+        .await
+        .map_err(lift)?;
+    let store: Arc<dyn Store> = match file.store {
+        Some(id) => Arc::new(reopen(config, &node, &file, id)?),
+        None if peers.is_clustered() => Arc::new(initialise(config, &node, &mut file).await?),
+        None => open_store(&catalog, store_config).await?,
+    };
+    let index = Arc::new(ChunkIndex::open(
+        &config.data_dir.join("index"),
+        IndexOptions::default(),
+    )?);
+    let reserve = store_config.reserve.map(|size| size.0);
+    let member = Arc::new(LocalMember {
+        name: file.name,
+        config: config.clone(),
+        log: node.log().clone(),
+        machine: node.machine().clone(),
+        copy: Arc::new(LocalCopy::new(
+            catalog.view(),
+            store,
+            index,
+            Arc::clone(&peers),
+            reserve,
+        )),
+        catalog,
+        peers,
+        credentials,
+        state: Default::default(),
+        saved_version: file.directory.version.into(),
+        clients: Default::default(),
+        leader_address: Default::default(),
+        reconfiguring: Default::default(),
+    });
+    member.refresh()?;
+    check_not_retired(&member)?;
+    Ok((node, listener, member))
+}
+
+/// Creates the store at the first start after `join`.
+async fn initialise(config: &Config, node: &Node, file: &mut MemberFile) -> Result<DirStore> {
+    let path = &config.served_store()?.path;
+    let store = if DirStore::is_unused(path)? {
+        DirStore::create(path, StoreId::generate())?
+    } else {
+        DirStore::open(path)?
+    };
+    let has_log = node
+        .catalog()
+        .raft()
+        .is_initialized()
+        .await
+        .map_err(|error| Error::Internal(error.to_string()))?;
+    if has_log || !store.list(Area::Packs, None, 1).await?.is_empty() {
+        let used = if has_log { &config.data_dir } else { path };
+        return Err(Error::refused(
+            ErrorKind::Conflict,
+            format!(
+                "{} holds another controller's data; a new member needs empty directories",
+                used.display()
+            ),
+        ));
+    }
+    node.log().raise_level(CLUSTER_LEVEL)?;
+    file.store = Some(store.id());
+    file.save(&config.identity_dir)?;
+    Ok(store)
+}
+
+/// A member that has lost its log or its store must not vote or count as a copy again.
+fn reopen(config: &Config, node: &Node, file: &MemberFile, id: StoreId) -> Result<DirStore> {
+    let path = &config.served_store()?.path;
+    let missing = |what: &str, path: &std::path::Path| {
+        Error::refused(
+            ErrorKind::Unavailable,
+            format!(
+                "the {what} of member {name} is not in {}; mount its disk. If it is lost, replace the member: run `holdfastctl cluster \
+             remove {name}`, move its identity, data and store directories away, and join again",
+                path.display(),
+                name = file.name
+            ),
+        )
+    };
+    if node.log().level() == 0 {
+        return Err(missing("Raft log", &config.data_dir));
+    }
+    let store = (!DirStore::is_unused(path)?)
+        .then(|| DirStore::open(path))
+        .transpose()?;
+    store
+        .filter(|store| store.id() == id)
+        .ok_or_else(|| missing("store", path))
+}
+
+/// Serves until `stop`. `services` is called once, with the handle of the client-facing server.
+pub(crate) async fn run(
+    member: Arc<LocalMember>,
+    listener: TcpListener,
+    authorizer: Arc<dyn Authorizer>,
+    services: impl FnOnce(ServerHandle) -> Services,
+    metrics: Metrics,
+    stop: CancellationToken,
+) -> Result<()> {
+    member.reset_metrics(&metrics);
+    let mut tasks = JoinSet::new();
+    tasks.spawn(listener::listen(Arc::clone(&member), listener));
+    tasks.spawn(member_tasks(Arc::clone(&member)));
+    if member.is_clustered() {
+        tracing::info!(name = %member.name, listen = %member.config.node.listen, "the cluster member has started");
+        notify::ready();
+    }
+    if member.credentials.get().is_err() {
+        tracing::info!("waiting for: holdfastctl cluster add {} --kit FILE", member.name);
+    }
+    let supervise = async {
+        let Some(certificates) = stop.run_until_cancelled(member.credentials.wait()).await else {
+            return Ok(());
+        };
+        let acceptor = Acceptor::new(&member.credentials.server_tls()?, authorizer).map_err(lift)?;
+        tokio::spawn(certificates.keep_fresh(acceptor.handle(), stop.clone()));
+        let services = services(acceptor.handle());
+        Supervisor {
+            member: Arc::clone(&member),
+            acceptor,
+            services,
+            metrics: metrics.clone(),
+            stop: stop.clone(),
+        }
+        .run()
+        .await
+    };
+    let outcome = tokio::select! {
+        outcome = supervise => outcome,
+        Some(ended) = tasks.join_next() => ended.map_err(|error| Error::Internal(error.to_string())).flatten(),
+    };
+    metrics.clear();
+    outcome
+}
+
+/// Idle on a single controller. None of these tasks ends unless it panics or Raft has stopped.
+async fn member_tasks(member: Arc<LocalMember>) -> Result<()> {
+    member.clustered().await;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(watch::follow_catalog(Arc::clone(&member)));
+    tasks.spawn(watch::poll_peers(Arc::clone(&member)));
+    tasks.spawn(watch::confirm_leadership(Arc::clone(&member)));
+    tasks.spawn(watch::follow_leader(Arc::clone(&member)));
+    tasks.spawn(watch::probe_store(Arc::clone(&member)));
+    tasks.spawn(watch::check_secondary_stores(Arc::clone(&member)));
+    tasks.spawn(catch_up::keep_complete(Arc::clone(&member)));
+    tasks.spawn(catch_up::keep_recoverable(Arc::clone(&member)));
+    tasks.spawn(outage::notify(member));
+    tasks.join_next().await;
+    Err(Error::Internal("a cluster task stopped unexpectedly".into()))
+}
+
+/// Bytes of Raft log between snapshots; a variable lets tests see many of them.
+fn snapshot_log_bytes() -> u64 {
+    std::env::var("HOLDFAST_SNAPSHOT_LOG_BYTES")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(SNAPSHOT_LOG_BYTES)
+}
+
+fn meta_of(identity: &ControllerIdentity) -> Meta {
+    let seed = &identity.seed;
+    Meta {
+        cluster: seed.cluster,
+        name: seed.name.to_string(),
+        generation: 1,
+        recovery_recipient: seed.recovery_recipient.to_string(),
+        admin_keys: seed
+            .admin_public_keys
+            .iter()
+            .map(|key| AdminKey(key.0.to_vec()))
+            .collect(),
+        root_ca_fingerprint: Fingerprint::of(identity.root()).0.to_vec(),
+        founded_at: SystemClock.wall(),
+        addresses: Vec::new(),
+    }
+}

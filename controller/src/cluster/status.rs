@@ -1,0 +1,262 @@
+//! The state of all members as this one sees it, for `status`, `verify` and metrics.
+
+use super::{
+    member::LocalMember,
+    protocol::{Report, Request, ScanOutcome},
+};
+use crate::{catalog::model::Member, error::Result};
+use futures::future::join_all;
+use holdfast_core::Name;
+use holdfast_net::metrics::Metrics;
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, EncodeMetric as _},
+    metrics::{MetricType, gauge::ConstGauge},
+};
+use std::{fmt, sync::Arc, time::Duration};
+
+/// A member's CA is reported this long before it expires.
+const CA_NOTICE_MS: u64 = 30 * 24 * 3600 * 1000;
+/// Time for a reachable member to read its whole store.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Whether a member can be relied on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberState {
+    /// It is reachable and holds all data.
+    InSync,
+    /// It is checking its store or copying data.
+    CatchingUp,
+    /// It does not answer.
+    Unreachable,
+    /// Its store or its log is not usable.
+    Failed,
+}
+
+impl MemberState {
+    /// The name in JSON and on the wire.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::InSync => "in-sync",
+            Self::CatchingUp => "catching-up",
+            Self::Unreachable => "unreachable",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+/// One member. The figures of an unreachable one are from its last report.
+#[derive(Debug, Clone)]
+#[allow(missing_docs, reason = "the fields are documented at `holdfast.v1.Member`")]
+pub struct MemberStatus {
+    pub id: u64,
+    pub name: Name,
+    pub address: String,
+    pub is_leader: bool,
+    pub is_voter: bool,
+    pub state: MemberState,
+    pub version: String,
+    pub applied_index: u64,
+    pub catalog_hash: String,
+    pub lag_entries: u64,
+    pub missing_bytes: u64,
+    pub log_sync_ms: u64,
+    pub problems: Vec<String>,
+}
+
+impl LocalMember {
+    /// All members; a single controller lists itself.
+    #[must_use]
+    pub fn statuses(&self) -> Vec<MemberStatus> {
+        let own = self.report();
+        if let Some(roster) = self.roster() {
+            return roster
+                .members
+                .iter()
+                .map(|member| self.status_of(member, &own))
+                .collect();
+        }
+        if self.is_clustered() {
+            return Vec::new();
+        }
+        let (applied_index, catalog_hash) = self.catalog.view().hash();
+        vec![MemberStatus {
+            id: self.id(),
+            name: self.name.clone(),
+            address: self.config.address().into(),
+            is_leader: true,
+            is_voter: true,
+            state: MemberState::InSync,
+            version: own.version,
+            applied_index,
+            catalog_hash,
+            lag_entries: 0,
+            missing_bytes: 0,
+            log_sync_ms: own.log_sync_ms,
+            problems: Vec::new(),
+        }]
+    }
+
+    fn status_of(&self, member: &Member, own: &Report) -> MemberStatus {
+        let id = member.peer.id;
+        let last = self.peers.last_report(id).unwrap_or_default();
+        let (report, is_reachable) = if id == self.id() {
+            (own, true)
+        } else {
+            (&*last, self.peers.reachable().contains_key(&id))
+        };
+        let (state, problems) = if member.is_failed {
+            (
+                MemberState::Failed,
+                vec!["its disk was rolled back, so it must be replaced".to_owned()],
+            )
+        } else if !is_reachable {
+            (MemberState::Unreachable, Vec::new())
+        } else if report.has_disk_failure {
+            (MemberState::Failed, report.problems.clone())
+        } else if member.is_in_sync()
+            && report.copy.is_verified
+            && report.copy.missing == 0
+            && !report.is_behind
+        {
+            (MemberState::InSync, self.problems_of(id, report, own))
+        } else {
+            (MemberState::CatchingUp, self.problems_of(id, report, own))
+        };
+        MemberStatus {
+            id,
+            name: member.name.clone(),
+            address: member.peer.address.clone(),
+            is_leader: is_reachable && report.is_active,
+            is_voter: self.voter_sets().iter().all(|set| set.contains(&id)),
+            state,
+            version: report.version.clone(),
+            applied_index: report.applied_index,
+            catalog_hash: report.catalog_hash.clone(),
+            lag_entries: own.applied_index.saturating_sub(report.applied_index),
+            missing_bytes: report.copy.missing_bytes,
+            log_sync_ms: report.log_sync_ms,
+            problems,
+        }
+    }
+
+    fn problems_of(&self, id: u64, report: &Report, own: &Report) -> Vec<String> {
+        let mut problems = report.problems.clone();
+        if self.state.lock().diverged.contains(&id) {
+            problems.push(format!(
+                "its catalog differs from that of {}; replace the member that differs from the majority",
+                self.name
+            ));
+        }
+        if report.copy.repaired > 0 {
+            problems.push(format!("{} missing or corrupt objects were repaired from other members since it started; check its disk", report.copy.repaired));
+        }
+        if report.copy.lost > 0 {
+            problems.push(format!(
+                "{} objects are missing or corrupt on all reachable members; run `holdfastctl verify`",
+                report.copy.lost
+            ));
+        }
+        if report.channels != own.channels {
+            problems.push(format!(
+                "its [notify] channels differ from those of {}; use the same ones in every controller.toml",
+                self.name
+            ));
+        }
+        if report.ca_expires_at < self.catalog.now() + CA_NOTICE_MS {
+            problems.push(
+                "its CA has expired or expires within 30 days; run `holdfastctl admin renew --kit FILE`"
+                    .into(),
+            );
+        }
+        problems
+    }
+
+    /// How many objects of this member's store were repaired from other members.
+    pub(crate) fn repaired(&self) -> u64 {
+        self.copy.state.lock().repaired
+    }
+
+    /// Has every other member check and repair its store.
+    pub(crate) async fn verify_others(&self, read_data: bool) -> Vec<(Name, Result<ScanOutcome>)> {
+        let Some(roster) = self.roster() else {
+            return Vec::new();
+        };
+        let request = &Request::Verify { read_data };
+        let others = roster.members.iter().filter(|member| member.peer.id != self.id());
+        join_all(others.map(|Member { name, peer, .. }| async move {
+            (
+                name.clone(),
+                self.peers
+                    .while_reachable(peer.id, self.peers.call_within(peer, request, VERIFY_TIMEOUT))
+                    .await,
+            )
+        }))
+        .await
+    }
+
+    /// Drops the metrics of a finished tenure, and registers those that every member exports.
+    pub(super) fn reset_metrics(self: &Arc<Self>, metrics: &Metrics) {
+        metrics.clear();
+        metrics.register(|registry| registry.register_collector(Box::new(MemberGauges(Arc::clone(self)))));
+    }
+}
+
+struct MemberGauges(Arc<LocalMember>);
+
+/// Name, help text and value.
+type Gauge = (&'static str, &'static str, fn(&MemberStatus) -> f64);
+
+const GAUGES: [Gauge; 6] = [
+    (
+        "member_up",
+        "1 while this controller reaches the member",
+        |member| f64::from(member.state != MemberState::Unreachable),
+    ),
+    (
+        "member_leader",
+        "1 for the member that serves clients",
+        |member| f64::from(member.is_leader),
+    ),
+    (
+        "member_in_sync",
+        "1 while the member is reachable and holds all data",
+        |member| f64::from(member.state == MemberState::InSync),
+    ),
+    (
+        "member_lag_entries",
+        "Catalog entries that the member has not applied",
+        |member| member.lag_entries as f64,
+    ),
+    (
+        "member_missing_bytes",
+        "Bytes that the member still has to copy",
+        |member| member.missing_bytes as f64,
+    ),
+    (
+        "member_log_sync_seconds",
+        "Duration of the member's last Raft log write",
+        |member| member.log_sync_ms as f64 / 1000.0,
+    ),
+];
+
+impl fmt::Debug for MemberGauges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("MemberGauges")
+    }
+}
+
+impl Collector for MemberGauges {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let members = self.0.statuses();
+        for (name, help, value) in GAUGES {
+            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for member in &members {
+                let labels = [("member", member.name.to_string())];
+                ConstGauge::new(value(member)).encode(family.encode_family(&labels)?)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,217 @@
+//! The loops in which every member observes its peers, its leadership and its disks, and starts elections.
+
+use super::{
+    election::{self, TURN},
+    member::{Leadership, LocalMember, STORE_FAILED},
+    peers::{POLL_INTERVAL, SILENCE_MAX, STALL_TIMEOUT},
+};
+use crate::{
+    blocking::blocking,
+    catalog::{Queries as _, model::Peer},
+    error::{Error, Result},
+};
+use futures::future::join_all;
+use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_net::retry::jittered;
+use holdfast_policy::StoreDocument;
+use holdfast_store::MARKER;
+use std::{path::Path, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
+
+/// Interval of the loops that only read memory.
+pub(super) const TICK: Duration = Duration::from_millis(50);
+/// How often the store is tested with a write.
+const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the local prerequisites of secondary stores are checked.
+const SETUP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) async fn follow_catalog(member: Arc<LocalMember>) {
+    loop {
+        let own = Arc::clone(&member);
+        member.set_problem(
+            "cannot record the member list",
+            blocking(move || own.refresh()).await.err(),
+        );
+        sleep(TICK * 2).await;
+    }
+}
+
+pub(super) async fn poll_peers(member: Arc<LocalMember>) {
+    loop {
+        let peers = member.peers.others();
+        let changed = async {
+            while member.peers.others() == peers {
+                sleep(TICK).await;
+            }
+        };
+        tokio::select! {
+            () = changed => {}
+            _ = join_all(peers.iter().map(|peer| poll_peer(&member, peer))), if !peers.is_empty() => {}
+        }
+    }
+}
+
+async fn poll_peer(member: &LocalMember, peer: &Peer) {
+    let mut is_reported = false;
+    loop {
+        let polled = member.peers.poll(peer).await;
+        // Until this controller is added, the members refuse it.
+        if polled.is_err() != is_reported && member.roster().is_some() {
+            is_reported = !is_reported;
+            match polled {
+                Ok(()) => tracing::info!(address = peer.address, "a member is reachable again"),
+                Err(error) => tracing::warn!(address = peer.address, %error, "a member is unreachable"),
+            }
+        }
+        if let Some(report) = member.peers.last_report(peer.id) {
+            let mut state = member.state.lock();
+            if report.applied_index == state.applied.0 && report.applied_index > 0 {
+                if report.catalog_hash == state.applied.1 {
+                    state.diverged.remove(&peer.id)
+                } else {
+                    state.diverged.insert(peer.id)
+                };
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// openraft never steps down without a quorum, so the leader checks for one with linearizable reads.
+pub(super) async fn confirm_leadership(member: Arc<LocalMember>) {
+    loop {
+        // During a handover, reads would renew the lease that has to expire.
+        let Some(term) = member
+            .leader_term()
+            .filter(|_| member.state.lock().successor.is_none())
+        else {
+            sleep(TICK).await;
+            continue;
+        };
+        let elected = Leadership {
+            term,
+            confirmed_at: Instant::now(),
+            confirmed_index: None,
+        };
+        {
+            let mut state = member.state.lock();
+            state.leadership = state
+                .leadership
+                .filter(|known| known.term == term)
+                .or(Some(elected));
+        }
+        if let Ok(Ok(read)) = timeout(STALL_TIMEOUT, member.catalog.raft().ensure_linearizable()).await {
+            member.state.lock().leadership = Some(Leadership {
+                confirmed_index: read.map(|id| id.index),
+                ..elected
+            });
+        }
+        sleep(POLL_INTERVAL * 2).await;
+    }
+}
+
+/// Tracks where clients are relayed to, and campaigns when it is this member's turn.
+pub(super) async fn follow_leader(member: Arc<LocalMember>) {
+    let (mut eligible_since, mut last_vote) = (None, None);
+    // An existing leader gets the chance to answer first.
+    let mut not_before = Instant::now() + SILENCE_MAX;
+    loop {
+        sleep(TICK).await;
+        let leader = member.peers.leader();
+        let address = leader
+            .as_ref()
+            .and_then(|(id, _)| member.peers.get(*id).ok())
+            .map(|peer| peer.address);
+        member
+            .leader_address
+            .send_if_modified(|known| std::mem::replace(known, address.clone()) != address);
+        {
+            let is_served = member.is_active() || leader.as_ref().is_some_and(|(_, report)| report.is_active);
+            let mut state = member.state.lock();
+            state.inactive_since = state
+                .inactive_since
+                .or(Some(Instant::now()))
+                .filter(|_| !is_served);
+            let is_behind = leader
+                .as_ref()
+                .is_some_and(|(_, report)| report.confirmed_index > Some(state.applied.0));
+            state.behind_since = state.behind_since.or(Some(Instant::now())).filter(|_| is_behind);
+        }
+        // Reports lag behind Raft: another member may be winning an election right now.
+        let vote = member.catalog.raft().server_metrics().borrow().vote;
+        if last_vote.replace(vote) != Some(vote) {
+            not_before = not_before.max(Instant::now() + TURN);
+        }
+        let mut delay = None;
+        if leader.is_none() && member.leader_term().is_none() {
+            let mut reports = member.peers.reachable();
+            reports.insert(member.id(), Arc::new(member.report()));
+            delay = election::delay(member.id(), &member.voter_sets(), &reports);
+        }
+        eligible_since = delay.and(eligible_since.or(Some(Instant::now())));
+        if eligible_since
+            .zip(delay)
+            .is_some_and(|(since, delay)| not_before.max(since + delay) <= Instant::now())
+        {
+            tracing::info!("no leader; starting an election");
+            if member.catalog.raft().trigger().elect().await.is_err() {
+                return;
+            }
+            not_before = Instant::now() + jittered(TURN * 2);
+        }
+    }
+}
+
+/// A member whose store is unmounted, read-only or hung must not serve. A full one can still restore and collect garbage.
+pub(super) async fn probe_store(member: Arc<LocalMember>) {
+    loop {
+        let mut probe = std::pin::pin!(async {
+            member.copy.store.space().await?;
+            member.copy.store.begin_upload().await?.abort().await;
+            Ok::<_, Error>(())
+        });
+        let outcome = match timeout(STALL_TIMEOUT, &mut probe).await {
+            Ok(outcome) => outcome,
+            Err(_) => {
+                member.set_problem(STORE_FAILED, Some("it does not respond"));
+                probe.await
+            }
+        };
+        member.set_problem(
+            STORE_FAILED,
+            outcome.err().filter(|error| error.kind() != ErrorKind::NoSpace),
+        );
+        sleep(STORE_PROBE_INTERVAL).await;
+    }
+}
+
+/// Reports the mounts and credentials files that this member would need after a failover.
+pub(super) async fn check_secondary_stores(member: Arc<LocalMember>) {
+    loop {
+        let (view, is_active) = (member.catalog.view(), member.is_active());
+        let checked = blocking(move || {
+            view.replicas()?
+                .iter()
+                .filter(|_| !is_active)
+                .try_for_each(|store| check_store(&store.document))
+        });
+        member.set_problem(
+            "it could not use a secondary store after a failover",
+            checked.await.err(),
+        );
+        sleep(SETUP_CHECK_INTERVAL).await;
+    }
+}
+
+fn check_store(document: &str) -> Result<()> {
+    let store: StoreDocument =
+        serde_json::from_str(document).map_err(|error| Error::Config(error.to_string()))?;
+    let needed = match store.credentials {
+        Some(file) => file.into(),
+        None if store.removable => return Ok(()),
+        None => Path::new(&store.location).join(MARKER),
+    };
+    std::fs::File::open(&needed)
+        .map(drop)
+        .map_err(|error| Error::io("open", &needed, error))
+}
