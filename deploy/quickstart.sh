@@ -7,9 +7,11 @@ set -euo pipefail
 usage() {
     cat <<'TEXT'
 usage: deploy/quickstart.sh [DIR]     back up and restore DIR (default /usr/share); run it as often as you like
+       deploy/quickstart.sh --cluster three controllers: back up files, PostgreSQL and Redis, kill the leader, restore
        deploy/quickstart.sh --down    stop everything and remove everything it made
 
 Environment: HOLDFAST_QUICKSTART_DIR   where it all goes (default ~/.local/share/holdfast-quickstart)
+             HOLDFAST_BIN_DIR          use the programs in this directory instead of building them
              CARGO_TARGET_DIR          is honoured
 TEXT
 }
@@ -44,14 +46,14 @@ pid_of() {
     pid=$(cat "$base/run/$1.pid" 2>/dev/null) || return 1
     [[ $pid =~ ^[0-9]+$ ]] || return 1
     # A number alone proves nothing: the process must be our own copy of the program.
-    [[ $(readlink "/proc/$pid/exe" 2>/dev/null) == "$base/bin/holdfast-$1"* ]] || return 1
+    [[ $(readlink "/proc/$pid/exe" 2>/dev/null) == "$base/bin/holdfast-${1%[0-9]}"* ]] || return 1
     echo "$pid"
 }
 
 start() {
     local name=$1 config=$2
     pid_of "$name" >/dev/null && return
-    HOLDFAST_CONFIG_DIR=$base/admin setsid "$base/bin/holdfast-$name" run --config "$config" \
+    HOLDFAST_CONFIG_DIR=$base/admin setsid "$base/bin/holdfast-${name%[0-9]}" run --config "$config" \
         </dev/null >>"$base/log/$name.log" 2>&1 &
     echo $! >"$base/run/$name.pid"
 }
@@ -103,6 +105,7 @@ down() {
     fi
     stop agent
     stop controller
+    cluster_down
     discard "$base"
     echo "quickstart: stopped, and removed $base"
 }
@@ -147,25 +150,31 @@ enough_space_to_build() {
     note "the first time this takes about $BUILD_MINUTES minutes on 2 cores, and $((BUILD_BYTES >> 30)) GiB in $target"
 }
 
-build() {
+compile() {
+    local target=$1
     say "Building"
     command -v cargo >/dev/null || [ ! -x "$HOME/.cargo/bin/cargo" ] || PATH=$HOME/.cargo/bin:$PATH
     command -v cargo >/dev/null || fail "cargo is missing: install Rust (https://rustup.rs) and run this again"
     command -v cc >/dev/null || fail "a C compiler is missing (Debian: apt-get install gcc): install it and run this again"
-    local target
-    target=$(cd "$repo" && realpath -m "${CARGO_TARGET_DIR:-target}")
     enough_space_to_build "$target"
     (cd "$repo" && cargo build --release --locked -p holdfast-controller -p holdfast-agent -p holdfastctl) ||
         fail "the build failed; what cargo said above tells why"
+}
+
+build() {
+    local target programs
+    target=$(cd "$repo" && realpath -m "${CARGO_TARGET_DIR:-target}")
+    programs=${HOLDFAST_BIN_DIR:-$target/release}
+    [ -n "${HOLDFAST_BIN_DIR:-}" ] || compile "$target"
     mkdir -p "$base/bin"
     local program
     for program in holdfast-controller holdfast-agent holdfastctl; do
         # A running program cannot be overwritten, and need not be: an older one goes on until --down.
-        if ! cmp -s "$target/release/$program" "$base/bin/$program"; then
+        if ! cmp -s "$programs/$program" "$base/bin/$program"; then
             if [ "$program" != holdfastctl ] && pid_of "${program#holdfast-}" >/dev/null; then
                 stop "${program#holdfast-}"
             fi
-            cp "$target/release/$program" "$base/bin/$program.new"
+            cp "$programs/$program" "$base/bin/$program.new"
             mv "$base/bin/$program.new" "$base/bin/$program"
         fi
     done
@@ -344,13 +353,8 @@ enough_space() {
         fail "$base has $((free >> 20)) MiB free, this needs $((needed >> 20)) MiB: name a smaller directory, or set HOLDFAST_QUICKSTART_DIR"
 }
 
-up() {
-    local dir name
-    dir=$(realpath -e "$1" 2>/dev/null) || fail "$1 does not exist"
-    if [ ! -d "$dir" ] || [ ! -r "$dir" ]; then fail "$dir is not a directory that you can read"; fi
-    case $dir/ in "$base"/*) fail "$dir lies in quickstart's own directory" ;; esac
-    case $base/ in "$dir"/*) fail "$dir holds quickstart's own directory $base: name another, or set HOLDFAST_QUICKSTART_DIR" ;; esac
-    case $dir$base in *[\"\\$'\n']*) fail "quotes, backslashes and line breaks in $dir or $base are beyond this script" ;; esac
+# Creates the demo directory, and locks it on descriptor 9.
+claim_base() {
     if [ -e "$base" ] && [ ! -e "$base/$MARKER" ] && [ -n "$(ls -A "$base")" ]; then
         fail "$base exists and is not ours: set HOLDFAST_QUICKSTART_DIR"
     fi
@@ -359,6 +363,16 @@ up() {
     touch "$base/$MARKER"
     exec 9>"$base/run/lock"
     flock -n 9 || fail "another quickstart is running in $base"
+}
+
+up() {
+    local dir name
+    dir=$(realpath -e "$1" 2>/dev/null) || fail "$1 does not exist"
+    if [ ! -d "$dir" ] || [ ! -r "$dir" ]; then fail "$dir is not a directory that you can read"; fi
+    case $dir/ in "$base"/*) fail "$dir lies in quickstart's own directory" ;; esac
+    case $base/ in "$dir"/*) fail "$dir holds quickstart's own directory $base: name another, or set HOLDFAST_QUICKSTART_DIR" ;; esac
+    case $dir$base in *[\"\\$'\n']*) fail "quotes, backslashes and line breaks in $dir or $base are beyond this script" ;; esac
+    claim_base
     enough_space "$dir"
     build 9>&-
 
@@ -430,8 +444,12 @@ What to type next
 TEXT
 }
 
+# shellcheck source=deploy/quickstart/cluster.sh
+. "$repo/deploy/quickstart/cluster.sh"
+
 case ${1:-} in
     -h | --help) usage ;;
+    --cluster) cluster_up ;;
     --down) down ;;
     -*) usage >&2; exit 2 ;;
     *) up "${1:-/usr/share}" ;;
