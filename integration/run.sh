@@ -18,6 +18,7 @@ Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED repeats a seeded test r
              HOLDFAST_BENCH_MINUTES (60: no round is begun that would end later), HOLDFAST_BENCH_TOOLS,
              HOLDFAST_BENCH_PIPELINE (as in level=1,workers=3: the agent's settings) and HOLDFAST_BENCH_DATA
              (tree,image,text; also many; or copies, daily, postgres, redis, replay or load alone) change the bench.
+             The tool holdfast-cluster has three controllers; holdfast-baseline runs the programs in HOLDFAST_BENCH_BASELINE.
              HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all) change the fuzzing.
 TEXT
 }
@@ -324,6 +325,8 @@ run_bench() {
 run_tests() {
     need_fuse
     need mount mount
+    # Network namespaces for partitions between controllers.
+    need ip iproute2
     # Targets that ignore case, and that refuse modes.
     need lowntfs-3g ntfs-3g
     need bindfs bindfs
@@ -339,7 +342,9 @@ run_tests() {
     need_prometheus
     need_object_servers
     if [ "$mode" = long ]; then export HOLDFAST_LONG=1; fi
+    need shellcheck shellcheck
     step "format" cargo fmt --all --check
+    step "shell lints" shellcheck --external-sources deploy/quickstart.sh deploy/quickstart/cluster.sh
     step "lints" cargo clippy --workspace --all-targets --locked -- -D warnings
     step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
     check_fuzz_locks

@@ -6,6 +6,7 @@ use crate::{
         tree::{Maker, Spec},
     },
     harness::{Cluster, Options, Output},
+    seed::Rng,
     tree::{self, Tree},
 };
 use std::{
@@ -35,7 +36,12 @@ impl Scenario {
     /// A fresh cluster with a connected agent and an applied source of `files` files.
     #[must_use]
     pub fn start(options: Options, seed: u64, files: usize) -> Self {
-        let mut cluster = Cluster::start_with(options);
+        Self::on(Cluster::start_with(options), seed, files)
+    }
+
+    /// The same in a cluster that is already running.
+    #[must_use]
+    pub fn on(mut cluster: Cluster, seed: u64, files: usize) -> Self {
         let root = cluster.dir().join("source");
         let maker = Maker::new(Spec { seed, files });
         maker.make(&root).expect("make the source");
@@ -62,6 +68,15 @@ impl Scenario {
     pub fn change(&mut self) {
         self.version += 1;
         edit::edit(&self.maker, &self.root, self.version).expect("edit the source");
+        self.look();
+    }
+
+    /// Replaces one file with that many incompressible bytes, so that the next backup uploads them.
+    pub fn rewrite_blob(&mut self, len: usize) {
+        self.version += 1;
+        let mut bytes = vec![0; len];
+        Rng::new(self.version).fill(&mut bytes);
+        std::fs::write(self.root.join("blob"), bytes).expect("write the blob");
         self.look();
     }
 

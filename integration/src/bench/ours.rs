@@ -4,17 +4,24 @@ use super::{
     measure::{self, Cost, Resident},
     peers::{Step, Tool},
 };
-use crate::harness::{Cluster, Options, restored_root};
+use crate::harness::{Cluster, Members, Options, restored_root};
 use anyhow::{Context as _, bail};
 use std::path::{Path, PathBuf};
 
 const SOURCE: &str = "bench/data";
+
+/// The default deployment, three controllers on this machine, and the programs in `HOLDFAST_BENCH_BASELINE`.
+pub const VARIANTS: [&str; 3] = ["holdfast", CLUSTER, BASELINE];
+const CLUSTER: &str = "holdfast-cluster";
+const BASELINE: &str = "holdfast-baseline";
 
 /// One fresh cluster per repository.
 #[derive(Debug)]
 pub struct Holdfast {
     source: PathBuf,
     dir: PathBuf,
+    variant: &'static str,
+    members: Option<Members>,
     cluster: Option<Cluster>,
 }
 
@@ -25,8 +32,16 @@ impl Holdfast {
         Self {
             source: source.to_path_buf(),
             dir: dir.to_path_buf(),
+            variant: VARIANTS[0],
+            members: None,
             cluster: None,
         }
+    }
+
+    /// One of [`VARIANTS`].
+    #[must_use]
+    pub fn variant(self, variant: &'static str) -> Self {
+        Self { variant, ..self }
     }
 
     fn cluster(&self) -> anyhow::Result<&Cluster> {
@@ -35,10 +50,20 @@ impl Holdfast {
 
     fn residents(&self, with_agent: bool) -> anyhow::Result<Vec<Resident>> {
         let cluster = self.cluster()?;
-        let mut residents = vec![Resident {
-            name: "controller".into(),
-            pid: cluster.controller().pid(),
-        }];
+        let mut residents = match &self.members {
+            Some(members) => members
+                .all
+                .keys()
+                .map(|name| Resident {
+                    name: name.clone(),
+                    pid: members.process(name).pid(),
+                })
+                .collect(),
+            None => vec![Resident {
+                name: "controller".into(),
+                pid: cluster.controller().pid(),
+            }],
+        };
         if with_agent {
             residents.push(Resident {
                 name: "agent".into(),
@@ -63,11 +88,14 @@ fn pipeline(text: &str) -> anyhow::Result<Vec<(String, i64)>> {
 
 impl Tool for Holdfast {
     fn name(&self) -> &'static str {
-        "holdfast"
+        self.variant
     }
 
     fn prepare(&mut self) -> anyhow::Result<()> {
+        let baseline = (self.variant == BASELINE)
+            .then(|| std::env::var("HOLDFAST_BENCH_BASELINE").context("HOLDFAST_BENCH_BASELINE"));
         let mut cluster = Cluster::start_with(Options {
+            programs: baseline.transpose()?.map(PathBuf::from),
             base: Some(self.dir.clone()),
             log: Some("warn".into()),
             pipeline: pipeline(&std::env::var("HOLDFAST_BENCH_PIPELINE").unwrap_or_default())?,
@@ -76,6 +104,7 @@ impl Tool for Holdfast {
         let Some(parent) = self.source.parent() else {
             bail!("the source has no directory")
         };
+        self.members = (self.variant == CLUSTER).then(|| Members::three(&mut cluster));
         cluster.add_agent("bench", &[parent]);
         cluster.apply_source(SOURCE, &self.source);
         self.cluster = Some(cluster);
@@ -91,7 +120,7 @@ impl Tool for Holdfast {
 
     fn restore(&mut self, to: &Path) -> anyhow::Result<(Cost, PathBuf)> {
         let cluster = self.cluster()?;
-        let target = to.join("holdfast");
+        let target = to.join(self.variant);
         let mut command = cluster.command(&cluster.binaries().ctl());
         command.args(["restore", SOURCE, "--to"]).arg(&target);
         let cost = measure::run("ctl", command, &self.residents(false)?)?;
@@ -111,6 +140,7 @@ impl Tool for Holdfast {
     }
 
     fn finish(&mut self) -> anyhow::Result<()> {
+        self.members = None;
         self.cluster = None;
         Ok(())
     }

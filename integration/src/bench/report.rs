@@ -268,8 +268,8 @@ fn versions(tools: &[String]) -> Value {
     let mut versions = serde_json::Map::new();
     for tool in tools
         .iter()
+        .filter(|tool| !tool.starts_with("holdfast"))
         .flat_map(|tool| tool.split('-'))
-        .filter(|tool| *tool != "holdfast")
     {
         let argument = if tool == "restic" { "version" } else { "--version" };
         let output = Command::new(tool).arg(argument).output();

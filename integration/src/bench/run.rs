@@ -123,8 +123,8 @@ fn tools(names: &[String], source: &Path, dir: &Path) -> anyhow::Result<Vec<Box<
     names
         .iter()
         .map(|name| -> anyhow::Result<Box<dyn Tool>> {
-            if name == "holdfast" {
-                return Ok(Box::new(Holdfast::new(source, dir)));
+            if let Some(variant) = super::ours::VARIANTS.iter().find(|variant| *variant == name) {
+                return Ok(Box::new(Holdfast::new(source, dir).variant(variant)));
             }
             let Some(name) = PEERS.iter().find(|peer| *peer == name) else {
                 bail!("no tool is named {name}")
@@ -317,7 +317,7 @@ fn check(
             .iter()
             .zip(&actual)
             .all(|(want, have)| want.0 == have.0 && want.1.kind == have.1.kind);
-    if tool.name() == "holdfast" || !same_content {
+    if tool.name().starts_with("holdfast") || !same_content {
         bail!(
             "{}: the restore differs from its source\n  {}",
             tool.name(),

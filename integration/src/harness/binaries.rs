@@ -52,6 +52,12 @@ impl Binaries {
         found
     }
 
+    /// The programs in that directory.
+    #[must_use]
+    pub fn at(dir: PathBuf) -> Self {
+        Self { dir }
+    }
+
     /// `holdfast-controller`
     #[must_use]
     pub fn controller(&self) -> PathBuf {

@@ -38,6 +38,10 @@ pub struct Options {
     pub pipeline: Vec<(String, i64)>,
     /// The umask that every process is started with, such as `022`; that of the test otherwise.
     pub umask: Option<&'static str>,
+    /// The first controller's address; a free port on loopback otherwise.
+    pub address: Option<String>,
+    /// Directory of other programs than those under test, such as a release's.
+    pub programs: Option<PathBuf>,
 }
 
 /// An agent's process and its files.
@@ -89,12 +93,15 @@ impl Cluster {
             .prefix("holdfast-it-")
             .tempdir_in(base)
             .expect("a temporary directory");
-        let address = format!("127.0.0.1:{}", free_port());
+        let address = options
+            .address
+            .clone()
+            .unwrap_or_else(|| format!("127.0.0.1:{}", free_port()));
         let cluster = Self {
             controller: None,
             agents: BTreeMap::new(),
+            binaries: options.programs.clone().map_or_else(Binaries::find, Binaries::at),
             options,
-            binaries: Binaries::find(),
             address,
             dir,
         };
@@ -246,6 +253,10 @@ impl Cluster {
     #[must_use]
     pub fn controller(&self) -> &Process {
         self.controller.as_ref().expect("the controller was started")
+    }
+
+    pub(super) fn take_controller(&mut self) -> Option<Process> {
+        self.controller.take()
     }
 
     /// kill -9.

@@ -1,0 +1,161 @@
+//! The leader dies during backups, WAL archiving and restores. Every operation finishes, and nothing acknowledged is lost.
+
+use super::{DAY, assert_recovers, assert_verifies};
+use holdfast_integration::{
+    harness::{Archiving, Members, Options, Trap, archiving},
+    scenario::{self, Scenario},
+    seed::{self, Rng},
+    tree, wait,
+};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+const FILES: &str = "web1/files";
+const PHASES: [&str; 6] = [
+    "upload",
+    "register",
+    "commit-check",
+    "commit",
+    "journal-page",
+    "journal-append",
+];
+/// More than one pack.
+const FILE_LEN: usize = 18 << 20;
+
+#[test]
+fn killing_the_leader_loses_nothing() {
+    let mut rng = Rng::new(seed::of_run("leader_kills"));
+    let mut world = Archiving::start("");
+    let root = world.cluster.dir().join("source");
+    fs::create_dir(&root).unwrap();
+    world.cluster.add_agent("web1", &[&root]);
+    world.cluster.apply_source(FILES, &root);
+    world.server.execute("CREATE TABLE t (n int)");
+    let _ = world.cluster.backup(archiving::SOURCE).ok();
+    let mut members = Members::three(&mut world.cluster);
+    let (world, cluster) = (&world, &world.cluster);
+    let back_up = |seed: u64| {
+        let mut bytes = vec![0; FILE_LEN];
+        Rng::new(seed).fill(&mut bytes);
+        fs::write(root.join("data"), bytes).unwrap();
+        let id = cluster
+            .ctl(["backup", "run", FILES, "--wait", "-o", "name"])
+            .ok()
+            .text();
+        (format!("{FILES}@{}", id.trim()), tree::read(&root))
+    };
+    let (mut snapshots, mut outages) = (vec![back_up(0)], Vec::new());
+
+    for round in 0..seed::count(3, 50) {
+        let leader = cluster.wait_in_sync();
+        let (process, loses_disk, seed) = (members.process(&leader), round % 3 == 1, rng.bits());
+        let phase = PHASES[rng.index(PHASES.len())];
+        process.arm(Trap {
+            delay: Duration::from_millis(rng.below(20)),
+            ..Trap::at(phase)
+        });
+        let until_killed = |work: &dyn Fn()| {
+            wait::until("the kill", || {
+                work();
+                process.exited()
+            })
+        };
+        let snapshot = std::thread::scope(|scope| {
+            let (previous, expected) = snapshots.last().unwrap();
+            let backup = scope.spawn(|| back_up(seed));
+            scope.spawn(|| until_killed(&|| cluster.assert_restores(previous, &root, expected)));
+            scope.spawn(|| {
+                until_killed(&|| {
+                    world
+                        .server
+                        .execute("INSERT INTO t SELECT generate_series(1, 1000)");
+                    world.archive_all();
+                })
+            });
+            until_killed(&|| {});
+            let killed_at = Instant::now();
+            if loses_disk {
+                fs::remove_dir_all(&members.all[&leader].data_dir).unwrap();
+                fs::remove_dir_all(&members.all[&leader].store_dir).unwrap();
+            }
+            wait::until("a write", || {
+                (cluster
+                    .ctl(["token", "create", "probe", "--role", "controller"])
+                    .code
+                    == 0)
+                    .then_some(())
+            });
+            outages.push(killed_at.elapsed());
+            backup.join().unwrap()
+        });
+        println!(
+            "{round}: {leader} killed at {phase}, disk lost: {loses_disk}; next write after {:.1?}",
+            outages[round]
+        );
+        snapshots.push(snapshot);
+        if loses_disk {
+            members.replace(cluster, &leader)
+        } else {
+            members.start(cluster, &leader)
+        }
+    }
+    outages.sort();
+    println!(
+        "next write: median {:.2?}, worst {:.2?}",
+        outages[outages.len() / 2],
+        outages[outages.len() - 1]
+    );
+
+    cluster.wait_in_sync();
+    cluster.wait_equal_catalogs();
+    assert_verifies(cluster);
+    for member in members.all.values() {
+        for (snapshot, expected) in &snapshots {
+            assert_recovers(cluster, &member.store_dir, snapshot, &root, expected);
+        }
+    }
+    let (copy, _) = world.started_copy("copy", &["restore", archiving::SOURCE]);
+    assert_eq!(
+        copy.number("SELECT count(*) FROM t"),
+        world.server.number("SELECT count(*) FROM t")
+    );
+}
+
+#[test]
+fn clients_leave_a_frozen_leader_and_schedules_continue() {
+    let mut scenario = Scenario::start(Options::with_test_clock(), seed::of_run("frozen_leader"), 20);
+    let members = Members::three(&mut scenario.cluster);
+    scenario.rewrite_blob(FILE_LEN);
+    let (cluster, process) = (
+        &scenario.cluster,
+        members.process(&scenario.cluster.wait_in_sync()),
+    );
+    let mark = process.mark();
+    let backup = cluster.ctl_beside(&["backup", "run", scenario::SOURCE, "--wait"]);
+    process.wait_for_phase(mark, "upload");
+    process.suspend();
+    let frozen_at = Instant::now();
+    let _ = backup.join().unwrap().ok();
+    println!(
+        "the backup finished {:.1?} after the leader froze",
+        frozen_at.elapsed()
+    );
+    let log = cluster.agent_process(scenario::AGENT).tail(100);
+    assert!(
+        log.contains("a call failed") && !log.contains("keep-alive timed out"),
+        "the agent waited for a keepalive timeout:\n{log}"
+    );
+
+    let source = holdfast_integration::harness::source_document(scenario::SOURCE, scenario.root(), &[]);
+    cluster.apply(&format!("{source}policy: standard\n"));
+    cluster.set_clock_ahead(2 * DAY);
+    wait::until("a scheduled backup", || {
+        (cluster.snapshots(scenario::SOURCE).len() > 1).then_some(())
+    });
+    process.resume();
+    cluster.wait_in_sync();
+    scenario.adopt();
+    scenario.assert_all_restore();
+}

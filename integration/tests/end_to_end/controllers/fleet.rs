@@ -1,0 +1,171 @@
+//! A fleet of simulated agents reconnects after a failover.
+
+use super::{admin_tls, client_tls};
+use crate::memory_bound::peak;
+use holdfast_core::limits::RECONNECT_PAUSE;
+use holdfast_integration::{
+    harness::{Cluster, Members, Options},
+    seed, wait,
+};
+use holdfast_net::{
+    Fault,
+    client::{Addresses, ClientTls, ConnectOptions, Connection, connect},
+    keys::TlsKey,
+    pki::TlsIdentity,
+    token::hash_join_auth,
+};
+use holdfast_proto::v1::{
+    self, agent_service_client::AgentServiceClient, control_service_client::ControlServiceClient,
+};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Instant,
+};
+use tokio_stream::StreamExt as _;
+
+const MEMORY_MAX: u64 = 256 << 20;
+
+async fn enrol(admin: &Connection, name: String) -> TlsIdentity {
+    let mut control = ControlServiceClient::new(admin.clone());
+    let vault = control
+        .list_vaults(v1::ListVaultsRequest {})
+        .await
+        .unwrap()
+        .into_inner()
+        .vaults
+        .remove(0)
+        .id;
+    let token = v1::CreateTokenRequest {
+        role: "agent".into(),
+        name: name.clone(),
+        vault,
+        ttl_ms: 600_000,
+        join_auth_hash: hash_join_auth(name.as_bytes()).to_vec().into(),
+        ..Default::default()
+    };
+    control.create_token(token).await.unwrap();
+    let key = TlsKey::generate().unwrap();
+    let join = v1::JoinRequest {
+        join_auth: name.clone().into(),
+        name,
+        csr_der: key.certificate_request().unwrap().into(),
+        ..Default::default()
+    };
+    let chain = AgentServiceClient::new(admin.clone())
+        .join(join)
+        .await
+        .unwrap()
+        .into_inner()
+        .chain_der;
+    TlsIdentity::from_der_chain(chain.into_iter().map(Into::into).collect(), key).unwrap()
+}
+
+/// Holds a control stream, and reconnects with the real agent's backoff.
+async fn simulate(addresses: Addresses, tls: ClientTls, welcomed: Arc<AtomicUsize>) {
+    let mut pause = RECONNECT_PAUSE.0;
+    loop {
+        let _: Result<(), Fault> = async {
+            let hello = v1::AgentHello {
+                signing_key: vec![1; 32].into(),
+                ..Default::default()
+            };
+            let messages = tokio_stream::once(v1::AgentMessage {
+                body: Some(v1::agent_message::Body::Hello(hello)),
+            })
+            .chain(tokio_stream::pending());
+            let connection = connect(&addresses, &tls, &ConnectOptions::default()).await?;
+            let mut stream = AgentServiceClient::new(connection)
+                .control(messages)
+                .await?
+                .into_inner();
+            while let Some(message) = stream.message().await? {
+                if matches!(message.body, Some(v1::controller_message::Body::Welcome(_))) {
+                    welcomed.fetch_add(1, Ordering::Relaxed);
+                    pause = RECONNECT_PAUSE.0;
+                }
+            }
+            Ok(())
+        }
+        .await;
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(RECONNECT_PAUSE.1);
+    }
+}
+
+#[test]
+fn a_fleet_reconnects_after_a_failover() {
+    let agents = seed::count(40, 1000);
+    let mut files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    files.current = files.maximum;
+    rustix::process::setrlimit(rustix::process::Resource::Nofile, files).unwrap();
+    let mut cluster = Cluster::start_with(Options {
+        log: Some("warn".into()),
+        ..Options::default()
+    });
+    let _ = cluster.ctl(["token", "create", "fleet"]).ok();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let admin = runtime
+        .block_on(connect(
+            &[cluster.address().to_owned()],
+            &admin_tls(&cluster),
+            &ConnectOptions::default(),
+        ))
+        .unwrap();
+    let identities: Vec<_> = (0..agents)
+        .map(|number| runtime.block_on(enrol(&admin, format!("host{number}"))))
+        .collect();
+    let members = Members::three(&mut cluster);
+    let addresses: Vec<_> = members
+        .all
+        .values()
+        .map(|member| member.address.clone())
+        .collect();
+    let welcomed: Vec<Arc<AtomicUsize>> = identities.iter().map(|_| Arc::default()).collect();
+    for (identity, welcomed) in identities.iter().zip(&welcomed) {
+        runtime.spawn(simulate(
+            Addresses::new(&addresses).unwrap(),
+            client_tls(&cluster, identity),
+            Arc::clone(welcomed),
+        ));
+    }
+    let all_connect = || {
+        wait::until("all agents to connect", || {
+            welcomed
+                .iter()
+                .all(|count| count.load(Ordering::Relaxed) > 0)
+                .then_some(())
+        })
+    };
+    all_connect();
+
+    let leader = cluster.wait_in_sync();
+    let mut peaks = vec![peak(members.process(&leader))];
+    welcomed
+        .iter()
+        .for_each(|count| count.store(0, Ordering::Relaxed));
+    let killed_at = Instant::now();
+    members.process(&leader).kill();
+    all_connect();
+    println!(
+        "{agents} agents reconnected {:.1?} after the kill",
+        killed_at.elapsed()
+    );
+    assert_eq!(
+        cluster.ctl(["status", "-o", "json"]).ok().json()["agents_connected"],
+        agents
+    );
+    peaks.extend(
+        members
+            .except(&leader)
+            .iter()
+            .map(|name| peak(members.process(name))),
+    );
+    println!(
+        "peak MiB per controller: {:?}",
+        peaks.iter().map(|bytes| bytes >> 20).collect::<Vec<_>>()
+    );
+    assert!(peaks.iter().all(|bytes| *bytes <= MEMORY_MAX));
+}

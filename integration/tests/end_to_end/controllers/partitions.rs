@@ -1,0 +1,309 @@
+//! Partitions and pauses while garbage collection runs: the catalog stays linearizable, and a deposed leader deletes nothing.
+//! Needs root, because each controller runs in its own network namespace.
+
+use super::{DAY, admin_tls, assert_nothing_was_repaired, assert_verifies};
+use holdfast_integration::{
+    harness::{Cluster, Members, Options, Output},
+    scenario::{AGENT, Scenario},
+    seed, wait,
+};
+use holdfast_net::client::{ClientTls, ConnectOptions, connect};
+use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
+use porcupine_rs::{CheckResult, Model, Operation};
+use std::{
+    collections::HashSet,
+    process::Command,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+/// Set in the copy of this test that runs inside its own network and mount namespaces.
+const INSIDE: &str = "HOLDFAST_TEST_IN_NAMESPACE";
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const CALL_INTERVAL: Duration = Duration::from_millis(100);
+/// The source whose root serves as a register.
+const REGISTER: &str = "register";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Access {
+    Read(u64),
+    Write(u64),
+}
+
+#[derive(Debug, Clone)]
+struct Register;
+
+impl Model for Register {
+    type State = u64;
+    type Op = Access;
+    type Metadata = ();
+
+    fn init() -> u64 {
+        0
+    }
+
+    fn step(state: &u64, access: &Access) -> (bool, u64) {
+        match *access {
+            Access::Read(value) => (value == *state, *state),
+            Access::Write(value) => (true, value),
+        }
+    }
+}
+
+struct History {
+    began: Instant,
+    last_value: AtomicU64,
+    /// The highest value whose write was acknowledged.
+    acknowledged: AtomicU64,
+    operations: Mutex<Vec<Operation<Register>>>,
+}
+
+impl History {
+    fn now(&self) -> i64 {
+        self.began.elapsed().as_micros() as i64
+    }
+
+    fn record(&self, op: Access, call_time: i64, return_time: i64) -> usize {
+        let mut operations = self.operations.lock().unwrap();
+        operations.push(Operation {
+            client_id: None,
+            call_time,
+            return_time,
+            op,
+            metadata: None,
+        });
+        operations.len() - 1
+    }
+
+    /// Reads or writes through one member only, also while that member is cut off.
+    async fn client(self: Arc<Self>, address: String, tls: ClientTls, writes: bool) {
+        let options = ConnectOptions {
+            call_timeout: Some(CALL_TIMEOUT),
+            ..ConnectOptions::default()
+        };
+        let mut control = ControlServiceClient::new(connect(&[address], &tls, &options).await.unwrap());
+        let register = Some(v1::SourceRef {
+            agent: AGENT.into(),
+            source: REGISTER.into(),
+        });
+        loop {
+            tokio::time::sleep(CALL_INTERVAL * if writes { 3 } else { 1 }).await;
+            let called = self.now();
+            if writes {
+                let value = self.last_value.fetch_add(1, Ordering::SeqCst) + 1;
+                // Without an answer it may take effect at any later time.
+                let at = self.record(Access::Write(value), called, i64::MAX);
+                let files = Some(v1::FilesSpec {
+                    roots: vec![format!("/{value}")],
+                    ..Default::default()
+                });
+                let request = v1::PutSourceRequest {
+                    r#ref: register.clone(),
+                    document: "{}".into(),
+                    files,
+                    policy: "none".into(),
+                    ..Default::default()
+                };
+                if control.put_source(request).await.is_ok() {
+                    self.operations.lock().unwrap()[at].return_time = self.now();
+                    self.acknowledged.fetch_max(value, Ordering::SeqCst);
+                }
+            } else if let Ok(answer) = control.list_sources(v1::ListRequest::default()).await {
+                let found = answer
+                    .into_inner()
+                    .sources
+                    .into_iter()
+                    .find(|source| source.r#ref == register);
+                self.record(
+                    Access::Read(
+                        found.map_or(0, |source| source.files.unwrap().roots[0][1..].parse().unwrap()),
+                    ),
+                    called,
+                    self.now(),
+                );
+            }
+        }
+    }
+
+    fn wait_for_writes(&self) {
+        let wanted = self.last_value.load(Ordering::SeqCst) + 5;
+        wait::until("the majority to accept writes", || {
+            (self.acknowledged.load(Ordering::SeqCst) > wanted).then_some(())
+        });
+    }
+
+    fn check(&self) {
+        let mut operations = self.operations.lock().unwrap().clone();
+        // An unanswered write that nobody read constrains nothing, and only slows the search down.
+        let seen: HashSet<Access> = operations.iter().map(|operation| operation.op).collect();
+        operations.retain(|operation| match operation.op {
+            Access::Write(value) if operation.return_time == i64::MAX => seen.contains(&Access::Read(value)),
+            _ => true,
+        });
+        println!("checking {} operations", operations.len());
+        assert!(
+            seen.iter()
+                .filter(|access| matches!(access, Access::Read(_)))
+                .count()
+                > 5
+        );
+        assert_eq!(
+            porcupine_rs::check_operations_timeout(&operations, wait::PATIENCE),
+            CheckResult::Ok,
+            "not linearizable"
+        );
+    }
+}
+
+fn run(line: &str) {
+    let mut words = line.split(' ');
+    let mut command = Command::new(words.next().unwrap());
+    command.args(words);
+    let _ = Output::of(command).ok();
+}
+
+/// In the range reserved for documentation.
+fn host(name: &str) -> String {
+    name.replace("ctl", "192.0.2.")
+}
+
+/// Drops, or passes again, all packets from one member to another. A wrong hardware address does so silently.
+fn set_link(from: &str, to: &str, is_up: bool) {
+    let prefix = if is_up { "02" } else { "06" };
+    run(&format!(
+        "ip -n {from} neigh replace {} dev eth0 lladdr {prefix}{}",
+        host(to),
+        mac_suffix(to)
+    ));
+}
+
+fn mac_suffix(name: &str) -> String {
+    name.replace("ctl", ":00:00:00:00:0")
+}
+
+fn start() -> (Scenario, Members) {
+    for line in [
+        "mount -t tmpfs none /run",
+        "ip link set lo up",
+        "ip link add lan address 02:00:00:00:00:ff up type bridge",
+        "ip addr add 192.0.2.254/24 dev lan",
+    ] {
+        run(line);
+    }
+    let address = |name| format!("{}:7443", host(name));
+    let mut cluster = Cluster::init(Options {
+        address: Some(address("ctl1")),
+        ..Options::with_test_clock()
+    });
+    let mut members = Members::of(&mut cluster);
+    for name in ["ctl1", "ctl2", "ctl3"] {
+        run(&format!("ip netns add {name}"));
+        run(&format!(
+            "ip link add {name} master lan up type veth peer name eth0 netns {name}"
+        ));
+        run(&format!(
+            "ip -n {name} link set eth0 address 02{} up",
+            mac_suffix(name)
+        ));
+        run(&format!("ip -n {name} addr add {}/24 dev eth0", host(name)));
+        if name != "ctl1" {
+            members.join(&cluster, &address(name));
+        }
+        members.all.get_mut(name).unwrap().namespace = Some(name.into());
+        members.start(&cluster, name);
+    }
+    members.add_all(&cluster);
+    (Scenario::on(cluster, seed::of_run("partitions"), 200), members)
+}
+
+#[test]
+fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
+    if std::env::var_os(INSIDE).is_none() {
+        let mut command = Command::new("unshare");
+        command
+            .args(["--net", "--mount"])
+            .arg(std::env::current_exe().unwrap());
+        command
+            .args(["--nocapture", "controllers::partitions::"])
+            .env(INSIDE, "1");
+        let text = Output::of(command).ok().text();
+        assert!(text.contains("1 passed"), "{text}");
+        return println!("{text}");
+    }
+    let (mut scenario, members) = start();
+    let history = Arc::new(History {
+        began: Instant::now(),
+        last_value: 0.into(),
+        acknowledged: 0.into(),
+        operations: Mutex::default(),
+    });
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    for member in members.all.values() {
+        for writes in [false, true] {
+            runtime.spawn(Arc::clone(&history).client(
+                member.address.clone(),
+                admin_tls(&scenario.cluster),
+                writes,
+            ));
+        }
+    }
+    scenario.backup();
+    for round in 0..seed::count(2, 16) as u64 {
+        scenario.rewrite_blob(2 << 20);
+        let garbage = scenario.backup();
+        scenario.forget(&garbage);
+        let cluster = &scenario.cluster;
+        let _ = cluster.ctl(["snapshot", "delete", &garbage]).ok();
+        cluster.set_clock_ahead((round + 1) * 2 * DAY);
+        // A new tenure postpones the automatic collection, which would compete with the one below.
+        wait::until("a handover", || {
+            (cluster.ctl(["cluster", "transfer-leader"]).code == 0).then_some(())
+        });
+
+        // The fault begins after the collection has its permission, and before it deletes.
+        let leader = cluster.wait_in_sync();
+        let (process, others) = (members.process(&leader), members.except(&leader));
+        let mark = process.mark();
+        let gc = cluster.ctl_beside(&["gc", "--ignore-undo-period"]);
+        while !gc.is_finished()
+            && process
+                .wait_for_line(mark, CALL_INTERVAL, |line| line.contains("gc-mark"))
+                .is_none()
+        {}
+        process.suspend();
+        let links = match round % 4 {
+            0 => vec![
+                (&leader, &others[0]),
+                (&leader, &others[1]),
+                (&others[0], &leader),
+                (&others[1], &leader),
+            ],
+            1 => Vec::new(),
+            2 => vec![(&others[0], &leader), (&others[1], &leader)],
+            _ => vec![(&leader, &others[0]), (&others[0], &leader)],
+        };
+        links.iter().for_each(|(from, to)| set_link(from, to, false));
+        if !links.is_empty() {
+            process.resume();
+        }
+        history.wait_for_writes();
+        links.iter().for_each(|(from, to)| set_link(from, to, true));
+        process.resume();
+        println!(
+            "{round}: {} links cut; gc exited with {}",
+            links.len(),
+            gc.join().unwrap().code
+        );
+        cluster.wait_in_sync();
+        assert_nothing_was_repaired(cluster);
+    }
+    drop(runtime);
+    history.check();
+    scenario.cluster.wait_equal_catalogs();
+    scenario.backup();
+    assert_verifies(&scenario.cluster);
+    scenario.assert_all_restore();
+}

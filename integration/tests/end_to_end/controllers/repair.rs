@@ -1,0 +1,168 @@
+//! Members that lag, lose objects, or come back with an emptied or reverted disk.
+
+use super::{DAY, assert_verifies, objects};
+use holdfast_integration::{
+    harness::{Members, Options, Output},
+    scenario::Scenario,
+    seed, wait,
+};
+use std::{fs, path::Path, process::Command};
+
+fn start(test: &str) -> (Scenario, Members) {
+    let mut scenario = Scenario::start(Options::with_test_clock(), seed::of_run(test), 20);
+    let members = Members::three(&mut scenario.cluster);
+    scenario.rewrite_blob(4 << 20);
+    scenario.backup();
+    scenario.cluster.wait_in_sync();
+    (scenario, members)
+}
+
+fn copy(from: &Path, to: &Path) {
+    let _ = fs::remove_dir_all(to);
+    let mut command = Command::new("cp");
+    command.arg("-a").args([from, to]);
+    let _ = Output::of(command).ok();
+}
+
+#[test]
+fn a_member_that_missed_backups_and_a_collection_catches_up() {
+    let (mut scenario, mut members) = start("lagging");
+    let (first, before) = (
+        scenario.noted().remove(0),
+        objects(&members.all["ctl2"].store_dir),
+    );
+    members.process("ctl2").kill();
+    scenario.rewrite_blob(4 << 20);
+    scenario.backup();
+    scenario.forget(&first);
+    let cluster = &scenario.cluster;
+    let _ = cluster.ctl(["snapshot", "delete", &first]).ok();
+    cluster.set_clock_ahead(2 * DAY);
+    wait::until("a collection", || {
+        (cluster.ctl(["gc", "--ignore-undo-period"]).code == 0).then_some(())
+    });
+
+    // Only one complete copy is left, and the next backup has to wait for the second.
+    members.process("ctl1").kill();
+    members.start(cluster, "ctl2");
+    scenario.change();
+    scenario.backup();
+    members.start(&scenario.cluster, "ctl1");
+    scenario.cluster.wait_in_sync();
+    wait::until("equal stores without the garbage", || {
+        let stores: Vec<_> = members
+            .all
+            .values()
+            .map(|member| objects(&member.store_dir))
+            .collect();
+        (stores.iter().all(|store| *store == stores[0]) && before.difference(&stores[0]).count() > 1)
+            .then_some(())
+    });
+    let _ = scenario.cluster.ctl(["cluster", "transfer-leader", "ctl2"]).ok();
+    scenario.assert_all_restore();
+    assert_verifies(&scenario.cluster);
+}
+
+#[test]
+fn missing_and_corrupt_objects_are_repaired_from_other_members() {
+    let (scenario, mut members) = start("repair");
+    let cluster = &scenario.cluster;
+    let stores: Vec<_> = members
+        .all
+        .values()
+        .map(|member| member.store_dir.clone())
+        .collect();
+    let all = objects(&stores[2]);
+    let is_intact = |store: &Path| {
+        all.iter()
+            .all(|name| fs::read(store.join(name)).ok() == fs::read(stores[2].join(name)).ok())
+    };
+    for name in &all {
+        for store in &stores[..2] {
+            let mut bytes = fs::read(store.join(name)).unwrap();
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 1;
+            fs::write(store.join(name), bytes).unwrap();
+        }
+    }
+    scenario.assert_all_restore();
+    let _ = cluster.ctl(["verify", "--read-data"]).ok();
+    assert!(is_intact(&stores[0]) && is_intact(&stores[1]));
+    cluster.wait_for_members("reported as repaired", |rows| {
+        rows[..2]
+            .iter()
+            .all(|row| row["problems"].to_string().contains("were repaired"))
+    });
+
+    // A corrupt copy is not forgotten when its first repair fails.
+    let (name, uploads) = (all.first().unwrap(), stores[1].join("tmp"));
+    fs::write(
+        stores[1].join(name),
+        vec![0; fs::read(stores[2].join(name)).unwrap().len()],
+    )
+    .unwrap();
+    wait::until("uploads to be impossible", || fs::remove_dir(&uploads).ok());
+    let _ = cluster.ctl(["verify", "--read-data"]).expect_code(4);
+    fs::create_dir(&uploads).unwrap();
+    wait::until("the repair", || is_intact(&stores[1]).then_some(()));
+
+    // The catalog still counts this member as in sync.
+    members.process("ctl2").kill();
+    all.iter()
+        .for_each(|name| fs::remove_file(stores[1].join(name)).unwrap());
+    members.start(cluster, "ctl2");
+    wait::until("the store to be refilled", || is_intact(&stores[1]).then_some(()));
+
+    // A leader that loses its store hands over.
+    let leader = cluster.wait_in_sync();
+    fs::remove_file(members.all[&leader].store_dir.join(holdfast_store::MARKER)).unwrap();
+    cluster.wait_for_members("led by another", |rows| {
+        rows.iter()
+            .any(|row| row["name"] == *leader && row["role"] == "follower" && row["state"] == "failed")
+    });
+    scenario.assert_all_restore();
+}
+
+#[test]
+fn a_member_with_an_emptied_or_reverted_disk_does_not_take_part() {
+    let (mut scenario, mut members) = start("reverted");
+    let (data, old) = (
+        members.all["ctl1"].data_dir.clone(),
+        scenario.cluster.dir().join("old"),
+    );
+    members.process("ctl1").kill();
+    copy(&data, &old);
+    fs::remove_dir_all(&data).unwrap();
+    members.start(&scenario.cluster, "ctl1");
+    let says = |members: &Members, text: &str| {
+        let process = members.process("ctl1");
+        assert!(
+            process
+                .wait_for_line(0, wait::PATIENCE, |line| line.contains(text))
+                .is_some()
+        );
+        assert!(!wait::until("the member to exit", || process.exited()).success());
+    };
+    says(&members, "the Raft log of member ctl1 is not in");
+
+    scenario.change();
+    scenario.backup();
+    let cluster = &scenario.cluster;
+    copy(&old, &data);
+    members.start(cluster, "ctl1");
+    cluster.wait_in_sync();
+    cluster.wait_equal_catalogs();
+    members.process("ctl1").kill();
+    copy(&old, &data);
+    members.start(cluster, "ctl1");
+    says(&members, "no longer a member");
+    assert!(
+        cluster
+            .ctl(["status", "--check"])
+            .expect_code(4)
+            .text()
+            .contains("rolled back")
+    );
+    members.replace(cluster, "ctl1");
+    assert_verifies(cluster);
+}
