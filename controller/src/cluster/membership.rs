@@ -94,7 +94,7 @@ impl LocalMember {
 
     /// The certificate request for another controller's next issuing CA.
     pub(crate) async fn request_ca_of(&self, name: &Name) -> Result<Vec<u8>> {
-        self.ask(name, Request::RequestCa).await.map(ByteBuf::into_vec)
+        self.ask(name, Request::PrepareCa).await.map(ByteBuf::into_vec)
     }
 
     pub(crate) async fn install_ca_of(&self, name: &Name, certificate: Vec<u8>) -> Result<()> {

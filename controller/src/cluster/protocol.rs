@@ -23,7 +23,7 @@ pub(super) enum Request {
     Vote(VoteRequest<u64>),
     StoreRoot(PendingRoot),
     /// Answered with a certificate request.
-    RequestCa,
+    PrepareCa,
     InstallCa(CaGrant),
     /// Succeeds if the member can open a TCP connection to the leader at this address.
     ReachLeader(String),

@@ -110,7 +110,7 @@ impl Service {
                         .await?,
                 )
             }
-            Request::RequestCa => encode(&ByteBuf::from(
+            Request::PrepareCa => encode(&ByteBuf::from(
                 blocking(move || member.credentials.request_ca()).await?,
             )),
             Request::InstallCa(grant) => encode(
