@@ -1,28 +1,28 @@
 # holdfastctl apply -f policy.yaml
 kind: Policy
 name: nightly
-# Cron's five fields (minute, hour, day of the month, month, weekday), "@daily" and so on, or "@every 6h". In quotes.
+# Five cron fields (minute, hour, day of month, month, weekday), a name such as "@daily", or "@every 6h". Quote the value.
 schedule: "30 1 * * *"
-# Or, instead of a schedule: each time when a backup of that source has ended well.
+# Instead of a schedule, run after each successful backup of another source.
 # run_after: db1/dump
-# Whose clock counts, for the schedule, the window and the days below; the controller's unless it is given.
+# Time zone for the schedule, the window and retention. Defaults to the controller's.
 time_zone: Europe/Berlin
-# Sources begin one after the other over this time, each always at the same minute.
+# Stagger the sources over this period. Each source always starts at the same minute.
 spread: 2h
-# Runs begin only in these hours; what is due earlier waits.
+# Backups start only during these hours. Those due earlier wait.
 window: "22:00-06:00"
-# After a time without power one run makes up for all that were missed; with "skip" the next one is as planned.
+# After downtime, "run" makes up for all missed backups with one run; "skip" waits for the next scheduled time.
 missed: run
-# A snapshot stays while any of these rules wants it. Without `keep` all stay.
+# A snapshot is retained while any of these rules selects it. Without `keep`, all snapshots are retained.
 keep:
-  within: 2d     # all that are no older than this
-  daily: 14      # the last one of each of so many days
-  weekly: 8      # of weeks that are over
-  monthly: 12    # of months that are over
-  at_least: 3    # never fewer whole ones than this
-  recovery: 14d  # of PostgreSQL: every moment of this time; older archived WAL goes
-# Snapshots that somebody asked for (`backup run`) stay until somebody deletes them; with `manual: true` in `keep` they go by the rules.
-# When the newest backup is restored as a test, in the `scratch` directory of agent.toml.
+  within: 2d     # all snapshots up to this age
+  daily: 14      # the last snapshot of each day, for this many days
+  weekly: 8      # likewise for completed weeks
+  monthly: 12    # likewise for completed months
+  at_least: 3    # minimum number of complete snapshots
+  recovery: 14d  # PostgreSQL point-in-time recovery window; older archived WAL is deleted
+# Manual snapshots (`backup run`) are retained until deleted. Set `manual: true` in `keep` to apply the rules to them too.
+# Schedule for test restores of the newest snapshot, in the `scratch` directory of agent.toml.
 # test_restore: "0 6 * * 0"
-# Who is told of trouble: sections [notify.NAME] of controller.toml. Without it all of them.
+# Channels to notify of problems: [notify.NAME] sections of controller.toml. Defaults to all.
 # notify: [mail]

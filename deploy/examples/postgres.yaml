@@ -2,8 +2,7 @@
 kind: Source
 name: db1/main
 postgres:
-  # The section [postgres.NAME] of agent.toml on the host, which says how to reach the server; the source's own name
-  # unless it is given.
+  # The section [postgres.NAME] of agent.toml that defines the connection. Defaults to the source's name.
   cluster: main
-  # Begin at once, with the I/O that takes, instead of after the next spread checkpoint.
+  # Start with an immediate checkpoint, at the cost of an I/O burst, instead of waiting for a spread checkpoint.
   fast_checkpoint: false

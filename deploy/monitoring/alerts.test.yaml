@@ -17,7 +17,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, source: web1/data}
             exp_annotations:
-              summary: "web1/data has no backup in time"
+              summary: "web1/data has an overdue backup"
               description: "Its last backup is 1d 7h 0m 0s old. See: holdfastctl get schedule web1/data"
       - {eval_time: 33h, alertname: HoldfastControllerGone}
   # A store that loses 10 GiB a day, and a controller that stops.
@@ -34,21 +34,21 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, store: /store}
             exp_annotations:
-              summary: "Store /store will take no new data within two weeks"
-              description: "Add room, or let policies keep less."
+              summary: "Store /store will refuse new data within two weeks"
+              description: "Add storage or shorten retention."
       - {eval_time: 98h, alertname: HoldfastControllerGone}
       - eval_time: 101h
         alertname: HoldfastControllerGone
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: "No controller answers"
-              description: "Nothing is backed up until one does. On its host: systemctl status holdfast-controller"
+              summary: "No controller is responding"
+              description: "No backups run until a controller is available. On its host, run: systemctl status holdfast-controller"
       - eval_time: 60h
         alertname: HoldfastProblem
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: "2 things are not protected as promised", description: "See: holdfastctl status"}
+            exp_annotations: {summary: "Backup problems that need attention: 2", description: "See: holdfastctl status"}
   # One of the members stops. Only the leader's view counts.
   - interval: 5m
     input_series:

@@ -7,29 +7,29 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.source }} has no backup in time"
+          summary: "{{ $labels.source }} has an overdue backup"
           description: "Its last backup is {{ $value | humanizeDuration }} old. See: holdfastctl get schedule {{ $labels.source }}"
       - alert: HoldfastProblem
         expr: holdfast_problems > 0
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} things are not protected as promised"
+          summary: "Backup problems that need attention: {{ $value }}"
           description: "See: holdfastctl status"
       - alert: HoldfastStoreFillsUp
         expr: predict_linear(holdfast_store_free_bytes[3d], 14 * 86400) < holdfast_store_reserve_bytes
         for: 6h
         labels: {severity: warning}
         annotations:
-          summary: "Store {{ $labels.store }} will take no new data within two weeks"
-          description: "Add room, or let policies keep less."
+          summary: "Store {{ $labels.store }} will refuse new data within two weeks"
+          description: "Add storage or shorten retention."
       - alert: HoldfastControllerGone
         expr: absent(holdfast_catalog_has_leader == 1)
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "No controller answers"
-          description: "Nothing is backed up until one does. On its host: systemctl status holdfast-controller"
+          summary: "No controller is responding"
+          description: "No backups run until a controller is available. On its host, run: systemctl status holdfast-controller"
       - alert: HoldfastMemberNotInSync
         expr: holdfast_member_in_sync == 0 and on (instance) holdfast_catalog_has_leader == 1
         for: 15m
