@@ -106,8 +106,8 @@ try() {
         wrong "the agent's unit may write"
     fi
     systemctl reload holdfast-agent holdfast-controller
-    soon sh -c 'journalctl -u holdfast-agent -o cat | grep -q "settings read again"'
-    soon sh -c 'journalctl -u holdfast-controller -o cat | grep -q "settings read again"'
+    soon sh -c 'journalctl -u holdfast-agent -o cat | grep -q "configuration reloaded"'
+    soon sh -c 'journalctl -u holdfast-controller -o cat | grep -q "configuration reloaded"'
     [ "$pids" = "$(systemctl show -P MainPID holdfast-agent holdfast-controller)" ] || wrong "a reload ends a service"
     # One time a line, which is the journal's, and a priority.
     journalctl -u holdfast-agent -p info -o cat | grep -q 'connected to the controllers' || wrong "the log has no priorities"

@@ -221,7 +221,7 @@ fn wrote_or_kept(is_new: bool) -> &'static str {
 
 async fn run(command: Command) -> Result<()> {
     match command {
-        Command::Wal(_) => Err(AgentError::Internal("WAL is served elsewhere".into())),
+        Command::Wal(_) => Err(AgentError::Internal("WAL commands are handled separately".into())),
         Command::Join {
             token_file,
             allow,
@@ -261,7 +261,7 @@ async fn run(command: Command) -> Result<()> {
             }
             if !unheard.is_empty() {
                 done.push_str(&format!(
-                    "{} does not allow what was asked for now: add {} to its `allow`\n",
+                    "{} does not allow the requested paths: add {} to `allow` in that file\n",
                     request.config.display(),
                     unheard.join(", ")
                 ));
@@ -271,7 +271,7 @@ async fn run(command: Command) -> Result<()> {
                     for (unit, is_new) in units.install()? {
                         done.push_str(&format!("{} {}\n", wrote_or_kept(is_new), unit.display()));
                     }
-                    done.push_str("the agent runs: systemctl status holdfast-agent\n");
+                    done.push_str("the agent is running; see: systemctl status holdfast-agent\n");
                 }
                 None => done.push_str(&format!(
                     "next: holdfast-agent run --config {}\n",

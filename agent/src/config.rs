@@ -139,7 +139,9 @@ impl Config {
 
     fn check(&self) -> std::result::Result<(), String> {
         if self.controllers.len() > CONTROLLERS_MAX {
-            return Err(format!("`controllers` has at most {CONTROLLERS_MAX} addresses"));
+            return Err(format!(
+                "`controllers` can list at most {CONTROLLERS_MAX} addresses"
+            ));
         }
         for address in &self.controllers {
             with_port(address).map_err(|error| format!("`controllers`: {error}"))?;
@@ -165,7 +167,7 @@ impl Config {
                 && !served.insert(source)
             {
                 return Err(format!(
-                    "[postgres.{name}]: another section says already that its server is of {source}"
+                    "[postgres.{name}]: another section is already assigned to source {source}"
                 ));
             }
             cluster

@@ -50,7 +50,7 @@ pub async fn run(config: Config, path: &Path, restores: Option<RestoreService>) 
     let served = serve(config, path, restores, reload, stop).await;
     notify::stopping();
     if let Err(error) = &served {
-        tracing::error!(%error, "the agent ends");
+        tracing::error!(%error, "the agent is shutting down");
     }
     guard.shutdown().await;
     served
@@ -141,10 +141,12 @@ async fn serve(
             // copies, and jobs of a server that archives wait here.
             Err(fault) if is_refusal(&fault) => {
                 let hint = fault.hint.as_deref().unwrap_or_default();
-                tracing::error!(%fault, hint, "the controllers refuse this agent; trying again in {pause:?}");
-                notify::status("refused by the controllers; see the log");
+                tracing::error!(%fault, hint, retry_ms = pause.as_millis(), "the controllers rejected this agent; will retry");
+                notify::status("rejected by the controllers; see the log");
             }
-            Err(fault) => tracing::warn!(%fault, "no control stream; trying again in {pause:?}"),
+            Err(fault) => {
+                tracing::warn!(%fault, retry_ms = pause.as_millis(), "not connected to a controller; will retry")
+            }
         }
         tokio::select! {
             () = stop.cancelled() => break,
@@ -172,20 +174,22 @@ async fn read_settings_again(
         match Config::load(&path) {
             Ok(new) => {
                 if let Err(error) = state.name_controllers(&new.controllers) {
-                    tracing::error!(%error, "the controllers' addresses stay as they were");
+                    tracing::error!(%error, "keeping the previous controller addresses");
                 }
                 let (settings, waiting) = running.reloaded(new);
                 jobs.configure(Arc::new(settings));
                 match waiting.join(", ") {
-                    none if none.is_empty() => tracing::info!("settings read again; the next jobs have them"),
+                    none if none.is_empty() => {
+                        tracing::info!("configuration reloaded; it applies to new jobs")
+                    }
                     waiting => tracing::warn!(
                         waiting,
-                        "settings read again; restart the agent to apply the rest"
+                        "configuration reloaded; restart the agent to apply the remaining changes"
                     ),
                 }
             }
             Err(error) => {
-                tracing::error!(%error, "the settings cannot be read again; the agent goes on, but would not start with them");
+                tracing::error!(%error, "cannot reload the configuration; the agent keeps running, but would not start with this file");
             }
         }
     }
@@ -292,7 +296,7 @@ fn receive(
         Some(Body::Cancel(cancel)) => jobs.cancel(&cancel.job),
         Some(Body::Limits(limits)) => jobs.set_limits(limits),
         Some(Body::Drop(drop)) => jobs.dropped(&drop.job, drop.attempt),
-        None => tracing::debug!("a message that this version does not know"),
+        None => tracing::debug!("ignoring a message that this version does not support"),
     }
 }
 
@@ -306,7 +310,7 @@ async fn keep_certificate_fresh(state: Arc<State>, tls: ClientTls, stop: Cancell
                 DATE_CHECK
             }
             Err(error) => {
-                tracing::warn!(%error, "the certificate could not be renewed; trying again in {retry:?}");
+                tracing::warn!(%error, retry_ms = retry.as_millis(), "cannot renew the certificate; will retry");
                 let pause = retry;
                 retry = (retry * 2).min(RECONNECT_PAUSE.1);
                 pause
@@ -337,7 +341,7 @@ async fn renew_if_due(state: &State, tls: &ClientTls) -> Result<()> {
     let fresh = holdfast_net::pki::TlsIdentity::from_der_chain(chain, key)?;
     if fresh.identity() != state.tls()?.identity() {
         return Err(AgentError::Invalid(
-            "the renewed certificate is for another name".into(),
+            "the renewed certificate has a different name".into(),
         ));
     }
     state.save_tls(&fresh)?;

@@ -244,7 +244,7 @@ impl Shared {
     fn check_cancelled(&self) -> Result<()> {
         if self.cancel.load(Ordering::Relaxed) {
             return Err(AgentError::Interrupted(
-                "the run was cancelled or its lease ended".into(),
+                "the job was cancelled or its lease expired".into(),
             ));
         }
         Ok(())
@@ -333,7 +333,7 @@ pub fn run_with_streams(
     shared.check_cancelled()?;
     let entries = top
         .take_finished()
-        .ok_or_else(|| AgentError::Internal("the walk did not end".into()))?;
+        .ok_or_else(|| AgentError::Internal("the directory scan did not finish".into()))?;
     shared.nodes.finish();
     shared.signatures.finish();
     let mut trees = pair_with_paths(&shared.settings.selection, entries);
@@ -389,7 +389,7 @@ fn work(shared: &Shared) {
                 .chain(&workers)
                 .find_map(|thread| thread.as_ref().err());
             let why = failed.map_or_else(String::new, |error| format!(": {error}"));
-            shared.fail(AgentError::Internal(format!("no thread can be started{why}")));
+            shared.fail(AgentError::Internal(format!("cannot start a thread{why}")));
         }
         // One that panicked has stopped everyone and said so.
         for worker in workers.into_iter().flatten() {
@@ -409,9 +409,8 @@ impl Drop for StopOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let name = std::thread::current().name().unwrap_or_default().to_owned();
-            self.0.fail(AgentError::Internal(format!(
-                "thread {name} ended abnormally; see the log"
-            )));
+            self.0
+                .fail(AgentError::Internal(format!("thread {name} failed; see the log")));
         }
     }
 }

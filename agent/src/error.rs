@@ -54,7 +54,7 @@ pub enum AgentError {
     #[error(transparent)]
     Redis(#[from] holdfast_redis::RedisError),
     /// Someone asked to stop.
-    #[error("stopped before the end: {0}")]
+    #[error("stopped early: {0}")]
     Interrupted(String),
     /// A defect of ours.
     #[error("internal error: {0}")]

@@ -98,7 +98,7 @@ impl Selection {
     pub fn open(spec: &FilesSpec, allow: &[PathBuf], own: &[PathBuf]) -> Result<Self> {
         if spec.roots.is_empty() || spec.roots.len() > ROOTS_MAX {
             return Err(AgentError::Invalid(format!(
-                "a files source has 1 to {ROOTS_MAX} roots"
+                "a file source must have 1 to {ROOTS_MAX} roots"
             )));
         }
         let patterns = Patterns::new(&spec.exclude);
@@ -169,13 +169,13 @@ fn all_missing(missing: Vec<MissingRoot>) -> AgentError {
     let is_pattern = path.to_string_lossy().contains(['*', '?']);
     let rest = match others {
         0 => String::new(),
-        1 => ", nor can the 1 other root be opened".to_owned(),
-        others => format!(", nor can the {others} other roots be opened"),
+        1 => "; 1 other root cannot be opened either".to_owned(),
+        others => format!("; {others} other roots cannot be opened either"),
     };
     let hint = if is_pattern {
-        "; roots are directories, not patterns: name the one above, and exclude what is too much"
+        "; roots are directories, not patterns: specify the parent directory and exclude unwanted paths"
     } else if reason.kind() == std::io::ErrorKind::NotFound {
-        "; is its disk not mounted?"
+        "; check that its disk is mounted"
     } else {
         ""
     };
@@ -196,7 +196,7 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
             .all(|c| !matches!(c, std::path::Component::ParentDir));
     if !plain {
         return Err(AgentError::Invalid(format!(
-            "root {root:?}: write an absolute path without '..'"
+            "root {root:?}: use an absolute path without '..'"
         )));
     }
     // Links in the root's own path are followed once, here; what they lead to must be allowed too.
@@ -207,7 +207,7 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
     let is_dir = kind.is_dir();
     if !is_dir && !kind.is_file() {
         return Err(AgentError::Invalid(format!(
-            "root {root:?} is neither a directory nor a regular file; of a disk, name the directory where it is mounted"
+            "root {root:?} is neither a directory nor a regular file; for a disk, specify its mount point"
         )));
     }
     let (above, file) = match (is_dir, real.parent(), real.file_name()) {

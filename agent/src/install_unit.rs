@@ -44,19 +44,19 @@ impl Units {
     pub fn prepare(config: &Path, state_dir: &Path) -> Result<Self> {
         let refused = |why: &str| {
             Err(AgentError::Invalid(format!(
-                "--install-unit: {why}; join without it, and install the units of deploy/systemd by hand"
+                "--install-unit: {why}; join without it, and install the units from deploy/systemd manually"
             )))
         };
         if config != Path::new(CONFIG) || state_dir != Path::new(STATE_DIR) {
-            return refused("the units expect --config and --state-dir as they are when not given");
+            return refused("the units require the default --config and --state-dir");
         }
         if !rustix::process::geteuid().is_root() || !sd_notify::booted().unwrap_or(false) {
-            return refused("this needs root, on a host that systemd runs");
+            return refused("this requires root on a host that runs systemd");
         }
         let program = env::current_exe().map_err(AgentError::io("find", Path::new(PROGRAM)))?;
         match program.to_str() {
             Some(path) if path.bytes().all(is_plain) => Ok(Self { program: path.into() }),
-            _ => refused("the path of this program has characters that a unit would have to escape"),
+            _ => refused("the path of this program contains characters that need escaping in a unit file"),
         }
     }
 

@@ -96,7 +96,7 @@ impl Jobs {
     ) -> Self {
         let (ended, bytes_sent) = (Family::default(), Counter::default());
         metrics.register(|registry| {
-            registry.register("agent_jobs_ended", "Jobs by how they ended", ended.clone());
+            registry.register("agent_jobs_ended", "Finished jobs by outcome", ended.clone());
             registry.register(
                 "agent_bytes_sent",
                 "Bytes of packs sent and acknowledged",
@@ -148,7 +148,7 @@ impl Jobs {
                 Err(error) => Err(error),
             };
             if let Err(error) = cleared {
-                tracing::warn!(%error, "what test restores left behind cannot be looked for");
+                tracing::warn!(%error, "cannot search for leftover test restore directories");
             }
         });
     }
@@ -285,7 +285,7 @@ impl Jobs {
         let wanted = match host_limits::from_wire(limits.clone()) {
             Ok(wanted) => wanted,
             Err(why) => {
-                return tracing::warn!(%job, why, "new limits cannot be understood; the old ones stay");
+                return tracing::warn!(%job, why, "the new limits are invalid; keeping the previous ones");
             }
         };
         let mut table = self.table.lock();
@@ -296,7 +296,14 @@ impl Jobs {
         let running = table.running.get(&job).map(|running| Arc::clone(&running.limits));
         drop(table);
         if let Some(limits) = running {
-            tracing::info!(%job, ?wanted, "new limits");
+            tracing::info!(
+                %job,
+                bandwidth = wanted.bandwidth,
+                read_rate = wanted.read_rate,
+                cpu_weight = wanted.cpu_weight,
+                io_class = wanted.io.map(holdfast_core::IoClass::as_str),
+                "applying new limits"
+            );
             limits.set(&wanted);
         }
     }
@@ -401,8 +408,8 @@ impl Jobs {
         );
         if is_restore && !self.state.begins_restore(context.job, context.attempt) {
             return failed(&AgentError::NotAllowed(
-                "this restore was carried out before, and is not repeated over what was written since: the controller was probably brought \
-                 back in an older state. If it is wanted again, order it anew"
+                "this restore has already run and is not repeated, to protect data written since then. The \
+                 controller's state was probably rolled back. To restore again, start a new restore"
                     .into(),
             ));
         }
@@ -437,7 +444,7 @@ impl Jobs {
 
 /// Progress never ends by itself.
 fn unreachable_result() -> JobResult {
-    failed(&AgentError::Internal("progress ended".into()))
+    failed(&AgentError::Internal("progress reporting stopped".into()))
 }
 
 fn update(job: JobId, attempt: u32, what: job_update::What) -> AgentMessage {
@@ -461,7 +468,7 @@ pub(crate) async fn execute(
         Some(job_offer::Work::Backup(work)) => match (source_of(offer), backup_work(work)) {
             (Ok(source), Ok(work)) => {
                 let _turn = turn.lock().await;
-                tracing::info!(%source, "backup begins");
+                tracing::info!(%source, "backup started");
                 let done = backup::run(context, &source, work).await;
                 done.map_err(AgentError::or_interruption).map(|done| JobResult {
                     state: if done.partial { "partial" } else { "succeeded" }.into(),
@@ -498,12 +505,21 @@ pub(crate) async fn execute(
             }
         }
         None => Err(AgentError::Invalid(
-            "this agent does not know that kind of job; update it".into(),
+            "this agent does not support that kind of job; upgrade it".into(),
         )),
     };
     match done {
         Ok(result) => {
-            tracing::info!(state = result.state, stats = ?result.stats, "job done");
+            let stats = result.stats.as_ref();
+            tracing::info!(
+                state = result.state,
+                files = stats.map(|stats| stats.files),
+                bytes = stats.map(|stats| stats.bytes),
+                bytes_read = stats.map(|stats| stats.bytes_read),
+                bytes_stored = stats.map(|stats| stats.bytes_stored),
+                unreadable = stats.map(|stats| stats.unreadable),
+                "job done"
+            );
             result
         }
         Err(error) => {

@@ -53,7 +53,7 @@ pub async fn join(request: &Join) -> Result<(Membership, bool)> {
     let layout = Layout(&request.state_dir);
     if layout.membership().exists() {
         return Err(AgentError::Invalid(format!(
-            "{} holds an identity already; to join anew, move that directory away first",
+            "{} already contains an identity; to join again, move that directory away first",
             request.state_dir.display()
         )));
     }
@@ -73,7 +73,7 @@ pub async fn join(request: &Join) -> Result<(Membership, bool)> {
     let keys = VaultKeys::decode(&token.unwrap(&answer.wrapped_vault)?)?;
     if keys.vault() != vault {
         return Err(AgentError::Invalid(
-            "the keys that came back are of another vault than the token's".into(),
+            "the received keys do not belong to the token's vault".into(),
         ));
     }
     let membership = Membership {
@@ -119,8 +119,8 @@ async fn ask(token: &JoinToken, request: JoinRequest) -> Result<(JoinResponse, C
             Err(fault) => fault,
         };
         if is_broken && fault.kind == ErrorKind::Unauthenticated {
-            let text =
-                "the connection broke while this host joined: its token is used up, and the answer is lost";
+            let text = "the connection was lost while this host was joining: the token has been used, but no response \
+                 was received";
             let hint = format!(
                 "create another token: holdfastctl token create {} --replace",
                 token.name
@@ -142,10 +142,10 @@ pub fn remove_token(path: &Path) -> Option<String> {
     // Not what only stands for something else: a pipe, standard input, a link to a secret of a service.
     let about = std::fs::symlink_metadata(path).ok()?;
     if about.is_file() && std::fs::remove_file(path).is_ok() {
-        return Some(format!("deleted {shown}, which is used up"));
+        return Some(format!("deleted the used token file {shown}"));
     }
     let stays = std::fs::metadata(path).is_ok_and(|about| about.is_file());
-    stays.then(|| format!("{shown} is used up and stays: delete it, and copies of it"))
+    stays.then(|| format!("the used token file {shown} was not deleted: delete it and any copies"))
 }
 
 fn write_config(request: &Join) -> Result<bool> {
@@ -155,7 +155,8 @@ fn write_config(request: &Join) -> Result<bool> {
     let quoted = |path: &Path| toml::Value::String(path.display().to_string()).to_string();
     let allow: Vec<_> = request.allow.iter().map(|path| quoted(path)).collect();
     let text = format!(
-        "# Written by `holdfast-agent join`. Whatever a controller asks, this agent does only what this file allows.\n\
+        "# Written by `holdfast-agent join`. The agent does only what this file allows, regardless of controller \
+         requests.\n\
          state_dir = {}\n\
          # Directories that may be backed up.\n\
          allow = [{}]\n\

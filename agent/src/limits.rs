@@ -174,7 +174,7 @@ impl State {
     /// Told once, though every thread meets it.
     fn refuse(&mut self, why: String) {
         if !self.refused.contains(&why) && self.refused.len() < LIMIT_WARNINGS_MAX {
-            tracing::warn!(why, "a limit could not be applied");
+            tracing::warn!(why, "cannot apply a limit");
             self.refused.push(why);
         }
     }

@@ -110,7 +110,7 @@ impl GrpcRemote {
                     match call(self.client()).await {
                         Ok(answer) => return Ok(answer),
                         Err(fault) => {
-                            tracing::info!(error = %fault, "a call failed");
+                            tracing::info!(error = %fault, "a request to the controller failed");
                             if !backoff.retry_after(&fault).await {
                                 return Err(fault.into());
                             }
@@ -124,7 +124,7 @@ impl GrpcRemote {
             tokio::select! {
                 outcome = tries => outcome,
                 () = self.cancelled() => Err(AgentError::Interrupted(
-                    "the run was cancelled or its lease ended".into(),
+                    "the job was cancelled or its lease expired".into(),
                 )),
             }
         })
@@ -186,7 +186,7 @@ impl Remote for GrpcRemote {
                 self.retry(async |mut client| Ok(client.query(request.clone()).await?.into_inner()))?;
             if answer.known.len() < ids.len().div_ceil(8) {
                 return Err(AgentError::Internal(
-                    "a query's answer is shorter than its question".into(),
+                    "a query returned fewer results than requested".into(),
                 ));
             }
             all.extend((0..ids.len()).map(|i| answer.known[i / 8] >> (i % 8) & 1 == 1));
@@ -220,7 +220,7 @@ impl Remote for GrpcRemote {
             })?;
             if blobs.len() != ids.len() {
                 return Err(AgentError::Internal(
-                    "a fetch brought another number of blobs".into(),
+                    "a fetch returned the wrong number of blobs".into(),
                 ));
             }
             all.extend(blobs);

@@ -10,7 +10,7 @@ use crate::{
     limits::JobLimits,
 };
 use async_trait::async_trait;
-use holdfast_core::{ChunkId, ErrorKind, HasKind as _, PackId, SnapshotId, SourceRef};
+use holdfast_core::{ChunkId, ErrorKind, HasKind as _, PackId, SnapshotId, SourceRef, count_of};
 use holdfast_net::{Fault, client::Connection};
 use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec, RunStats};
 use holdfast_restore::{
@@ -55,7 +55,9 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &RestoreSpec) -
     let id = SnapshotId::try_from(&snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
     let opened = open(context, id).await?.snapshot;
     if opened.root().clear.source != *source {
-        return Err(AgentError::Invalid("the snapshot is of another source".into()));
+        return Err(AgentError::Invalid(
+            "the snapshot belongs to another source".into(),
+        ));
     }
     let progress = Arc::new(Progress::default());
     let options = RestoreOptions {
@@ -124,10 +126,13 @@ pub(crate) fn privileges_left(report: &RestoreReport) -> Option<CheckFinding> {
     (left.count > 0).then(|| CheckFinding {
         what: "privileges".into(),
         why: format!(
-            "another host's snapshot gives nobody rights here, so that these came back without: {}",
+            "privileges are not restored from another host's snapshot; affected: {}",
             named.join(", ")
         ),
-        fix: "if they are wanted: restore_foreign_privileges = true in agent.toml on that host, and restore again with --in-place".into(),
+        fix:
+            "to restore them, set restore_foreign_privileges = true in agent.toml on that host, and restore \
+             again with --in-place"
+                .into(),
     })
 }
 
@@ -143,8 +148,8 @@ fn planned(report: &RestoreReport) -> impl Iterator<Item = CheckFinding> {
     });
     let modes = (report.modes_left > 0).then(|| {
         format!(
-            "without their mode or time, which the target refuses to set: {}",
-            report.modes_left
+            "the target refused to set the mode or time of {}",
+            count_of(report.modes_left, "path")
         )
     });
     lines.chain(modes).map(|why| CheckFinding {
@@ -159,7 +164,7 @@ fn in_doubt(owner: &OwnerInDoubt) -> CheckFinding {
     CheckFinding {
         what: "owner".into(),
         why: owner.to_string(),
-        fix: "where that is wrong, create the account and restore again with --in-place".into(),
+        fix: "if that is wrong, create the account and restore again with --in-place".into(),
     }
 }
 
@@ -186,7 +191,7 @@ pub(crate) fn gaps(report: &RestoreReport) -> String {
         .listed
         .first()
         .map_or_else(String::new, |problem| {
-            format!(", the first: {}: {}", shown(&problem.path), problem.reason)
+            format!("; the first is {}: {}", shown(&problem.path), problem.reason)
         });
     let hint = report
         .problems
@@ -234,7 +239,7 @@ pub(crate) async fn open(context: &JobContext, id: SnapshotId) -> Result<Opened>
     let snapshot = Snapshot::open(&root, Arc::new(source), Arc::clone(&context.state.keys)).map_err(lift)?;
     if snapshot.root().clear.snapshot != id {
         return Err(AgentError::Invalid(
-            "the controllers gave the root of another snapshot".into(),
+            "the controllers returned the root of a different snapshot".into(),
         ));
     }
     Ok(Opened {
@@ -346,7 +351,7 @@ pub(crate) fn check_target(target: &Path, allowed: &AllowedTargets) -> Result<()
     let plain = target.is_absolute() && !target.components().any(|part| part == Component::ParentDir);
     if !plain {
         return Err(AgentError::Invalid(format!(
-            "target {}: write an absolute path without '..'",
+            "target {}: use an absolute path without '..'",
             target.display()
         )));
     }

@@ -67,7 +67,7 @@ impl RestoreService {
             Err(error) => Err(error),
         };
         Some(done.unwrap_or_else(|error| {
-            tracing::warn!(%error, "the restore service did not do it");
+            tracing::warn!(%error, "the restore service failed");
             failed(&error)
         }))
     }
@@ -108,8 +108,9 @@ impl RestoreService {
             {
                 if is_read_only(target) {
                     return Err(AgentError::NotAllowed(format!(
-                        "{} is read-only for the agent, and no restore service listens at {}: run `systemctl start \
-                         holdfast-restore.socket` on that host, and install that unit and holdfast-restore@.service if they are missing",
+                        "{} is read-only for the agent, and no restore service is listening at {}: run \
+                         `systemctl start holdfast-restore.socket` on that host, and install that unit and \
+                         holdfast-restore@.service if they are missing",
                         target.display(),
                         self.socket.display()
                     )));
@@ -161,7 +162,7 @@ async fn hand_over(connection: UnixStream, context: &JobContext, offer: &JobOffe
         }),
     };
     send(&mut output, &Request::from(order)).await?;
-    tracing::info!("handed over to the restore service");
+    tracing::info!("passed the job to the restore service");
     let result = tokio::select! {
         result = await_result(&mut input, |progress| context.show(progress)) => result?,
         never = steer(output, context, limits) => match never {},
@@ -210,8 +211,8 @@ async fn await_result(input: &mut OwnedReadHalf, show: impl Fn(JobProgress)) -> 
         }
     }
     Err(AgentError::Interrupted(
-        "the process that restored ended without a word; `journalctl -u 'holdfast-restore@*'` on that host may say why, and the same \
-         restore with --in-place goes on from here"
+        "the restore process exited without a result; check `journalctl -u 'holdfast-restore@*'` on that host, \
+         and repeat the restore with --in-place to resume"
             .into(),
     ))
 }

@@ -185,9 +185,9 @@ impl State {
     pub fn read(dir: &Path) -> Result<Self> {
         let (layout, membership) = (Layout(dir), Layout(dir).membership());
         let has_joined = membership.try_exists();
-        if !has_joined.map_err(AgentError::io("look at", &membership))? {
+        if !has_joined.map_err(AgentError::io("inspect", &membership))? {
             return Err(AgentError::Invalid(format!(
-                "{} holds no identity: run `holdfast-agent join --token-file FILE --state-dir {0}` first",
+                "{} contains no identity: run `holdfast-agent join --token-file FILE --state-dir {0}` first",
                 dir.display()
             )));
         }
@@ -199,7 +199,7 @@ impl State {
         };
         let root = String::from_utf8_lossy(&durable::read(&layout.root(), FILE_MAX)?).into_owned();
         let root = pem::certificates(&root)?.into_iter().next().ok_or_else(|| {
-            AgentError::Invalid(format!("{} holds no certificate", layout.root().display()))
+            AgentError::Invalid(format!("{} contains no certificate", layout.root().display()))
         })?;
         let vault = zeroize::Zeroizing::new(durable::read(&layout.vault(), FILE_MAX)?);
         let signing = zeroize::Zeroizing::new(durable::read(&layout.signing(), FILE_MAX)?);
@@ -240,7 +240,7 @@ impl State {
         let Some(known) = merged(told, &learned.known, ADDRESSES_KEPT) else {
             return;
         };
-        tracing::info!(addresses = known.join(", "), "the controllers say where they are");
+        tracing::info!(addresses = known.join(", "), "received new controller addresses");
         let membership = Membership {
             addresses: known.clone(),
             ..self.membership.clone()
@@ -253,7 +253,7 @@ impl State {
         });
         let replaced = self.addresses.replace(&learned.all());
         if let Err(error) = written.and(replaced.map_err(|error| error.to_string())) {
-            tracing::warn!(%error, "the controllers' addresses are not remembered; once this agent is started anew, it tries the old ones");
+            tracing::warn!(%error, "cannot save the controller addresses; after a restart, the agent will use the old ones");
         }
     }
 
@@ -304,7 +304,7 @@ impl State {
             durable::write(&file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
         });
         if let Err(error) = written {
-            tracing::warn!(%job, %error, "it is not noted that this restore was carried out");
+            tracing::warn!(%job, %error, "cannot record that this restore has run");
         }
         true
     }
@@ -340,7 +340,7 @@ impl State {
             durable::write(&file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
         });
         if let Err(error) = written {
-            tracing::warn!(%source, %error, "once this agent is started anew, it will not notice if controllers show an older snapshot as the newest");
+            tracing::warn!(%source, %error, "cannot save the latest snapshot; after a restart, the agent will not detect a controller rollback");
         }
     }
 
@@ -401,11 +401,11 @@ pub(crate) fn lock(path: &Path) -> Result<OwnedFd> {
             holdfast_net::Fault::new(
                 holdfast_core::ErrorKind::Conflict,
                 format!(
-                    "another agent runs on {}",
+                    "another agent is running on {}",
                     path.parent().unwrap_or(path).display()
                 ),
             )
-            .with_hint("stop it first, or give this one a --state-dir of its own"),
+            .with_hint("stop it first, or give this agent its own --state-dir"),
         )),
         Err(error) => Err(AgentError::io("lock", path)(error)),
     }

@@ -58,7 +58,9 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWor
     };
     let opened = restore_job::open(context, id).await?;
     if opened.snapshot.root().clear.source != *source {
-        return Err(AgentError::Invalid("the snapshot is of another source".into()));
+        return Err(AgentError::Invalid(
+            "the snapshot belongs to another source".into(),
+        ));
     }
     let backup = Backup::find(&opened.snapshot).await.map_err(restore_job::lift)?;
     let restorer = sources::restorer(&context.config, &opened.snapshot, None, "{}")?;
@@ -85,8 +87,8 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWor
     tracing::debug!(target: "holdfast::phase", phase = "test-clean");
     let removed = blocking(move || scratch.remove()).await;
     let stays = removed.err().map(|error| {
-        tracing::error!(%error, "a test restore could not be removed; the next start tries again");
-        format!("its scratch directory could not be removed, the agent's next start tries again: {error}")
+        tracing::error!(%error, "cannot remove a test restore directory; will retry at the next start");
+        format!("its scratch directory could not be removed; the agent retries at its next start: {error}")
     });
     let mut result = outcome?;
     if let (Some(stays), Some(report)) = (stays, &mut result.test) {
@@ -104,7 +106,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 ) -> Result<T> {
     tokio::task::spawn_blocking(work)
         .await
-        .map_err(|error| AgentError::Internal(format!("a test restore's thread ended: {error}")))?
+        .map_err(|error| AgentError::Internal(format!("a test restore thread failed: {error}")))?
 }
 
 fn stopped() -> AgentError {

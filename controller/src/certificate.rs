@@ -91,7 +91,7 @@ impl Certificates {
         let key = wanted.clone().ok_or_else(|| {
             Error::refused(
                 ErrorKind::Conflict,
-                "this controller did not ask for a CA since it started; begin again",
+                "this controller has not requested a CA since it started; start the renewal again",
             )
         })?;
         let (root, cluster) = (before.root().clone(), before.seed.cluster);
@@ -100,7 +100,7 @@ impl Certificates {
         check_controller(tls.chain(), issuing.root(), cluster).map_err(lift)?;
         ControllerIdentity::save_issuing(&self.dir, &issuing).map_err(lift)?;
         *wanted = None;
-        tracing::info!("this controller has a new CA");
+        tracing::info!("installed a new controller CA");
         self.replace(ControllerIdentity {
             seed: before.seed.clone(),
             issuing,
@@ -112,15 +112,15 @@ impl Certificates {
     /// Shows them from the next handshake on, and stores the controller's own.
     fn replace(&self, identity: ControllerIdentity) {
         match ControllerIdentity::save_own(&self.dir, &identity.tls) {
-            Ok(()) => tracing::info!("this controller has a new certificate"),
+            Ok(()) => tracing::info!("renewed the controller certificate"),
             Err(error) => {
-                tracing::error!(%error, "this controller's new certificate cannot be stored; it is made again at the next start");
+                tracing::error!(%error, "cannot store the new controller certificate; it will be issued again at the next start");
             }
         }
         if let Some(server) = self.server.get()
             && let Err(error) = server.replace_certificate(&identity.tls)
         {
-            tracing::error!(%error, "this controller's new certificate cannot be shown before a restart");
+            tracing::error!(%error, "the new controller certificate cannot be used until a restart");
         }
         *self.now.write() = Arc::new(identity);
     }
@@ -145,7 +145,7 @@ impl Certificates {
                 tls,
                 ..(*before).clone()
             }),
-            Err(error) => tracing::error!(%error, "this controller's certificate cannot be renewed"),
+            Err(error) => tracing::error!(%error, "cannot renew the controller certificate"),
         }
     }
 
@@ -168,8 +168,8 @@ impl Certificates {
         let is_near = ends_at(self.current().issuing.certificate()).is_ok_and(|end| end < now + TELL_BEFORE);
         if is_near && told.is_none_or(|told| told + TELL_EVERY <= now) {
             tracing::warn!(
-                "the CA of this controller ends soon or has ended, and no host can connect after that; renew it with the recovery kit: \
-                 holdfastctl admin renew --kit FILE"
+                "the controller CA has expired or expires soon, and hosts cannot connect once it has; renew it \
+                 with the recovery kit: holdfastctl admin renew --kit FILE"
             );
             *told = Some(now);
         }

@@ -54,7 +54,7 @@ pub fn identity(config: &Config) -> Result<ControllerIdentity> {
         Error::refused(
             kind,
             format!(
-                "{text}; user {user} must own the identity: as root, chown -R {user}: {}",
+                "{text}; user {user} must own the identity directory. As root, run: chown -R {user}: {}",
                 dir.display()
             ),
         )

@@ -106,7 +106,7 @@ impl Config {
         }
         if self.store.len() > STORES_MAX {
             return Err(format!(
-                "this version serves {STORES_MAX} [[store]]; remove the others"
+                "this version supports {STORES_MAX} [[store]] section; remove the others"
             ));
         }
         for store in &self.store {
@@ -126,8 +126,8 @@ impl Config {
             .map_err(|error| format!("node.listen: {error}"))?;
         match listen.strip_prefix("*:") {
             Some(port) => Err(format!(
-                "node.listen: \"*\" is no address; to listen on every address of this machine, write listen = \"0.0.0.0:{port}\", \
-                 or \"[::]:{port}\" for IPv6 too"
+                "node.listen: \"*\" is not a valid address; to listen on all addresses, use listen = \
+                 \"0.0.0.0:{port}\", or \"[::]:{port}\" to include IPv6"
             )),
             None => Ok(()),
         }
@@ -138,11 +138,9 @@ impl Config {
     /// # Errors
     /// `Config` when there is none.
     pub fn served_store(&self) -> Result<&Store> {
-        self.store.first().ok_or_else(|| {
-            Error::Config(
-                "no [[store]] is configured: add one with site and path, packs must lie somewhere".into(),
-            )
-        })
+        self.store
+            .first()
+            .ok_or_else(|| Error::Config("no [[store]] is configured: add one with `site` and `path`".into()))
     }
 
     /// When reports are due; none when never.

@@ -142,7 +142,7 @@ impl Data {
         } = reply
         else {
             return Err(Error::Internal(format!(
-                "opening a session was answered by {reply:?}"
+                "unexpected reply when opening a session: {reply:?}"
             )));
         };
         self.parts.leases.grant(session.id);
@@ -151,7 +151,7 @@ impl Data {
                 Ok(root) => root,
                 // The agent then reads everything anew, which is also how such damage heals.
                 Err(error) => {
-                    tracing::error!(snapshot = %parent.id, %error, "the root of a parent snapshot cannot be read");
+                    tracing::error!(snapshot = %parent.id, %error, "cannot read the root of the parent snapshot");
                     Bytes::new()
                 }
             },
@@ -223,7 +223,7 @@ impl Data {
             Some(pb::upload_frame::Body::Data(data)) => Ok(data),
             _ => Err(Error::refused(
                 ErrorKind::Invalid,
-                "a frame of an upload holds no data",
+                "an upload frame contains no data",
             )),
         });
         // In a task of its own: a caller that goes away after its last byte must not leave a pack on disk
@@ -237,7 +237,7 @@ impl Data {
         );
         let already_there = task
             .await
-            .map_err(|_| Error::Internal("an upload ended abnormally".into()))??;
+            .map_err(|_| Error::Internal("an upload task failed".into()))??;
         Ok(pb::UploadResponse { already_there })
     }
 
@@ -308,7 +308,7 @@ impl Data {
 /// The stream of a client broke or was cut.
 fn broken_stream(status: Status) -> Error {
     let fault = from_status(&status);
-    Error::refused(fault.kind, format!("the upload was broken off: {fault}"))
+    Error::refused(fault.kind, format!("the upload was interrupted: {fault}"))
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -327,7 +327,7 @@ impl UploadPlace {
         let count = counts.entry(session).or_insert(0);
         if *count >= UPLOADS_PER_SESSION {
             return Err(Error::Unavailable(format!(
-                "{UPLOADS_PER_SESSION} packs of this session are under way"
+                "this session is already uploading {UPLOADS_PER_SESSION} packs"
             )));
         }
         *count += 1;
@@ -352,7 +352,7 @@ impl Drop for UploadPlace {
 
 fn answer<T>(result: Result<T>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(|error| {
-        tracing::debug!(%error, "a data call is refused");
+        tracing::debug!(%error, "refused a data request");
         to_status(&error)
     })
 }
@@ -426,7 +426,7 @@ impl DataService for Data {
         );
         answer(
             task.await
-                .map_err(|_| Error::Internal("a commit ended abnormally".into()))
+                .map_err(|_| Error::Internal("a commit task failed".into()))
                 .flatten(),
         )
     }
@@ -477,7 +477,7 @@ impl DataService for Data {
         );
         answer(
             task.await
-                .map_err(|_| Error::Internal("an append ended abnormally".into()))
+                .map_err(|_| Error::Internal("an append task failed".into()))
                 .flatten(),
         )
     }

@@ -73,7 +73,7 @@ impl Leading {
     /// As of [`Catalog::propose`], and `Unavailable` once the term is over.
     pub async fn propose(&self, command: Command) -> Result<Reply> {
         if term_of(&self.catalog) != Some(self.term) {
-            return Err(Error::Unavailable("this node does not lead any more".into()));
+            return Err(Error::Unavailable("this node is no longer the leader".into()));
         }
         self.catalog.propose(Actor::System, None, command).await
     }
@@ -170,7 +170,7 @@ pub async fn carry_out(mut duty: Box<dyn Duty>, catalog: Catalog, board: Board, 
                         next.pause.max(rest)
                     }
                     Err(error) => {
-                        tracing::warn!(duty = duty.name(), %error, "trying again later");
+                        tracing::warn!(duty = duty.name(), %error, "background task failed; will retry");
                         let wait = pause;
                         pause = (pause * 2).min(PAUSE.1);
                         wait

@@ -6,8 +6,8 @@ use holdfast_proto::v1::{JobProgress, Limits, QueueReport};
 use tokio::sync::watch;
 
 /// What to do when a machine was copied with its agent.
-pub(crate) const DOUBLE_HINT: &str = "stop the agent on the copy, move its state directory away, and let it join under a name of its own \
-     (holdfastctl token create NAME)";
+pub(crate) const DOUBLE_HINT: &str = "stop the agent on the copy, move its state directory away, and join it under its own name (holdfastctl \
+     token create NAME)";
 
 /// The connected agents, as services see them.
 pub trait Fleet: Send + Sync {

@@ -81,21 +81,21 @@ impl Gauges {
             ),
             Gauge::one(
                 "agents_connected",
-                "Agents whose control stream is open",
+                "Connected agents",
                 self.fleet.connected() as u64,
             ),
-            Gauge::one("jobs_running", "Jobs that agents carry out now", running as u64),
+            Gauge::one("jobs_running", "Running jobs", running as u64),
             Gauge::one(
                 "jobs_waiting",
-                "Jobs that wait for their agents",
+                "Jobs waiting for an agent",
                 (jobs.len() - running) as u64,
             ),
             Gauge::one(
                 "sessions_open",
-                "Backup sessions that may write",
+                "Open backup sessions",
                 view.open_sessions()?.len() as u64,
             ),
-            Gauge::one("packs", "Packs registered", packs),
+            Gauge::one("packs", "Registered packs", packs),
             Gauge::one("pack_bytes", "Bytes of all registered packs", bytes),
         ];
         gauges.extend(of_sources(&view, self.catalog.now())?);
@@ -140,24 +140,21 @@ fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 4]> {
     Ok([
         gauge(
             "source_snapshot_timestamp_seconds",
-            "When the newest snapshot of a source was finished, partial or not",
+            "Finish time of the newest snapshot of a source, including partial snapshots",
             newest,
         ),
         gauge(
             "source_last_success_timestamp_seconds",
-            "When the newest restorable snapshot of a scheduled source finished; without one, when the source was created",
+            "Finish time of the newest restorable snapshot of a scheduled source, or the source's creation time \
+             if it has none",
             whole,
         ),
         gauge(
             "source_overdue_seconds",
-            "Age of the last success from which on a source is overdue, by its schedule",
+            "Age of the last successful backup at which the source becomes overdue under its schedule",
             overdue,
         ),
-        gauge(
-            "source_snapshots",
-            "Snapshots of a source that can be restored",
-            snapshots,
-        ),
+        gauge("source_snapshots", "Restorable snapshots of a source", snapshots),
     ])
 }
 
@@ -189,37 +186,37 @@ fn of_report(report: &Report) -> Vec<Gauge> {
     vec![
         gauge(
             "source_state",
-            "1 for the protection state that a source is in",
+            "1 for the current protection state of a source",
             states.collect(),
         ),
         Gauge::one(
             "problems",
-            "Things that are not protected as promised; `holdfastctl status` names them",
+            "Problems that affect protection; `holdfastctl status` lists them",
             broken as u64,
         ),
         Gauge::one(
             "warnings",
-            "Other things to know of in time",
+            "Warnings that do not affect protection yet",
             (report.concerns.len() - broken) as u64,
         ),
         gauge(
             "source_recoverable_timestamp_seconds",
-            "Until when a PostgreSQL source could be recovered",
+            "Latest time to which a PostgreSQL source can be recovered",
             of_archives(|found| found.until / 1000),
         ),
         gauge(
             "source_recovery_limited",
-            "1 while new commits of a PostgreSQL source do not become recoverable",
+            "1 while new commits of a PostgreSQL source are not becoming recoverable",
             of_archives(|found| u64::from(!found.remedy.is_empty())),
         ),
         gauge(
             "store_up",
-            "1 while a store takes new data",
+            "1 while a store accepts new data",
             of_stores(|store| u64::from(store.state == "ok")),
         ),
         gauge(
             "store_free_bytes",
-            "Free room of a store",
+            "Free space in a store",
             of_stores(|store| store.free_bytes),
         ),
         gauge(
@@ -229,7 +226,7 @@ fn of_report(report: &Report) -> Vec<Gauge> {
         ),
         gauge(
             "store_reserve_bytes",
-            "Free room below which a store takes no new data",
+            "Free space below which a store refuses new data",
             of_stores(|store| store.reserve_bytes),
         ),
     ]
@@ -253,20 +250,22 @@ fn of_copies(report: &Report) -> Vec<Gauge> {
         }
     };
     vec![
-        gauge("copy_up", "1 while a further store takes copies", |copy| {
+        gauge("copy_up", "1 while a secondary store accepts copies", |copy| {
             u64::from(copy.error.is_empty())
         }),
         gauge(
             "copy_lag_seconds",
-            "Age of the oldest thing that a further store lacks",
+            "Age of the oldest object not yet copied to a secondary store",
             |copy| copy.lag_ms.div_ceil(1000),
         ),
-        gauge("copy_missing_bytes", "Bytes that a further store lacks", |copy| {
-            copy.missing_bytes
-        }),
+        gauge(
+            "copy_missing_bytes",
+            "Bytes not yet copied to a secondary store",
+            |copy| copy.missing_bytes,
+        ),
         Gauge::one(
             "healed_objects",
-            "Objects put back from another store since the controller started",
+            "Objects repaired from another store since the controller started",
             report.healed,
         ),
     ]
@@ -275,7 +274,7 @@ fn of_copies(report: &Report) -> Vec<Gauge> {
 impl Collector for Gauges {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
         let gauges = self.read().map_err(|error| {
-            tracing::warn!(%error, "metrics cannot be read");
+            tracing::warn!(%error, "cannot collect metrics");
             std::fmt::Error
         })?;
         for Gauge { name, help, values } in gauges {
@@ -306,7 +305,7 @@ pub async fn show(metrics: Metrics, health: Health, stop: CancellationToken) {
         match health.look().await {
             Ok(looked) => *report.lock() = Some(looked),
             Err(error) => {
-                tracing::warn!(%error, "stores and problems could not be looked at for metrics");
+                tracing::warn!(%error, "cannot collect store and health metrics");
                 *report.lock() = None;
             }
         }

@@ -192,11 +192,10 @@ impl Health {
         };
         let policies = Policies::read(&view)?;
         for (name, why) in policies.broken() {
-            let text = format!(
-                "policy {name} cannot be followed, and nothing of its sources is backed up by itself: {why}"
-            );
+            let text =
+                format!("policy {name} is invalid, so its sources are not backed up automatically: {why}");
             let concern = Concern::new(format!("policy {name}"), "", text).broken();
-            report.concerns.push(concern.helps("apply its document again"));
+            report.concerns.push(concern.helps("apply the policy again"));
         }
         self.waiting(&view, now, &mut report.concerns)?;
         self.cluster(&view, now, &mut report)?;

@@ -176,7 +176,7 @@ impl ChunkIndex {
                 added.push((pack.id, next));
                 next = next
                     .checked_add(1)
-                    .ok_or_else(|| Error::Internal("pack numbers are used up".into()))?;
+                    .ok_or_else(|| Error::Internal("pack numbers are exhausted".into()))?;
             }
             for (key, rows) in &changed {
                 batch.put_row(key, &rows::encode(rows));
@@ -314,7 +314,7 @@ impl ChunkIndex {
         let index = Arc::clone(self);
         tokio::task::spawn_blocking(move || work(&index))
             .await
-            .map_err(|_| Error::Internal("an index worker ended abnormally".into()))?
+            .map_err(|_| Error::Internal("an index worker failed".into()))?
     }
 
     fn reading<T>(&self, work: impl FnOnce(&Database) -> Result<T>) -> Result<T> {
@@ -342,7 +342,7 @@ impl ChunkIndex {
         };
         self.note_damage(&result);
         if let Err(error @ Error::Io { .. }) = &result {
-            tracing::warn!(%error, "a write to the chunk index failed; opening it anew");
+            tracing::warn!(%error, "a write to the chunk index failed; reopening it");
             self.reopen()?;
         }
         result
@@ -368,7 +368,7 @@ impl ChunkIndex {
     /// What is damaged now must not be trusted after a restart either.
     fn note_damage<T>(&self, result: &Result<T>) {
         if let Err(error @ Error::Corrupt { .. }) = result {
-            tracing::error!(%error, "the chunk index is damaged; it is rebuilt at the next start");
+            tracing::error!(%error, "the chunk index is damaged; it will be rebuilt at the next start");
             database::mark_damaged(&self.dir);
         }
     }

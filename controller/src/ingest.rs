@@ -100,7 +100,7 @@ impl Ingest {
             return Err(Error::refused(
                 ErrorKind::Invalid,
                 format!(
-                    "a pack has {PACK_MIN} to {} bytes, this one {len}",
+                    "a pack must be {PACK_MIN} to {} bytes, not {len}",
                     limits::PACK_MAX
                 ),
             ));
@@ -154,7 +154,7 @@ impl Ingest {
             match self.view.open_sessions() {
                 Ok(open) => ended.retain(|owner| open.iter().all(|session| session.id != *owner)),
                 Err(error) => {
-                    tracing::warn!(%error, "open sessions could not be read");
+                    tracing::warn!(%error, "cannot read open sessions");
                     ended.clear();
                 }
             }
@@ -178,7 +178,7 @@ impl Ingest {
         }
         if offset > 0 {
             return Err(Error::Unavailable(format!(
-                "pack {} is not kept up to byte {offset}; ask again where to begin",
+                "the upload of pack {} cannot resume at byte {offset}; request the resume offset again",
                 announced.pack
             )));
         }
@@ -192,7 +192,7 @@ impl Ingest {
         if self.view.pack_deleted_at(pack)?.is_some() {
             return Err(Error::refused(
                 ErrorKind::Conflict,
-                format!("pack {pack} was deleted for ever; seal its content anew"),
+                format!("pack {pack} was permanently deleted; upload its content in a new pack"),
             ));
         }
         let Some(known) = self.view.pack(pack)? else {
@@ -201,7 +201,7 @@ impl Ingest {
         if known.vault != session.vault || known.len != len {
             return Err(Error::refused(
                 ErrorKind::Denied,
-                format!("pack {pack} is registered for another vault or length"),
+                format!("pack {pack} is registered with a different vault or length"),
             ));
         }
         // One that the disk has lost or damaged is taken again: that heals it.
@@ -229,16 +229,16 @@ impl Ingest {
             return Ok(());
         }
         let what = if session.is_journal {
-            "even WAL is refused, which may use half of that"
+            "even WAL, which may use half of the reserve, is refused"
         } else {
             "new data is refused"
         };
         Err(Error::refused(
             ErrorKind::NoSpace,
             format!(
-                "the store has {} MiB free and keeps a reserve of {} MiB: {what}; make the store larger, or free space: \
-                 `holdfastctl gc --ignore-undo-period` takes at once what failed backups left, and a day after `holdfastctl snapshot delete` \
-                 what that deleted",
+                "the store has {} MiB free and a reserve of {} MiB: {what}. Add storage, or free space with \
+                 `holdfastctl gc --ignore-undo-period`: it reclaims data from failed backups immediately, and \
+                 deleted snapshots one day after `holdfastctl snapshot delete`",
                 space.free >> 20,
                 reserve >> 20
             ),
@@ -290,7 +290,9 @@ where
     match taken {
         Ok(()) if is_superseded => {
             turn.keep(receiving, session).await;
-            Err(Error::Unavailable("a newer upload of the same pack began".into()))
+            Err(Error::Unavailable(
+                "a newer upload of the same pack has started".into(),
+            ))
         }
         Ok(()) => receiving.finish().await,
         Err(Stopped::Broken(error)) => {

@@ -58,9 +58,9 @@ pub async fn refuse_if_moved(config: &Config, view: &CatalogView, own: &ServerTl
         Some(address) => Err(Error::refused(
             ErrorKind::Conflict,
             format!(
-                "the controller of this cluster serves at {address} now, and this machine was moved away from: two of them would divide the \
-                 backups between them. Disable this one (systemctl disable --now holdfast-controller); if it is to serve again, stop the \
-                 other one and remove {}",
+                "the controller of this cluster has moved to {address}; running both would split the backups \
+                 between them. Disable this one (systemctl disable --now holdfast-controller). To use it again, \
+                 stop the other one and remove {}",
                 file.display()
             ),
         )),

@@ -149,16 +149,16 @@ pub enum Wait {
     #[error("agent {0} is not connected")]
     Away(Name),
     /// Its last run, or one that somebody asked for, goes on.
-    #[error("its backup runs")]
+    #[error("its backup is running")]
     Running,
     /// Two machines say that they are the host.
-    #[error("two machines use the identity of agent {0}")]
+    #[error("two hosts use the identity of agent {0}")]
     Double(Name),
     /// The collector needs a moment without backups.
-    #[error("a garbage collection runs")]
+    #[error("garbage collection is running")]
     Collecting,
     /// Others are first.
-    #[error("{0} planned backups run already")]
+    #[error("the limit of {0} concurrent scheduled backups has been reached")]
     Queue(usize),
 }
 

@@ -53,7 +53,7 @@ pub async fn run(config: Config, path: &Path) -> Result<()> {
     let served = serve(&config, stop).await;
     notify::stopping();
     if let Err(error) = &served {
-        tracing::error!(%error, "the controller ends");
+        tracing::error!(%error, "the controller is shutting down");
     }
     guard.shutdown().await;
     served
@@ -65,14 +65,15 @@ async fn compare_settings(mut reload: Signal, running: Config, path: PathBuf) {
     while reload.recv().await.is_some() {
         match Config::load(&path) {
             Ok(config) => match running.differences(&config).join(", ") {
-                same if same.is_empty() => tracing::info!("settings read again: nothing changed"),
+                same if same.is_empty() => tracing::info!("configuration reloaded: nothing changed"),
                 changed => tracing::warn!(
                     changed,
-                    "settings read again: restart the controller to apply what changed"
+                    "configuration reloaded: restart the controller to apply the changes"
                 ),
             },
             Err(error) => {
-                tracing::error!(%error, "the settings cannot be read again; the controller goes on, but would not start with them");
+                tracing::error!(%error, "cannot reload the configuration; the controller keeps running, but would not start with \
+                     this file");
             }
         }
     }
@@ -167,7 +168,7 @@ async fn assemble(
     let copies = Copies::new(catalog.clone(), Arc::clone(&store));
     // Before the duties begin. It is tried again with each copy, whose failure `status` tells.
     if let Err(error) = copies.detect_rollback().await {
-        tracing::warn!(%error, "the catalog could not be compared with its copies");
+        tracing::warn!(%error, "cannot compare the catalog with its copies");
     }
     let upkeep = Upkeep {
         sites: Arc::clone(&sites),
@@ -247,7 +248,7 @@ fn lock(path: &Path) -> Result<OwnedFd> {
         Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::refused(
             holdfast_core::ErrorKind::Conflict,
             format!(
-                "another controller runs on {}; stop it first",
+                "another controller is running on {}; stop it first",
                 path.parent().unwrap_or(path).display()
             ),
         )),

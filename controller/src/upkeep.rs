@@ -51,7 +51,7 @@ impl Maintenance for Upkeep {
         match self.status().await {
             Ok(status) => vec![status],
             Err(error) => {
-                tracing::warn!(%error, "the store's state cannot be read");
+                tracing::warn!(%error, "cannot read the store's state");
                 let id = self.store.id().as_bytes().to_vec().into();
                 let stores = self.catalog.view().stores().unwrap_or_default();
                 let record = stores.into_iter().find(|record| record.id == self.store.id());
@@ -86,7 +86,7 @@ impl Maintenance for Upkeep {
         }
         Err(Error::refused(
             ErrorKind::Conflict,
-            format!("vault {vault} has key objects at the store that the catalog does not know"),
+            format!("the store has key objects for vault {vault} that are not in the catalog"),
         ))
     }
 
@@ -103,8 +103,8 @@ impl Maintenance for Upkeep {
                 return Err(Error::refused(
                     ErrorKind::Conflict,
                     format!(
-                        "the store holds backups of an earlier controller in a vault {name}; {TAKEOVER}. To do without them, name another \
-                         vault: --vault NAME"
+                        "the store holds backups of an earlier controller in vault {name}; {TAKEOVER}. To \
+                         continue without them, choose another vault: --vault NAME"
                     ),
                 ));
             }

@@ -85,7 +85,7 @@ struct Report {
 
 impl Report {
     async fn finding(&mut self, object: &str, problem: &str, snapshots: &[SnapshotId]) -> Result<()> {
-        tracing::warn!(object, problem, "verification found something");
+        tracing::warn!(object, problem, "verification found problems");
         self.summary.findings += 1;
         let finding = pb::Finding {
             object: object.to_owned(),
@@ -102,7 +102,7 @@ impl Report {
         self.sender
             .send(Ok(message))
             .await
-            .map_err(|_| Error::Unavailable("the caller went away".into()))
+            .map_err(|_| Error::Unavailable("the client disconnected".into()))
     }
 }
 

@@ -17,13 +17,13 @@ pub use test_restore::{
 
 use crate::{
     catalog::model::{
-        Agent, Audit, CheckFinding, FilesSpec, Job, JobOutcome, JobWork, LimitsInForce, PostgresSpec,
-        Problem, RunStats, Snapshot, SnapshotState, Source,
+        Agent, Audit, CheckFinding, FilesSpec, Job, JobOutcome, JobState, JobWork, LimitsInForce,
+        PostgresSpec, Problem, RunStats, Snapshot, SnapshotState, Source,
     },
     data::journal::journal_to_wire,
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, HostLimits, IdError, NameError, SourceRef, limits};
+use holdfast_core::{ErrorKind, HostLimits, IdError, NameError, SourceRef, count_of, limits};
 use holdfast_net::host_limits;
 use holdfast_proto::v1;
 
@@ -45,7 +45,7 @@ pub fn invalid(why: impl std::fmt::Display) -> Error {
 /// # Errors
 /// `Invalid` when it is absent or malformed.
 pub fn source_ref(wire: Option<&v1::SourceRef>) -> Result<SourceRef> {
-    let wire = wire.ok_or_else(|| invalid("the request names no source"))?;
+    let wire = wire.ok_or_else(|| invalid("the request does not specify a source"))?;
     let name = |text: &str| text.parse().map_err(|error: NameError| invalid(error));
     Ok(SourceRef {
         agent: name(&wire.agent)?,
@@ -82,10 +82,10 @@ pub fn source_spec(
         (Some(files), None) => Ok((Some(files_spec(files)?), None)),
         (None, Some(postgres)) => Ok((None, Some(postgres_spec(postgres)?))),
         (None, None) => Err(invalid(
-            "the source says nothing to back up: give spec.files.roots, or spec.postgres",
+            "the source has nothing to back up: specify spec.files.roots or spec.postgres",
         )),
         (Some(_), Some(_)) => Err(invalid(
-            "a source is of files or of PostgreSQL: make two sources of it",
+            "a source cannot contain both files and PostgreSQL: split it into two sources",
         )),
     }
 }
@@ -117,7 +117,9 @@ fn files_spec(wire: v1::FilesSpec) -> Result<FilesSpec> {
         cross_mounts,
     } = wire;
     if roots.is_empty() {
-        return Err(invalid("spec.files.roots is empty: name at least one directory"));
+        return Err(invalid(
+            "spec.files.roots is empty: specify at least one directory",
+        ));
     }
     if roots.len().max(exclude.len()) > FILES_LIST_MAX {
         return Err(invalid(format!(
@@ -342,7 +344,7 @@ pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
         error_kind: outcome
             .and_then(|o| o.error_kind)
             .map_or_else(String::new, |kind| kind.as_str().into()),
-        error: outcome.map_or_else(String::new, |o| o.error.clone()),
+        error: outcome.map_or_else(String::new, |outcome| job_error(job, outcome)),
         snapshot: snapshot
             .map(|id| id.as_bytes().to_vec().into())
             .unwrap_or_default(),
@@ -357,6 +359,15 @@ pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
         }),
         test: outcome.and_then(|outcome| outcome.test.as_deref().map(wire_test_report)),
         cluster: outcome.and_then(|outcome| outcome.cluster.as_deref().map(wire_cluster_report)),
+    }
+}
+
+/// The text that `apply` stores cannot change within a cluster level, so a partial backup is described here instead.
+fn job_error(job: &Job, outcome: &JobOutcome) -> String {
+    if job.work == JobWork::Backup && outcome.state == JobState::Partial {
+        format!("{} could not be read", count_of(outcome.stats.unreadable, "path"))
+    } else {
+        outcome.error.clone()
     }
 }
 

@@ -150,7 +150,7 @@ impl Found {
                     let len = Attributes::xattr_len(name, &value);
                     if len > *room || self.xattrs.len() >= XATTRS_MAX {
                         let name = name.escape_ascii();
-                        self.add_problem(format!("its extended attribute {name} does not fit any more"));
+                        self.add_problem(format!("its extended attribute {name} exceeds the size limit"));
                         continue;
                     }
                     *room -= len;

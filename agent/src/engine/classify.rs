@@ -16,7 +16,7 @@ use crate::{
     error::{AgentError, Result},
     files::{Fate, open_beneath},
 };
-use holdfast_core::{ChunkId, Names, limits};
+use holdfast_core::{ChunkId, Names, count_of, limits};
 use holdfast_repo::{Content, Entry, EntryKind, Timestamp};
 use rustix::fs::{AtFlags, FileType, OFlags, Stat};
 use std::{
@@ -349,9 +349,10 @@ impl<'c> Classifier<'c> {
             (&entry.kind, before.map(|before| &before.kind))
         {
             let reason = format!(
-                "it was a directory with {had} files at the last backup and is a link to {} now, which this root does not follow: \
-                 is what is there backed up?",
-                Path::new(OsStr::from_bytes(target)).display()
+                "at the last backup this was a directory with {had}; it is now a symbolic link to {}, which is \
+                 not followed. Check that the link target is backed up",
+                Path::new(OsStr::from_bytes(target)).display(),
+                had = count_of(had, "file")
             );
             self.directory.report_lost(self.shared, &path, *had, &reason);
             return;
@@ -361,8 +362,8 @@ impl<'c> Classifier<'c> {
             && rules.is_moved_part(&path)
         {
             let reason = format!(
-                "it is a link to {}, and what is there is not in the snapshot: stop the server and move it back, or let a \
-                 tablespace hold it",
+                "it is a symbolic link to {}, whose content is not in the snapshot: stop the server and move the \
+                 data back, or use a tablespace",
                 Path::new(OsStr::from_bytes(target)).display()
             );
             self.directory.report(self.shared, &path, &reason);

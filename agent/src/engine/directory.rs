@@ -151,7 +151,7 @@ impl Directory {
     /// Reads the names of the directory at that place, takes over what did not change, and hands out the rest.
     pub fn list(shared: &Shared, sink: &mut Sink, above: &Arc<Section>, index: u32, dev: u64) -> Result<()> {
         let entry = above.entry(index);
-        let entry = entry.ok_or_else(|| AgentError::Internal("a directory without an entry".into()))?;
+        let entry = entry.ok_or_else(|| AgentError::Internal("a directory has no entry".into()))?;
         let directory = Self::below(above, index, dev, &entry);
         tracing::debug!(target: "holdfast::phase", phase = "walk", path = %directory.path().display());
         let mut names = std::mem::take(&mut sink.names);
@@ -201,7 +201,7 @@ impl Directory {
             self.build.lock().begin(Listing::keep(shared, names));
         }
         let begun = self.build.lock().next(shared.settings.width.section);
-        let begun = begun.ok_or_else(|| AgentError::Internal("a directory without further names".into()))?;
+        let begun = begun.ok_or_else(|| AgentError::Internal("a directory has no remaining names".into()))?;
         let Begun {
             number,
             listing,

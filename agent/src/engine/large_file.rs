@@ -107,12 +107,13 @@ impl LargeFile {
         let patch = assembly.seal_patch(keys);
         assembly.drain(keys)?;
         if !assembly.waiting.is_empty() {
-            return Err(AgentError::Internal("a piece of a file was lost".into()));
+            return Err(AgentError::Internal("part of a file was lost".into()));
         }
         let (content, nodes) = assembly.builder.finish(keys)?;
         store(shared, sink, patch.into_iter().collect(), nodes)?;
         let entry = self.final_entry.lock().take();
-        let mut entry = entry.ok_or_else(|| AgentError::Internal("a file ended before its reader".into()))?;
+        let mut entry =
+            entry.ok_or_else(|| AgentError::Internal("a file was finished before its reader".into()))?;
         if let EntryKind::File {
             content: place, size, ..
         } = &mut entry.kind

@@ -51,7 +51,7 @@ impl Flushed {
                 continue;
             }
             if let Err(error) = syncfs(&root.dir) {
-                tracing::debug!(%error, "a file system does not write down what it holds in memory");
+                tracing::debug!(%error, "cannot flush the cached writes of a file system");
                 return Self(None);
             }
         }

@@ -30,12 +30,12 @@ impl OldEntries {
             Ok(Node::Dir(node)) => self.0.opened(node)?,
             Ok(Node::File(_)) => {
                 return Err(AgentError::Internal(
-                    "a directory of the parent is not one".into(),
+                    "a directory in the parent snapshot has the wrong type".into(),
                 ));
             }
             Err(error @ (AgentError::Remote(_) | AgentError::Interrupted(_))) => return Err(error),
             Err(error) => {
-                tracing::warn!(%error, "a part of a directory of the parent snapshot cannot be read; its files are read again");
+                tracing::warn!(%error, "cannot read part of a directory in the parent snapshot; reading its files again");
             }
         }
         Ok(())

@@ -89,7 +89,7 @@ impl OldFile {
             }
             Err(error @ (AgentError::Remote(_) | AgentError::Interrupted(_))) => return Err(error),
             _ => {
-                tracing::warn!(node = %id, "a part of a file's previous version cannot be read; what follows is compared with nothing");
+                tracing::warn!(node = %id, "cannot read part of a file's previous version; the rest is stored without comparison");
                 self.nodes.clear();
             }
         }

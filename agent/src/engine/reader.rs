@@ -44,7 +44,7 @@ const FIXED_MIN: u64 = 64 << 20;
 /// From this size on signatures of a file are kept: below it a changed file is stored again about as fast.
 const SIGNED_MIN: u64 = 1 << 20;
 /// Why a file is not read that stays leased.
-const LEASE_KEPT: &str = "a file server (Samba, NFS) holds a lease on it for a client, and did not give it back: is that client still there?";
+const LEASE_KEPT: &str = "a file server (Samba, NFS) did not release a client's lease on it; check whether that client is still connected";
 
 /// Reads the file at an index of a section, and hands its pieces out; one that was found leased, and since when, perhaps
 /// later.
@@ -56,7 +56,7 @@ pub(super) fn read_large(
     leased_since: Option<Instant>,
 ) -> Result<()> {
     let Some(known) = section.entry(index) else {
-        return Err(AgentError::Internal("a file without an entry".into()));
+        return Err(AgentError::Internal("a file has no entry".into()));
     };
     let (root, path) = section.locate(index, &known.name);
     let root = &shared.settings.selection.roots[root];

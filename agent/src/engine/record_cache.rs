@@ -199,7 +199,7 @@ impl RecordCache {
 
 fn warn(path: &Path, error: &io::Error) {
     let path = path.display();
-    tracing::warn!(%path, %error, "a cache cannot be written; backups go on, and take longer");
+    tracing::warn!(%path, %error, "cannot write a cache; backups continue but take longer");
 }
 
 /// The file, the records in it, and where they end: 0 when it is new.

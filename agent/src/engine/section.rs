@@ -12,7 +12,7 @@ use super::{
     store_chunk::Sink,
 };
 use crate::error::Result;
-use holdfast_core::limits;
+use holdfast_core::{count_of, limits};
 use holdfast_repo::{Entry, EntryKind};
 use parking_lot::Mutex;
 use std::{
@@ -126,8 +126,8 @@ impl Section {
             };
             if directory.had > 0 && matches!(kind, EntryKind::Dir { files: 0, .. }) {
                 let reason = format!(
-                    "a disk with {} files was mounted there at the last backup, as it seems, and is not now",
-                    directory.had
+                    "a disk with {} appears to have been mounted there at the last backup, but is not mounted now",
+                    count_of(directory.had, "file")
                 );
                 directory.report_lost(shared, &directory.path(), directory.had, &reason);
             } else if let EntryKind::Dir { files, .. } = kind

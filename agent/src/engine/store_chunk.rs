@@ -114,8 +114,8 @@ impl Sink {
             return Ok(Node::decode(header.kind, &header.links, &self.raw)?);
         }
         let blob = shared.remote.fetch(&[id])?.pop().flatten();
-        let blob =
-            blob.ok_or_else(|| AgentError::Internal(format!("node {id} of the parent is not stored")))?;
+        let blob = blob
+            .ok_or_else(|| AgentError::Internal(format!("node {id} of the parent snapshot is not stored")))?;
         // It need not be sent again if it stays as it is, even when the cache has no room for it.
         shared.seen.first(&id);
         let header = self.opener.open(id, &blob, &mut self.raw)?;

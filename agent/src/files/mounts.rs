@@ -57,7 +57,7 @@ impl MountTable {
         let file = File::open("/proc/self/mountinfo");
         let read = file.and_then(|file| file.take(MOUNT_TABLE_MAX).read_to_end(&mut lines));
         if let Err(error) = read {
-            tracing::warn!(%error, "the list of mounted file systems cannot be read; they are told by their devices");
+            tracing::warn!(%error, "cannot read the mount table; identifying file systems by device number");
         }
         Self(lines)
     }

@@ -12,7 +12,8 @@ const IONICE: [&str; 2] = ["/usr/bin/ionice", "/bin/ionice"];
 
 /// A thread's nice value.
 pub(super) fn nice_of(thread: Pid) -> Result<i32, String> {
-    process::getpriority_process(Some(thread)).map_err(|errno| format!("a thread's nice value: {errno}"))
+    process::getpriority_process(Some(thread))
+        .map_err(|errno| format!("cannot read a thread's nice value: {errno}"))
 }
 
 /// Gives a thread another nice value, and reads it back.
@@ -24,15 +25,15 @@ pub(super) fn set_nice(thread: Pid, nice: i32) -> Result<(), String> {
     process::setpriority_process(Some(thread), nice).map_err(|errno| nice_refused(before, nice, errno))?;
     match nice_of(thread)? {
         found if found == nice => Ok(()),
-        found => Err(format!("asked for nice {nice}, but the kernel says {found}")),
+        found => Err(format!("requested nice {nice}, but the kernel reports {found}")),
     }
 }
 
 fn nice_refused(from: i32, to: i32, errno: Errno) -> String {
     if matches!(errno, Errno::ACCESS | Errno::PERM) && to < from {
         format!(
-            "running threads stay at nice {from}: raising them to nice {to} needs CAP_SYS_NICE; those of the next \
-             run begin as the agent was started"
+            "running threads remain at nice {from}: raising their priority to nice {to} needs CAP_SYS_NICE; \
+             threads of the next job start at the agent's original priority"
         )
     } else {
         format!("nice {to} was refused: {errno}")
@@ -47,7 +48,7 @@ pub(super) fn io_of(threads: &[Pid]) -> Result<Vec<IoClass>, String> {
         Ok(classes)
     } else {
         Err(format!(
-            "ionice tells {} classes of {} threads",
+            "ionice reported {} classes for {} threads",
             classes.len(),
             threads.len()
         ))
@@ -67,7 +68,7 @@ pub(super) fn set_io(threads: &[Pid], class: IoClass) -> Result<Vec<IoClass>, St
     match found.iter().find(|found| !is_met_by(class, **found)) {
         None => Ok(found),
         Some(other) => Err(format!(
-            "asked for the I/O class {}, but the kernel says {}",
+            "requested I/O class {}, but the kernel reports {}",
             shown(class),
             shown(*other)
         )),
@@ -99,7 +100,7 @@ fn class_of(line: &str) -> IoClass {
 
 fn ionice(arguments: &[&str], threads: &[Pid]) -> Result<String, String> {
     let program = IONICE.iter().find(|path| Path::new(path).exists());
-    let program = program.ok_or("I/O classes need ionice of util-linux, which is not installed")?;
+    let program = program.ok_or("I/O classes require ionice from util-linux, which is not installed")?;
     let output = Command::new(program)
         .env_clear()
         .args(arguments)

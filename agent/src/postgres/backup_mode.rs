@@ -19,8 +19,8 @@ pub(super) struct Stopped {
 
 /// Makes a slot that lasts as long as the session and keeps the WAL that is needed.
 pub(super) async fn reserve_wal(session: &Session, slot: &str) -> Result<()> {
-    let action = "keep the server's WAL for the time of the backup, by a temporary replication slot (max_replication_slots \
-                  must leave one free)";
+    let action = "create a temporary replication slot to retain WAL during the backup (max_replication_slots must leave \
+         one free)";
     session.row(action, RESERVE_WAL, &[&slot]).await?;
     Ok(())
 }
@@ -32,7 +32,7 @@ pub(super) async fn start(session: &Session, version: PgVersion, label: &str, fa
     } else {
         "SELECT pg_start_backup($1, $2, false)::text"
     };
-    let row = session.row("begin the backup", sql, &[&label, &fast]).await?;
+    let row = session.row("start the backup", sql, &[&label, &fast]).await?;
     let start: &str = column(&row, 0)?;
     Ok(start.parse()?)
 }
@@ -48,7 +48,7 @@ pub(super) async fn stop(session: &Session, version: PgVersion) -> Result<Stoppe
     let sql = format!(
         "SELECT lsn::text, convert_to(labelfile, getdatabaseencoding()), convert_to(spcmapfile, getdatabaseencoding()) FROM {call}"
     );
-    let row = session.row("end the backup", &sql, &[]).await?;
+    let row = session.row("finish the backup", &sql, &[]).await?;
     let stop: &str = column(&row, 0)?;
     let map: Option<Vec<u8>> = column(&row, 2)?;
     Ok(Stopped {

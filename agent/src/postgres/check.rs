@@ -68,7 +68,7 @@ pub async fn check(order: &Order, asked: Asked<'_>) -> Result<Vec<Finding>> {
 }
 
 async fn facts(session: &Session, server: &Server, asked: Asked<'_>) -> Result<Facts> {
-    let action = "ask the PostgreSQL server for its settings";
+    let action = "query the PostgreSQL server's settings";
     let row = session.row(action, SETTINGS, &[]).await?;
     let library = session.row(action, LIBRARY, &[]).await?;
     let archiver = session.row(action, ARCHIVER, &[]).await?;

@@ -58,24 +58,22 @@ impl ClusterConfig {
     pub fn settings(&self) -> std::result::Result<tokio_postgres::Config, String> {
         let mut settings: tokio_postgres::Config = self.connection.parse().map_err(|error| {
             let why = std::error::Error::source(&error).map_or_else(String::new, |why| format!(": {why}"));
-            format!("its connection is not understood{why}")
+            format!("`connection` is invalid{why}")
         })?;
         if settings.get_password().is_some() {
-            return Err(
-                "its connection holds a password: write it to a file and name that in password_file".into(),
-            );
+            return Err("`connection` contains a password: store it in a file and set password_file".into());
         }
         if settings.get_hosts().len() > 1 || settings.get_hostaddrs().len() > 1 {
             return Err(
-                "its connection names several hosts: an agent backs up the server on its own host".into(),
+                "`connection` lists several hosts: an agent backs up only the server on its own host".into(),
             );
         }
         let is_here = settings.get_hosts().iter().all(is_this_host)
             && settings.get_hostaddrs().iter().all(IpAddr::is_loopback);
         if !is_here {
             return Err(
-                "its connection leads to another host: an agent reads the files of a server on its own host; name the \
-                 directory of the server's socket, or localhost"
+                "`connection` points to another host, but an agent reads the server's files locally; specify the \
+                 server's socket directory or localhost"
                     .into(),
             );
         }
@@ -102,7 +100,7 @@ impl ClusterConfig {
     pub fn check_spool(&self) -> std::result::Result<(), String> {
         match self.spool {
             Some(Size(bytes)) if !SPOOL.contains(&bytes) => Err(format!(
-                "spool of {bytes} bytes: it must be 32MiB to 4TiB, or left out for none"
+                "spool size of {bytes} bytes: it must be 32MiB to 4TiB; omit it to disable the spool"
             )),
             _ => Ok(()),
         }
@@ -206,7 +204,7 @@ pub fn cluster_of<'c>(
     let section = cluster(config, name)?;
     match &section.source {
         Some(other) if other != source => Err(AgentError::NotAllowed(format!(
-            "[postgres.{name}] in agent.toml on this host says that its server is of the source {other}, not of {source}"
+            "[postgres.{name}] in agent.toml on this host is assigned to source {other}, not to {source}"
         ))),
         _ => Ok(section),
     }
@@ -215,8 +213,9 @@ pub fn cluster_of<'c>(
 /// Refuses another agent's source of which no section speaks.
 pub fn not_a_member(source: &SourceRef) -> AgentError {
     AgentError::NotAllowed(format!(
-        "{source} is a source of another agent, and agent.toml on this host does not say that a server here is of its cluster; add \
-         this line to the server's section [postgres.NAME], and restart the agent:\nsource = \"{source}\""
+        "{source} belongs to another agent, and agent.toml on this host assigns no server to it; add this line \
+         to the server's section [postgres.NAME], and restart the agent:\n\
+         source = \"{source}\""
     ))
 }
 

@@ -22,7 +22,7 @@ pub(super) async fn save(session: &Session, server: &Server, places: &Places) ->
     let settings: Vec<&str> = ConfigPaths::settings().collect();
     let row = session
         .row(
-            "ask the PostgreSQL server for its configuration files",
+            "query the PostgreSQL server's configuration files",
             PATHS,
             &[&settings],
         )
@@ -35,7 +35,7 @@ pub(super) async fn save(session: &Session, server: &Server, places: &Places) ->
             .zip(values.into_iter().map(Into::into))
             .collect(),
     };
-    let about = rustix::fs::fstat(&places.data_dir).map_err(AgentError::io("look at", &places.data))?;
+    let about = rustix::fs::fstat(&places.data_dir).map_err(AgentError::io("inspect", &places.data))?;
     // No server runs as root, so root's rights are not those of one.
     if about.st_uid == 0 {
         return Ok(Files::new());
@@ -51,7 +51,7 @@ pub(super) async fn save(session: &Session, server: &Server, places: &Places) ->
     for file in &saved.unread {
         tracing::warn!(
             file,
-            "a configuration file of the PostgreSQL server is not in the backup"
+            "a PostgreSQL configuration file is not included in the backup"
         );
     }
     saved

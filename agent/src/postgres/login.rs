@@ -33,17 +33,18 @@ async fn announced_pid(client: &Client) -> Option<i32> {
 /// What helps when the server refuses the login of an agent that runs as `account`, and no password is the reason.
 pub(super) fn remedy(settings: &Config, account: &str) -> String {
     if !matches!(settings.get_hosts().first(), Some(Host::Unix(_))) {
-        return "the agent speaks no TLS to the server on its own host; where pg_hba.conf demands TLS, name the directory of the \
-                server's socket in agent.toml instead: connection = \"host=/var/run/postgresql …\""
+        return "the agent does not use TLS for the local server; if pg_hba.conf requires TLS, specify the server's \
+             socket directory in agent.toml instead: connection = \"host=/var/run/postgresql …\""
             .into();
     }
     let role = format!("CREATE ROLE \"{}\" LOGIN;", account.replace('"', "\"\""));
     if settings.get_user() == Some(account) {
-        return format!("the role must exist ({role}), and a `local` line of pg_hba.conf must admit it");
+        return format!("the role must exist ({role}), and a `local` line in pg_hba.conf must allow it");
     }
     format!(
-        "peer authentication admits the agent only under the name of its own account: run `{role}` on the server and set \
-         user={account} in `connection` of agent.toml; `holdfastctl check` then names the rights to grant"
+        "peer authentication requires a role with the name of the agent's account: run `{role}` on the server \
+         and set user={account} in `connection` in agent.toml; `holdfastctl check` then lists the privileges to \
+         grant"
     )
 }
 

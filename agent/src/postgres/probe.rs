@@ -27,7 +27,7 @@ impl Probe {
     pub async fn of(section: &ClusterConfig) -> Option<Self> {
         let answer = tokio::time::timeout(TIMEOUT, Self::ask(section)).await.ok()?;
         answer
-            .inspect_err(|error| tracing::debug!(%error, "the server cannot be asked whether it archives"))
+            .inspect_err(|error| tracing::debug!(%error, "cannot query the server's archiving state"))
             .ok()
     }
 
@@ -36,7 +36,7 @@ impl Probe {
         settings.application_name("holdfast monitor");
         let session = Session::open(&settings, &Arc::default()).await?;
         let row = session
-            .last_row("ask the PostgreSQL server whether it archives", QUERY)
+            .last_row("query the PostgreSQL server's archiving state", QUERY)
             .await?;
         let (is_standby, mode): (bool, &str) = (column(&row, 1)?, column(&row, 2)?);
         Ok(Self {

@@ -67,7 +67,7 @@ impl About {
     /// # Errors
     /// `Unsupported` for unknown versions.
     pub async fn ask(session: &Session) -> Result<Self> {
-        let action = "ask the PostgreSQL server what it is";
+        let action = "identify the PostgreSQL server";
         let row = session.row(action, ABOUT, &[]).await?;
         let number: i32 = column(&row, 0)?;
         let version = PgVersion::from_server_version_num(u32::try_from(number).unwrap_or(0))?;
@@ -93,7 +93,7 @@ impl About {
         if self.wal_level == "minimal" {
             found.push(Unfit {
                 what: "wal_level".into(),
-                why: "it is minimal, with which no backup can be taken".into(),
+                why: "it is minimal, which does not support backups".into(),
                 fix: "ALTER SYSTEM SET wal_level = replica; then restart the server".into(),
                 kind: ErrorKind::Invalid,
             });
@@ -102,7 +102,8 @@ impl About {
             let role = format!("\"{}\"", self.role.replace('"', "\"\""));
             found.push(Unfit {
                 what: format!("role {role}"),
-                why: "it may not begin a backup; let a superuser run this line in the database that the agent connects to"
+                why: "it is not permitted to start a backup; run this as a superuser in the database that the \
+                     agent connects to"
                     .into(),
                 fix: format!(
                     "ALTER ROLE {role} REPLICATION; GRANT pg_read_all_settings TO {role}; GRANT EXECUTE ON FUNCTION {} TO {role};",
@@ -121,7 +122,7 @@ impl About {
 
     /// Asks for the rest, which needs the rights.
     pub async fn server(self, session: &Session) -> Result<Server> {
-        let action = "ask the PostgreSQL server what it is";
+        let action = "identify the PostgreSQL server";
         let directory = session.row(action, DATA_DIRECTORY, &[]).await?;
         let directory: &str = column(&directory, 0)?;
         Ok(Server {
@@ -144,7 +145,7 @@ impl Server {
         match about.unfit().into_iter().next() {
             None => about.server(session).await,
             Some(Unfit { what, why, fix, kind }) => Err(AgentError::Server {
-                action: "back the PostgreSQL server up",
+                action: "back up the PostgreSQL server",
                 message: format!("{what}: {why}: {fix}"),
                 kind,
             }),
@@ -154,7 +155,7 @@ impl Server {
     /// Its tablespaces now, but for those that lie in the data directory.
     pub async fn tablespaces(session: &Session) -> Result<Vec<Tablespace>> {
         let rows = session
-            .rows("ask the PostgreSQL server for its tablespaces", TABLESPACES)
+            .rows("query the PostgreSQL server's tablespaces", TABLESPACES)
             .await?;
         let mut found = Vec::with_capacity(rows.len());
         for row in rows {

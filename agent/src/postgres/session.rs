@@ -61,13 +61,11 @@ impl Session {
                     .code()
                     .is_some_and(|code| *code == SqlState::INVALID_PASSWORD);
                 if let Some(odd) = odd_password(settings.get_password()).filter(|_| is_refused) {
-                    message.push_str(&format!("; look at password_file: {odd}"));
+                    message.push_str(&format!("; check password_file: {odd}"));
                 }
                 let wants_tls = settings.get_ssl_mode() == SslMode::Require;
                 if wants_tls {
-                    message.push_str(
-                        "; the agent speaks no TLS to the server on its own host: leave sslmode out",
-                    );
+                    message.push_str("; the agent does not use TLS for the local server: remove sslmode");
                 } else if error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
                     && let Some(account) = user_name(rustix::process::geteuid().as_raw())
                 {
@@ -81,7 +79,7 @@ impl Session {
         let connection = tokio::spawn(async move {
             let _on_end = on_end;
             if let Err(error) = connection.await {
-                tracing::warn!(%error, "the session with the PostgreSQL server broke");
+                tracing::warn!(%error, "lost the connection to the PostgreSQL server");
             }
         });
         let session = Self {
@@ -96,8 +94,9 @@ impl Session {
             .await?
         {
             return Err(AgentError::Invalid(format!(
-                "{} is a connection pooler such as pgbouncer, and a backup needs a session of its own; set `connection` in \
-                 agent.toml to the server's own port and socket directory, which are lines 4 and 5 of its postmaster.pid",
+                "{} is a connection pooler such as pgbouncer, but a backup needs a dedicated session; set \
+                 `connection` in agent.toml to the server's own port and socket directory (lines 4 and 5 of its \
+                 postmaster.pid)",
                 places(settings)
             )));
         }
@@ -130,8 +129,8 @@ impl Session {
     /// What to say when it ended too early.
     pub fn lost() -> AgentError {
         AgentError::Server {
-            action: "hold the session with the PostgreSQL server",
-            message: "it ended before the backup did; see the server's log".into(),
+            action: "keep the PostgreSQL session open",
+            message: "it was closed before the backup finished; see the server log".into(),
             kind: ErrorKind::Unavailable,
         }
     }
@@ -148,7 +147,7 @@ impl Session {
                 // A server that waits for a checkpoint would not notice a closed socket.
                 let end = self.client.cancel_token();
                 let _ = tokio::time::timeout(CANCEL_PATIENCE, end.cancel_query(NoTls)).await;
-                Err(AgentError::Interrupted("the run was cancelled or its lease ended".into()))
+                Err(AgentError::Interrupted("the job was cancelled or its lease expired".into()))
             }
         }
     }
@@ -163,7 +162,7 @@ impl Session {
 /// A value of a row.
 pub(crate) fn column<'r, T: tokio_postgres::types::FromSql<'r>>(row: &'r Row, index: usize) -> Result<T> {
     row.try_get(index)
-        .map_err(|error| failure("read the PostgreSQL server's answer", &error))
+        .map_err(|error| failure("read the PostgreSQL server's response", &error))
 }
 
 /// What of a password may not have been meant: all of the file counts, but for line ends behind it.
@@ -171,9 +170,9 @@ fn odd_password(password: Option<&[u8]>) -> Option<&'static str> {
     let password = String::from_utf8_lossy(password?);
     let ends = [password.chars().next(), password.chars().next_back()];
     if password.contains('\n') {
-        Some("it has several lines, which all count")
+        Some("it has several lines, all of which are part of the password")
     } else if ends.into_iter().flatten().any(is_blank) {
-        Some("it begins or ends with a blank, which counts")
+        Some("it starts or ends with whitespace, which is part of the password")
     } else {
         None
     }
@@ -242,7 +241,7 @@ mod tests {
         assert!(
             odd_password(Some("secret\u{a0}".as_bytes()))
                 .unwrap()
-                .contains("blank")
+                .contains("whitespace")
         );
         assert!(
             odd_password(Some(b"secret\n# of main"))

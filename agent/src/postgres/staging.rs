@@ -26,7 +26,7 @@ impl Drop for Staging {
     fn drop(&mut self) {
         // What is left behind goes when the agent starts next.
         if let Err(error) = fs::remove_dir_all(&self.path) {
-            tracing::warn!(%error, path = %self.path.display(), "staged files cannot be removed");
+            tracing::warn!(%error, path = %self.path.display(), "cannot remove staged files");
         }
     }
 }
@@ -42,7 +42,7 @@ impl Staging {
         let in_state = made.and_then(|()| Self::fill(dir.join(name), files));
         in_state.or_else(|error| {
             let in_memory = Path::new(MEMORY).join(format!("{}{name}", prefix(state)?));
-            tracing::warn!(%error, path = %in_memory.display(), "files are staged in memory");
+            tracing::warn!(%error, path = %in_memory.display(), "staging files in memory");
             Self::fill(in_memory, files)
         })
     }
@@ -53,7 +53,7 @@ impl Staging {
         fs::DirBuilder::new()
             .mode(0o700)
             .create(&path)
-            .map_err(AgentError::io("make", &path))?;
+            .map_err(AgentError::io("create", &path))?;
         let staging = Self { path };
         for (name, bytes) in files {
             durable::create(&staging.path.join(name), bytes, durable::PRIVATE_FILE)?;
@@ -101,7 +101,7 @@ impl Staging {
 
 /// How names in memory begin that belong to a state, of which only one agent is the owner.
 fn prefix(state: &Path) -> Result<String> {
-    let about = fs::metadata(state).map_err(AgentError::io("look at", state))?;
+    let about = fs::metadata(state).map_err(AgentError::io("inspect", state))?;
     Ok(format!("holdfast-{:x}-{:x}-", about.dev(), about.ino()))
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// How often a standby is asked whether it still is one: what is read after its promotion is read in vain.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-const ACTION: &str = "back the standby up";
+const ACTION: &str = "back up the standby";
 /// A standby that gets no WAL and has seen nothing of its cluster for so long is doubtful: few clusters are idle as long.
 const SILENT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -59,8 +59,8 @@ fn doubt_of(is_fed: bool, age: i64, seen: &str) -> Option<String> {
     let is_silent = u64::try_from(age).is_ok_and(|age| age > SILENT_MAX.as_secs());
     (is_silent && !is_fed).then(|| {
         format!(
-            "the standby follows no server, and the last that it knows of its cluster is of {seen} UTC: unless nothing was written \
-             since, this is an old state; its log says why it gets no WAL"
+            "the standby is not replicating, and its latest data is from {seen} UTC: the backup is out of date \
+             unless nothing was written since. Check the standby's log to see why it receives no WAL"
         )
     })
 }
@@ -83,13 +83,14 @@ pub(super) fn end_of(control: &ControlFile, timeline: TimelineId, start: Lsn) ->
     }
     if bounds.min_timeline != Some(timeline) || control.checkpoint.timeline != timeline {
         return Err(changed(format!(
-            "it followed its primary from timeline {timeline} to another one meanwhile; run the backup again, it begins on the \
-             new one as soon as that has had a checkpoint"
+            "it switched from timeline {timeline} to a new timeline during the backup; run the backup again \
+             after a checkpoint on the new timeline"
         )));
     }
     if bounds.min_lsn <= start || !bounds.backup_start.is_zero() {
         return Err(changed(format!(
-            "its pg_control says that it has not replayed WAL beyond the beginning at {start}; run the backup again when it has"
+            "its pg_control shows that it has not replayed WAL beyond the backup start at {start}; run the \
+             backup again when it has"
         )));
     }
     Ok(bounds.min_lsn)
@@ -98,15 +99,16 @@ pub(super) fn end_of(control: &ControlFile, timeline: TimelineId, start: Lsn) ->
 /// What to say when a segment of its WAL is gone.
 pub(super) fn wal_gone(name: &str) -> String {
     format!(
-        "WAL segment {name}, which the backup needs, is gone. If the server was promoted meanwhile, run the backup again; if not, \
-         raise max_slot_wal_keep_size on the server (or set it to -1), and let nothing else remove files from pg_wal"
+        "WAL segment {name}, which the backup needs, has been removed. If the server was promoted during the \
+         backup, run the backup again. Otherwise, raise max_slot_wal_keep_size on the server (or set it to -1), \
+         and ensure that nothing else removes files from pg_wal"
     )
 }
 
 fn promoted() -> AgentError {
     changed(
-        "it was promoted while it was backed up, so that its files are of two timelines and nothing of them is kept; run the \
-         backup again, it begins on the new timeline"
+        "it was promoted during the backup, so the files span two timelines and were discarded; run the backup \
+         again to use the new timeline"
             .into(),
     )
 }
@@ -148,7 +150,7 @@ mod tests {
     fn a_standby_that_hears_of_nothing_for_long_is_in_doubt() {
         let week = 7 * 24 * 60 * 60;
         let doubt = doubt_of(false, week, "2026-12-10 03:00").unwrap();
-        assert!(doubt.contains("of 2026-12-10 03:00 UTC"), "{doubt}");
+        assert!(doubt.contains("from 2026-12-10 03:00 UTC"), "{doubt}");
         // Its primary is idle; it was cut off just now; clocks differ.
         for (is_fed, age) in [(true, week), (false, 60), (false, -5)] {
             assert_eq!(doubt_of(is_fed, age, ""), None);
@@ -168,11 +170,11 @@ mod tests {
             (|control| control.state = DbState::InProduction, "promoted"),
             (
                 |control| control.recovery.min_timeline = Some(timeline(2)),
-                "followed its primary",
+                "to a new timeline",
             ),
             (
                 |control| control.checkpoint.timeline = timeline(2),
-                "followed its primary",
+                "to a new timeline",
             ),
             (|control| control.recovery.min_lsn = START, "not replayed"),
             (|control| control.recovery.backup_start = START, "not replayed"),

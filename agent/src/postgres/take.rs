@@ -165,7 +165,7 @@ async fn begin(order: &Order) -> Result<Begun> {
     let tablespaces = Server::tablespaces(&session).await?;
     let watch = Arc::new(PageWatch::new(PageCheck::new(&control)?, start));
     let (version, is_standby) = (&server.version_text, server.is_standby);
-    tracing::info!(%start, version, is_standby, "the backup of the PostgreSQL server begins");
+    tracing::info!(%start, version, is_standby, "PostgreSQL backup started");
     Ok(Begun {
         session,
         server,
@@ -274,19 +274,19 @@ async fn pass(
 /// The files are those of the server that was asked, and hold all that it wrote before the backup began.
 fn check_control(server: &Server, control: &ControlFile, start: Lsn) -> Result<()> {
     let why = if control.system_id != server.system_id || control.version != server.version {
-        "they are of another cluster".to_owned()
+        "they belong to another cluster".to_owned()
     } else if control.checkpoint.lsn < start {
         format!(
-            "their last checkpoint is at {}, before the backup's beginning at {start}",
+            "their last checkpoint is at {}, before the backup start at {start}",
             control.checkpoint.lsn
         )
     } else {
         return Ok(());
     };
     Err(AgentError::Server {
-        action: "back the PostgreSQL server up",
+        action: "back up the PostgreSQL server",
         message: format!(
-            "the files in {} are not those of the server that the connection leads to: {why}",
+            "the files in {} do not belong to the connected server: {why}",
             server.data_directory.display()
         ),
         kind: ErrorKind::Invalid,
@@ -302,14 +302,14 @@ fn check_words(stopped: &Stopped, begun: &Begun) -> Result<()> {
         && label.timeline() == begun.control.checkpoint.timeline
         && label.from_standby == begun.server.is_standby;
     let why = if !is_this {
-        "its backup label tells of another backup"
+        "its backup label describes a different backup"
     } else if !map.tablespaces().iter().all(|mapped| is_known(mapped.oid)) {
-        "a tablespace was dropped while the backup began; run it again"
+        "a tablespace was dropped while the backup was starting; run the backup again"
     } else {
         return Ok(());
     };
     Err(AgentError::Server {
-        action: "back the PostgreSQL server up",
+        action: "back up the PostgreSQL server",
         message: why.into(),
         kind: ErrorKind::Conflict,
     })
@@ -375,7 +375,7 @@ fn check_all_read(end: &Outcome, expected: [usize; 2]) -> Result<()> {
         format!(": {}: {}", problem.path.escape_ascii(), problem.reason)
     });
     Err(AgentError::Server {
-        action: "back the PostgreSQL server up",
+        action: "back up the PostgreSQL server",
         message: format!("some of its WAL could not be read{why}"),
         kind: ErrorKind::Io,
     })

@@ -38,7 +38,7 @@ impl Needed {
                     names.insert(history.into_bytes());
                 }
                 // Recovery to the end of the backup does without.
-                Err(error) => tracing::warn!(%error, history, "the timeline's history is not in pg_wal"),
+                Err(error) => tracing::warn!(%error, history, "the timeline history file is not in pg_wal"),
             }
         }
         Ok(names)
@@ -53,8 +53,8 @@ impl Needed {
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 return Err(AgentError::Invalid(format!(
-                    "WAL segment {name}, which the backup needs, is gone: raise max_slot_wal_keep_size on the server \
-                     (or set it to -1), and let nothing else remove files from pg_wal"
+                    "WAL segment {name}, which the backup needs, has been removed: raise max_slot_wal_keep_size \
+                     on the server (or set it to -1), and ensure that nothing else removes files from pg_wal"
                 )));
             }
             Err(error) => return Err(AgentError::io("open", shown)(error)),
@@ -62,7 +62,7 @@ impl Needed {
         let mut head = [0; WAL_HEADER_LEN];
         let read = rustix::io::pread(&file, &mut head, 0).map_err(AgentError::io("read", shown))?;
         let len = rustix::fs::fstat(&file)
-            .map_err(AgentError::io("look at", shown))?
+            .map_err(AgentError::io("inspect", shown))?
             .st_size;
         let header = WalHeader::decode(head.get(..read).unwrap_or_default())?;
         Ok(header.check(segment, len.cast_unsigned(), &self.cluster)?)

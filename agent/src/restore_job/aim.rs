@@ -19,7 +19,7 @@ pub fn action(text: &str) -> Result<TargetAction> {
         "pause" => Ok(TargetAction::Pause),
         "shutdown" => Ok(TargetAction::Shutdown),
         other => Err(AgentError::Invalid(format!(
-            "this agent does not know what a server does to {other:?} at its target; update it"
+            "this agent does not support the recovery target action {other:?}; upgrade it"
         ))),
     }
 }
@@ -43,7 +43,7 @@ pub fn recovery(spec: &RecoverySpec, action: TargetAction, inclusive: bool) -> R
         "name" => RecoveryTarget::Name(value.clone()),
         other => {
             return Err(AgentError::Invalid(format!(
-                "this agent does not know the recovery target {other:?}; update it"
+                "this agent does not support the recovery target {other:?}; upgrade it"
             )));
         }
     };
@@ -72,7 +72,7 @@ pub fn recovery(spec: &RecoverySpec, action: TargetAction, inclusive: bool) -> R
 }
 
 fn bad<E: Display>(text: &str) -> impl FnOnce(E) -> AgentError {
-    move |error| AgentError::Invalid(format!("{text:?} is no recovery target: {error}"))
+    move |error| AgentError::Invalid(format!("{text:?} is not a valid recovery target: {error}"))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::{
     error::{AgentError, Result},
     jobs::{JobContext, Phase},
 };
-use holdfast_core::{HasKind as _, SnapshotId, SourceRef, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{HasKind as _, SnapshotId, SourceRef, count_of, limits::LISTED_PROBLEMS_MAX};
 use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
 use holdfast_restore::{
     Progress, RestoreError,
@@ -36,11 +36,13 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
         SnapshotId::try_from(&spec.snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
     let opened = open(context, id).await?;
     if opened.snapshot.root().clear.source != *source {
-        return Err(AgentError::Invalid("the snapshot is of another source".into()));
+        return Err(AgentError::Invalid(
+            "the snapshot belongs to another source".into(),
+        ));
     }
     let backup = Backup::find(&opened.snapshot).await.map_err(explained)?;
     let backup =
-        backup.ok_or_else(|| AgentError::Invalid(format!("snapshot {id} is no PostgreSQL backup")))?;
+        backup.ok_or_else(|| AgentError::Invalid(format!("snapshot {id} is not a PostgreSQL backup")))?;
     let request = request(context, source, spec, target, &opened).await?;
     let until = request.recover_to.as_ref().map_or(Until::Ready, RecoverTo::until);
     let restored = restore(context, &opened, &backup, request).await?;
@@ -53,7 +55,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
             Err(error) => {
                 let error = match error {
                     RestoreError::Interrupted => AgentError::Interrupted(
-                        "everything is restored; the server was started, and goes on by itself".into(),
+                        "all files are restored; the server was started and continues recovery in the background".into(),
                     ),
                     error => explained(error),
                 };
@@ -163,8 +165,12 @@ fn missing(restored: &PostgresReport, backup: &Backup) -> Option<String> {
         return Some(gaps(&restored.report));
     }
     let damaged = backup.manifest.damaged_count;
-    (damaged > 0)
-        .then(|| format!("{damaged} blocks had wrong checksums in the cluster itself when it was backed up"))
+    (damaged > 0).then(|| {
+        format!(
+            "{damaged} already had invalid checksums in the cluster when it was backed up",
+            damaged = count_of(damaged, "block")
+        )
+    })
 }
 
 /// The report without the ends of long lists: it is kept in the catalog.
@@ -175,7 +181,7 @@ fn bounded(mut report: ClusterReport) -> ClusterReport {
             let more = segments.len().saturating_sub(LISTED_PROBLEMS_MAX - 1);
             if more > 1 {
                 segments.truncate(LISTED_PROBLEMS_MAX - 1);
-                segments.push(format!("and {more} runs more"));
+                segments.push(format!("and {more} more ranges"));
             }
         }
     }
@@ -207,7 +213,7 @@ mod tests {
         assert_eq!(report(LISTED_PROBLEMS_MAX), vec!["run"; LISTED_PROBLEMS_MAX]);
         let long = report(LISTED_PROBLEMS_MAX + 5);
         assert_eq!(long.len(), LISTED_PROBLEMS_MAX);
-        assert_eq!(long.last().unwrap(), "and 6 runs more");
+        assert_eq!(long.last().unwrap(), "and 6 more ranges");
     }
 
     #[test]

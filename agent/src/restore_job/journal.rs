@@ -28,7 +28,7 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
     } = opened;
     let connection = connections
         .first()
-        .ok_or_else(|| AgentError::Internal("no connection was made".into()))?;
+        .ok_or_else(|| AgentError::Internal("not connected".into()))?;
     let mut files = BTreeMap::new();
     let mut after = String::new();
     loop {
@@ -51,7 +51,7 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
         };
         if last <= after {
             return Err(AgentError::Internal(
-                "the controllers list the journal in no order".into(),
+                "the controllers returned the journal listing out of order".into(),
             ));
         }
         for file in page.files {

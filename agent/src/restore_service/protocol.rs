@@ -49,7 +49,7 @@ pub(super) async fn receive<T: Message + Default>(input: &mut (impl AsyncRead + 
     }
     let len = u32::from_be_bytes(len) as usize;
     if len > MESSAGE_MAX {
-        return Err(broken("it announced a message that is too long"));
+        return Err(broken("the announced message is too long"));
     }
     let mut bytes = vec![0; len];
     match input.read_exact(&mut bytes).await {
@@ -70,7 +70,7 @@ fn is_end(error: &io::Error) -> bool {
 
 fn broken(why: impl std::fmt::Display) -> AgentError {
     AgentError::Server {
-        action: "talk between the agent and its restore service",
+        action: "communicate between the agent and its restore service",
         message: why.to_string(),
         kind: ErrorKind::Unavailable,
     }

@@ -56,8 +56,8 @@ pub async fn serve(config: &Path) -> Result<()> {
 fn connection() -> Result<UnixStream> {
     let broken = |error: io::Error| {
         AgentError::Invalid(format!(
-            "standard input is no connection of the agent ({error}): holdfast-restore.socket starts this command; to restore, type \
-             `holdfastctl restore`"
+            "standard input is not a connection from the agent ({error}): this command is started by \
+             holdfast-restore.socket; to restore, run `holdfastctl restore`"
         ))
     };
     let handle = io::stdin().as_fd().try_clone_to_owned().map_err(broken)?;
@@ -70,7 +70,7 @@ fn connection() -> Result<UnixStream> {
     // The socket's mode says the same. Where it was changed, this still holds.
     if caller != rustix::process::geteuid().as_raw() {
         return Err(AgentError::NotAllowed(format!(
-            "user {caller} may not give orders to the restore service"
+            "user {caller} is not permitted to use the restore service"
         )));
     }
     Ok(connection)
@@ -81,7 +81,8 @@ async fn answer(connection: UnixStream, config: Result<Config>, stop: Cancellati
     let order = receive::<Request>(&mut input)
         .await?
         .and_then(|request| request.order);
-    let order = order.ok_or_else(|| AgentError::Invalid("the agent went away without an order".into()))?;
+    let order = order
+        .ok_or_else(|| AgentError::Invalid("the agent disconnected without sending a request".into()))?;
     let (updates, told) = mpsc::channel(UPDATES_QUEUED);
     let told = tokio::spawn(tell(output, told));
     let result = match carry_out(config, order, input, &updates, &stop).await {
@@ -106,7 +107,7 @@ async fn tell(mut output: OwnedWriteHalf, mut updates: mpsc::Receiver<job_update
             ..JobUpdate::default()
         };
         if let Err(error) = send(&mut output, &update).await {
-            return tracing::warn!(%error, "the agent cannot be told how the restore goes");
+            return tracing::warn!(%error, "cannot report restore progress to the agent");
         }
     }
 }
@@ -124,7 +125,8 @@ async fn carry_out(
     let own = name_of(&state.membership);
     if order.agent != own {
         return Err(AgentError::NotAllowed(format!(
-            "the restore service of this host is that of agent {own}, and {} asked: both units must name the same agent.toml",
+            "the restore service on this host belongs to agent {own}, but the request came from {}: both units \
+             must use the same agent.toml",
             order.agent
         )));
     }
@@ -134,7 +136,7 @@ async fn carry_out(
     let context = context(config, state, &offer)?;
     if target_of(&context, &offer).is_none() {
         return Err(AgentError::Invalid(
-            "the restore service only restores, and test restores need `scratch` in agent.toml".into(),
+            "the restore service runs only restores; test restores need `scratch` in agent.toml".into(),
         ));
     }
     let span = tracing::info_span!("restore", job = %context.job, attempt = context.attempt);
@@ -188,7 +190,7 @@ async fn heed(mut input: OwnedReadHalf, context: &JobContext, stop: &Cancellatio
         let Some(request) = said else { break };
         match request.limits.map(|set| host_limits::from_wire(set.limits)) {
             Some(Ok(limits)) => context.limits.set(&limits),
-            Some(Err(why)) => tracing::warn!(why, "new limits cannot be understood; the old ones stay"),
+            Some(Err(why)) => tracing::warn!(why, "the new limits are invalid; keeping the previous ones"),
             None => {}
         }
     }
@@ -240,7 +242,7 @@ mod tests {
         let path = dir.path().join("agent.toml");
         std::fs::write(&path, format!("state_dir = '{}'", dir.path().display())).unwrap();
         let result = answered(Config::load(&path), order(Some(JobOffer::default()))).await;
-        assert!(result.error.contains("holds no identity"), "{}", result.error);
+        assert!(result.error.contains("contains no identity"), "{}", result.error);
     }
 
     #[tokio::test]

@@ -81,14 +81,14 @@ pub(crate) fn name_owners(sealed: &mut RootSealed, uids: &BTreeSet<u32>, gids: &
     if left_out > 0 {
         tracing::warn!(
             count = left_out,
-            "there are more owners than a snapshot has room for names: the others are known by their numbers only"
+            "too many owners to record all names in the snapshot; the rest are recorded by numeric ID only"
         );
     }
 }
 
 fn names(path: &str, ids: &BTreeSet<u32>) -> BTreeMap<u32, Vec<u8>> {
     let accounts = Accounts::read(path).unwrap_or_else(|error| {
-        tracing::warn!(path, %error, "owners are known by their numbers only: the accounts of this host cannot be read");
+        tracing::warn!(path, %error, "cannot read this host's accounts; owners are recorded by numeric ID only");
         Accounts::default()
     });
     let named = ids.iter().filter_map(|id| Some((*id, accounts.name(*id)?)));

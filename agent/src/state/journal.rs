@@ -39,8 +39,8 @@ impl JournalHead {
             tracing::error!(
                 seen,
                 offered = next_page,
-                "ALARM: the controllers show an older journal of {} than this agent has seen; their catalog may lack archived \
-                 WAL, which `holdfastctl recover` still finds in the store",
+                "ALARM: the controllers report an older journal of {} than this agent has seen; their catalog \
+                 may be missing archived WAL, which `holdfastctl recover` can still find in the store",
                 self.source
             );
             return false;
@@ -64,8 +64,8 @@ impl JournalHead {
         let write = move || durable::write(&file, next_page.to_string().as_bytes(), durable::PRIVATE_FILE);
         match tokio::task::spawn_blocking(write).await {
             Ok(Ok(())) => self.written.store(next_page, Ordering::Relaxed),
-            Ok(Err(error)) => tracing::warn!(%error, "how far a journal is cannot be remembered"),
-            Err(error) => tracing::warn!(%error, "how far a journal is cannot be remembered"),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot save the journal position"),
+            Err(error) => tracing::warn!(%error, "cannot save the journal position"),
         }
     }
 }

@@ -71,7 +71,7 @@ impl Servers {
                 durable::write(&self.file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
             });
         if let Err(error) = written {
-            tracing::warn!(error, %source, "after a restart its server is not watched before the next backup");
+            tracing::warn!(error, %source, "cannot save the server details; after a restart, the server is not monitored until the next backup");
         }
     }
 }

@@ -25,7 +25,8 @@ const LINE_MAX: u64 = 16 * 1024;
 /// Most of its complaints that are told.
 const SAID_MAX: usize = 300;
 /// What helps against damage in the cluster itself.
-const FIX: &str = "in the cluster: REINDEX an index; a table is restored from a snapshot that has it whole";
+const FIX: &str = "in the source cluster, REINDEX a damaged index, or restore a damaged table from a snapshot in which it is \
+     intact";
 
 /// How to reach the server, and as whom.
 #[derive(Debug, Clone)]
@@ -53,7 +54,10 @@ pub fn run(
     findings: &mut Findings,
 ) -> Result<()> {
     if !program.is_file() {
-        findings.not_run(NAME, format!("there is no {} on this machine", program.display()));
+        findings.not_run(
+            NAME,
+            format!("{} is not installed on this host", program.display()),
+        );
         return Ok(());
     }
     let mut command = run_as.command(program, Network::Shared);
@@ -119,18 +123,18 @@ fn tell(code: Option<i32>, damage: Damage, said: &str, elsewhere: &Elsewhere, fi
         Some(2) if damage.disordered > 0 => findings.not_run(NAME, elsewhere.told(damage.disordered)),
         Some(2) => {
             if findings.count == before {
-                findings.add("pg_amcheck", "it found damage, and printed none", FIX);
+                findings.add("pg_amcheck", "it reported corruption without details", FIX);
             }
             findings.checked(NAME, before, ALL);
         }
         code => {
             let how = code.map_or_else(
-                || "a signal ended it".into(),
-                |code| format!("it ended with {code}"),
+                || "it was terminated by a signal".into(),
+                |code| format!("it exited with status {code}"),
             );
             let advice = if said.contains("extension \"amcheck\" is not available") {
-                "; install the extension on this machine (Debian: it is part of postgresql-MAJOR), it is made in each database \
-                 of the scratch server by itself"
+                "; install the extension on this host (on Debian it is part of postgresql-MAJOR); it is created \
+                 automatically in each database of the scratch server"
             } else {
                 ""
             };
@@ -283,8 +287,8 @@ mod tests {
         let (count, check) = ended(&violated(TEXT));
         assert_eq!((count, check.state.as_str()), (0, "not-run"));
         for part in [
-            "1 indexes",
-            "on this host, whose collations differ",
+            "1 of the text indexes",
+            "on this host, because its collations differ",
             "2.31",
             "2.36",
         ] {

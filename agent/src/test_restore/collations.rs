@@ -55,7 +55,7 @@ impl Elsewhere {
         let left = INDEXES_MAX.saturating_sub(self.indexes.len());
         let default = if major >= 15 { DEFAULT } else { DEFAULT_BEFORE_15 };
         let query = format!("{}{left}", INDEXES.replace("DEFAULT", default));
-        for row in session.rows("compare the versions of collations", &query).await? {
+        for row in session.rows("compare collation versions", &query).await? {
             self.add(column(&row, 0)?, column(&row, 1)?, column(&row, 2)?);
         }
         Ok(())
@@ -77,9 +77,10 @@ impl Elsewhere {
     pub fn told(&self, count: u64) -> String {
         let (noted, here) = self.versions.clone().unwrap_or_default();
         format!(
-            "{count} indexes of text cannot be checked on this host, whose collations differ: the cluster noted version {noted}, here \
-             it is {here}, by which they are out of order. Choose a host like the cluster's with --agent; if that itself has version \
-             {here}, they are damaged there (REINDEX)"
+            "{count} of the text indexes cannot be checked on this host, because its collations differ: the \
+             cluster recorded version {noted}, and the indexes are out of order under this host's version \
+             {here}. Use --agent to choose a host that matches the cluster's. If the cluster's own host has \
+             version {here}, the indexes are corrupt there (REINDEX)"
         )
     }
 }
@@ -90,7 +91,7 @@ fn known<T>(answer: Result<T>) -> Result<Option<T>> {
         Ok(answer) => Ok(Some(answer)),
         Err(error) if error.kind() == ErrorKind::Interrupted => Err(error),
         Err(error) => {
-            tracing::debug!(%error, "the versions of collations are not known");
+            tracing::debug!(%error, "cannot determine collation versions");
             Ok(None)
         }
     }

@@ -6,7 +6,7 @@ use crate::{
     jobs::JobContext,
     restore_job::{self, counts, gaps, lift},
 };
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, count_of};
 use holdfast_fs::open_below;
 use holdfast_net::Fault;
 use holdfast_proto::v1::{JobResult, TestReport};
@@ -40,7 +40,7 @@ pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scr
     DirBuilder::new()
         .mode(0o700)
         .create(&private)
-        .map_err(AgentError::io("make a directory in", scratch.path()))?;
+        .map_err(AgentError::io("create a directory in", scratch.path()))?;
     let target = private.join(TARGET);
     let progress = Arc::new(Progress::default());
     let options = RestoreOptions {
@@ -74,14 +74,16 @@ pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scr
             "compare",
             0,
             format!(
-                "{} files, {} directories and {} links were read back",
-                restored.files, restored.dirs, restored.symlinks
+                "read back {}, {} and {}",
+                count_of(restored.files, "file"),
+                count_of(restored.dirs, "directory"),
+                count_of(restored.symlinks, "link")
             ),
         );
         if snapshot.root().clear.partial {
             report
                 .notes
-                .push("the snapshot is partial: what its backup could not read is not in it".into());
+                .push("the snapshot is partial: it lacks the paths that the backup could not read".into());
         }
         verdict::looked_at(report, findings)
     };
@@ -107,7 +109,7 @@ pub(super) fn millis_since(began: Instant) -> u64 {
 }
 
 pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> {
-    let about = fs::statvfs(scratch.way()).map_err(AgentError::io("look at", scratch.path()))?;
+    let about = fs::statvfs(scratch.way()).map_err(AgentError::io("inspect", scratch.path()))?;
     let needs = snapshot
         .root()
         .sealed
@@ -125,8 +127,8 @@ pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> 
         return Ok(());
     }
     let text = format!(
-        "the test restore needs up to {} MiB in {}, where {} MiB are free: nothing was written; free space there, or choose another \
-         directory for `scratch` in agent.toml, or another agent with --agent",
+        "the test restore needs up to {} MiB in {}, but only {} MiB are free; nothing was written. Free space \
+         there, set `scratch` in agent.toml to another directory, or choose another agent with --agent",
         need.div_ceil(1 << 20),
         scratch.path().parent().unwrap_or(scratch.path()).display(),
         free >> 20

@@ -13,14 +13,15 @@ use holdfast_postgres::MadeTablespace;
 pub fn refuse(found: &[MadeTablespace]) -> Result<()> {
     let Some(made) = found.first() else { return Ok(()) };
     let place = made.location.as_ref().map_or_else(
-        || "a place that cannot be read".into(),
+        || "an unreadable location".into(),
         |path| String::from_utf8_lossy(path),
     );
     Err(AgentError::Remote(Fault::new(
         ErrorKind::Unsupported,
         format!(
-            "the WAL behind the backup makes tablespace {} in {place}, and a server that replays it would write there, outside of \
-             the scratch directory: nothing was started; take a backup, one that begins after the tablespace was made can be tried",
+            "the WAL after the backup creates tablespace {} in {place}, so replaying it would write outside the \
+             scratch directory; the server was not started. Take a new backup: one that starts after the \
+             tablespace was created can be tested",
             made.oid
         ),
     )))

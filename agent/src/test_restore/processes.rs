@@ -94,7 +94,7 @@ pub fn stop(dir: &Path) -> Result<()> {
         }
     }
     Err(AgentError::Io {
-        action: "stop the server that runs in",
+        action: "stop the server running in",
         path: dir,
         source: io::ErrorKind::TimedOut.into(),
     })
@@ -122,7 +122,7 @@ fn tell(pid: Pid, dir: &Path, signal: Signal) {
         tracing::info!(
             pid = pid.as_raw_nonzero(),
             ?signal,
-            "stopping a server of a test restore"
+            "stopping a test restore server"
         );
         let _ = pidfd_send_signal(handle, signal);
     }

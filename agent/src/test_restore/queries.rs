@@ -5,7 +5,7 @@ use crate::{
     error::{AgentError, Result},
     postgres::{Session, column},
 };
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, HasKind as _, count_of};
 use holdfast_proto::v1::TableRows;
 use std::{
     path::Path,
@@ -144,7 +144,10 @@ impl Server<'_> {
             }
         }
         let (checked, closed) = (open.len(), counted.databases as usize - open.len());
-        let of = format!("{checked} databases, {closed} that take no connections left out");
+        let of = format!(
+            "{checked}, {closed} skipped for not accepting connections",
+            checked = count_of(checked, "database")
+        );
         self.not_valid(role, &open, &of, "constraints", CONSTRAINTS, findings)
             .await?;
         self.not_valid(role, &open, &of, "indexes", INDEXES, findings)
@@ -177,7 +180,7 @@ impl Server<'_> {
         for database in databases {
             let found = async {
                 let session = self.session(role, database).await?;
-                let rows = session.rows("look for what is not valid", query).await?;
+                let rows = session.rows("search for invalid objects", query).await?;
                 let named = rows.iter().map(|row| Ok((column(row, 0)?, column(row, 1)?)));
                 named.collect::<Result<Vec<(String, String)>>>()
             };
@@ -192,7 +195,7 @@ impl Server<'_> {
             }
         }
         match failed {
-            Some(why) => findings.not_run(name, format!("not in all of {of}: {why}")),
+            Some(why) => findings.not_run(name, format!("incomplete ({of}): {why}")),
             None => findings.checked(name, before, of),
         }
         Ok(())
@@ -254,15 +257,15 @@ impl Server<'_> {
                 counted.add(database, table, rows.unsigned_abs());
             }
         }
-        let mut detail =
-            format!("every page of every table read, but for large values that lie apart (TOAST); {of}");
+        let mut detail = format!("read every page of every table, except out-of-line (TOAST) values; {of}");
         if unlogged > 0 {
             detail.push_str(&format!(
-                "; {unlogged} unlogged tables are empty after any recovery"
+                "; {unlogged} (always empty after recovery)",
+                unlogged = count_of(unlogged, "unlogged table")
             ));
         }
         match failed {
-            Some(why) => findings.not_run("rows", format!("not of all tables: {why}")),
+            Some(why) => findings.not_run("rows", format!("not all tables were counted: {why}")),
             None => findings.checked("rows", before, detail),
         }
         Ok(())
@@ -286,10 +289,10 @@ impl Counted {
 }
 
 async fn ask(session: &Session) -> Result<Known> {
-    let role = session.row("ask for the first role", FIRST_ROLE, &[]).await?;
-    let about = session
-        .row("ask the server for its version", VERSION, &[])
+    let role = session
+        .row("query the bootstrap superuser", FIRST_ROLE, &[])
         .await?;
+    let about = session.row("query the server version", VERSION, &[]).await?;
     let known = Known {
         role: column(&role, 0)?,
         version: column(&about, 0)?,
@@ -301,7 +304,7 @@ async fn ask(session: &Session) -> Result<Known> {
     Err(AgentError::Server {
         action: "connect to the scratch server as a superuser",
         message: format!(
-            "the role that initdb made, {:?}, may not log in, and no other is known to be a superuser",
+            "the role created by initdb, {:?}, cannot log in, and no other superuser is known",
             known.role
         ),
         kind: ErrorKind::Denied,
@@ -312,13 +315,13 @@ fn told(name: &str, database: &str, object: &str, table: &str) -> (String, Strin
     if name == "indexes" {
         return (
             format!("index {object} ({database})"),
-            format!("it is not valid, so that no query of {table} uses it"),
+            format!("it is not valid, so queries on {table} do not use it"),
             format!("in the cluster: REINDEX INDEX CONCURRENTLY {object};"),
         );
     }
     (
         format!("constraint {object} of {table} ({database})"),
-        "it was never validated: rows from before it may break it".into(),
+        "it was never validated: older rows may violate it".into(),
         match table.strip_prefix("domain ") {
             Some(domain) => {
                 format!("in the cluster: ALTER DOMAIN {domain} VALIDATE CONSTRAINT \"{object}\";")
@@ -340,7 +343,7 @@ fn note_failure(
     // A library of an extension that is not installed here.
     let is_lacking = text.contains("$libdir");
     if matches!(kind, ErrorKind::Corrupt | ErrorKind::Io) && !is_lacking {
-        findings.add(place, text, "restore it from a snapshot that has it whole");
+        findings.add(place, text, "restore it from a snapshot in which it is intact");
     } else {
         failed.get_or_insert(format!("{place}: {text}"));
     }

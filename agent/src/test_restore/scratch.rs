@@ -53,8 +53,8 @@ impl Scratch {
     pub fn make(root: &Path, job: JobId) -> Result<Self> {
         let name = format!("{PREFIX}{job}");
         let path = root.join(&name);
-        let above = open_or_make(root).map_err(AgentError::io("make", root))?;
-        let dir = make_in(&above, name.as_ref()).map_err(AgentError::io("make", &path))?;
+        let above = open_or_make(root).map_err(AgentError::io("create", root))?;
+        let dir = make_in(&above, name.as_ref()).map_err(AgentError::io("create", &path))?;
         let held = Held {
             above,
             name: name.into(),
@@ -66,7 +66,7 @@ impl Scratch {
             .create_new(true)
             .mode(0o600)
             .open(held.way().join(MARK))
-            .map_err(AgentError::io("make", &at))?;
+            .map_err(AgentError::io("create", &at))?;
         flock(&mark, FlockOperation::NonBlockingLockExclusive).map_err(AgentError::io("lock", &at))?;
         let text =
             format!("A test restore of a Holdfast agent, job {job}. The agent removes this directory.\n");
@@ -193,7 +193,7 @@ pub(super) fn make_dir(path: &Path) -> Result<()> {
     let made = rustix::fs::open(above, AS_DIR, Mode::empty())
         .map_err(io::Error::from)
         .and_then(|above| make_in(&above, name));
-    made.map(drop).map_err(AgentError::io("make", path))
+    made.map(drop).map_err(AgentError::io("create", path))
 }
 
 /// Removes what earlier processes left behind, and nothing else. On a thread that may wait.
@@ -218,13 +218,13 @@ pub fn clear(root: &Path) -> Result<()> {
         let (seen, lock) = Seen::of(&held);
         match seen.decide() {
             Decision::Remove => match held.remove(&path) {
-                Ok(()) => tracing::info!(path = %path.display(), "removed what a test restore left behind"),
+                Ok(()) => tracing::info!(path = %path.display(), "removed a leftover test restore directory"),
                 Err(error) => {
-                    tracing::warn!(%error, "what a test restore left behind cannot be removed; trying again at the next start");
+                    tracing::warn!(%error, "cannot remove a leftover test restore directory; will retry at the next start");
                 }
             },
             Decision::InUse => {
-                tracing::info!(path = %path.display(), "another agent tries a restore there; left alone")
+                tracing::info!(path = %path.display(), "skipping a directory in use by another agent's test restore")
             }
             Decision::NotOurs => {}
         }

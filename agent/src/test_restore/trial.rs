@@ -92,8 +92,8 @@ impl Trial<'_> {
     fn check_place(&self) -> Result<()> {
         if !settings::fits_socket(&self.socket()) {
             return Err(AgentError::NotAllowed(format!(
-                "{} is too long a path: the server's socket, in a directory of it, has a path of at most 107 bytes; choose a \
-                 shorter one for `scratch` in agent.toml",
+                "the path {} is too long: the server's socket is created below it, and socket paths are limited \
+                 to 107 bytes; set `scratch` in agent.toml to a shorter path",
                 self.scratch.path().display()
             )));
         }
@@ -109,15 +109,16 @@ impl Trial<'_> {
         if uid == 0 {
             return Err(AgentError::Remote(Fault::new(
                 ErrorKind::Unsupported,
-                "the cluster's files belong to root, as whom no server runs",
+                "the cluster's files belong to root, and PostgreSQL cannot run as root",
             )));
         }
         for above in self.scratch.path().ancestors() {
-            let about = fs::metadata(above).map_err(AgentError::io("look at", above))?;
+            let about = fs::metadata(above).map_err(AgentError::io("inspect", above))?;
             if !may_enter((about.mode(), about.uid(), about.gid()), uid, gid) {
                 return Err(AgentError::NotAllowed(format!(
-                    "user {uid}, whom the server runs as, may not enter {} (mode {:o}): choose another directory for `scratch` \
-                     in agent.toml, for example /var/lib/holdfast-scratch, or let others pass: chmod o+x {0}",
+                    "the server runs as user {uid}, who cannot access {} (mode {:o}): set `scratch` in \
+                     agent.toml to another directory, such as /var/lib/holdfast-scratch, or grant access: chmod \
+                     o+x {0}",
                     above.display(),
                     about.mode() & 0o7777
                 )));
@@ -187,7 +188,7 @@ impl Trial<'_> {
 
     fn check_space(&self, need: u64) -> Result<()> {
         let about = rustix::fs::statvfs(self.scratch.way())
-            .map_err(AgentError::io("look at", self.scratch.path()))?;
+            .map_err(AgentError::io("inspect", self.scratch.path()))?;
         let free = about.f_bavail.saturating_mul(about.f_frsize);
         if need <= free {
             return Ok(());
@@ -196,8 +197,9 @@ impl Trial<'_> {
         Err(AgentError::Remote(Fault::new(
             ErrorKind::NoSpace,
             format!(
-                "the test restore needs up to {} MiB in {}, where {} MiB are free: nothing was written; free space there, or choose \
-                 another directory for `scratch` in agent.toml, or another agent with --agent",
+                "the test restore needs up to {} MiB in {}, but only {} MiB are free; nothing was written. Free \
+                 space there, set `scratch` in agent.toml to another directory, or choose another agent with \
+                 --agent",
                 need.div_ceil(1 << 20),
                 root.display(),
                 free >> 20
@@ -222,7 +224,7 @@ impl Trial<'_> {
             Ok(()) => Network::None,
             Err(why) => {
                 report.notes.push(format!(
-                    "the server shared this machine's network (it listened at no address): {why}"
+                    "the server ran without network isolation (it did not listen on any address): {why}"
                 ));
                 Network::Shared
             }
@@ -232,7 +234,7 @@ impl Trial<'_> {
             Ok(started) => started,
             Err(error) if verdict::is_of_snapshot(&error) => {
                 report.recover_ms = millis(began.elapsed());
-                findings.not_run("recovery", "the server ended before it had recovered");
+                findings.not_run("recovery", "the server exited before recovery finished");
                 return Ok(verdict::failed(report, std::mem::take(findings), &error));
             }
             Err(RestoreError::Interrupted) => return Err(stopped()),
@@ -258,8 +260,8 @@ impl Trial<'_> {
         if let Some(missing) = restored.way.as_ref().and_then(|way| way.missing.as_ref()) {
             findings.add(
                 "WAL",
-                format!("it is not archived from there on: {missing}"),
-                "holdfastctl describe journal; take a backup",
+                format!("the archive is incomplete from this point: {missing}"),
+                "check `holdfastctl describe journal`, and take a backup",
             );
         }
         self.context.set_phase(Phase::Check);
@@ -278,7 +280,7 @@ impl Trial<'_> {
         DirBuilder::new()
             .mode(0o700)
             .create(&socket)
-            .map_err(AgentError::io("make", &socket))?;
+            .map_err(AgentError::io("create", &socket))?;
         if rustix::process::geteuid().is_root() {
             std::os::unix::fs::chown(&socket, Some(run_as.uid), Some(run_as.gid))
                 .map_err(AgentError::io("set the owner of", &socket))?;
@@ -339,7 +341,7 @@ impl Trial<'_> {
             Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
             Err(error) => {
                 for name in [amcheck::NAME, "constraints", "indexes", "rows"] {
-                    findings.not_run(name, format!("nobody may ask the server: {error}"));
+                    findings.not_run(name, format!("cannot query the server: {error}"));
                 }
                 return Ok(());
             }
@@ -360,14 +362,14 @@ impl Trial<'_> {
     fn damaged_at_backup(&self, findings: &mut Findings) {
         let manifest = &self.backup.manifest;
         if !manifest.data_checksums {
-            return findings.not_run("checksums", "the cluster keeps no checksums of its pages");
+            return findings.not_run("checksums", "data checksums are disabled in the cluster");
         }
         let before = findings.count;
         for damaged in &manifest.damaged {
             findings.add(
                 format!("{} block {}", damaged.file, damaged.block),
-                "its checksum was wrong in the cluster itself when it was backed up",
-                "an older snapshot may have it whole",
+                "its checksum was already invalid in the cluster when it was backed up",
+                "it may be intact in an older snapshot",
             );
         }
         findings.add_unlisted(
@@ -375,7 +377,7 @@ impl Trial<'_> {
                 .damaged_count
                 .saturating_sub(manifest.damaged.len() as u64),
         );
-        findings.checked("checksums", before, "of all pages, when they were backed up");
+        findings.checked("checksums", before, "all pages, at backup time");
     }
 
     async fn amcheck(
@@ -390,7 +392,7 @@ impl Trial<'_> {
         let mut taken = std::mem::take(findings);
         *findings = blocking(move || {
             let Some(programs) = restoring::programs(major, run_as) else {
-                taken.not_run(amcheck::NAME, "the programs of the server are gone");
+                taken.not_run(amcheck::NAME, "the server programs are no longer available");
                 return Ok(taken);
             };
             let reach = amcheck::Reach {

@@ -45,8 +45,8 @@ pub fn check_tried(report: &TestReport, findings: &Findings) -> Result<(), Agent
     match unread {
         Some(check) if findings.count == 0 => {
             let text = format!(
-                "not tried: the server recovered, but its data could not be read on this machine; give it what it lacks, or \
-                 choose another one with --agent: {}",
+                "not tested: the server recovered, but its data could not be read on this host; fix the host, or \
+                 choose another with --agent: {}",
                 shortened(&check.detail)
             );
             Err(Fault::new(ErrorKind::Unsupported, text).into())
@@ -76,9 +76,12 @@ pub fn incomplete(report: TestReport, mut findings: Findings, why: &str) -> JobR
 fn told(error: &RestoreError) -> String {
     match error {
         RestoreError::Postgres(error @ PostgresError::NotRecovered { said, .. }) => {
-            tracing::warn!(said, "the server of a test restore ended before it had recovered");
+            tracing::warn!(
+                server_log = said,
+                "the test restore server exited before recovery finished"
+            );
             format!(
-                "{}; the agent's log on that host has the end of what it said",
+                "{}; the agent's log on that host contains the end of the server log",
                 error.without_log()
             )
         }
@@ -143,8 +146,8 @@ pub fn not_tried(error: RestoreError) -> AgentError {
         return restore_job::lift(error);
     };
     let text = format!(
-        "not tried: this machine could not run the server to its end, which says nothing of the snapshot; give it what it lacks, or choose \
-         another one with --agent: {}",
+        "not tested: this host could not run the server to completion, which does not indicate a problem with \
+         the snapshot; fix the host, or choose another with --agent: {}",
         told(&error)
     );
     AgentError::Remote(Fault::new(error.kind(), text))
@@ -165,7 +168,7 @@ mod tests {
     #[test]
     fn what_could_not_be_read_here_gets_no_verdict() {
         for (tables, why, found, is_tried) in [
-            (0, "nobody may ask the server", 0, false),
+            (0, "cannot query the server", 0, false),
             (
                 3,
                 "shop: database locale is incompatible with operating system",
@@ -173,7 +176,7 @@ mod tests {
                 false,
             ),
             (3, "one table needs $libdir/postgis", 0, true),
-            (0, "nobody may ask the server", 1, true),
+            (0, "cannot query the server", 1, true),
         ] {
             let mut findings = Findings::default();
             findings.not_run("rows", why);
@@ -227,7 +230,10 @@ mod tests {
         ] {
             assert!(!is_of_snapshot(&ended(said)), "{said}");
             let told = not_tried(ended(said)).to_string();
-            assert!(told.contains("says nothing of the snapshot"), "{told}");
+            assert!(
+                told.contains("does not indicate a problem with the snapshot"),
+                "{told}"
+            );
             assert!(!told.contains("xlogtemp"), "{told}");
         }
         for said in [

@@ -154,7 +154,7 @@ impl Archive {
             Err(AgentError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
                 tracing::warn!(
                     source = %self.source, %timeline,
-                    "the server has no history of its timeline, and recoveries need it; if there is one somewhere, push it"
+                    "the server has no history file for its timeline, which recovery needs; push it if a copy exists"
                 );
             }
             kept => {
@@ -191,7 +191,7 @@ impl Archive {
                 let kept = tokio::time::timeout(TOGETHER, self.keep_batch(&mut turn, &files, &batch)).await;
                 match kept {
                     Ok(Err(error)) if !is_over(&error) && !error.kind().is_transient() => {
-                        tracing::info!(%error, source = %self.source, "WAL is kept file by file");
+                        tracing::info!(%error, source = %self.source, "archiving WAL files individually");
                         batch = Arc::new(vec![one(&files, name).await?]);
                         continue;
                     }
@@ -209,12 +209,12 @@ impl Archive {
             };
             match kept {
                 Err(error) if left > 0 && is_over(&error) => {
-                    tracing::info!(%error, source = %self.source, "the journal is opened anew");
+                    tracing::info!(%error, source = %self.source, "reopening the journal");
                     *turn = None;
                     left -= 1;
                 }
                 Err(error) if error.kind().is_transient() && Instant::now() + PAUSE < deadline => {
-                    tracing::info!(%error, source = %self.source, "WAL cannot be kept yet; trying again");
+                    tracing::info!(%error, source = %self.source, "cannot archive WAL yet; retrying");
                     tokio::time::sleep(PAUSE).await;
                 }
                 other => return other,
@@ -349,7 +349,7 @@ impl Archive {
     fn note(&self, batch: &[Candidate], new: &[usize], answer: &AppendJournalResponse) -> Result<()> {
         if answer.outcomes.len() != new.len() {
             return Err(AgentError::Internal(
-                "the controllers answered for another number of files".into(),
+                "the controllers returned results for the wrong number of files".into(),
             ));
         }
         let mut ahead = self.ahead.lock();
@@ -375,7 +375,7 @@ impl Archive {
         if let Ok(mut turn) = self.turn.try_lock()
             && let Some(open) = turn.take()
         {
-            close(&open, "the agent ends").await;
+            close(&open, "the agent is shutting down").await;
         }
     }
 }
@@ -399,7 +399,7 @@ pub(super) async fn find_source(
             .into_inner())
     };
     let answer = tokio::time::timeout(QUESTION_TIMEOUT, asked).await;
-    answer.unwrap_or_else(|_| Err(Fault::new(ErrorKind::Timeout, "no controller answers").into()))
+    answer.unwrap_or_else(|_| Err(Fault::new(ErrorKind::Timeout, "no controller is responding").into()))
 }
 
 /// Whether another session could do what this one cannot.
@@ -411,8 +411,9 @@ fn divergent(source: &SourceRef, name: WalFile) -> AgentError {
     AgentError::Server {
         action: "archive WAL",
         message: format!(
-            "{name} is kept already with another content, which stays; this server was set back, or a copy of it archived \
-             too. If this is the right server, stop any other and run `holdfastctl journal reset {source}`"
+            "{name} is already archived with different content, which is retained; this server was rolled back, \
+             or a copy of it is also archiving. If this is the correct server, stop any others and run \
+             `holdfastctl journal reset {source}`"
         ),
         kind: ErrorKind::Conflict,
     }
@@ -427,7 +428,7 @@ pub(super) fn wire(source: &SourceRef) -> holdfast_proto::v1::SourceRef {
 
 async fn one(files: &Arc<ClusterFiles>, name: WalFile) -> Result<Candidate> {
     let opened = candidates(Arc::clone(files), vec![name]).await?.pop();
-    opened.ok_or_else(|| AgentError::Internal("a file got lost".into()))?
+    opened.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?
 }
 
 /// Opens these files on a thread that may wait for the disk.

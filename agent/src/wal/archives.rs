@@ -176,7 +176,7 @@ impl Archives {
             };
             match self.archive(&source) {
                 Ok(archive) => archive.probe(section).await,
-                Err(error) => tracing::warn!(%error, %source, "its archiving cannot be watched"),
+                Err(error) => tracing::warn!(%error, %source, "cannot monitor WAL archiving"),
             }
         }
     }
@@ -199,7 +199,7 @@ impl Archives {
                 // A directory of the server's may be long, and its disk slow.
                 let looked = tokio::task::spawn_blocking(move || looked.look()).await;
                 if let Err(error) = looked {
-                    tracing::warn!(%error, "what waits to be archived could not be looked at");
+                    tracing::warn!(%error, "cannot inspect the WAL waiting to be archived");
                 }
                 let waiting = archive.waiting();
                 let source = archive.source();

@@ -27,8 +27,10 @@ pub(crate) fn check(uid: u32, cluster: &ClusterConfig, name: &str) -> Result<()>
         Ok(number) => number,
         Err(_) => uid_of(user, Path::new(ACCOUNTS))?.ok_or_else(|| {
             AgentError::Invalid(format!(
-                "there is no user {user} on this host; name the one whom the server runs as, or its number, in \
-                 agent.toml:\n[postgres.{name}]\nuser = \"NAME\""
+                "there is no user {user} on this host; specify the name or UID of the server's user in \
+                 agent.toml:\n\
+                 [postgres.{name}]\n\
+                 user = \"NAME\""
             ))
         })?,
     };
@@ -36,8 +38,10 @@ pub(crate) fn check(uid: u32, cluster: &ClusterConfig, name: &str) -> Result<()>
         return Ok(());
     }
     Err(AgentError::NotAllowed(format!(
-        "the user with number {uid} may not push or fetch WAL of {name}; only {user} may. If the server runs as another user, \
-         name that in agent.toml and restart the agent:\n[postgres.{name}]\nuser = \"NAME\""
+        "UID {uid} may not push or fetch WAL of {name}; only {user} may. If the server runs as another user, \
+         specify that user in agent.toml and restart the agent:\n\
+         [postgres.{name}]\n\
+         user = \"NAME\""
     )))
 }
 
@@ -61,8 +65,9 @@ pub(super) fn check_fetch(uid: u32, config: &Config, own: &Name, source: &Source
     }
     Err(refused.unwrap_or_else(|| {
         AgentError::NotAllowed(format!(
-            "agent.toml does not say who may fetch WAL of {source} here; name it in the section of the server that fetches, and \
-             restart the agent:\nfetch = [\"{source}\"]"
+            "agent.toml does not allow fetching WAL of {source} on this host; add this line to the section of \
+             the fetching server, and restart the agent:\n\
+             fetch = [\"{source}\"]"
         ))
     }))
 }

@@ -62,7 +62,7 @@ pub async fn push(push: Push) -> u8 {
     match tokio::time::timeout(PUSH_PATIENCE, pushed(&push)).await {
         Ok(Ok(())) => 0,
         Ok(Err(error)) => told(&error, 1),
-        Err(_) => told(&failure("it did not answer in time; the server tries again"), 1),
+        Err(_) => told(&failure("the request timed out; the server will retry"), 1),
     }
 }
 
@@ -76,7 +76,7 @@ async fn pushed(push: &Push) -> Result<()> {
     match ask(&push.socket, &request, &[]).await?.0 {
         Answer::Kept => Ok(()),
         Answer::Failed { why } => Err(failure(&why)),
-        Answer::File { .. } | Answer::Absent => Err(failure("it answered something else; update it")),
+        Answer::File { .. } | Answer::Absent => Err(failure("unexpected response; upgrade the agent")),
     }
 }
 
@@ -92,11 +92,11 @@ pub async fn fetch(fetch: Fetch) -> u8 {
             Ok(Err(Failed { error, again: true })) if Instant::now() + PAUSE < deadline => {
                 // The agent is not there: started again, or not yet.
                 tokio::time::sleep(PAUSE).await;
-                tracing::debug!(%error, "trying again");
+                tracing::debug!(%error, "retrying");
                 continue;
             }
             Ok(Err(Failed { error, .. })) => error,
-            Err(_) => failure("it did not answer in time"),
+            Err(_) => failure("the request timed out"),
         };
         return told(&error, give_up);
     }
@@ -130,14 +130,14 @@ async fn fetched(fetch: &Fetch, patience: Duration) -> std::result::Result<bool,
         }
         Answer::Kept => {
             return Err(Failed {
-                error: failure("it answered something else; update it"),
+                error: failure("unexpected response; upgrade the agent"),
                 again: false,
             });
         }
     };
     let placed = match handles.pop() {
         Some(handle) => place(File::from(handle), len, &fetch.path),
-        None => Err(failure("it gave no file; restart it")),
+        None => Err(failure("it returned no file; restart it")),
     };
     placed.map(|()| true).map_err(lost)
 }
@@ -158,9 +158,9 @@ fn blanks(path: &Path) -> Vec<OwnedFd> {
 
 /// Gives a file its name, or copies it where that cannot be.
 fn place(mut file: File, len: u64, path: &Path) -> Result<()> {
-    let about = file.metadata().map_err(AgentError::io("look at", path))?;
+    let about = file.metadata().map_err(AgentError::io("inspect", path))?;
     if about.len() != len {
-        return Err(failure("it gave a file of another length than it said"));
+        return Err(failure("the returned file does not have the announced length"));
     }
     // Only one of ours: a server reuses its segments.
     let is_blank = about.nlink() == 0 && about.uid() == rustix::process::geteuid().as_raw();
@@ -173,7 +173,7 @@ fn place(mut file: File, len: u64, path: &Path) -> Result<()> {
         written => {
             let _ = fs::remove_file(path);
             written.map_err(AgentError::io("write", path))?;
-            Err(failure("its file ended too early"))
+            Err(failure("the returned file is truncated"))
         }
     }
 }
@@ -187,7 +187,7 @@ fn named(file: &File, path: &Path) -> rustix::io::Result<()> {
 async fn ask(socket: &Path, request: &Request, blanks: &[OwnedFd]) -> Result<(Answer, Vec<OwnedFd>)> {
     let connection = UnixStream::connect(socket).await.map_err(|error| {
         failure(&format!(
-            "{}: {error}; does it run on this host, with this `socket` in its agent.toml?",
+            "{}: {error}; check that the agent is running on this host with this `socket` in agent.toml",
             socket.display()
         ))
     })?;
@@ -200,7 +200,7 @@ async fn ask(socket: &Path, request: &Request, blanks: &[OwnedFd]) -> Result<(An
 
 fn failure(why: &str) -> AgentError {
     AgentError::Server {
-        action: "ask the Holdfast agent",
+        action: "contact the Holdfast agent",
         message: why.to_owned(),
         kind: ErrorKind::Unavailable,
     }

@@ -160,7 +160,7 @@ impl ClusterFiles {
         let is_ours = dir.canonicalize().is_ok_and(|dir| dir == self.wal_path);
         if !is_ours {
             return Err(AgentError::Invalid(format!(
-                "{} is not in {}, where the server's WAL is",
+                "{} is not in the server's WAL directory {}",
                 path.display(),
                 self.wal_path.display()
             )));
@@ -177,13 +177,16 @@ impl ClusterFiles {
         let shown = self.wal_path.join(&text);
         let file = open_beneath(&self.wal, Path::new(&text), OFlags::RDONLY | OFlags::NONBLOCK)
             .map_err(AgentError::io("open", &shown))?;
-        let stat = rustix::fs::fstat(&file).map_err(AgentError::io("look at", &shown))?;
+        let stat = rustix::fs::fstat(&file).map_err(AgentError::io("inspect", &shown))?;
         if !rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file() {
-            return Err(AgentError::Invalid(format!("{} is no file", shown.display())));
+            return Err(AgentError::Invalid(format!(
+                "{} is not a regular file",
+                shown.display()
+            )));
         }
         if self.owner.is_some_and(|owner| owner != stat.st_uid) {
             return Err(AgentError::NotAllowed(format!(
-                "{} belongs to another user than the one who asks",
+                "{} is not owned by the requesting user",
                 shown.display()
             )));
         }
@@ -390,9 +393,12 @@ fn control_file(data: &OwnedFd, shown: &Path) -> Result<ControlFile> {
         // It may be anything that its owner put there: neither is it waited for, nor read if it is no file.
         let flags = OFlags::RDONLY | OFlags::NONBLOCK;
         let file = open_beneath(data, Path::new(CONTROL), flags).map_err(AgentError::io("open", &shown))?;
-        let about = rustix::fs::fstat(&file).map_err(AgentError::io("look at", &shown))?;
+        let about = rustix::fs::fstat(&file).map_err(AgentError::io("inspect", &shown))?;
         if !rustix::fs::FileType::from_raw_mode(about.st_mode).is_file() {
-            return Err(AgentError::Invalid(format!("{} is no file", shown.display())));
+            return Err(AgentError::Invalid(format!(
+                "{} is not a regular file",
+                shown.display()
+            )));
         }
         let mut bytes = Vec::with_capacity(CONTROL_FILE_LEN + 1);
         File::from(file)

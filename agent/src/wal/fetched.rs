@@ -148,7 +148,7 @@ impl Fetcher {
             if !error.kind().is_transient() || Instant::now() + pause >= deadline {
                 return Err(error);
             }
-            tracing::info!(%error, %source, name, "WAL cannot be fetched yet; trying again");
+            tracing::info!(%error, %source, name, "cannot fetch WAL yet; retrying");
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(PAUSE.1);
         }
@@ -204,7 +204,7 @@ impl Fetcher {
             tokio::spawn(async move {
                 let fetched = inner.fetch_ahead(&source, &name, blank).await;
                 if let Err(error) = &fetched {
-                    tracing::debug!(%error, %source, name, "WAL is not fetched ahead");
+                    tracing::debug!(%error, %source, name, "cannot prefetch WAL");
                 }
                 // Where nobody wants it any more, it goes.
                 let _ = tell.send(Some(fetched.ok().flatten()));
@@ -298,8 +298,8 @@ impl Inner {
             return Err(AgentError::Server {
                 action: "fetch WAL",
                 message: format!(
-                    "{name} is not archived, but may be at agent {}: {}. Start that agent; or, to recover without what it holds, \
-                     give `wal fetch` --accept-loss",
+                    "{name} is not archived, but may be at agent {}: {}. Start that agent, or pass --accept-loss \
+                     to `wal fetch` to recover without its WAL",
                     tail.agent, tail.why
                 ),
                 kind: ErrorKind::Unavailable,
@@ -307,7 +307,7 @@ impl Inner {
         }
         match answer.files.into_iter().next() {
             Some(file) if file.name != name => Err(AgentError::Internal(
-                "the controllers answered for another name".into(),
+                "the controllers returned a different file name".into(),
             )),
             found => Ok(found),
         }
@@ -363,7 +363,7 @@ pub(super) async fn bring(
     if !clear.is_journal || clear.source != *source || clear.snapshot != page {
         return Err(AgentError::Remote(Fault::new(
             ErrorKind::Corrupt,
-            format!("the controllers gave another page than that of {}", file.name),
+            format!("the controllers returned the wrong page for {}", file.name),
         )));
     }
     let path = format!("/{}", file.name);
@@ -371,7 +371,7 @@ pub(super) async fn bring(
     if read.map_err(lift)? != file.len {
         return Err(AgentError::Remote(Fault::new(
             ErrorKind::Corrupt,
-            format!("{} is of another length than the catalog says", file.name),
+            format!("the length of {} differs from that in the catalog", file.name),
         )));
     }
     Ok(())

@@ -90,7 +90,7 @@ pub(super) async fn send<T: Serialize>(
         let sent = out
             .async_io(Interest::WRITABLE, || send_some(out, left, handles))
             .await
-            .map_err(|error| broken(&format!("it does not listen any more ({error})")))?;
+            .map_err(|error| broken(&format!("the connection was closed ({error})")))?;
         // They went with the first byte.
         (left, handles) = (&left[sent..], &[]);
     }
@@ -103,7 +103,7 @@ fn send_some(out: &UnixStream, bytes: &[u8], handles: &[BorrowedFd<'_>]) -> io::
     // The space has some more, for alignment.
     let is_too_many = handles.len() > HANDLES_MAX;
     if is_too_many || !(handles.is_empty() || control.push(SendAncillaryMessage::ScmRights(handles))) {
-        return Err(io::Error::other("too many handles for one line"));
+        return Err(io::Error::other("too many file descriptors for one message"));
     }
     Ok(rustix::net::sendmsg(
         out,
@@ -129,19 +129,21 @@ pub(super) async fn receive<T: DeserializeOwned>(
         let before = line.len();
         line.extend_from_slice(&buffer[..received]);
         if handles.len() > HANDLES_MAX {
-            return Err(broken("it handed over more files than anybody asks for"));
+            return Err(broken("received more files than requested"));
         }
         if let Some(at) = line[before..].iter().position(|byte| *byte == b'\n') {
             break before + at;
         }
         if received == 0 {
-            return Err(broken("it ended before it said anything whole"));
+            return Err(broken(
+                "the connection was closed before a complete message arrived",
+            ));
         }
         if line.len() > LINE_MAX {
-            return Err(broken("it said more than fits a line"));
+            return Err(broken("the message is too long"));
         }
     };
-    serde_json::from_slice(&line[..end]).map_err(|error| broken(&format!("it is not understood ({error})")))
+    serde_json::from_slice(&line[..end]).map_err(|error| broken(&format!("invalid message ({error})")))
 }
 
 /// Ends when the other end is gone, or says more than it should: a client that has asked only waits.
@@ -189,7 +191,7 @@ fn receive_some(input: &UnixStream, bytes: &mut [u8], handles: &mut Vec<OwnedFd>
 
 fn broken(why: &str) -> AgentError {
     AgentError::Server {
-        action: "talk to the other end of the agent's socket",
+        action: "communicate over the agent's socket",
         message: why.to_owned(),
         kind: holdfast_core::ErrorKind::Unavailable,
     }

@@ -1,6 +1,7 @@
 //! What waits for the controllers, and when somebody should look at it.
 
 use super::spool::Fill;
+use holdfast_core::count_of;
 use holdfast_net::metrics::Metrics;
 use prometheus_client::metrics::{family::Family, gauge::Gauge};
 use std::time::Duration;
@@ -56,9 +57,10 @@ impl Waiting {
             alert(
                 "aside",
                 format!(
-                    "{aside} files of WAL are set aside in {}/aside on the agent's host: damaged, or the journal has others of \
-                     their names; look at the agent's log, and remove them there when they are not needed",
-                    self.dir
+                    "{aside} set aside in {}/aside on the agent's host because of damage or a conflict with \
+                     archived files; check the agent's log, and remove the files when they are no longer needed",
+                    self.dir,
+                    aside = count_of(aside, "WAL file")
                 ),
             );
         }
@@ -66,10 +68,11 @@ impl Waiting {
             alert(
                 "full",
                 format!(
-                    "the agent's WAL spool is {} % full ({files} files, {} of {} MiB){why}",
+                    "the agent's WAL spool is {} % full ({files}, {} of {} MiB){why}",
                     bytes.saturating_mul(100) / limit,
                     bytes >> 20,
-                    limit >> 20
+                    limit >> 20,
+                    files = count_of(files, "file")
                 ),
             );
         }
@@ -77,19 +80,22 @@ impl Waiting {
             let minutes = oldest_ms / 60_000;
             alert(
                 "old",
-                format!("WAL waits in the agent's spool for {minutes} minutes{why}"),
+                format!(
+                    "WAL has been waiting in the agent's spool for {minutes}{why}",
+                    minutes = count_of(minutes, "minute")
+                ),
             );
         }
         if self.ready_files >= READY_MANY || self.ready_age > READY_OLD {
             alert(
                 "ready",
                 format!(
-                    "{} files of WAL ({} MiB) wait at the server to be archived, the first for {} minutes{}",
-                    self.ready_files,
+                    "{} ({} MiB) waiting on the server to be archived, the oldest for {} minutes{}",
+                    count_of(self.ready_files, "WAL file"),
                     self.ready_bytes >> 20,
                     self.ready_age.as_secs() / 60,
                     if why.is_empty() {
-                        "; `holdfastctl check` of this source says why"
+                        "; run `holdfastctl check` on this source to see the cause"
                     } else {
                         &why
                     }
@@ -122,36 +128,36 @@ impl Gauges {
             let mut add = |name: &str, help: &str, gauge: &Family<Labels, Gauge>| {
                 registry.register(name, help, gauge.clone());
             };
-            add("agent_wal_spool_files", "Files of WAL in the spool", &this.files);
-            add("agent_wal_spool_bytes", "Bytes of the spool", &this.bytes);
+            add("agent_wal_spool_files", "WAL files in the spool", &this.files);
+            add("agent_wal_spool_bytes", "Bytes in the spool", &this.bytes);
             add(
                 "agent_wal_spool_limit_bytes",
-                "Most bytes of the spool",
+                "Size limit of the spool",
                 &this.limit,
             );
             add(
                 "agent_wal_spool_oldest_seconds",
-                "How long the oldest file waits in the spool",
+                "Age of the oldest file in the spool",
                 &this.oldest,
             );
             add(
                 "agent_wal_spool_aside_files",
-                "Files of WAL that are damaged or were refused, and wait for somebody",
+                "Damaged or rejected WAL files that need attention",
                 &this.aside,
             );
             add(
                 "agent_wal_ready_files",
-                "Files that the server has ready for its archive",
+                "WAL files on the server that are ready to be archived",
                 &this.ready,
             );
             add(
                 "agent_wal_ready_bytes",
-                "Bytes that the server has ready for its archive",
+                "Bytes of WAL on the server that are ready to be archived",
                 &this.ready_bytes,
             );
             add(
                 "agent_wal_ready_oldest_seconds",
-                "How long the first file that the server has ready has waited",
+                "Age of the oldest WAL file on the server that is ready to be archived",
                 &this.ready_oldest,
             );
         });

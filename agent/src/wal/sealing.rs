@@ -53,7 +53,7 @@ impl SealedFile {
         let lengths: Vec<usize> = lengths_of(len).collect();
         if lengths.len() != ids.len() {
             return Err(AgentError::Invalid(format!(
-                "{name} of {len} bytes has not {} pieces",
+                "{name} ({len} bytes) does not consist of {} pieces",
                 ids.len()
             )));
         }
@@ -89,7 +89,7 @@ impl About {
         let about = file
             .file
             .metadata()
-            .map_err(AgentError::io("look at", file.name.to_string().as_ref()))?;
+            .map_err(AgentError::io("inspect", file.name.to_string().as_ref()))?;
         Ok(Self {
             mode: about.mode() & 0o777,
             uid: about.uid(),
@@ -282,7 +282,10 @@ impl Run<'_> {
             if !file.is_unchanged() {
                 return Err(AgentError::Server {
                     action: "archive WAL",
-                    message: format!("{} changed while it was read; the server tries again", file.name),
+                    message: format!(
+                        "{} changed while it was being read; the server will retry",
+                        file.name
+                    ),
                     kind: holdfast_core::ErrorKind::Unavailable,
                 });
             }

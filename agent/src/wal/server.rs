@@ -80,7 +80,7 @@ pub fn serve(
         fetcher,
     });
     let socket = socket.to_owned();
-    tracing::info!(socket = %socket.display(), "WAL can be pushed and fetched");
+    tracing::info!(socket = %socket.display(), "listening for WAL requests");
     Ok(tokio::spawn(async move {
         service.run(listener, stop).await;
         let _ = fs::remove_file(&socket);
@@ -89,12 +89,12 @@ pub fn serve(
 
 fn listen(socket: &Path) -> Result<UnixListener> {
     if let Some(dir) = socket.parent() {
-        holdfast_core::make_shared_dir(dir, 0o755).map_err(AgentError::io("make", dir))?;
+        holdfast_core::make_shared_dir(dir, 0o755).map_err(AgentError::io("create", dir))?;
     }
     if fs::symlink_metadata(socket).is_ok_and(|about| about.file_type().is_socket()) {
         if std::os::unix::net::UnixStream::connect(socket).is_ok() {
             return Err(AgentError::Invalid(format!(
-                "another process listens at {}; stop it, or name another socket in agent.toml",
+                "another process is listening at {}; stop it, or set another `socket` in agent.toml",
                 socket.display()
             )));
         }
@@ -103,7 +103,7 @@ fn listen(socket: &Path) -> Result<UnixListener> {
     let listener = UnixListener::bind(socket).map_err(AgentError::io("listen at", socket))?;
     // Everybody may connect; who may ask for what is decided by the kernel's word on who that is.
     fs::set_permissions(socket, fs::Permissions::from_mode(0o666))
-        .map_err(AgentError::io("open to all", socket))?;
+        .map_err(AgentError::io("set the permissions of", socket))?;
     Ok(listener)
 }
 
@@ -134,7 +134,7 @@ impl Service {
             let caller = match connection.peer_cred() {
                 Ok(caller) => caller.uid(),
                 Err(error) => {
-                    tracing::warn!(%error, "who is at the agent's socket cannot be asked");
+                    tracing::warn!(%error, "cannot identify the client on the agent's socket");
                     continue;
                 }
             };
@@ -149,13 +149,13 @@ impl Service {
                 continue;
             }
             let Some(place) = places.take(caller) else {
-                tracing::debug!(caller, "a user has too many requests at the agent's socket");
+                tracing::debug!(caller, "a user has too many open requests on the agent's socket");
                 continue;
             };
             let this = Arc::clone(&self);
             tokio::spawn(async move {
                 if let Err(error) = this.answer(connection, caller).await {
-                    tracing::debug!(%error, "a client of the agent's socket was not answered");
+                    tracing::debug!(%error, "cannot respond to a client on the agent's socket");
                 }
                 drop(place);
             });
@@ -173,10 +173,10 @@ impl Service {
                 .await
                 .map_err(|error| AgentError::Internal(error.to_string()))?
         };
-        let request = asked.map_err(|_| failure(ErrorKind::Timeout, "it asked nothing in time"))??;
+        let request = asked.map_err(|_| failure(ErrorKind::Timeout, "timed out waiting for a request"))??;
         let (answer, file) = tokio::select! {
             answered = self.work(caller, request, blanks) => answered?,
-            () = hung_up(&connection) => return Err(failure(ErrorKind::Interrupted, "it did not wait")),
+            () = hung_up(&connection) => return Err(failure(ErrorKind::Interrupted, "the client disconnected")),
         };
         let handle = file.as_ref().map(|file| file.as_fd());
         send(&connection, &answer, handle.as_slice()).await
@@ -199,7 +199,7 @@ impl Service {
                         Ok(kept) => kept,
                         Err(_) => Err(failure(
                             ErrorKind::Timeout,
-                            "the controllers did not take it in time; the server tries again",
+                            "the controllers did not accept it in time; the server will retry",
                         )),
                     };
                 let answer = match kept {
@@ -262,7 +262,7 @@ impl Service {
         archive.keep(files, name).await?;
         // It is watched from now on.
         self.state.servers.update(&source, |_| {});
-        tracing::debug!(%source, file = %name, "WAL kept");
+        tracing::debug!(%source, file = %name, "WAL archived");
         Ok(())
     }
 
@@ -286,7 +286,7 @@ impl Service {
             Ok(Some(file)) => {
                 let len = file
                     .metadata()
-                    .map_err(AgentError::io("look at", Path::new(name)))?
+                    .map_err(AgentError::io("inspect", Path::new(name)))?
                     .len();
                 return Ok(Found::File {
                     file: Arc::new(file),
@@ -335,17 +335,22 @@ fn failure(kind: ErrorKind, why: &str) -> AgentError {
 /// Tells a user whom no section names.
 async fn refuse(mut connection: UnixStream, caller: u32) -> Result<()> {
     pass_over(&mut connection).await?;
-    tracing::debug!(caller, "a user whom agent.toml does not name asked for WAL");
+    tracing::debug!(
+        caller,
+        "refused a WAL request from a user not listed in agent.toml"
+    );
     let why = format!(
-        "the user with number {caller} may not push or fetch WAL on this host; if the server runs as that user, name it in \
-         agent.toml and restart the agent:\n[postgres.NAME]\nuser = \"NAME\""
+        "UID {caller} may not push or fetch WAL on this host; if the server runs as that user, specify it in \
+         agent.toml and restart the agent:\n\
+         [postgres.NAME]\n\
+         user = \"NAME\""
     );
     send(&connection, &Answer::Failed { why }, &[]).await
 }
 
 fn failed(source: &str, error: &AgentError) -> Answer {
     let source: String = source.chars().take(NAME_LOGGED).collect();
-    tracing::warn!(source, %error, kind = error.kind().as_str(), "WAL was not served");
+    tracing::warn!(source, %error, kind = error.kind().as_str(), "WAL request failed");
     Answer::Failed {
         why: error.to_string().chars().take(TEXT_MAX).collect(),
     }

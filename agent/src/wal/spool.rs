@@ -12,7 +12,7 @@ use super::{
     spooled::{self, Spooled, now_millis},
 };
 use crate::error::{AgentError, Result};
-use holdfast_core::{ErrorKind, limits::JOURNAL_NAME_MAX};
+use holdfast_core::{ErrorKind, count_of, limits::JOURNAL_NAME_MAX};
 use holdfast_repo::VaultKeys;
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -198,7 +198,7 @@ impl Spool {
     /// Remembers that a sync failed.
     fn synced<T>(&self, outcome: Result<T>) -> Result<T> {
         if let Err(error @ AgentError::Io { action: "sync", .. }) = &outcome {
-            tracing::error!(%error, "the WAL spool takes nothing more until the agent is started again");
+            tracing::error!(%error, "the WAL spool is disabled until the agent is restarted");
             self.is_broken.store(true, Ordering::Relaxed);
         }
         outcome
@@ -212,7 +212,7 @@ impl Spool {
         Err(AgentError::Server {
             action: "spool WAL",
             message: format!(
-                "a sync of {} failed; it takes nothing until the agent is started again",
+                "syncing {} failed; the spool is disabled until the agent is restarted",
                 self.dir.display()
             ),
             kind: ErrorKind::NoSpace,
@@ -225,23 +225,23 @@ impl Spool {
         let room = room_for(len).saturating_add(pending);
         let is_full =
             fill.bytes.saturating_add(room) > self.limit || fill.files + waiting >= FILES_MAX as u64;
-        let about = rustix::fs::statvfs(&self.dir).map_err(AgentError::io("look at", &self.dir))?;
+        let about = rustix::fs::statvfs(&self.dir).map_err(AgentError::io("inspect", &self.dir))?;
         let free = about.f_bavail.saturating_mul(about.f_frsize);
         let why = if is_full {
             format!(
-                "it holds {} files, {} of {} MiB",
-                fill.files,
+                "it holds {}, {} of {} MiB",
+                count_of(fill.files, "file"),
                 fill.bytes >> 20,
                 self.limit >> 20
             )
         } else if free < FREE_MIN.saturating_add(room) {
-            format!("only {} MiB of its disk are free", free >> 20)
+            format!("only {} MiB are free on its disk", free >> 20)
         } else {
             return Ok(());
         };
         Err(AgentError::Server {
             action: "spool WAL",
-            message: format!("{} takes no more: {why}", self.dir.display()),
+            message: format!("{} is full: {why}", self.dir.display()),
             kind: ErrorKind::NoSpace,
         })
     }
@@ -271,7 +271,7 @@ impl Spool {
         if spooled.note.name != name {
             return Err(AgentError::Server {
                 action: "read the WAL spool",
-                message: format!("under the name {name} lies {}", spooled.note.name),
+                message: format!("the file named {name} contains {}", spooled.note.name),
                 kind: ErrorKind::Corrupt,
             });
         }
@@ -346,7 +346,7 @@ impl Spool {
             match rustix::fs::rename(path, &to) {
                 // Somebody removed it. Its name stays, or nobody would ever know that it is missing.
                 Err(Errno::NOENT) => {
-                    File::create_new(&to).map_err(AgentError::io("make", &to))?;
+                    File::create_new(&to).map_err(AgentError::io("create", &to))?;
                 }
                 renamed => renamed.map_err(AgentError::io("rename", path))?,
             }
@@ -405,7 +405,7 @@ impl Spool {
             Some((_, path, _)) => Err(AgentError::Server {
                 action: "fetch WAL",
                 message: format!(
-                    "{name} was archived through the spool of this host, and set aside there as damaged or refused: {}",
+                    "{name} was spooled on this host and set aside as damaged or rejected: {}",
                     path.display()
                 ),
                 kind: ErrorKind::Corrupt,
@@ -443,7 +443,7 @@ pub(super) fn nameless(path: &Path) -> Result<(File, File)> {
         .truncate(true)
         .mode(0o600)
         .open(path);
-    let file = made.map_err(AgentError::io("make", path))?;
+    let file = made.map_err(AgentError::io("create", path))?;
     let read = File::open(path).map_err(AgentError::io("open", path));
     fs::remove_file(path).map_err(AgentError::io("remove", path))?;
     Ok((file, read?))
@@ -467,7 +467,7 @@ fn found(path: &Path, keys: &Arc<VaultKeys>, disk: u64, generation: u64) -> Held
     let (note, is_damaged) = match Spooled::open(path, keys) {
         Ok(spooled) => (Some(spooled.note), false),
         Err(error) => {
-            tracing::error!(%error, "a spooled file of WAL cannot be read");
+            tracing::error!(%error, "cannot read a spooled WAL file");
             (None, spooled::is_damage(&error))
         }
     };

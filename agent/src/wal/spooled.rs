@@ -79,7 +79,7 @@ fn written(sealing: &Sealing, from: &Candidate, system_id: u64, path: &Path) -> 
         .truncate(true)
         .mode(MODE)
         .open(path)
-        .map_err(AgentError::io("make", path))?;
+        .map_err(AgentError::io("create", path))?;
     let sink = Sink {
         path: path.to_owned(),
         written: Mutex::new((PastCache::new(file), Vec::new())),
@@ -91,7 +91,7 @@ fn written(sealing: &Sealing, from: &Candidate, system_id: u64, path: &Path) -> 
         len,
         ids,
         about,
-    } = sealed.ok_or_else(|| AgentError::Internal("a file got lost".into()))?;
+    } = sealed.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?;
     let (mut file, packs) = sink.written.into_inner();
     let note = Note {
         name: from.name.to_string(),
@@ -172,7 +172,7 @@ impl Spooled {
     /// Of damage, or `Io`: see [`is_damage`].
     pub fn open(path: &Path, keys: &Arc<VaultKeys>) -> Result<Self> {
         let file = File::open(path).map_err(AgentError::io("open", path))?;
-        let len = file.metadata().map_err(AgentError::io("look at", path))?.len();
+        let len = file.metadata().map_err(AgentError::io("inspect", path))?.len();
         let note = read_note(path, &file, len, keys)?;
         Ok(Self {
             note,
@@ -255,14 +255,14 @@ impl Spooled {
         for (id, expected) in self.note.ids.iter().zip(lengths_of(self.note.len)) {
             let (offset, len) = places
                 .get(id)
-                .ok_or_else(|| self.damaged("a piece is in none of its packs"))?;
+                .ok_or_else(|| self.damaged("a piece is missing from its packs"))?;
             blob.resize(*len, 0);
             self.read(&mut blob, *offset)?;
             opener
                 .open(*id, &blob, &mut raw)
                 .map_err(|error| self.damaged(&error.to_string()))?;
             if raw.len() != expected {
-                return Err(self.damaged("a piece is of another length"));
+                return Err(self.damaged("a piece has the wrong length"));
             }
             out.write_all(&raw).map_err(AgentError::io("write", &self.path))?;
         }
@@ -312,19 +312,19 @@ impl Spooled {
 
 fn read_note(path: &Path, file: &File, len: u64, keys: &Arc<VaultKeys>) -> Result<Note> {
     let bad = |why: &str| damaged(path, why);
-    let short = || bad("it ends too early");
+    let short = || bad("it is truncated");
     let end = len.checked_sub(TRAILER_LEN as u64).ok_or_else(short)?;
     let mut trailer = [0; TRAILER_LEN];
     read(path, file, &mut trailer, end)?;
     let (id, rest) = trailer.split_first_chunk::<32>().ok_or_else(short)?;
     let (blob_len, magic) = rest.split_first_chunk::<4>().ok_or_else(short)?;
     if *magic != MAGIC {
-        return Err(bad("its end is not that of a spooled file"));
+        return Err(bad("its trailer is invalid"));
     }
     let blob_len = u32::from_le_bytes(*blob_len);
     let start = end.checked_sub(u64::from(blob_len));
     let (Some(start), true) = (start, blob_len as usize <= NOTE_MAX) else {
-        return Err(bad("its note is too long"));
+        return Err(bad("its metadata is too long"));
     };
     let mut blob = vec![0; blob_len as usize];
     read(path, file, &mut blob, start)?;
@@ -340,7 +340,7 @@ fn read_note(path: &Path, file: &File, len: u64, keys: &Arc<VaultKeys>) -> Resul
     if packed == Some(start) {
         Ok(note)
     } else {
-        Err(bad("its packs are not as long as its note says"))
+        Err(bad("the length of its packs does not match its metadata"))
     }
 }
 
@@ -348,7 +348,7 @@ fn read_note(path: &Path, file: &File, len: u64, keys: &Arc<VaultKeys>) -> Resul
 fn read(path: &Path, file: &File, into: &mut [u8], offset: u64) -> Result<()> {
     file.read_exact_at(into, offset)
         .map_err(|error| match error.kind() {
-            std::io::ErrorKind::UnexpectedEof => damaged(path, "it ends too early"),
+            std::io::ErrorKind::UnexpectedEof => damaged(path, "it is truncated"),
             _ => AgentError::io("read", path)(error),
         })
 }

@@ -66,7 +66,9 @@ impl Tail {
         let path = spool.join(FILE);
         let agreed = match durable::read(&path, FILE_MAX) {
             Ok(bytes) => serde_json::from_slice(&bytes)
-                .inspect_err(|error| tracing::warn!(%error, path = %path.display(), "it is not understood"))
+                .inspect_err(
+                    |error| tracing::warn!(%error, path = %path.display(), "cannot parse the spool marker"),
+                )
                 .ok(),
             Err(_) => None,
         };
@@ -113,7 +115,7 @@ impl Tail {
         self.tell(&agreed).await?;
         self.save(&agreed)?;
         *self.agreed.lock() = Some(agreed);
-        tracing::info!(source = %self.source, "the controllers know that WAL may wait in the spool");
+        tracing::info!(source = %self.source, "reported to the controllers that the spool may contain WAL");
         Ok(())
     }
 
@@ -152,7 +154,7 @@ impl Tail {
         self.tell(&agreed).await?;
         let _ = fs::remove_file(&self.path);
         *self.agreed.lock() = None;
-        tracing::info!(source = %self.source, "the controllers know that nothing waits in the spool");
+        tracing::info!(source = %self.source, "reported to the controllers that the spool is empty");
         Ok(())
     }
 
@@ -180,8 +182,8 @@ impl Tail {
         match tokio::time::timeout(PATIENCE, told).await {
             Ok(told) => told,
             Err(_) => Err(AgentError::Server {
-                action: "tell the controllers of the WAL spool",
-                message: "they did not answer in time".into(),
+                action: "report the WAL spool to the controllers",
+                message: "the request timed out".into(),
                 kind: ErrorKind::Timeout,
             }),
         }

@@ -97,7 +97,8 @@ impl Told {
         Err(AgentError::Server {
             action: "spool WAL",
             message: format!(
-                "the controllers do not know yet that WAL may wait here{why}; the server tries again"
+                "the controllers have not yet been notified that this spool may contain WAL{why}; the server \
+                 will retry"
             ),
             kind: ErrorKind::Unavailable,
         })

@@ -173,7 +173,7 @@ fn a_directory_that_became_a_link_is_told_once() {
     assert_eq!(outcome.problems.len(), 1);
     let (path, reason) = &outcome.lost[0];
     assert!(
-        path.ends_with(b"photos") && reason.contains("1 files"),
+        path.ends_with(b"photos") && reason.contains("with 1 file;"),
         "{reason}"
     );
     let (outcome, _) = host.back_up(&spec(dir.path()));

@@ -187,7 +187,7 @@ fn what_does_not_fit_is_reported_every_time() {
         let (outcome, stats) = host.back_up(&spec(dir.path()));
         assert_eq!(stats.snapshot().unreadable, 1, "the run is partial");
         assert!(
-            outcome.problems[0].reason.contains("does not fit"),
+            outcome.problems[0].reason.contains("exceeds the size limit"),
             "{:?}",
             outcome.problems
         );

@@ -136,7 +136,10 @@ fn a_thread_that_panics_ends_the_run() {
             Arc::default(),
         );
         let error = outcome.unwrap_err().to_string();
-        assert!(error.contains(name) && error.contains("abnormally"), "{error}");
+        assert!(
+            error.contains(name) && error.contains("failed; see the log"),
+            "{error}"
+        );
     }
 }
 

@@ -51,7 +51,7 @@ fn what_is_behind_links_is_told_to_be_missing_and_counted_beside_damaged_pages()
         let links = outcome
             .problems
             .iter()
-            .filter(|problem| problem.reason.contains("it is a link to "));
+            .filter(|problem| problem.reason.contains("it is a symbolic link to "));
         let mut links: Vec<_> = links
             .map(|problem| String::from_utf8(problem.path.to_vec()).unwrap())
             .collect();

@@ -103,7 +103,7 @@ fn a_standby_that_is_promoted_meanwhile_is_backed_up_on_its_new_timeline_next() 
     let error = failure(runtime().block_on(take(&backups.order(), &passes)));
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
     assert!(
-        error.to_string().contains("promoted while it was backed up"),
+        error.to_string().contains("promoted during the backup"),
         "{error}"
     );
     wait_until("the server is as before", || is_untouched(&standby));

@@ -48,7 +48,7 @@ pub fn report(text: &str) {
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe && !IS_TOLD.swap(true, Relaxed) => {
             message(format_args!(
-                "warning: standard output cannot be written ({error}); what was done is done"
+                "warning: cannot write to standard output ({error}); completed actions are not affected"
             ));
         }
         _ => {}

@@ -59,12 +59,12 @@ impl IoClass {
                 Ok(Some(Self::BestEffort(priority)))
             }
             ("best-effort", Some(priority)) => Err(format!(
-                "I/O priority {priority} is not one: 0 is served first, {IO_PRIORITY_MAX} last"
+                "I/O priority {priority} is out of range: use 0 (highest) to {IO_PRIORITY_MAX} (lowest)"
             )),
             ("none", None) => Ok(Some(Self::None)),
             ("idle", None) => Ok(Some(Self::Idle)),
             ("" | "none" | "idle", Some(_)) => {
-                Err("an I/O priority belongs to the I/O class best-effort alone".into())
+                Err("an I/O priority requires the I/O class best-effort".into())
             }
             (other, _) => Err(format!(
                 "{other:?} is not an I/O class: use idle, best-effort or none"
@@ -97,13 +97,11 @@ impl HostLimits {
         for (name, rate) in [("bandwidth", self.bandwidth), ("read rate", self.read_rate)] {
             match rate {
                 Some(0) => {
-                    return Err(format!(
-                        "a {name} of 0 would never end; leave it out for no limit"
-                    ));
+                    return Err(format!("a {name} of 0 would never finish; omit it for no limit"));
                 }
                 Some(rate) if !(RATE_MIN..=RATE_MAX).contains(&rate) => {
                     return Err(format!(
-                        "a {name} is from 1KiB/s to 1TiB/s, not {rate} bytes per second"
+                        "a {name} must be from 1KiB/s to 1TiB/s, not {rate} bytes per second"
                     ));
                 }
                 _ => {}
@@ -113,7 +111,7 @@ impl HostLimits {
             && !(1..=CPU_WEIGHT_MAX).contains(&weight)
         {
             return Err(format!(
-                "a CPU weight is from 1 to {CPU_WEIGHT_MAX}, which is that of other processes, not {weight}"
+                "a CPU weight must be from 1 to {CPU_WEIGHT_MAX} (the weight of other processes), not {weight}"
             ));
         }
         match self.io {

@@ -203,7 +203,7 @@ impl<'de> serde::de::Visitor<'de> for BytesVisitor {
     type Value = Vec<u8>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the bytes of an id")
+        f.write_str("the bytes of an ID")
     }
 
     fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
@@ -214,7 +214,7 @@ impl<'de> serde::de::Visitor<'de> for BytesVisitor {
         let mut bytes = Vec::with_capacity(32);
         while let Some(byte) = seq.next_element()? {
             if bytes.len() == 32 {
-                return Err(A::Error::custom("an id of more than 32 bytes"));
+                return Err(A::Error::custom("an ID of more than 32 bytes"));
             }
             bytes.push(byte);
         }

@@ -11,11 +11,12 @@ const MAX_NAME_LEN: usize = 63;
 pub enum NameError {
     /// Not of the form that names have.
     #[error(
-        "{0:?} is not a name: use 1 to 63 of a-z, 0-9, '-', '_' and '.', beginning with a letter or digit"
+        "{0:?} is not a valid name: use 1 to 63 characters from a-z, 0-9, '-', '_' and '.', starting with a \
+         letter or digit"
     )]
     Malformed(String),
     /// Not `agent/source`.
-    #[error("{0:?} is not a source: write AGENT/SOURCE, for example web1/uploads")]
+    #[error("{0:?} is not a valid source: use AGENT/SOURCE, for example web1/uploads")]
     NotASource(String),
 }
 

@@ -17,13 +17,13 @@ pub enum TextError {
         line: usize,
     },
     /// Marked as UTF-16, and then is not.
-    #[error("line {line} is damaged UTF-16: save the file as UTF-8")]
+    #[error("line {line} is invalid UTF-16: save the file as UTF-8")]
     NotUtf16 {
         /// Beginning with 1.
         line: usize,
     },
     /// UTF-16 or UTF-32 that does not say so, or no text at all.
-    #[error("line {line} has zero bytes: the file is no text, or UTF-16 or UTF-32; save it as UTF-8")]
+    #[error("line {line} contains NUL bytes: the file is binary, UTF-16 or UTF-32; save it as UTF-8")]
     Zeros {
         /// Beginning with 1.
         line: usize,

@@ -40,7 +40,7 @@ pub fn open_file(dir: impl AsFd, path: &[u8]) -> std::io::Result<File> {
     }
     Err(std::io::Error::new(
         std::io::ErrorKind::InvalidInput,
-        "it is no regular file",
+        "it is not a regular file",
     ))
 }
 

@@ -25,7 +25,7 @@ pub(crate) fn keeper(path: &Path) -> Option<String> {
     let (place, about) = suspects.find(|(_, about)| about.uid() != me)?;
     let owner = account(about.uid());
     Some(format!(
-        "{} belongs to {owner} (mode {:04o}), and this is {}: run the same command as {owner}",
+        "{} belongs to {owner} (mode {:04o}), but this process runs as {}: run the same command as {owner}",
         place.display(),
         about.permissions().mode() & 0o7777,
         account(me)

@@ -172,7 +172,7 @@ pub async fn connect_join(
     let connection = open(Addresses::new(addresses)?, config, options).await?;
     let root = rule
         .shown_root()
-        .ok_or_else(|| NetError::Internal("connected without seeing the root".into()))?;
+        .ok_or_else(|| NetError::Internal("connected without receiving the root certificate".into()))?;
     Ok((connection, root))
 }
 
@@ -318,7 +318,9 @@ impl Dialer {
                 .map(|(_, stream)| stream)
                 .map_err(|failures| {
                     let first = failures.into_iter().next();
-                    first.unwrap_or_else(|| NetError::Unavailable(format!("{address} has no address")))
+                    first.unwrap_or_else(|| {
+                        NetError::Unavailable(format!("{address} does not resolve to an address"))
+                    })
                 })
         };
         match tokio::time::timeout(self.timeout, dial).await {
@@ -334,13 +336,13 @@ impl Dialer {
             socket.write_u8(PEER_MARKER).await.map_err(refusal::of_socket)?;
         }
         let name =
-            ServerName::try_from(CONTROLLER_DNS_NAME).map_err(NetError::internal("name the server"))?;
+            ServerName::try_from(CONTROLLER_DNS_NAME).map_err(NetError::internal("set the server name"))?;
         let connecting = self.tls.connect_with(name, socket, |tls| {
             tls.set_buffer_limit(Some(limits::TLS_BUFFER));
         });
         let stream = connecting.await.map_err(refusal::of_handshake)?;
         if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
-            return Err(NetError::Untrusted("the server does not speak HTTP/2".into()));
+            return Err(NetError::Untrusted("the server does not support HTTP/2".into()));
         }
         Ok(stream)
     }
@@ -351,7 +353,11 @@ impl Dialer {
 /// # Errors
 /// `Invalid` when it is not `host` or `host:port`.
 pub fn with_port(address: &str) -> Result<String> {
-    let bad = || NetError::Invalid(format!("{address:?} is not an address: write HOST or HOST:PORT"));
+    let bad = || {
+        NetError::Invalid(format!(
+            "{address:?} is not a valid address: use HOST or HOST:PORT"
+        ))
+    };
     if address.is_empty() || address.contains(['/', ' ', '@']) {
         return Err(bad());
     }

@@ -137,9 +137,9 @@ fn sync_parent(path: &Path) -> Result<()> {
 fn temporary_beside(path: &Path) -> Result<std::path::PathBuf> {
     let name = path
         .file_name()
-        .ok_or_else(|| NetError::Invalid(format!("{} does not name a file", path.display())))?;
+        .ok_or_else(|| NetError::Invalid(format!("{} is not a file path", path.display())))?;
     let mut random = [0; 8];
-    getrandom::fill(&mut random).map_err(NetError::internal("draw random bytes"))?;
+    getrandom::fill(&mut random).map_err(NetError::internal("generate random bytes"))?;
     let mut temporary = std::ffi::OsString::from(".");
     temporary.push(name);
     temporary.push(format!(".{}.tmp", hex::encode(random)));

@@ -47,7 +47,7 @@ impl FromStr for Role {
             "agent" => Ok(Self::Agent),
             "controller" => Ok(Self::Controller),
             _ => Err(NetError::Invalid(format!(
-                "{text:?} is not a role: use admin, agent or controller"
+                "{text:?} is not a valid role: use admin, agent or controller"
             ))),
         }
     }
@@ -83,14 +83,14 @@ impl Identity {
         let names = certificate
             .subject_alternative_name()
             .map_err(|e| malformed(&e))?
-            .ok_or_else(|| NetError::Untrusted("the certificate names nobody".into()))?;
+            .ok_or_else(|| NetError::Untrusted("the certificate contains no identity".into()))?;
         let mut uris = names.value.general_names.iter().filter_map(|name| match name {
             GeneralName::URI(uri) => Some(*uri),
             _ => None,
         });
         let (Some(uri), None) = (uris.next(), uris.next()) else {
             return Err(NetError::Untrusted(
-                "the certificate does not hold exactly one identity".into(),
+                "the certificate does not contain exactly one identity".into(),
             ));
         };
         uri.parse()
@@ -113,7 +113,7 @@ impl FromStr for Identity {
     fn from_str(text: &str) -> Result<Self> {
         let bad = || {
             NetError::Invalid(format!(
-                "{:?} is not an identity",
+                "{:?} is not a valid identity",
                 text.chars().take(120).collect::<String>()
             ))
         };

@@ -26,7 +26,7 @@ impl SigningKey {
     /// `Internal` when the system gives no randomness.
     pub fn generate() -> Result<Self> {
         let mut seed = Zeroizing::new([0; 32]);
-        getrandom::fill(&mut seed[..]).map_err(NetError::internal("draw random bytes"))?;
+        getrandom::fill(&mut seed[..]).map_err(NetError::internal("generate random bytes"))?;
         Self::from_seed(&seed)
     }
 
@@ -165,7 +165,7 @@ impl FromStr for SealingKey {
     fn from_str(text: &str) -> Result<Self> {
         // The library's message could quote the secret.
         text.trim().parse().map(Self).map_err(|_: &str| {
-            NetError::Invalid("not an age identity: it begins with AGE-SECRET-KEY-1".into())
+            NetError::Invalid("not an age identity: it must start with AGE-SECRET-KEY-1".into())
         })
     }
 }
@@ -219,7 +219,7 @@ impl TlsKey {
     /// `Internal` when the library cannot make one.
     pub fn generate() -> Result<Self> {
         let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
-            .map_err(NetError::internal("make a TLS key"))?;
+            .map_err(NetError::internal("generate a TLS key"))?;
         Ok(Self(Zeroizing::new(pair.serialize_der())))
     }
 
@@ -248,7 +248,7 @@ impl TlsKey {
         params.distinguished_name = rcgen::DistinguishedName::new();
         let request = params
             .serialize_request(&self.pair()?)
-            .map_err(NetError::internal("make a certificate request"))?;
+            .map_err(NetError::internal("create a certificate request"))?;
         Ok(request.der().to_vec())
     }
 

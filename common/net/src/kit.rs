@@ -75,10 +75,12 @@ impl RecoveryKit {
         let mut text = Zeroizing::new(String::with_capacity(4096));
         text.push_str(&format!(
             "# Holdfast recovery kit of cluster {}.\n\
-             # Whoever holds it can read every backup and make administrators. Keep it offline, in two places.\n\
-             # Once a year, and when an administrator's files are lost: holdfastctl admin renew --kit THIS_FILE\n\
-             # When no controller is left: holdfastctl recover --from STORE --kit THIS_FILE --list\n\
-             # What is sealed to it opens with age, too: age -d -i <(grep -o 'AGE-SECRET-KEY-.*' THIS_FILE) FILE\n",
+             # Anyone with this file can read every backup and create administrators. Keep it offline, in two \
+             places.\n\
+             # Once a year, or if an administrator's files are lost: holdfastctl admin renew --kit THIS_FILE\n\
+             # To restore without a controller: holdfastctl recover --from STORE --kit THIS_FILE --list\n\
+             # Objects encrypted to this kit also open with age: age -d -i <(grep -o 'AGE-SECRET-KEY-.*' \
+             THIS_FILE) FILE\n",
             self.cluster_name
         ));
         push(&mut text, "holdfast-recovery-kit", VERSION);
@@ -128,21 +130,21 @@ impl RecoveryKit {
             }
             Some((_, version)) if version.parse::<u8>().is_ok() && version.as_str() != VERSION => {
                 return Err(NetError::Unsupported(format!(
-                    "a recovery kit of version {}, which this version does not know",
+                    "the recovery kit has version {}, which this version of Holdfast does not support",
                     version.as_str()
                 ))
-                .with_hint("use the newest Holdfast"));
+                .with_hint("upgrade Holdfast"));
             }
             Some(_) => {}
         }
         if let Some(mistake) = typed.mistake() {
-            return Err(NetError::Corrupt(format!("the recovery kit is mistyped or incomplete: {mistake}")).with_hint("compare it with the paper or with another copy; in root-certificate and root-key, upper and lower case differ"));
+            return Err(NetError::Corrupt(format!("the recovery kit is mistyped or incomplete: {mistake}")).with_hint("compare it with the printout or another copy; root-certificate and root-key are case-sensitive"));
         }
         let one = |key: &str| {
             let mut values = lines.iter().filter(|(k, _)| *k == key).map(|(_, v)| v.as_str());
             match (values.next(), values.next()) {
                 (Some(value), None) => Ok(value),
-                _ => Err(broken(&format!("{key} must be there once"))),
+                _ => Err(broken(&format!("{key} must appear exactly once"))),
             }
         };
         let binary = |key: &str| {
@@ -170,10 +172,10 @@ impl RecoveryKit {
             root,
         };
         if kit.admin_keys.is_empty() {
-            return Err(broken("it names no admin"));
+            return Err(broken("it lists no admin"));
         }
         if kit.ca_fingerprint() != one("ca-fingerprint")?.parse()? {
-            return Err(broken("the root certificate does not have the fingerprint"));
+            return Err(broken("the root certificate does not match the fingerprint"));
         }
         Ok(kit)
     }

@@ -25,13 +25,13 @@ const OPEN_METRICS: &str = "application/openmetrics-text";
 pub fn address(listen: &str) -> Result<SocketAddr> {
     let address: SocketAddr = listen.parse().map_err(|_| {
         NetError::Invalid(format!(
-            "metrics_listen {listen:?} is not IP:PORT: write for example 127.0.0.1:9464"
+            "metrics_listen {listen:?} is not IP:PORT: use, for example, 127.0.0.1:9464"
         ))
     })?;
     if !address.ip().is_loopback() {
         return Err(NetError::Invalid(format!(
-            "metrics_listen {listen:?} is not a loopback address: metrics are served without TLS, \
-             so let a collector on this host fetch them"
+            "metrics_listen {listen:?} is not a loopback address: metrics are served without TLS, so scrape them \
+             with a collector on this host"
         )));
     }
     Ok(address)
@@ -85,7 +85,7 @@ impl Metrics {
             .map_err(NetError::io(format!("listen on {address}")))?;
         let bound = listener
             .local_addr()
-            .map_err(NetError::io("ask for the listening address"))?;
+            .map_err(NetError::io("get the listening address"))?;
         let metrics = self.clone();
         let app = Router::new().route(
             "/metrics",

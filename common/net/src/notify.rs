@@ -41,6 +41,6 @@ pub fn spawn_watchdog(stop: CancellationToken, alive: impl Fn() -> bool + Send +
 
 fn send(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::warn!(%error, "the service manager cannot be told");
+        tracing::warn!(%error, "cannot notify the service manager");
     }
 }

@@ -15,7 +15,7 @@ pub fn check_writable(dir: &Path) -> Result<()> {
     let refused = |why: &dyn std::fmt::Display, help: String| {
         let user = rustix::process::geteuid().as_raw();
         NetError::Invalid(format!(
-            "{} cannot be written by user {user} ({why}){help}",
+            "{} is not writable by user {user} ({why}){help}",
             dir.display()
         ))
     };
@@ -40,8 +40,8 @@ fn help(dir: &Path, errno: Errno) -> String {
     let dir = dir.display();
     match errno {
         Errno::ROFS => format!(
-            "; a service of systemd writes only where its unit says: add ReadWritePaths={dir} to it below [Service], with `systemctl \
-             edit`"
+            "; a systemd service can write only where its unit allows: add ReadWritePaths={dir} under [Service] \
+             with `systemctl edit`"
         ),
         Errno::ACCESS => {
             let user = rustix::process::geteuid().as_raw();
@@ -83,7 +83,7 @@ mod tests {
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         let error = check_writable(&file.join("data")).unwrap_err().to_string();
-        assert!(error.contains("cannot be written"), "{error}");
+        assert!(error.contains("is not writable"), "{error}");
         assert!(help(dir.path(), Errno::ROFS).contains("ReadWritePaths="));
         assert!(help(dir.path(), Errno::ACCESS).contains("chown"));
     }

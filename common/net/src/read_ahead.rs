@@ -40,7 +40,7 @@ impl ReadAhead<TcpStream> {
     pub(crate) fn of(socket: TcpStream) -> io::Result<Self> {
         socket.set_nodelay(true)?;
         if let Err(error) = SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_MAX) {
-            tracing::debug!(%error, "the kernel does not bound what waits unsent");
+            tracing::debug!(%error, "cannot limit unsent data in the kernel");
         }
         Ok(Self::new(socket))
     }

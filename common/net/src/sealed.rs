@@ -52,7 +52,7 @@ impl SealedKind {
             1 => Ok(Self::VaultKeys),
             2 => Ok(Self::Grant),
             _ => Err(NetError::Unsupported(format!(
-                "a sealed object of kind {code}, which this version does not know"
+                "the sealed object has kind {code}, which this version does not support"
             ))),
         }
     }
@@ -186,7 +186,7 @@ pub fn open(
     let (header, sealed) = parse(bytes, trusted, vault)?;
     if header.kind != kind {
         return Err(NetError::Invalid(format!(
-            "a sealed object of kind {:?} where {kind:?} belongs",
+            "expected a sealed object of kind {kind:?}, but found {:?}",
             header.kind
         )));
     }
@@ -207,7 +207,7 @@ fn age_seal_with(
     name: Option<&NameStanza<'_>>,
 ) -> Result<Vec<u8>> {
     if recipients.is_empty() {
-        return Err(NetError::Invalid("there is nobody to seal it to".into()));
+        return Err(NetError::Invalid("there are no recipients to encrypt to".into()));
     }
     if recipients.len() > RECIPIENTS_MAX {
         return Err(NetError::Invalid(format!(
@@ -246,7 +246,7 @@ pub fn age_open(sealed: &[u8], key: &SealingKey, max: usize) -> Result<Zeroizing
         .decrypt(std::iter::once(key.age() as &dyn age::Identity))
         .map_err(|e| match e {
             age::DecryptError::NoMatchingKeys => {
-                NetError::Denied("this object is sealed to other keys than the one given".into())
+                NetError::Denied("this object is not encrypted to the given key".into())
             }
             other => changed(&other),
         })?;
@@ -258,7 +258,7 @@ pub fn age_open(sealed: &[u8], key: &SealingKey, max: usize) -> Result<Zeroizing
         .map_err(|e| changed(&e))?;
     if plaintext.len() > max {
         return Err(NetError::TooLarge(format!(
-            "a sealed object of more than {max} bytes"
+            "the sealed object exceeds {max} bytes"
         )));
     }
     Ok(plaintext)
@@ -268,7 +268,7 @@ fn parse<'a>(bytes: &'a [u8], trusted: &[PublicKey], vault: VaultId) -> Result<(
     if bytes.len() > limits::KEY_OBJECT_MAX {
         return Err(too_large());
     }
-    let cut_short = || NetError::Corrupt("a sealed object is cut short or too long".into());
+    let cut_short = || NetError::Corrupt("the sealed object is truncated or too long".into());
     let (signed, signature) = bytes
         .split_at_checked(bytes.len().saturating_sub(SIGNATURE_LEN))
         .ok_or_else(cut_short)?;
@@ -280,7 +280,7 @@ fn parse<'a>(bytes: &'a [u8], trusted: &[PublicKey], vault: VaultId) -> Result<(
     let flags = u16::from_le_bytes(rest.take().ok_or_else(cut_short)?);
     if version != VERSION || flags != 0 {
         return Err(NetError::Unsupported(format!(
-            "a sealed object of version {version}, flags {flags:#x}, which this version does not know"
+            "the sealed object has version {version} and flags {flags:#x}, which this version does not support"
         )));
     }
     let found_vault = VaultId(rest.take().ok_or_else(cut_short)?);
@@ -292,17 +292,17 @@ fn parse<'a>(bytes: &'a [u8], trusted: &[PublicKey], vault: VaultId) -> Result<(
     }
     if !trusted.contains(&signer) {
         return Err(NetError::Untrusted(format!(
-            "a sealed object signed by {signer}, who is not a trusted admin"
+            "the sealed object is signed by {signer}, who is not a trusted admin"
         )));
     }
     if !signer.verifies(&signed_message(signed), signature) {
         return Err(NetError::Untrusted(
-            "a sealed object whose signature is wrong".into(),
+            "the sealed object has an invalid signature".into(),
         ));
     }
     if found_vault != vault {
         return Err(NetError::Corrupt(format!(
-            "a sealed object of vault {found_vault} where {vault}'s belongs"
+            "the sealed object belongs to vault {found_vault}, not to {vault}"
         )));
     }
     Ok((
@@ -320,10 +320,7 @@ fn signed_message(bytes: &[u8]) -> Vec<u8> {
 }
 
 fn too_large() -> NetError {
-    NetError::TooLarge(format!(
-        "a key object of more than {} bytes",
-        limits::KEY_OBJECT_MAX
-    ))
+    NetError::TooLarge(format!("the key object exceeds {} bytes", limits::KEY_OBJECT_MAX))
 }
 
 struct Reader<'a>(&'a [u8]);

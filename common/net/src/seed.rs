@@ -73,7 +73,7 @@ impl ClusterSeed {
             toml::from_str(text).map_err(|e| NetError::Invalid(format!("read the cluster's seed: {e}")))?;
         if file.version != VERSION {
             return Err(NetError::Unsupported(format!(
-                "a cluster seed of version {}, which this version does not know",
+                "the cluster seed has version {}, which this version of Holdfast does not support",
                 file.version
             )));
         }

@@ -201,7 +201,7 @@ impl Server {
     pub fn local_addr(&self) -> Result<SocketAddr> {
         self.listener
             .local_addr()
-            .map_err(NetError::io("ask for the listening address"))
+            .map_err(NetError::io("get the listening address"))
     }
 
     /// A handle that outlives [`Server::serve`].
@@ -339,7 +339,7 @@ impl Acceptor {
             };
             let Ok(address) = socket.peer_addr() else { continue };
             let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {
-                tracing::warn!(%address, "too many connections; this one is dropped");
+                tracing::warn!(%address, "too many connections; dropping this one");
                 continue;
             };
             let task = connection::Connection {
@@ -394,7 +394,7 @@ fn certified(identity: &TlsIdentity, cluster: ClusterId) -> Result<Arc<Certified
     let who = identity.identity();
     if who.role != Role::Controller || who.cluster != cluster {
         return Err(NetError::Invalid(format!(
-            "{who} cannot serve: the certificate is not a controller's"
+            "{who} cannot serve: this is not a controller certificate"
         )));
     }
     crate::client::certified_key(identity)

@@ -32,7 +32,7 @@ fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     };
     let why = reason(&error, text);
     Err(match (text::misprint(text, fails_at), nearest_in(&why)) {
-        (Some(misprint), _) => format!("{misprint}: type it anew"),
+        (Some(misprint), _) => format!("{misprint}: retype it"),
         (None, Some(known)) => format!("{why}; did you mean `{known}`?"),
         (None, None) => why,
     })

@@ -157,20 +157,23 @@ fn own_hint(status: &Status, message: &str) -> Option<String> {
     let is_ours = status.metadata().contains_key(KIND_KEY);
     Some(match status.code() {
         _ if is_ours => return None,
-        Code::Unimplemented => "the other side does not know this call: update the older of the two",
+        Code::Unimplemented => "the peer does not support this call: upgrade the older of the two programs",
         _ if status.source().is_none() => return None,
         // The server refuses a client's certificate after the handshake; only the text of that survives the layers between.
         _ if message.contains("CertificateExpired") => {
-            "to the controller our certificate has ended, or has not begun: compare `date -u` on both machines; if the clocks agree, an \
-             admin gets a new one with `holdfastctl admin renew --kit FILE`, and a host by joining again"
+            "the controller considers this certificate expired or not yet valid: compare `date -u` on both \
+             hosts. If the clocks agree, renew an admin certificate with `holdfastctl admin renew --kit FILE`, \
+             or join the host again"
         }
         _ if is_revoked(status) => {
-            "another host joined under this name, or its agent was deleted; to let this host in again, move its state directory away and \
-             join with a new token: holdfastctl token create NAME (with --replace if the name is in use)"
+            "another host joined under this name, or the agent was deleted; to rejoin this host, move its state \
+             directory away and join with a new token: holdfastctl token create NAME (with --replace if the name \
+             is in use)"
         }
         // That text is lost where the connection ends first.
         _ => {
-            "is the controller running? on its host: systemctl status holdfast-controller; if it is, compare `date -u` on both machines"
+            "check that the controller is running; on its host: systemctl status holdfast-controller. If it is, \
+             compare `date -u` on both hosts"
         }
     }
     .into())

@@ -74,7 +74,7 @@ impl Guard {
         let flushed =
             tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(FLUSH_TIMEOUT)).await;
         if let Ok(Err(error)) = flushed {
-            tracing::debug!(%error, "the last spans could not be exported");
+            tracing::debug!(%error, "cannot export the last spans");
         }
     }
 }
@@ -107,7 +107,7 @@ pub fn init_service(config: &TelemetryConfig, service: &str) -> Result<Guard> {
         Ok(provider) => install(config, provider),
         Err(error) => {
             let guard = install(config, None)?;
-            tracing::warn!(%error, "no traces are exported");
+            tracing::warn!(%error, "trace export is disabled");
             Ok(guard)
         }
     }
@@ -158,9 +158,13 @@ fn install(config: &TelemetryConfig, provider: Option<SdkTracerProvider>) -> Res
         .with(spans)
         .with(log.with_filter(filter(config)?))
         .try_init()
-        .map_err(|_| NetError::Conflict("logging is set up already".into()))?;
+        .map_err(|_| NetError::Conflict("logging is already initialised".into()))?;
     Ok(Guard(provider))
 }
+
+/// Log levels of libraries that the filter does not mention. openraft logs several errors a second while a member is
+/// down, which the controller reports once. The index database logs routine flushes and compactions at INFO.
+const QUIET_LIBRARIES: [(&str, &str); 3] = [("openraft", "off"), ("fjall", "warn"), ("lsm_tree", "warn")];
 
 /// What is logged.
 fn filter(config: &TelemetryConfig) -> Result<EnvFilter> {
@@ -168,15 +172,14 @@ fn filter(config: &TelemetryConfig) -> Result<EnvFilter> {
     let text = text
         .or_else(|| config.level.clone())
         .unwrap_or_else(|| "info".into());
-    // openraft logs several errors a second while a member is down. The controller reports such events once.
-    let raft = if text.contains("openraft") {
-        ""
-    } else {
-        "openraft=off,"
-    };
-    EnvFilter::try_new(format!("{raft}{text}")).map_err(|e| {
+    let quiet: String = QUIET_LIBRARIES
+        .iter()
+        .filter(|(target, _)| !text.contains(target))
+        .flat_map(|(target, level)| [*target, "=", *level, ","])
+        .collect();
+    EnvFilter::try_new(format!("{quiet}{text}")).map_err(|e| {
         NetError::Invalid(format!(
-            "log filter {text:?}: {e}; write for example info,holdfast_net=debug"
+            "log filter {text:?}: {e}; use, for example, info,holdfast_net=debug"
         ))
     })
 }
@@ -211,7 +214,7 @@ fn exporter(endpoint: &str, service: &str) -> Result<SdkTracerProvider> {
 fn check_endpoint(setting: &str, endpoint: &str) -> Result<()> {
     let bad = |why: &str| {
         NetError::Invalid(format!(
-            "{setting} {endpoint:?} {why}: give a collector on this host, for example http://127.0.0.1:4317"
+            "{setting} {endpoint:?} {why}: specify a collector on this host, for example http://127.0.0.1:4317"
         ))
     };
     let uri: http::Uri = endpoint.parse().map_err(|_| bad("is not a URL"))?;

@@ -76,7 +76,7 @@ impl JoinToken {
     /// `Internal` when the system gives no randomness.
     pub fn new_secret() -> Result<Zeroizing<[u8; 32]>> {
         let mut secret = Zeroizing::new([0; 32]);
-        getrandom::fill(&mut secret[..]).map_err(NetError::internal("draw random bytes"))?;
+        getrandom::fill(&mut secret[..]).map_err(NetError::internal("generate random bytes"))?;
         Ok(secret)
     }
 
@@ -104,7 +104,7 @@ impl JoinToken {
             )));
         }
         let mut nonce = [0; NONCE_LEN];
-        getrandom::fill(&mut nonce).map_err(NetError::internal("draw random bytes"))?;
+        getrandom::fill(&mut nonce).map_err(NetError::internal("generate random bytes"))?;
         let mut sealed = Zeroizing::new(plaintext.to_vec());
         self.wrap_key()?
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), self.aad(), &mut *sealed)
@@ -118,7 +118,9 @@ impl JoinToken {
     /// `Corrupt` when it was changed or made for another token, name, vault or cluster.
     pub fn unwrap(&self, bytes: &[u8]) -> Result<Zeroizing<Vec<u8>>> {
         let wrong = || {
-            NetError::Corrupt("the vault's keys do not unwrap with this token: ask for a new token".into())
+            NetError::Corrupt(
+                "the vault keys cannot be decrypted with this token: request a new token".into(),
+            )
         };
         let (nonce, sealed) = bytes.split_first_chunk::<NONCE_LEN>().ok_or_else(wrong)?;
         if sealed.len() > limits::KEY_OBJECT_MAX + AES_256_GCM.tag_len() {
@@ -162,7 +164,7 @@ impl JoinToken {
     /// # Errors
     /// `Invalid` when it is not a token; `Corrupt` when it was damaged on the way.
     pub fn from_text(text: &str) -> Result<Self> {
-        let damaged = || NetError::Corrupt("the join token is damaged: copy it again, whole".into());
+        let damaged = || NetError::Corrupt("the join token is damaged: copy the complete token again".into());
         if text.len() > TOKEN_MAX {
             return Err(damaged());
         }
@@ -170,13 +172,13 @@ impl JoinToken {
         whole.extend(text.chars().filter(|char| !text::is_blank(*char)));
         let Some(begin) = whole.find(PREFIX) else {
             return Err(NetError::Invalid(format!(
-                "this is no join token, which begins with {PREFIX}"
+                "this is not a join token: it must start with {PREFIX}"
             )));
         };
         let text = &whole[begin..];
         if let Some(misprint) = text::misprint_in(text) {
             return Err(NetError::Corrupt(format!(
-                "the join token was changed on its way: it has {}; send it as a file",
+                "the join token was altered in transit: it contains {}; transfer it as a file",
                 misprint.name
             )));
         }

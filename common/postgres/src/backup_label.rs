@@ -67,7 +67,7 @@ impl BackupLabel {
         if !segment.holds(start) || segment.timeline() != timeline {
             return Err(malformed(
                 WHAT,
-                "its file, start and timeline do not fit each other",
+                "its file, start position and timeline are inconsistent",
             ));
         }
         let checkpoint = lsn(lines.required(Key::Checkpoint)?)?;
@@ -105,7 +105,7 @@ impl BackupLabel {
                     lsn: lsn(from)?,
                     timeline: number_of_timeline(timeline)?,
                 }),
-                _ => return Err(malformed(WHAT, "it says only half of what it is incremental to")),
+                _ => return Err(malformed(WHAT, "its incremental backup fields are incomplete")),
             },
         })
     }
@@ -149,7 +149,7 @@ impl Key {
             .iter()
             .find(|row| row.1 == name)
             .map(|row| row.0)
-            .ok_or_else(|| malformed(WHAT, "it has a line that the known versions do not write"))
+            .ok_or_else(|| malformed(WHAT, "it has a line that supported versions do not write"))
     }
 }
 
@@ -163,7 +163,7 @@ impl Lines {
     fn read(bytes: &[u8]) -> Result<Self, PgError> {
         let text = bytes
             .strip_suffix(b"\n")
-            .ok_or_else(|| malformed(WHAT, "it does not end with a whole line"))?;
+            .ok_or_else(|| malformed(WHAT, "its last line is incomplete"))?;
         let mut lines = Self::default();
         let mut last: Option<Key> = None;
         for line in text.split(|byte| *byte == b'\n') {
@@ -173,7 +173,7 @@ impl Lines {
                 .ok_or_else(|| malformed(WHAT, "it has a line without a name"))?;
             let key = Key::find(name)?;
             if last.is_some_and(|last| last as usize >= key as usize) {
-                return Err(malformed(WHAT, "it has a line twice or in another order"));
+                return Err(malformed(WHAT, "it has a duplicate or misplaced line"));
             }
             last = Some(key);
             if let Some(place) = lines.values.get_mut(key as usize) {
@@ -189,7 +189,7 @@ impl Lines {
 
     fn required(&self, key: Key) -> Result<&str, PgError> {
         self.get(key)
-            .ok_or_else(|| malformed(WHAT, "a line is missing that every version writes"))
+            .ok_or_else(|| malformed(WHAT, "a required line is missing"))
     }
 }
 
@@ -205,14 +205,14 @@ fn start(value: &str, size: SegmentSize) -> Result<(Lsn, Segment), PgError> {
 fn lsn(value: &str) -> Result<Lsn, PgError> {
     match Lsn::from_str(value) {
         Ok(lsn) if !lsn.is_zero() => Ok(lsn),
-        _ => Err(malformed(WHAT, "one of its positions is none")),
+        _ => Err(malformed(WHAT, "it has an invalid WAL position")),
     }
 }
 
 fn number_of_timeline(value: &str) -> Result<TimelineId, PgError> {
     decimal_u32(value.as_bytes())
         .and_then(TimelineId::new)
-        .ok_or_else(|| malformed(WHAT, "one of its timelines is none"))
+        .ok_or_else(|| malformed(WHAT, "it has an invalid timeline"))
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ fn line(program: &str, arguments: &[&str], asked: &str) -> Result<String, PgErro
         return Err(not_one(
             "a program for the server to call",
             program,
-            "write its absolute path: servers are started with any search path",
+            "use an absolute path, because the server's PATH is unknown",
         ));
     }
     let mut line = command_word(program)?;
@@ -62,9 +62,9 @@ fn line(program: &str, arguments: &[&str], asked: &str) -> Result<String, PgErro
 pub fn command_word(word: &str) -> Result<String, PgError> {
     if word.contains(['\n', '\0']) {
         return Err(not_one(
-            "a word of a command",
+            "a command argument",
             word,
-            "it has a line break or a zero byte",
+            "it contains a line break or a NUL byte",
         ));
     }
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+,:@".contains(&byte);

@@ -174,7 +174,7 @@ impl ControlFile {
             return Err(malformed(WHAT, "it is too long: servers write 8192 bytes"));
         }
         if bytes.iter().all(|byte| *byte == 0) {
-            return Err(malformed(WHAT, "it holds nothing but zeros"));
+            return Err(malformed(WHAT, "it contains only zeros"));
         }
         let fields = Fields::new(WHAT, bytes);
         // The version first: where the checksum stands depends on it.
@@ -211,7 +211,7 @@ impl ControlFile {
                 0 => WalLevel::Minimal,
                 1 => WalLevel::Replica,
                 2 => WalLevel::Logical,
-                _ => return Err(fields.bad("its wal_level is none of three")),
+                _ => return Err(fields.bad("its wal_level is invalid")),
             },
             wal_log_hints: fields.flag(176 + shift)?,
             limits: StandbyLimits {
@@ -240,7 +240,7 @@ fn check_platform(fields: &Fields<'_>, shift: usize) -> Result<(), PgError> {
     if fields.u32(204 + shift)? == 8 && fields.u64(208 + shift)? == FLOAT_FORMAT.to_bits() {
         Ok(())
     } else {
-        Err(fields.bad("it comes from another kind of machine"))
+        Err(fields.bad("it was written on a different architecture"))
     }
 }
 
@@ -249,7 +249,7 @@ fn state(fields: &Fields<'_>) -> Result<DbState, PgError> {
     DbState::ALL
         .get(number)
         .map(|row| row.0)
-        .ok_or_else(|| fields.bad("its state is none that servers write"))
+        .ok_or_else(|| fields.bad("its state is invalid"))
 }
 
 fn checkpoint(fields: &Fields<'_>, shift: usize) -> Result<Checkpoint, PgError> {
@@ -271,7 +271,7 @@ fn block_len(fields: &Fields<'_>, at: usize, max: u32) -> Result<u32, PgError> {
     if len.is_power_of_two() && (1 << 10..=max).contains(&len) {
         Ok(len)
     } else {
-        Err(fields.bad("its block size is none that servers have"))
+        Err(fields.bad("its block size is invalid"))
     }
 }
 

@@ -40,7 +40,7 @@ pub enum PgError {
         why: &'static str,
     },
     /// Made by a server of a version whose formats are not known here.
-    #[error("{what} is of an unknown version ({found}): PostgreSQL 13 to 19 are known")]
+    #[error("{what} has an unsupported version ({found}): PostgreSQL 13 to 19 are supported")]
     UnknownVersion {
         /// What was read.
         what: &'static str,
@@ -48,7 +48,7 @@ pub enum PgError {
         found: String,
     },
     /// Whole, but of another cluster, another place or another shape than it was said to be.
-    #[error("{what} is not what it is said to be: its {field} is {found}, and {expected} was expected")]
+    #[error("{what} does not match: its {field} is {found}, but {expected} was expected")]
     Foreign {
         /// What was handed over.
         what: String,
@@ -75,7 +75,7 @@ pub enum PgError {
         left: crate::Lsn,
     },
     /// A bound of `holdfast_core::limits` would be passed.
-    #[error("{what} would be larger than its bound of {limit}")]
+    #[error("{what} would exceed the limit of {limit}")]
     TooLarge {
         /// What.
         what: &'static str,
@@ -83,7 +83,7 @@ pub enum PgError {
         limit: usize,
     },
     /// Settings that contradict each other or that the server would take otherwise than meant.
-    #[error("{what} is refused: {why}")]
+    #[error("cannot use {what}: {why}")]
     Refused {
         /// The setting.
         what: &'static str,

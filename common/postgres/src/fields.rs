@@ -22,7 +22,7 @@ impl<'a> Fields<'a> {
             .get(at..)
             .and_then(|rest| rest.first_chunk::<N>())
             .copied()
-            .ok_or_else(|| self.bad("it ends too early"))
+            .ok_or_else(|| self.bad("it is truncated"))
     }
 
     pub(crate) fn u16(&self, at: usize) -> Result<u16, PgError> {

@@ -47,8 +47,9 @@ impl ArchivedSegments {
     pub fn insert(&mut self, segment: Segment) -> Result<(), PgError> {
         if segment.size() != self.size {
             return Err(PgError::Refused {
-                what: "a segment of another size",
-                why: "all WAL of a cluster is cut alike; the size changes only with pg_resetwal or a new cluster",
+                what: "a segment of a different size",
+                why: "all WAL segments of a cluster have the same size, which changes only with pg_resetwal or a \
+                     new cluster",
             });
         }
         self.insert_run(Run {
@@ -70,8 +71,8 @@ impl ArchivedSegments {
         } = run;
         if first > last || last > self.size.last_number() {
             return Err(PgError::Refused {
-                what: "a run of segments",
-                why: "it ends before it begins or beyond the last segment there can be",
+                what: "a range of segments",
+                why: "it ends before it starts, or beyond the last possible segment",
             });
         }
         let runs = self.timelines.entry(timeline).or_default();
@@ -98,7 +99,7 @@ impl ArchivedSegments {
         if joined == 0 && self.count >= PG_ARCHIVE_RANGES_MAX {
             self.timelines.retain(|_, runs| !runs.is_empty());
             return Err(PgError::TooLarge {
-                what: "the number of separate runs of archived WAL",
+                what: "the number of separate ranges of archived WAL",
                 limit: PG_ARCHIVE_RANGES_MAX,
             });
         }
@@ -114,8 +115,8 @@ impl ArchivedSegments {
     pub fn merge(&mut self, other: &Self) -> Result<(), PgError> {
         if other.size != self.size && other.count > 0 {
             return Err(PgError::Refused {
-                what: "an archive of segments of another size",
-                why: "all WAL of a cluster is cut alike",
+                what: "an archive with a different segment size",
+                why: "all WAL segments of a cluster have the same size",
             });
         }
         other.runs().try_for_each(|run| self.insert_run(run))

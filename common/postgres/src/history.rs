@@ -87,7 +87,7 @@ impl TimelineHistory {
             .last()
             .is_none_or(|last| last.timeline < branch.timeline);
         if !rises || branch.timeline >= self.timeline {
-            return Err(malformed(WHAT, "its timelines do not rise up to its own"));
+            return Err(malformed(WHAT, "its timelines do not increase up to its own"));
         }
         self.branches.push(branch);
         Ok(())
@@ -103,7 +103,7 @@ impl TimelineHistory {
             return Err(not_one(
                 "a new timeline",
                 &number,
-                "it must be higher than the one it leaves",
+                "it must be higher than its parent timeline",
             ));
         }
         if left_at.is_zero() {
@@ -219,8 +219,8 @@ impl TimelineHistory {
         }
         if to.is_some_and(|to| to < from) {
             return Err(PgError::Refused {
-                what: "the position to recover to",
-                why: "it is before the snapshot begins: choose an earlier snapshot",
+                what: "the recovery target position",
+                why: "it is before the start of the snapshot: choose an earlier snapshot",
             });
         }
         let mut legs = Vec::new();

@@ -69,7 +69,7 @@ impl FlatConfig {
     fn count(&mut self, depth: usize) -> io::Result<()> {
         self.opened += 1;
         if depth > DEPTH_MAX || self.opened > OPENED_MAX {
-            return Err(io::Error::other("too many files include each other"));
+            return Err(io::Error::other("too many nested includes"));
         }
         Ok(())
     }

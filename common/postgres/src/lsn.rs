@@ -54,7 +54,7 @@ impl fmt::Display for Lsn {
 impl FromStr for Lsn {
     type Err = PgError;
     fn from_str(text: &str) -> Result<Self, PgError> {
-        let bad = || not_one("a WAL position", text, "write it as 16/B374D848");
+        let bad = || not_one("a WAL position", text, "use the form 16/B374D848");
         let (high, low) = text.split_once('/').ok_or_else(bad)?;
         let half = |digits: &str| hex_u32(digits.as_bytes(), 1).map(u64::from).ok_or_else(bad);
         Ok(Self((half(high)? << 32) | half(low)?))
@@ -100,7 +100,7 @@ impl FromStr for SystemId {
     fn from_str(text: &str) -> Result<Self, PgError> {
         decimal_u64(text.as_bytes())
             .map(Self)
-            .ok_or_else(|| not_one("a system identifier", text, "write it in decimal digits"))
+            .ok_or_else(|| not_one("a system identifier", text, "use decimal digits"))
     }
 }
 
@@ -141,7 +141,7 @@ impl FromStr for TimelineId {
     fn from_str(text: &str) -> Result<Self, PgError> {
         decimal_u32(text.as_bytes())
             .and_then(Self::new)
-            .ok_or_else(|| not_one("a timeline", text, "write its number in decimal, from 1"))
+            .ok_or_else(|| not_one("a timeline", text, "use a decimal number of at least 1"))
     }
 }
 

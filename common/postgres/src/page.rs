@@ -150,7 +150,7 @@ impl PageCheck {
         } else {
             Err(PgError::Refused {
                 what: "a cluster with this block_size",
-                why: "pages of 8 KiB are supported, as all packages of PostgreSQL have them",
+                why: "only 8 KiB pages, the default in all PostgreSQL packages, are supported",
             })
         }
     }
@@ -168,15 +168,12 @@ impl PageCheck {
     pub fn bad_pages(self, bytes: &[u8], first_block: u32) -> Result<impl Iterator<Item = BadPage>, PgError> {
         let (pages, rest) = bytes.as_chunks::<PAGE_LEN>();
         if !rest.is_empty() {
-            return Err(malformed(
-                "a file of a relation",
-                "it does not end with a whole page",
-            ));
+            return Err(malformed("a relation file", "its last page is incomplete"));
         }
         let fits = u32::try_from(pages.len()).is_ok_and(|count| first_block.checked_add(count).is_some());
         if !fits {
             return Err(malformed(
-                "a file of a relation",
+                "a relation file",
                 "it has more pages than a relation can have",
             ));
         }
@@ -198,7 +195,7 @@ impl PageCheck {
         if header.upper == 0 {
             let is_empty = *page == [0; PAGE_LEN];
             return (!is_empty).then_some(PageFault::Header(
-                "it is that of an unused page, and there is something on it",
+                "it marks the page as unused, but the page contains data",
             ));
         }
         if self.checksums {
@@ -240,13 +237,13 @@ impl Header {
 
     fn fault(&self) -> Option<PageFault> {
         let why = if self.len_and_version != LEN_AND_VERSION {
-            "its size and version are not those of this layout"
+            "its size and version do not match the page layout"
         } else if self.flags & !FLAGS != 0 {
             "it has unknown flags"
         } else if self.lower < HEADER_LEN || self.lower > self.upper || self.upper > self.special {
             "its parts overlap"
         } else if usize::from(self.special) > PAGE_LEN || !self.special.is_multiple_of(8) {
-            "its special space is out of place"
+            "its special space is misplaced"
         } else {
             return None;
         };

@@ -117,12 +117,12 @@ impl fmt::Display for Limit {
             Self::MinimalWal(segment) => write!(f, "wal_level was minimal in WAL segment {segment}"),
             Self::Refused(since) => write!(
                 f,
-                "WAL was refused since {}: it has another content than is kept under its name, so the server was set back or a \
-                 copy of it archived too",
+                "WAL has been rejected since {}: it conflicts with the archived file of the same name, so the \
+                 server was rolled back or a copy of it also archived",
                 time(*since)
             ),
             Self::OtherCluster => {
-                f.write_str("the server is now another cluster than the one that was backed up")
+                f.write_str("the server now runs a different cluster from the one that was backed up")
             }
             Self::Forked(segment) => write!(f, "no snapshot leads to timeline {}", segment.timeline()),
         }

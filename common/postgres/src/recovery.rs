@@ -177,7 +177,7 @@ impl Recovery {
     pub fn check_reaches(&self, end_of_backup: Lsn) -> Result<(), PgError> {
         match self.target {
             RecoveryTarget::Lsn(lsn) if lsn < end_of_backup => Err(PgError::Refused {
-                what: "the position to recover to",
+                what: "the recovery target position",
                 why: "it is before the end of the backup: choose an earlier snapshot",
             }),
             _ => Ok(()),
@@ -196,16 +196,16 @@ impl Recovery {
         if self.mode == RecoveryMode::Primary && self.restore_command.trim().is_empty() {
             return refused(
                 "an empty restore_command",
-                "a server that is no standby does not recover without one",
+                "only a standby can recover without one",
             );
         }
         if self.mode == RecoveryMode::Primary && self.primary.is_some() {
-            return refused("a primary to follow", "only a standby follows one");
+            return refused("a primary connection", "only a standby can follow a primary");
         }
         if !self.inclusive && !self.can_be_exclusive() {
             return refused(
-                "to stop before the target",
-                "only a time, a transaction or a position can be left out: choose one of these, or include the target",
+                "an exclusive recovery target",
+                "only a time, transaction or position can be excluded: choose one of these, or include the target",
             );
         }
         if self.target == RecoveryTarget::Immediate && self.timeline != TargetTimeline::Current {
@@ -216,8 +216,8 @@ impl Recovery {
         }
         if self.target == RecoveryTarget::Latest && self.action != TargetAction::Promote {
             return refused(
-                "to pause or shut down without a target",
-                "servers do that at a target only: choose a time, transaction, position or name, or promote",
+                "pause or shutdown without a recovery target",
+                "these actions require a target: choose a time, transaction, position or name, or promote",
             );
         }
         Ok(())
@@ -230,7 +230,7 @@ fn target_setting(target: &RecoveryTarget) -> Result<Option<(&'static str, Strin
         RecoveryTarget::Latest => return Ok(None),
         RecoveryTarget::Immediate => ("recovery_target", "immediate".to_owned()),
         RecoveryTarget::Time(time) if *time < Timestamp::UNIX_EPOCH => {
-            return bad(&time.to_string(), "no cluster is from before 1970");
+            return bad(&time.to_string(), "the time must not be before 1970");
         }
         // In the one form that every DateStyle reads alike.
         RecoveryTarget::Time(time) => (
@@ -238,7 +238,7 @@ fn target_setting(target: &RecoveryTarget) -> Result<Option<(&'static str, Strin
             time.strftime("%Y-%m-%d %H:%M:%S%.6f+00").to_string(),
         ),
         RecoveryTarget::Xid(xid) => match *xid as u32 {
-            0..FIRST_XID => return bad(&xid.to_string(), "no transaction has that number"),
+            0..FIRST_XID => return bad(&xid.to_string(), "the transaction ID is invalid"),
             lower_half => ("recovery_target_xid", lower_half.to_string()),
         },
         RecoveryTarget::Lsn(lsn) if lsn.is_zero() => {
@@ -246,10 +246,10 @@ fn target_setting(target: &RecoveryTarget) -> Result<Option<(&'static str, Strin
         }
         RecoveryTarget::Lsn(lsn) => ("recovery_target_lsn", lsn.to_string()),
         RecoveryTarget::Name(name) if name.is_empty() => {
-            return bad(name, "restore points have names");
+            return bad(name, "the restore point name must not be empty");
         }
         RecoveryTarget::Name(name) if name.len() > RESTORE_POINT_NAME_MAX => {
-            return bad(name, "names of restore points have at most 63 bytes");
+            return bad(name, "a restore point name must not exceed 63 bytes");
         }
         RecoveryTarget::Name(name) => ("recovery_target_name", name.clone()),
     }))

@@ -34,7 +34,7 @@ impl SegmentSize {
                 Ok(Self(size))
             }
             _ => Err(not_one(
-                "a size of WAL segments",
+                "a WAL segment size",
                 &bytes.to_string(),
                 "it must be a power of two from 1 MiB to 1 GiB",
             )),
@@ -53,7 +53,7 @@ impl SegmentSize {
         };
         decimal_u64(digits.as_bytes())
             .and_then(|count| count.checked_mul(unit))
-            .ok_or_else(|| not_one("a size of WAL segments", text, "it looks like 16MB"))
+            .ok_or_else(|| not_one("a WAL segment size", text, "use a form such as 16MB"))
             .and_then(Self::new)
     }
 
@@ -144,11 +144,11 @@ impl Segment {
     pub fn parse(name: &str, size: SegmentSize) -> Result<Self, PgError> {
         let bad = |why| not_one("the name of a WAL segment", name, why);
         let (timeline, high, low) =
-            digits(name.as_bytes()).ok_or_else(|| bad("it has 24 digits 0-9 and A-F"))?;
+            digits(name.as_bytes()).ok_or_else(|| bad("it must have 24 digits from 0-9 and A-F"))?;
         let timeline = TimelineId::new(timeline).ok_or_else(|| bad("there is no timeline 0"))?;
         if u64::from(low) >= size.per_four_gib() {
             return Err(bad(
-                "segments of this cluster's size have no such number: check the segment size",
+                "the number is out of range for this cluster's segment size: check the segment size",
             ));
         }
         Ok(Self {

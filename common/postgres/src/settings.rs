@@ -8,7 +8,7 @@
 use crate::error::{PgError, bounded, not_one};
 use holdfast_core::limits::PG_SETTINGS_MAX;
 
-const WHAT: &str = "a file of settings";
+const WHAT: &str = "a configuration file";
 
 /// A settings file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl SettingsFile {
             return Err(not_one(
                 "the name of a setting",
                 name,
-                "it has letters of lower case, digits and _",
+                "use lower-case letters, digits and _",
             ));
         }
         let line = format!("{name} = {}\n", quote_setting(value)?);
@@ -113,9 +113,9 @@ impl SettingsFile {
 pub fn quote_setting(value: &str) -> Result<String, PgError> {
     if value.contains(['\n', '\0']) {
         return Err(not_one(
-            "a value of a setting",
+            "a setting value",
             value,
-            "it has a line break or a zero byte",
+            "it contains a line break or a NUL byte",
         ));
     }
     Ok(format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''")))

@@ -52,7 +52,7 @@ impl TablespaceMap {
             match byte {
                 b'\\' => match rest.next() {
                     Some(escaped @ (b'\\' | b'\n' | b'\r')) => line.push(escaped),
-                    _ => return Err(malformed(WHAT, "it has a backslash before what needs none")),
+                    _ => return Err(malformed(WHAT, "it has an unnecessary backslash")),
                 },
                 b'\n' => tablespaces.push(tablespace(&std::mem::take(&mut line))?),
                 b'\r' => return Err(malformed(WHAT, "it has a carriage return without a backslash")),
@@ -62,7 +62,7 @@ impl TablespaceMap {
         if line.is_empty() {
             Self::checked(tablespaces)
         } else {
-            Err(malformed(WHAT, "it does not end with a whole line"))
+            Err(malformed(WHAT, "its last line is incomplete"))
         }
     }
 
@@ -74,7 +74,7 @@ impl TablespaceMap {
         let mut oids: Vec<u32> = tablespaces.iter().map(|tablespace| tablespace.oid).collect();
         oids.sort_unstable();
         if oids.first() == Some(&0) || oids.windows(2).any(|pair| pair.first() == pair.last()) {
-            return Err(malformed(WHAT, "an identifier in it is zero or stands twice"));
+            return Err(malformed(WHAT, "it has a zero or duplicate OID"));
         }
         Ok(Self { tablespaces })
     }
@@ -122,7 +122,7 @@ fn tablespace(line: &[u8]) -> Result<MappedTablespace, PgError> {
                 path: line.get(at + 1..)?.to_vec(),
             })
         })
-        .ok_or_else(|| malformed(WHAT, "it has a line that is not an identifier and a path"))
+        .ok_or_else(|| malformed(WHAT, "it has a line that is not an OID and a path"))
 }
 
 #[cfg(test)]

@@ -170,7 +170,7 @@ impl PgVersion {
             not_one(
                 "a PG_VERSION file",
                 &text,
-                "it holds the major version in decimal",
+                "it must contain the major version in decimal",
             )
         })?;
         Self::find("PG_VERSION", major, |row| row.1 == major)

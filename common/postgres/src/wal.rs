@@ -64,7 +64,7 @@ impl WalHeader {
         if head.iter().all(|byte| *byte == 0) {
             return Err(malformed(
                 WHAT,
-                "it begins with zeros: nothing was written to it yet",
+                "it starts with zeros: nothing has been written to it yet",
             ));
         }
         let fields = Fields::new(WHAT, head);
@@ -303,7 +303,7 @@ mod tests {
         let (head, ..) = one();
         assert!(WalHeader::decode(&head[..WAL_HEADER_LEN - 1]).is_err());
         let zeros = WalHeader::decode(&[0; 8192]).unwrap_err();
-        assert!(zeros.to_string().contains("nothing was written"), "{zeros}");
+        assert!(zeros.to_string().contains("nothing has been written"), "{zeros}");
         for (at, byte) in [(0, 0x11), (1, 0), (2, 0), (3, 1), (4, 0)] {
             let mut changed = head.clone();
             changed[at] = byte;

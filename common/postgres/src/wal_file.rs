@@ -38,11 +38,11 @@ impl WalFile {
             return hex_8(timeline.as_bytes())
                 .and_then(TimelineId::new)
                 .map(Self::History)
-                .ok_or_else(|| bad("a timeline has 8 digits 0-9 and A-F, and is not 0"));
+                .ok_or_else(|| bad("a timeline must have 8 digits from 0-9 and A-F, and must not be 0"));
         }
         let (segment, rest) = name
             .split_at_checked(NAME_LEN)
-            .ok_or_else(|| bad("it is none of a segment, .partial, .history and .backup"))?;
+            .ok_or_else(|| bad("it is not a segment, .partial, .history or .backup file"))?;
         let segment = Segment::parse(segment, size)?;
         if rest.is_empty() {
             return Ok(Self::Segment(segment));
@@ -54,7 +54,7 @@ impl WalFile {
             .strip_prefix('.')
             .and_then(|rest| rest.strip_suffix(".backup"))
             .and_then(|offset| hex_8(offset.as_bytes()))
-            .ok_or_else(|| bad("it is none of a segment, .partial, .history and .backup"))?;
+            .ok_or_else(|| bad("it is not a segment, .partial, .history or .backup file"))?;
         if offset >= size.bytes() {
             return Err(bad("its offset is beyond the segment"));
         }

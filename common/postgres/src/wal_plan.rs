@@ -90,7 +90,7 @@ pub fn plan_wal(
         RecoveryTarget::Immediate => Some(backup.stop),
         RecoveryTarget::Lsn(lsn) if *lsn < backup.stop => {
             return Err(PgError::Refused {
-                what: "the position to recover to",
+                what: "the recovery target position",
                 why: "it is before the end of the backup: choose an earlier snapshot",
             });
         }
@@ -135,7 +135,7 @@ fn history_of(archive: Archive<'_>, timeline: TimelineId) -> Result<TimelineHist
         None if timeline == TimelineId::FIRST => Ok(TimelineHistory::root(timeline)),
         None => Err(PgError::Refused {
             what: "that timeline",
-            why: "its history is not archived: choose one of those that are, or `current`",
+            why: "its history is not archived: choose an archived timeline, or `current`",
         }),
     }
 }
@@ -148,7 +148,8 @@ fn latest(backup: BackupRange, archive: Archive<'_>) -> Result<TimelineHistory, 
         Some((_, history)) if history.holds_until(backup.timeline, backup.stop) => Ok(history.clone()),
         Some(_) => Err(PgError::Refused {
             what: "the newest timeline",
-            why: "it left the backup's before the backup ended: choose an earlier snapshot, or the timeline `current` or its number",
+            why: "it branched off before the backup ended: choose an earlier snapshot, or specify the timeline as \
+                 `current` or by number",
         }),
         // Without its own history nothing before the backup is known, and nothing before it is needed.
         None => Ok(TimelineHistory::root(backup.timeline)),

@@ -84,13 +84,13 @@ impl Xattrs {
         let mut reader = Reader::new("an attribute of a directory entry", bytes);
         let count = reader.count(2, XATTRS_MAX)?;
         if count == 0 {
-            return Err(reader.bad("extended attributes, and none among them"));
+            return Err(reader.bad("its list of extended attributes is empty"));
         }
         let mut last: Option<&[u8]> = None;
         for _ in 0..count {
             let name = reader.bytes(XATTR_NAME_MAX)?;
             if !is_xattr_name(name) {
-                return Err(reader.bad("a name is not one that an extended attribute can have"));
+                return Err(reader.bad("an extended attribute name is invalid"));
             }
             if last.replace(name).is_some_and(|last| last >= name) {
                 return Err(reader.bad("its extended attributes are not in order"));
@@ -174,30 +174,30 @@ impl Attributes {
     pub(crate) fn check(&self, is_dir: bool) -> Result<(), RepoError> {
         let bad = |why| Err(malformed("a directory entry", why));
         if self.xattrs.iter().count() > XATTRS_MAX {
-            return bad("it has more extended attributes than may be");
+            return bad("it has too many extended attributes");
         }
         if !self
             .xattrs
             .iter()
             .all(|(name, value)| is_xattr_name(name) && value.len() <= XATTR_VALUE_MAX)
         {
-            return bad("an extended attribute is not one that a file can have");
+            return bad("an extended attribute is invalid");
         }
         if !is_dir && (self.left_out.is_some() || self.excludes.is_some()) {
-            return bad("something is left out of what is no directory");
+            return bad("a non-directory has exclusions");
         }
         if self.left_out == Some(LeftOut::Other(0))
             || !self.excludes.iter().all(|rules| left_out::are_rules(rules))
         {
-            return bad("what is left out of it is not said as it should be");
+            return bad("its exclusion list is invalid");
         }
         let len = || self.pairs().iter().map(|(_, value)| value.len()).sum::<usize>();
         let may_be_long = self.excludes.is_some() || self.xattrs.encoded_len() > ATTRIBUTES_LEN_MAX / 2;
         if may_be_long && len() > ATTRIBUTES_LEN_MAX {
-            return bad("its attributes are longer than may be");
+            return bad("its attributes are too long");
         }
         if self.of_tree.is_some() {
-            return bad("it has what only a whole tree has");
+            return bad("it has an attribute that is valid only for a tree root");
         }
         match self.hard_link {
             Some(_) if is_dir => bad("a directory has hard links"),
@@ -285,11 +285,11 @@ impl Attributes {
                 TAG_FLAGS => {
                     found.flags = value.varint_u32()?;
                     if found.flags == 0 {
-                        return Err(value.bad("flags without a flag"));
+                        return Err(value.bad("its flags attribute is empty"));
                     }
                 }
                 TAG_LEFT_OUT | TAG_EXCLUDES if !is_dir => {
-                    return Err(value.bad("something is left out of what is no directory"));
+                    return Err(value.bad("a non-directory has exclusions"));
                 }
                 TAG_LEFT_OUT => found.left_out = Some(LeftOut::decode(&mut value)?),
                 TAG_EXCLUDES => found.excludes = Some(left_out::decode_rules(&mut value)?),

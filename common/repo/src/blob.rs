@@ -130,7 +130,10 @@ impl Links {
     /// `Malformed` when it is not exactly one.
     pub fn decode(count: usize, section: &[u8]) -> Result<Self, RepoError> {
         if count > NODE_LINKS_MAX || section.len() != Self::section_len(count) {
-            return Err(malformed("a list of links", "its length does not fit its count"));
+            return Err(malformed(
+                "a list of links",
+                "its length does not match its count",
+            ));
         }
         let (ids, bits) = section.split_at(count * ChunkId::LEN);
         let spare = bits.len() * 8 - count;
@@ -234,7 +237,7 @@ impl BlobHeader {
 /// The header up to the links, and how many follow.
 fn decode_fixed(reader: &mut Reader<'_>) -> Result<(BlobHeader, usize), RepoError> {
     if reader.array()? != MAGIC {
-        return Err(reader.bad("it does not begin like one"));
+        return Err(reader.bad("its magic number is invalid"));
     }
     let [version, suite, codec, kind] = reader.array()?;
     let flags = reader.u16()?;
@@ -268,7 +271,7 @@ fn decode_fixed(reader: &mut Reader<'_>) -> Result<(BlobHeader, usize), RepoErro
         || !(sealed_min..=sealed_max).contains(&(header.sealed_len as usize))
         || usize::from(size_class) > BlobHeader::size_class_of(header.kind.raw_max()).into()
     {
-        return Err(reader.bad("a field is beyond its bound"));
+        return Err(reader.bad("a field is out of range"));
     }
     Ok((header, links))
 }

@@ -45,7 +45,7 @@ impl<'a> Reader<'a> {
         let (head, tail) = self
             .rest
             .split_at_checked(len)
-            .ok_or_else(|| self.bad("it ends too early"))?;
+            .ok_or_else(|| self.bad("it is truncated"))?;
         self.rest = tail;
         Ok(head)
     }
@@ -54,7 +54,7 @@ impl<'a> Reader<'a> {
         let (head, tail) = self
             .rest
             .split_first_chunk::<N>()
-            .ok_or_else(|| self.bad("it ends too early"))?;
+            .ok_or_else(|| self.bad("it is truncated"))?;
         self.rest = tail;
         Ok(*head)
     }
@@ -83,7 +83,7 @@ impl<'a> Reader<'a> {
             let byte = self.u8()?;
             let bits = u64::from(byte & 0x7f);
             if shift == 63 && bits > 1 {
-                return Err(self.bad("a number is beyond 64 bits"));
+                return Err(self.bad("a number exceeds 64 bits"));
             }
             value |= bits << shift;
             if byte & 0x80 == 0 {
@@ -93,11 +93,11 @@ impl<'a> Reader<'a> {
                 return Ok(value);
             }
         }
-        Err(self.bad("a number is beyond 64 bits"))
+        Err(self.bad("a number exceeds 64 bits"))
     }
 
     pub(crate) fn varint_u32(&mut self) -> Result<u32, RepoError> {
-        u32::try_from(self.varint()?).map_err(|_| self.bad("a number is beyond 32 bits"))
+        u32::try_from(self.varint()?).map_err(|_| self.bad("a number exceeds 32 bits"))
     }
 
     pub(crate) fn signed(&mut self) -> Result<i64, RepoError> {
@@ -109,7 +109,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn count(&mut self, min_len: usize, max: usize) -> Result<usize, RepoError> {
         let count = usize::try_from(self.varint()?).map_err(|_| self.bad("a count is too large"))?;
         if count > max || count.saturating_mul(min_len) > self.rest.len() {
-            return Err(self.bad("a count is larger than what follows it"));
+            return Err(self.bad("a count exceeds the remaining data"));
         }
         Ok(count)
     }
@@ -117,7 +117,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn bytes(&mut self, max: usize) -> Result<&'a [u8], RepoError> {
         let len = usize::try_from(self.varint()?).map_err(|_| self.bad("a length is too large"))?;
         if len > max {
-            return Err(self.bad("a length is beyond its bound"));
+            return Err(self.bad("a length is out of range"));
         }
         self.take(len)
     }
@@ -126,7 +126,7 @@ impl<'a> Reader<'a> {
         if self.rest.is_empty() {
             Ok(())
         } else {
-            Err(self.bad("bytes follow its end"))
+            Err(self.bad("it has trailing data"))
         }
     }
 }

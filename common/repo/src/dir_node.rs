@@ -85,16 +85,16 @@ impl DirNode {
                 });
             }
             if children.is_empty() {
-                return Err(reader.bad("an index without children"));
+                return Err(reader.bad("an index has no children"));
             }
             Self::Index(children)
         };
         reader.end()?;
         if version != version_for(longest) {
-            return Err(reader.bad("it is of a later version than its names need"));
+            return Err(reader.bad("its version is higher than its names require"));
         }
         if links.next().is_some() {
-            return Err(malformed("a directory node", "it has links that it does not use"));
+            return Err(malformed("a directory node", "it has unused links"));
         }
         Ok(node)
     }
@@ -170,7 +170,7 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
         if !Entry::is_safe_name(&entry.name)
             || self.last_name.as_ref().is_some_and(|last| *last >= entry.name)
         {
-            return Err(malformed("a directory", "names are not in order or not safe"));
+            return Err(malformed("a directory", "its names are unsorted or unsafe"));
         }
         entry.check()?;
         if self.leaf_entries >= LEAF_MAX

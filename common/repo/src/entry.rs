@@ -182,10 +182,10 @@ impl Entry {
     pub(crate) fn check(&self) -> Result<(), RepoError> {
         let bad = |why| Err(malformed("a directory entry", why));
         if self.mode > MODE_MAX {
-            return bad("its mode has bits beyond permissions");
+            return bad("its mode has non-permission bits");
         }
         if [self.mtime, self.ctime].iter().any(|time| time.nanos > NANOS_MAX) {
-            return bad("a time has more than a second of nanoseconds");
+            return bad("a timestamp has too many nanoseconds");
         }
         if let Some(attributes) = &self.attributes {
             attributes.check(matches!(self.kind, EntryKind::Dir { .. }))?;
@@ -197,17 +197,17 @@ impl Entry {
                 ..
             } => {
                 if chunks.len() > INLINE_CHUNKS_MAX {
-                    bad("more chunks stand inline than may")
+                    bad("it has too many inline chunks")
                 } else if chunks.iter().any(|chunk| !is_chunk_len(chunk.len)) {
-                    bad("a chunk's length is beyond its bound")
+                    bad("a chunk length is out of range")
                 } else if !sums_to(chunks, *size) {
-                    bad("the file's chunks are not as long as the file")
+                    bad("the file's chunks do not add up to its length")
                 } else {
                     Ok(())
                 }
             }
             EntryKind::Symlink { target } if target.len() > SYMLINK_MAX || target.contains(&0) => {
-                bad("a link's target is too long or holds a zero byte")
+                bad("a link target is too long or contains a NUL byte")
             }
             _ => Ok(()),
         }
@@ -287,7 +287,7 @@ impl Entry {
         let is_tree = name_max == 0;
         let name = reader.bytes(name_max)?.to_vec();
         if !is_tree && !Self::is_safe_name(&name) {
-            return Err(reader.bad("a name is not one that a directory can hold"));
+            return Err(reader.bad("a file name is invalid"));
         }
         let kind = reader.u8()?;
         let flags = reader.varint()?;
@@ -307,14 +307,14 @@ impl Entry {
                 nanos: reader.varint_u32()?,
             };
             if time.nanos > NANOS_MAX {
-                return Err(reader.bad("a time has more than a second of nanoseconds"));
+                return Err(reader.bad("a timestamp has too many nanoseconds"));
             }
         }
         let inode = reader.varint()?;
         let kind = decode_kind(kind, reader, links)?;
         let attributes = Attributes::decode(reader, matches!(kind, EntryKind::Dir { .. }), is_tree)?;
         if mode > MODE_MAX {
-            return Err(reader.bad("a mode has bits beyond permissions"));
+            return Err(reader.bad("a mode has non-permission bits"));
         }
         let [mtime, ctime] = times;
         let changed_while_read = flags & FLAG_CHANGED != 0;
@@ -353,7 +353,7 @@ fn decode_kind(
         TYPE_SYMLINK => {
             let target = reader.bytes(SYMLINK_MAX)?.to_vec();
             if target.contains(&0) {
-                return Err(reader.bad("a link's target holds a zero byte"));
+                return Err(reader.bad("a link target contains a NUL byte"));
             }
             Ok(EntryKind::Symlink { target })
         }
@@ -390,7 +390,7 @@ fn decode_file(
         for _ in 0..count {
             let len = reader.varint_u32()?;
             if !is_chunk_len(len) {
-                return Err(reader.bad("a chunk's length is beyond its bound"));
+                return Err(reader.bad("a chunk length is out of range"));
             }
             chunks.push(ChunkRef {
                 id: next_link(reader, links, false)?,
@@ -398,11 +398,11 @@ fn decode_file(
             });
         }
         if !sums_to(&chunks, size) {
-            return Err(reader.bad("a file's chunks are not as long as the file"));
+            return Err(reader.bad("a file's chunks do not add up to its length"));
         }
         Content::Inline(chunks)
     } else {
-        return Err(reader.bad("a file has more chunks than stand inline"));
+        return Err(reader.bad("a file has too many inline chunks"));
     };
     Ok(EntryKind::File {
         size,
@@ -432,6 +432,6 @@ pub(crate) fn next_link(
     if link.is_node == is_node {
         Ok(link.id)
     } else {
-        Err(reader.bad("a link is of another kind"))
+        Err(reader.bad("a link has the wrong kind"))
     }
 }

@@ -14,13 +14,13 @@ pub enum RepoError {
         why: &'static str,
     },
     /// Authentication failed: the bytes or the key are not the ones that were sealed.
-    #[error("blob {0} does not open: its bytes were changed or its key is another")]
+    #[error("blob {0} cannot be decrypted: it is corrupt or the key is wrong")]
     NotAuthentic(ChunkId),
     /// The content opened, but is not what the id names.
-    #[error("blob {0} holds other content than its id says")]
+    #[error("the content of blob {0} does not match its ID")]
     WrongContent(ChunkId),
     /// A signature or MAC does not hold.
-    #[error("{what} is not genuine: {why}")]
+    #[error("{what} failed authentication: {why}")]
     Forged {
         /// The object.
         what: &'static str,
@@ -44,7 +44,7 @@ pub enum RepoError {
         flags: u16,
     },
     /// A bound of `holdfast_core::limits` would be passed.
-    #[error("{what} would be larger than its bound of {limit}")]
+    #[error("{what} would exceed the limit of {limit}")]
     TooLarge {
         /// What.
         what: &'static str,

@@ -45,7 +45,7 @@ impl FileNode {
             let mut children = Vec::with_capacity(count);
             for _ in 0..count {
                 if reader.u8()? != CHILD {
-                    return Err(reader.bad("an index holds something else than nodes"));
+                    return Err(reader.bad("an index contains links that are not nodes"));
                 }
                 let bytes = reader.varint()?;
                 children.push((next_link(&reader, &mut links, true)?, bytes));
@@ -54,7 +54,7 @@ impl FileNode {
         };
         reader.end()?;
         if links.next().is_some() || count == 0 {
-            return Err(malformed("a file node", "its links do not fit its entries"));
+            return Err(malformed("a file node", "its links do not match its entries"));
         }
         Ok(node)
     }

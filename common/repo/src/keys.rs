@@ -74,7 +74,7 @@ impl VaultKeys {
             secret: [0; 32],
         };
         for key in [&mut id_key, &mut epoch] {
-            rand::fill(&mut key.secret).map_err(|_| RepoError::Primitive("the random source"))?;
+            rand::fill(&mut key.secret).map_err(|_| RepoError::Primitive("the random number generator"))?;
         }
         Ok(Self::assemble(vault, vec![id_key], vec![epoch]))
     }
@@ -133,7 +133,7 @@ impl VaultKeys {
     pub fn decode(bytes: &[u8]) -> Result<Self, RepoError> {
         let mut reader = Reader::new("a vault key", bytes);
         if reader.take(4)? != MAGIC {
-            return Err(reader.bad("it does not begin like one"));
+            return Err(reader.bad("its magic number is invalid"));
         }
         let version = reader.u16()?;
         if version != VERSION {
@@ -296,7 +296,7 @@ fn read_keys(reader: &mut Reader<'_>) -> Result<Vec<Key>, RepoError> {
         });
     }
     if keys.is_empty() {
-        Err(malformed("a vault key", "it holds no key"))
+        Err(malformed("a vault key", "it contains no key"))
     } else {
         Ok(keys)
     }

@@ -34,7 +34,7 @@ impl LeftOut {
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, RepoError> {
         Ok(match reader.varint()? {
-            0 => return Err(reader.bad("left out without a reason")),
+            0 => return Err(reader.bad("an exclusion has no reason")),
             1 => Self::Mount,
             2 => Self::Pseudo,
             3 => Self::Own,
@@ -47,9 +47,9 @@ impl LeftOut {
     pub fn why(self) -> &'static str {
         match self {
             Self::Mount => "another file system was mounted there",
-            Self::Pseudo => "a file system without data was mounted there",
+            Self::Pseudo => "a pseudo file system was mounted there",
             Self::Own => "it belongs to Holdfast",
-            Self::Other(_) => "left out by a later version of Holdfast",
+            Self::Other(_) => "excluded by a later version of Holdfast",
         }
     }
 }

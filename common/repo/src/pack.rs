@@ -107,7 +107,7 @@ impl PackWriter {
     pub fn push_verbatim(&mut self, blob: &[u8]) -> Result<(), RepoError> {
         let header = BlobHeader::decode(blob)?;
         if header.blob_len() != blob.len() {
-            return Err(malformed("a blob", "its length is not what its header says"));
+            return Err(malformed("a blob", "its length does not match its header"));
         }
         let offset = self.bytes.len();
         let entries = self.entries.len() + 1;
@@ -231,7 +231,7 @@ impl Trailer {
                     id,
                 })
             }
-            _ => Err(reader.bad("its lengths do not fit the file")),
+            _ => Err(reader.bad("its lengths do not match the file")),
         }
     }
 }
@@ -252,11 +252,11 @@ impl PackDirectory {
     pub fn decode(bytes: &[u8], directory_offset: u64) -> Result<Self, RepoError> {
         let mut reader = Reader::new("a pack's directory", bytes);
         if reader.array()? != DIRECTORY_MAGIC {
-            return Err(reader.bad("it does not begin like one"));
+            return Err(reader.bad("its magic number is invalid"));
         }
         let count = reader.u32()? as usize;
         if reader.u32()? != 0 || count > PACK_BLOBS_MAX || reader.remaining() != count * ENTRY_LEN {
-            return Err(reader.bad("its count does not fit its length"));
+            return Err(reader.bad("its count does not match its length"));
         }
         let mut entries = Vec::with_capacity(count);
         let mut next = HEADER_LEN as u64;
@@ -268,13 +268,13 @@ impl PackDirectory {
                 || entry.len as usize > BLOB_MAX
                 || (entry.links > 0 && !entry.kind.is_node())
             {
-                return Err(reader.bad("its entries do not follow each other"));
+                return Err(reader.bad("its entries are not contiguous"));
             }
             next += u64::from(entry.len);
             entries.push(entry);
         }
         if next != directory_offset {
-            return Err(reader.bad("its entries do not end where it begins"));
+            return Err(reader.bad("its entries do not end at the start of the directory"));
         }
         Ok(Self { entries })
     }
@@ -288,12 +288,12 @@ impl PackDirectory {
         let body = bytes
             .len()
             .checked_sub(TRAILER_LEN)
-            .ok_or(malformed("a pack", "it ends too early"))?;
+            .ok_or(malformed("a pack", "it is truncated"))?;
         let hash = blake3::hash(&bytes[..bytes.len() - 32]);
         if hash.as_bytes() != id.as_bytes() || bytes[bytes.len() - 32..] != id.0 {
             return Err(RepoError::Forged {
                 what: "a pack",
-                why: "its hash is not its id",
+                why: "its hash does not match its ID",
             });
         }
         if pack_vault(bytes)? != vault {
@@ -360,7 +360,7 @@ impl PackEntry {
         if same {
             Ok(())
         } else {
-            Err(malformed("a pack", "a blob is not what the directory lists"))
+            Err(malformed("a pack", "a blob does not match the directory"))
         }
     }
 }
@@ -389,7 +389,7 @@ fn decode_entry(reader: &mut Reader<'_>) -> Result<PackEntry, RepoError> {
 pub fn pack_vault(bytes: &[u8]) -> Result<VaultId, RepoError> {
     let mut reader = Reader::new("a pack", bytes);
     if reader.array()? != MAGIC {
-        return Err(reader.bad("it does not begin like one"));
+        return Err(reader.bad("its magic number is invalid"));
     }
     let vault = VaultId(reader.array()?);
     let (version, flags) = (reader.u16()?, reader.u16()?);

@@ -180,7 +180,7 @@ impl Root {
         }
         let mut out = clear.encode();
         let mut nonce = [0; NONCE_LEN];
-        rand::fill(&mut nonce).map_err(|_| RepoError::Primitive("the random source"))?;
+        rand::fill(&mut nonce).map_err(|_| RepoError::Primitive("the random number generator"))?;
         let key = keys.root_key(clear.epoch, clear.snapshot.as_bytes())?;
         cipher(&key)?
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(&out), &mut plain)
@@ -209,19 +209,17 @@ impl Root {
         let (clear, sealed_at) = RootClear::decode_parts(bytes)?;
         let body_len = bytes.len() - MAC_LEN - SIGNATURE_LEN;
         let (body, rest) = bytes.split_at(body_len);
-        let mac: &[u8; MAC_LEN] = rest
-            .first_chunk()
-            .ok_or(malformed("a root", "it ends too early"))?;
+        let mac: &[u8; MAC_LEN] = rest.first_chunk().ok_or(malformed("a root", "it is truncated"))?;
         if clear.vault != keys.vault() || !keys.root_mac_holds(body, mac) {
             return Err(RepoError::Forged {
                 what: "a root",
-                why: "its MAC was not made with this vault's key",
+                why: "its MAC does not match this vault's key",
             });
         }
         let sealed = &body[sealed_at + 4..];
         let (nonce, cipher_text) = sealed
             .split_first_chunk::<NONCE_LEN>()
-            .ok_or(malformed("a root", "it ends too early"))?;
+            .ok_or(malformed("a root", "it is truncated"))?;
         let key = keys.root_key(clear.epoch, clear.snapshot.as_bytes())?;
         let mut plain = cipher_text.to_vec();
         let plain = cipher(&key)?
@@ -232,7 +230,7 @@ impl Root {
             )
             .map_err(|_| RepoError::Forged {
                 what: "a root",
-                why: "its private part does not open",
+                why: "its private part cannot be decrypted",
             })?;
         let sealed = RootSealed::decode(plain, &clear.links)?;
         Ok(Self { clear, sealed })
@@ -265,7 +263,7 @@ impl RootClear {
         }
         let mut reader = Reader::new("a root", bytes);
         if reader.array()? != MAGIC {
-            return Err(reader.bad("it does not begin like one"));
+            return Err(reader.bad("its magic number is invalid"));
         }
         let (version, must_understand) = (reader.u16()?, reader.u16()?);
         if version != VERSION || must_understand != 0 {
@@ -298,14 +296,14 @@ impl RootClear {
         let sealed_at = bytes.len() - reader.remaining();
         let sealed_len = reader.u32()? as usize;
         if sealed_len < NONCE_LEN + TAG_LEN || reader.remaining() != sealed_len + MAC_LEN + SIGNATURE_LEN {
-            return Err(reader.bad("its length is not what it says"));
+            return Err(reader.bad("its length does not match its header"));
         }
         let (signed, signature) = bytes.split_at(bytes.len() - SIGNATURE_LEN);
         UnparsedPublicKey::new(&ED25519, &signer)
             .verify(signed, signature)
             .map_err(|_| RepoError::Forged {
                 what: "a root",
-                why: "its signature does not hold",
+                why: "its signature is invalid",
             })?;
         let clear = Self {
             vault,
@@ -378,7 +376,7 @@ impl RootSealed {
         let groups = read_root_owners(&mut reader)?;
         reader.end()?;
         if links.next().is_some() {
-            return Err(malformed("a root", "it has links that it does not use"));
+            return Err(malformed("a root", "it has unused links"));
         }
         Ok(Self {
             hostname,
@@ -391,9 +389,8 @@ impl RootSealed {
 
 fn read_name(reader: &mut Reader<'_>) -> Result<Name, RepoError> {
     let bytes = reader.bytes(NAME_MAX)?;
-    let text = std::str::from_utf8(bytes).map_err(|_| reader.bad("a name is not text"))?;
-    text.parse()
-        .map_err(|_| reader.bad("a name is not of the form that names have"))
+    let text = std::str::from_utf8(bytes).map_err(|_| reader.bad("a name is not valid UTF-8"))?;
+    text.parse().map_err(|_| reader.bad("a name is invalid"))
 }
 
 /// All node ids at which a walk of this root begins.

@@ -156,7 +156,7 @@ impl Sealer {
         header.encode_into(&mut self.header);
         self.scratch[NONCE_LEN..front].copy_from_slice(&(raw.len() as u32).to_le_bytes());
         let mut nonce = [0; NONCE_LEN];
-        rand::fill(&mut nonce).map_err(|_| RepoError::Primitive("the random source"))?;
+        rand::fill(&mut nonce).map_err(|_| RepoError::Primitive("the random number generator"))?;
         self.scratch[..NONCE_LEN].copy_from_slice(&nonce);
         let key = self.keys.blob_key(header.epoch, id.as_bytes())?;
         let (body, tag_room) =
@@ -246,7 +246,7 @@ impl Opener {
         if sealed.len() != header.sealed_len as usize {
             return Err(crate::error::malformed(
                 "a blob",
-                "its length is not what its header says",
+                "its length does not match its header",
             ));
         }
         let (nonce, body) = sealed
@@ -277,7 +277,7 @@ impl Opener {
         if raw_len > header.kind.raw_max() || BlobHeader::size_class_of(raw_len) != header.size_class {
             return Err(crate::error::malformed(
                 "a blob",
-                "its raw length does not fit its class",
+                "its uncompressed length does not match its class",
             ));
         }
         raw.clear();
@@ -288,13 +288,13 @@ impl Opener {
                 // Into the room behind its end; what is more than `raw_len` is refused below.
                 self.decompressor
                     .decompress_to_buffer(coded, raw)
-                    .map_err(|_| crate::error::malformed("a blob", "its content does not decompress"))?;
+                    .map_err(|_| crate::error::malformed("a blob", "its content cannot be decompressed"))?;
             }
         }
         if raw.len() != raw_len {
             return Err(crate::error::malformed(
                 "a blob",
-                "its content is not as long as it says",
+                "its content does not have the recorded length",
             ));
         }
         self.section.clear();

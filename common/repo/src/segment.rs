@@ -97,13 +97,13 @@ impl Parts {
         let bad = |why| Err(crate::error::malformed("a segment", why));
         let total: u64 = self.extents.iter().map(|extent| u64::from(extent.len)).sum();
         if self.extents.is_empty() || self.extents.len() > SEGMENT_EXTENTS_MAX {
-            bad("its parts are none or too many")
+            bad("it has no parts or too many")
         } else if self.extents.iter().any(|extent| {
             extent.len == 0 || u64::from(extent.offset) + u64::from(extent.len) > CHUNK_MAX as u64
         }) {
-            bad("a part lies outside of any chunk")
+            bad("a part is outside all chunks")
         } else if total > CHUNK_MAX as u64 {
-            bad("it is longer than a segment may be")
+            bad("it exceeds the maximum segment length")
         } else if self.chunks().len() > SEGMENT_CHUNKS_MAX {
             bad("it is made of too many chunks")
         } else {
@@ -244,7 +244,7 @@ pub(crate) fn decode(
         WHOLE => {
             let len = reader.varint_u32()?;
             if !is_chunk_len(len) {
-                return Err(reader.bad("a chunk's length is beyond its bound"));
+                return Err(reader.bad("a chunk length is out of range"));
             }
             let id = next_link(reader, links, false)?;
             used.push(id);
@@ -262,7 +262,7 @@ pub(crate) fn decode(
                 }
                 let chunk = used.get(link).copied();
                 extents.push(Extent {
-                    chunk: chunk.ok_or_else(|| reader.bad("a part names a link before its turn"))?,
+                    chunk: chunk.ok_or_else(|| reader.bad("a part refers to a link out of order"))?,
                     offset: reader.varint_u32()?,
                     len: reader.varint_u32()?,
                 });
@@ -270,14 +270,14 @@ pub(crate) fn decode(
             let parts = Parts { hash, extents };
             parts.check()?;
             if parts.len() != len {
-                return Err(reader.bad("a segment's parts are not as long as it"));
+                return Err(reader.bad("a segment's parts do not add up to its length"));
             }
             Ok(Segment::Parts(parts))
         }
         HOLE => {
             let len = reader.varint()?;
             if len == 0 || len > i64::MAX as u64 {
-                return Err(reader.bad("a hole's length is beyond its bound"));
+                return Err(reader.bad("a hole length is out of range"));
             }
             Ok(Segment::Hole(len))
         }

@@ -98,12 +98,12 @@ impl TreeAttributes {
                 },
             };
             if dir.mode > MODE_MAX || dir.mtime.nanos > NANOS_MAX {
-                return Err(reader.bad("a directory above it has no such mode or time"));
+                return Err(reader.bad("a parent directory has an invalid mode or time"));
             }
             above.push(dir);
         }
         if above.is_empty() {
-            return Err(reader.bad("directories above it, and none among them"));
+            return Err(reader.bad("its list of parent directories is empty"));
         }
         Ok(above)
     }
@@ -123,7 +123,7 @@ impl TreeAttributes {
             read_owners(reader, MORE_OWNERS_MAX)?,
         );
         if users.is_empty() && groups.is_empty() {
-            return Err(reader.bad("names of owners, and none among them"));
+            return Err(reader.bad("its list of owner names is empty"));
         }
         Ok((users, groups))
     }

@@ -102,7 +102,9 @@ impl BlobOpener {
             let fetching = self.reader.source.fetch_within(piece, left);
             let answers = self.reader.runtime.block_on(fetching)?;
             if answers.len() != piece.len() {
-                return Err(RestoreError::Protocol("another number of blobs than of ids"));
+                return Err(RestoreError::Protocol(
+                    "the number of blobs differs from the number of IDs",
+                ));
             }
             let pairs = piece.iter().zip(answers);
             let pairs = pairs.filter_map(|(id, fetched)| Some((*id, fetched?)));
@@ -159,7 +161,7 @@ impl BlobOpener {
             if known || bad.len() >= COPIES_TRIED {
                 return Err(given_up(id, bad, error));
             }
-            tracing::warn!(chunk = %id, %error, pack = ?pack, "a copy of a blob is bad; another one is tried");
+            tracing::warn!(chunk = %id, %error, pack = pack.map(tracing::field::display), "a copy of a blob is corrupt; trying another");
             last = Some(error);
             fetched = self
                 .reader
@@ -184,7 +186,7 @@ impl BlobOpener {
         } else {
             raw.clear();
             Err(RestoreError::BadTree(
-                "a chunk is not of the length or kind that its file says",
+                "a chunk does not have the length or kind recorded in its file",
             ))
         }
     }
@@ -196,7 +198,7 @@ impl BlobOpener {
         if header.kind == Kind::Data {
             Ok(raw)
         } else {
-            Err(RestoreError::BadTree("a part of a file is no data"))
+            Err(RestoreError::BadTree("part of a file is not a data chunk"))
         }
     }
 

@@ -17,7 +17,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// A peer's answer makes no sense.
-    #[error("the controller's answer is not what was asked for: {0}")]
+    #[error("unexpected response from the controller: {0}")]
     Protocol(&'static str),
     /// A chunk is nowhere.
     #[error(
@@ -28,7 +28,7 @@ pub enum RestoreError {
         id: ChunkId,
     },
     /// Every copy of a chunk is damaged.
-    #[error("chunk {id} is damaged in every copy that was tried, {} of them ({reason}; packs: {})", packs.len().max(1), list(packs))]
+    #[error("chunk {id} is damaged in every copy (copies tried: {}; {reason}; packs: {})", packs.len().max(1), list(packs))]
     Damaged {
         /// The chunk.
         id: ChunkId,
@@ -55,7 +55,8 @@ pub enum RestoreError {
     #[error("{} is not in this snapshot: list it with `holdfastctl ls`, or search all snapshots with `holdfastctl find`", shown(.0))]
     NoSuchPath(Vec<u8>),
     /// Nothing in the snapshot fits a pattern.
-    #[error("nothing in this snapshot fits the pattern {}: `**/` before it looks in every directory; `holdfastctl ls -r` lists all", shown(.0))]
+    #[error("nothing in this snapshot matches the pattern {}: prefix it with `**/` to search all directories, or \
+         list all paths with `holdfastctl ls -r`", shown(.0))]
     NoMatch(Vec<u8>),
     /// The path is of another kind than the call needs.
     #[error("{} is not {wanted}", shown(path))]
@@ -66,7 +67,7 @@ pub enum RestoreError {
         wanted: &'static str,
     },
     /// The target is not one that may be restored into.
-    #[error("{target} cannot be restored into: {reason}")]
+    #[error("cannot restore into {target}: {reason}")]
     Target {
         /// Path of the target.
         target: String,
@@ -77,13 +78,13 @@ pub enum RestoreError {
     #[error("nothing was restored: {0}")]
     NoRoom(crate::plan::Room),
     /// Somebody wrote to it since the plan was made.
-    #[error("{0} was written while the restore ran, and is kept")]
+    #[error("{0} was modified during the restore and was kept")]
     Changed(String),
     /// Whoever saw the plan said no.
-    #[error("nothing was restored, and nothing changed")]
+    #[error("nothing was restored or changed")]
     Declined,
     /// The target's file system would let more people read a file than could before.
-    #[error("{0} was private, and the target's file system would let others read it")]
+    #[error("{0} was private, but the target file system would let other users read it")]
     Exposed(String),
     /// This host's configuration does not allow it.
     #[error("{place} is not a restore target on this host")]
@@ -114,7 +115,7 @@ pub enum RestoreError {
     #[error("snapshot {0} is not in this store: list them with `holdfastctl recover --list`")]
     NoSuchSnapshot(SnapshotId),
     /// Recovery: the object is there, but is not genuine.
-    #[error("{object} was refused: {reason}")]
+    #[error("{object} was rejected: {reason}")]
     Refused {
         /// The object in the store.
         object: String,
@@ -124,10 +125,10 @@ pub enum RestoreError {
         kind: ErrorKind,
     },
     /// Someone asked to stop.
-    #[error("interrupted; what was restored so far stays")]
+    #[error("interrupted; the files restored so far are kept")]
     Interrupted,
     /// A worker thread died: a defect of ours.
-    #[error("a worker ended abnormally")]
+    #[error("a worker thread failed")]
     Worker,
 }
 
@@ -232,23 +233,24 @@ impl HasKind for RestoreError {
 Self::Store(error) if error.is_denied() => Some(crate::Cause::Unreadable.hint().into()),
             Self::Postgres(error) => error.hint().map(str::to_owned),
             Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) => Some(
-                "holdfastctl verify --read-data shows what else is damaged; another snapshot may have it whole".into(),
+                "run `holdfastctl verify --read-data` to find other damage; the data may be intact in another \
+                 snapshot".into(),
             ),
             Self::Io { source, .. } => refusal_of_target(source).map(str::to_owned),
             Self::NotAllowed { .. } => Some(
-                "add it to `restore_targets` in agent.toml on that host, and restart the agent; a link that another user can change is \
-                 not followed from there: write where it leads"
+                "add it to `restore_targets` in agent.toml on that host, and restart the agent. If the path \
+                 contains a symbolic link that another user can change, specify the link's target instead"
                     .into(),
             ),
             Self::NoRoom(_) => Some(
-                "make room at the target, or restore less with --path; what --delete removes is free only afterwards; \
-                 --no-space-check tries anyway"
+                "free space at the target, or restore less with --path; --delete frees space only after the \
+                 restore; --no-space-check skips this check"
                     .into(),
             ),
-            Self::Declined => Some("--keep-newer or --only-missing keep what is there; --dry-run lists more of the plan".into()),
-            Self::Changed(_) => Some("stop what writes there, and run the same command again".into()),
-Self::Exposed(_) => Some("mount that disk for yourself alone (umask=077), or restore to another one".into()),
-            Self::Interrupted => Some("the same command with --in-place goes on from here".into()),
+            Self::Declined => Some("--keep-newer or --only-missing keep existing files; --dry-run shows more of the plan".into()),
+            Self::Changed(_) => Some("stop the process that writes there, and run the same command again".into()),
+Self::Exposed(_) => Some("mount that disk with private permissions (umask=077), or restore to another disk".into()),
+            Self::Interrupted => Some("run the same command with --in-place to resume".into()),
             _ => None,
         }
     }
@@ -259,24 +261,27 @@ fn refusal_of_target(error: &io::Error) -> Option<&'static str> {
     use io::ErrorKind as Io;
     Some(match error.kind() {
         Io::StorageFull => {
-            "the file system of the target is full: make room there, and the same command with --in-place goes on from here; \
-             with --overwrite large files need no room for a copy"
+            "the target file system is full: free space there, and run the same command with --in-place to \
+             resume; with --overwrite, large files need no space for a temporary copy"
         }
         Io::QuotaExceeded => {
-            "the quota at the target is used up: make room there, and the same command with --in-place goes on from here"
+            "the disk quota at the target is exceeded: free space there, and run the same command with \
+             --in-place to resume"
         }
         Io::ReadOnlyFilesystem => {
-            "the file system of the target is mounted read-only: mount it for writing, or choose another target"
+            "the target file system is mounted read-only: remount it read-write, or choose another target"
         }
         Io::PermissionDenied if rustix::process::geteuid().is_root() => {
-            "the target refuses root, too: `lsattr` shows what is immutable, and network file systems may not know root"
+            "access is denied even for root: check for immutable files with `lsattr`; network file systems may \
+             not grant root access"
         }
-        Io::PermissionDenied => "restore as root, or to a directory that is yours",
+        Io::PermissionDenied => "restore as root, or to a directory that you own",
         Io::IsADirectory | Io::NotADirectory | Io::DirectoryNotEmpty | Io::AlreadyExists => {
-            "something else has that name in the target: move it away, and run the same command with --in-place"
+            "a conflicting entry with that name exists in the target: move it away, and run the same command \
+             with --in-place"
         }
         Io::InvalidFilename | Io::InvalidInput | Io::FileTooLarge => {
-            "the file system of the target takes no such name or size: restore to another one"
+            "the target file system does not support this name or size: restore to another file system"
         }
         _ => return None,
     })

@@ -49,7 +49,7 @@ pub(crate) fn visit(
     }
     if walk.complete && walk.offset != size {
         return Err(RestoreError::BadTree(
-            "a file's chunks are not as long as the file",
+            "a file's chunks do not add up to its length",
         ));
     }
     Ok(())
@@ -96,7 +96,7 @@ impl<V: SegmentVisitor> Walk<'_, V> {
                     }
                     Ok(Node::Dir(_)) => {
                         return Err(RestoreError::BadTree(
-                            "a directory stands where a file's node belongs",
+                            "found a directory node instead of a file node",
                         ));
                     }
                     Err(error) if error.is_local() => {

@@ -21,7 +21,7 @@ const MATCHES_MAX: usize = 500_000;
 /// Pairs of a snapshot and something in it that are looked at, at most.
 const VISITS_MAX: usize = 20_000_000;
 const TOO_MANY: RestoreError =
-    RestoreError::Invalid("too many names fit: give more of the name, or the whole path");
+    RestoreError::Invalid("too many names match: use a longer name or the full path");
 
 /// One state of a path.
 #[derive(Debug, Clone)]
@@ -158,7 +158,7 @@ fn summary_of(node: Result<Node>, query: &Query) -> Result<Summary> {
         }
         Ok(Node::File(_)) => {
             summary.damage = Some(RestoreError::BadTree(
-                "a file's node stands where a directory belongs",
+                "found a file node instead of a directory node",
             ))
         }
         Err(error) if error.is_local() => summary.damage = Some(error),

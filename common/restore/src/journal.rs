@@ -123,7 +123,7 @@ impl Journal {
         let clear = &root.clear;
         if !clear.is_journal || clear.snapshot != file.page || clear.source != self.source {
             return Err(RestoreError::Protocol(
-                "another page than the one that lists a file",
+                "received a different page from the one that lists the file",
             ));
         }
         let page = Snapshot::of_reader(root, self.reader.clone());

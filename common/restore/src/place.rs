@@ -347,24 +347,24 @@ fn check_delete(
 ) -> Result<()> {
     if !options.in_place {
         return Err(RestoreError::Invalid(
-            "what the snapshot does not have can only be deleted in a restore in place",
+            "files missing from the snapshot can only be deleted by an in-place restore",
         ));
     }
     if overlap {
         // To each of them, what only the other one has would be too much.
         return Err(RestoreError::Invalid(
-            "trees of this snapshot contain each other, so what is in none of them is not known well enough to delete",
+            "the roots of this snapshot overlap, so the files to delete cannot be determined safely",
         ));
     }
     if snapshot.root().clear.partial && !options.is_cluster() {
         return Err(RestoreError::Invalid(
-            "this snapshot is partial: what could not be read when it was made would be deleted; choose a \
-             complete one, or leave --delete out",
+            "this snapshot is partial: files that the backup could not read would be deleted; choose a complete \
+             snapshot, or omit --delete",
         ));
     }
     if parts.iter().any(|part| part.entry.left_out().is_some()) {
         return Err(RestoreError::Invalid(
-            "the backup left this directory out: all that is there now would be deleted; leave --delete out",
+            "the backup excluded this directory: all of its current content would be deleted; omit --delete",
         ));
     }
     if parts
@@ -372,8 +372,8 @@ fn check_delete(
         .any(|part| matches!(part.tree.entry.kind, EntryKind::Dir { files: 0, .. }))
     {
         return Err(RestoreError::Invalid(
-            "a root of this snapshot has no file, as if its disk had not been mounted: all that is there now would be deleted; \
-             leave --delete out",
+            "a root of this snapshot has no files, so its disk may not have been mounted: all of its current \
+             content would be deleted; omit --delete",
         ));
     }
     Ok(())

@@ -94,10 +94,10 @@ impl Plan {
         let alone = |line| (line, Vec::new());
         let mut sections = vec![alone(mapped.join(", "))];
         if self.same > 0 {
-            sections.push(alone(format!("same, stay: {}", self.same)));
+            sections.push(alone(format!("unchanged: {}", self.same)));
         }
         for (what, paths, most) in [
-            ("mode or owner set back", &self.permissions, named),
+            ("mode or owner reset", &self.permissions, named),
             ("new", &self.new, named_harmless),
             ("older than in the snapshot, replaced", &self.older, named),
             (
@@ -106,24 +106,29 @@ impl Plan {
                 named,
             ),
             (
-                "WRITTEN OVER without a copy beside them; after an interruption they are unusable until the restore is run again",
+                "OVERWRITTEN without a temporary copy; if interrupted, they are unusable until the restore is \
+                 run again",
                 &self.overwritten,
                 named,
             ),
-            ("differ, and are kept", &self.kept, named_harmless),
+            ("different, but kept", &self.kept, named_harmless),
             (
-                "Holdfast's own store, catalog or keys, kept unless --path names them",
+                "Holdfast's own store, catalog or keys, kept unless selected with --path",
                 &self.own,
                 named,
             ),
-            ("NOT RESTORED, something is in the way", &self.conflicts, named),
             (
-                "NOT RESTORED, the store lacks their content",
+                "NOT RESTORED, blocked by a conflicting entry",
+                &self.conflicts,
+                named,
+            ),
+            (
+                "NOT RESTORED, content missing from the store",
                 &self.missing,
                 named,
             ),
             (
-                "not in the snapshot, DELETED below the target when all else is restored",
+                "not in the snapshot, DELETED from the target after everything else is restored",
                 &self.delete,
                 named,
             ),
@@ -143,7 +148,7 @@ impl Plan {
             ));
         }
         let tight = self.room.iter().filter(|room| !room.is_enough());
-        sections.extend(tight.map(|room| alone(format!("room may run out: {room}"))));
+        sections.extend(tight.map(|room| alone(format!("space may run out: {room}"))));
         sections
     }
 }

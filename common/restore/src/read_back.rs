@@ -142,7 +142,10 @@ impl Comparison {
     fn note(&self, path: &[u8], difference: io::Result<Option<&str>>) -> bool {
         let (kind, reason) = match difference {
             Ok(None) => return true,
-            Ok(Some(what)) => (ErrorKind::Corrupt, format!("its {what} is not as it was saved")),
+            Ok(Some(what)) => (
+                ErrorKind::Corrupt,
+                format!("its {what} differs from the snapshot"),
+            ),
             Err(error) => (
                 ErrorKind::of_io(&error),
                 format!("it cannot be read back: {error}"),

@@ -88,15 +88,16 @@ impl fmt::Display for OwnerInDoubt {
         match (name.is_empty(), here.is_empty()) {
             (false, false) => write!(
                 f,
-                "{kind} {name} is not known here: {here}, with the same number {id}, now has {entries} of {their} files"
+                "{kind} {name} does not exist here: {here}, with the same ID {id}, now owns {entries} of {their} \
+                 files"
             ),
             (false, true) => write!(
                 f,
-                "{kind} {name} is not known here: the number {id}, which nobody has, now has {entries} of {their} files"
+                "{kind} {name} does not exist here: the unassigned ID {id} now owns {entries} of {their} files"
             ),
             _ => write!(
                 f,
-                "{kind} {id} had no name: {here}, with the same number here, now has {entries} of {their} files"
+                "{kind} {id} had no name: {here}, with the same ID here, now owns {entries} of {their} files"
             ),
         }
     }

@@ -29,7 +29,7 @@ pub(crate) const PASSAGE: Mode = Mode::RWXU
 pub(crate) fn make(path: &Path, above: Mode, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
     let named = Named::find(path).map_err(failed("open", path))?;
     check(path, allowed, || named.place())?;
-    let made = named.make(above, PRIVATE).map_err(failed("make", path))?;
+    let made = named.make(above, PRIVATE).map_err(failed("create", path))?;
     check(path, allowed, || place_of(&made))?;
     Ok(made)
 }

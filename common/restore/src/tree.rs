@@ -154,7 +154,7 @@ impl Snapshot {
             return Ok(None);
         };
         if *size > max as u64 {
-            return Err(RestoreError::BadTree("a file that is read whole is too long").at(path));
+            return Err(RestoreError::BadTree("the file is too large to read into memory").at(path));
         }
         let mut bytes = Vec::new();
         write_content(opener, content, *size, path, &mut bytes)?;
@@ -307,7 +307,7 @@ pub(crate) fn child(
             },
             Node::File(_) => {
                 return Err(RestoreError::BadTree(
-                    "a file's node stands where a directory belongs",
+                    "found a file node instead of a directory node",
                 ));
             }
         }

@@ -137,7 +137,7 @@ pub(crate) fn walk<V: Visitor>(
                     }
                 }
                 Ok(Node::File(_)) => {
-                    let error = RestoreError::BadTree("a file's node stands where a directory belongs");
+                    let error = RestoreError::BadTree("found a file node instead of a directory node");
                     visitor.damaged(&dir, job.node, error)?;
                 }
                 Err(error) if error.is_local() => visitor.damaged(&dir, job.node, error)?,

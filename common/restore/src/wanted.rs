@@ -210,7 +210,7 @@ impl Matches {
         self.count += 1;
         if self.count > MATCHES_MAX {
             return Err(RestoreError::Invalid(
-                "a pattern fits more than 250000 things: restore the directories that hold them",
+                "a pattern matches more than 250000 paths: restore the directories that contain them",
             ));
         }
         let (wanted, files, bytes) = self

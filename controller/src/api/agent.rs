@@ -88,8 +88,8 @@ impl AgentService for Agents {
         tokio::spawn(async move {
             let agent = identity.name.clone();
             match service.serve(identity, incoming, messages).await {
-                Ok(()) => tracing::info!(%agent, "its control stream ended"),
-                Err(status) => tracing::info!(%agent, why = status.message(), "its control stream ended"),
+                Ok(()) => tracing::info!(%agent, "agent control stream closed"),
+                Err(status) => tracing::info!(%agent, why = status.message(), "agent control stream closed"),
             }
         });
         Ok(Response::new(ReceiverStream::new(outgoing).map(Ok).boxed()))
@@ -112,7 +112,7 @@ impl Agents {
             .catalog
             .view()
             .meta()?
-            .ok_or_else(|| Error::Unavailable("the cluster is not founded".into()))?;
+            .ok_or_else(|| Error::Unavailable("the cluster is not initialised".into()))?;
         let auth_hash = hash_join_auth(&join_auth);
         let token = self.catalog.read().await?.token(&auth_hash)?;
         let Some(token) = token.filter(|token| token.is_good(&name, self.catalog.now())) else {
@@ -151,9 +151,7 @@ impl Agents {
             .propose(Actor::Agent(name.clone()), None, command)
             .await?;
         let Reply::Joined { token, incarnation } = reply else {
-            return Err(Error::Internal(
-                "the catalog gave an answer of another kind".into(),
-            ));
+            return Err(Error::Internal("unexpected reply from the catalog".into()));
         };
         let role = match token.role {
             TokenRole::Agent => Role::Agent,
@@ -204,7 +202,7 @@ impl Agents {
     ) -> Result<(), Status> {
         let first = tokio::time::timeout(HELLO_TIMEOUT, incoming.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("no hello came"))??;
+            .map_err(|_| Status::deadline_exceeded("no hello message was received"))??;
         let Some(AgentMessage {
             body: Some(agent_message::Body::Hello(hello)),
         }) = first
@@ -214,10 +212,10 @@ impl Agents {
         let (carried, boot_id) = (hello.jobs.clone(), hello.boot_id);
         if self.hub.is_double(&identity.name, boot_id).await {
             let agent = &identity.name;
-            tracing::error!(%agent, "two machines use its identity: neither gets a job");
+            tracing::error!(%agent, "two hosts use this agent identity; neither receives jobs");
             return Err(to_status_with(
                 ErrorKind::Conflict,
-                &format!("another machine is connected as agent {agent}: one of the two is a copy"),
+                &format!("another host is connected as agent {agent}: one of the two is a copy"),
                 Some(DOUBLE_HINT),
             ));
         }
@@ -252,7 +250,7 @@ impl Agents {
         };
         messages
             .try_send(message)
-            .map_err(|_| Status::unavailable("the stream ended"))
+            .map_err(|_| Status::unavailable("the stream was closed"))
     }
 
     /// Notes what an agent says of itself, if it is news.
@@ -303,7 +301,7 @@ impl Agents {
         for job in self.catalog.view().active_jobs(Some(agent))? {
             match job.state {
                 JobState::Running if !carried.iter().any(|id| id[..] == job.id.0) => {
-                    crate::jobs::lose(&self.catalog, &self.hub, &job, "its agent was started anew").await;
+                    crate::jobs::lose(&self.catalog, &self.hub, &job, "its agent was restarted").await;
                 }
                 JobState::Queued if job.not_before > self.catalog.now() => {}
                 JobState::Queued | JobState::Offered => {
@@ -333,7 +331,7 @@ impl Agents {
             match message.body {
                 Some(agent_message::Body::Update(update)) => {
                     if let Err(error) = self.update(agent, update).await {
-                        tracing::warn!(%agent, %error, "its message about a job was refused");
+                        tracing::warn!(%agent, %error, "rejected a job update from the agent");
                     }
                 }
                 Some(agent_message::Body::Queues(report)) => {
@@ -351,7 +349,7 @@ impl Agents {
         let Some(known) = known else {
             return Err(Error::refused(
                 ErrorKind::Denied,
-                format!("job {id} is not this agent's"),
+                format!("job {id} does not belong to this agent"),
             ));
         };
         match what {

@@ -47,7 +47,7 @@ pub fn require(identity: &Identity, right: Right) -> Result<()> {
     Err(Error::refused(
         ErrorKind::Denied,
         format!(
-            "{} may not call this; only {} may",
+            "{} is not permitted to make this call; allowed roles: {}",
             identity.actor(),
             may.join(" and ")
         ),
@@ -63,7 +63,7 @@ impl Authorizer for CatalogAuthorizer {
             Role::Agent => self.check_agent(identity),
             Role::Admin => match self.0.admin(&identity.name) {
                 Ok(Some(admin)) if admin.incarnation > identity.incarnation => {
-                    Err("this certificate was replaced by a newer one, and no longer counts".into())
+                    Err("this certificate was replaced by a newer one and is no longer valid".into())
                 }
                 Ok(_) => Ok(()),
                 Err(error) => Err(error.to_string()),
@@ -78,7 +78,7 @@ impl CatalogAuthorizer {
         match self.0.agent(&identity.name) {
             Ok(Some(agent)) if agent.incarnation == identity.incarnation => Ok(()),
             Ok(Some(_)) => Err(format!(
-                "agent {} was replaced by another host; this certificate no longer counts",
+                "agent {} was replaced by another host; this certificate is no longer valid",
                 identity.name
             )),
             Ok(None) => Err(format!("there is no agent {}", identity.name)),
@@ -95,7 +95,7 @@ pub fn vault_of(view: &CatalogView, agent: &Name) -> Result<holdfast_core::Vault
     let agent = view.agent(agent)?;
     agent
         .map(|agent| agent.vault)
-        .ok_or_else(|| Error::refused(ErrorKind::NotFound, "the agent is not known"))
+        .ok_or_else(|| Error::refused(ErrorKind::NotFound, "unknown agent"))
 }
 
 /// Cuts connections whose identity no longer counts, whenever the catalog changed, until told to stop.
@@ -108,7 +108,7 @@ pub async fn cut_revoked(catalog: Catalog, server: ServerHandle, stop: Cancellat
         }
         let cut = server.cut_revoked();
         if cut > 0 {
-            tracing::info!(cut, "connections of replaced identities were cut");
+            tracing::info!(cut, "closed the connections of replaced identities");
         }
     }
 }

@@ -114,7 +114,7 @@ impl Control {
             "controller" => TokenRole::Controller,
             other => {
                 return Err(invalid(format!(
-                    "{other:?} is not a role: use agent or controller"
+                    "{other:?} is not a valid role: use agent or controller"
                 )));
             }
         };
@@ -122,14 +122,14 @@ impl Control {
         let longest = limits::TOKEN_TTL_MAX.as_millis();
         if ttl_ms == 0 || u128::from(ttl_ms) > longest {
             return Err(invalid(format!(
-                "a token lives up to {} hours",
+                "the maximum token lifetime is {} hours",
                 limits::TOKEN_TTL_MAX.as_secs() / 3600
             )));
         }
         let command = Command::CreateToken {
             auth_hash: join_auth_hash[..]
                 .try_into()
-                .map_err(|_| invalid("join_auth_hash is not 32 bytes"))?,
+                .map_err(|_| invalid("join_auth_hash must be 32 bytes"))?,
             role,
             name: name_of(&name)?,
             vault,
@@ -163,7 +163,7 @@ impl Control {
         let limits = source_limits(limits)?;
         let command = match spec {
             Some(_) if files.is_some() || postgres.is_some() => {
-                return Err(crate::wire::invalid("a source has exactly one kind"));
+                return Err(crate::wire::invalid("a source must have exactly one kind"));
             }
             Some(spec) => Command::PutSourceSpec {
                 source: source.clone(),
@@ -326,7 +326,7 @@ impl Control {
             Some(_) => Err(Error::refused(
                 ErrorKind::NotFound,
                 format!(
-                    "snapshot {snapshot} is deleted; bring it back with `holdfastctl snapshot undelete {snapshot}`"
+                    "snapshot {snapshot} is deleted; undelete it with `holdfastctl snapshot undelete {snapshot}`"
                 ),
             )),
             None => Err(Error::refused(
@@ -359,7 +359,7 @@ fn name_of(text: &str) -> Result<Name> {
 
 fn unexpected(reply: &Reply) -> Error {
     Error::Internal(
-        format!("the catalog gave an answer of another kind: {reply:?}")
+        format!("unexpected reply from the catalog: {reply:?}")
             .chars()
             .take(200)
             .collect(),

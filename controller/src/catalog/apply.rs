@@ -119,7 +119,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     if !matches!(proposal.command, Command::Init { .. }) && cx.txn.meta()?.is_none() {
         return refuse(
             ErrorKind::Unavailable,
-            "the cluster is not founded yet; try again in a moment",
+            "the cluster is not initialised yet; try again shortly",
         );
     }
     match &proposal.command {

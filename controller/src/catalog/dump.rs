@@ -72,11 +72,11 @@ pub fn write(store: &CatalogStore, path: &Path) -> Result<DumpHeader> {
         }
         Ok(())
     })?;
-    let header = header.ok_or_else(|| Error::Internal("a dump without a header".into()))?;
+    let header = header.ok_or_else(|| Error::Internal("the catalog dump has no header".into()))?;
     if hash.to_bytes() != header.applied.hash {
         return Err(Error::corrupt(
             "the catalog",
-            "its records do not add up to its hash; restart the controller, which rebuilds it",
+            "its records do not match its hash; restart the controller to rebuild it",
         ));
     }
     out.put(&[0; 8])
@@ -122,7 +122,7 @@ pub fn verify(path: &Path) -> Result<DumpHeader> {
         hash.add(&key, &value);
     }
     if hash.to_bytes() != reader.header.applied.hash {
-        return Err(damaged(path, "its records do not add up to its hash"));
+        return Err(damaged(path, "its records do not match its hash"));
     }
     Ok(reader.header)
 }
@@ -171,7 +171,7 @@ impl DumpReader {
 
     fn take_bytes(&mut self, len: usize, most: usize) -> Result<Vec<u8>> {
         if len > most {
-            return Err(damaged(&self.path, "a length in it is not possible"));
+            return Err(damaged(&self.path, "it contains an invalid length"));
         }
         let mut bytes = vec![0; len];
         self.input
@@ -213,7 +213,7 @@ impl DumpReader {
             .map_err(|e| damaged(&self.path, &e.to_string()))?
             != 0
         {
-            return Err(damaged(&self.path, "there is something behind its end"));
+            return Err(damaged(&self.path, "it has trailing data"));
         }
         Ok(None)
     }

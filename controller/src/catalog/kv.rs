@@ -67,7 +67,8 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
         Some((version, _)) => Err(Error::corrupt(
             "a catalog record",
             format!(
-                "its version is {version}, this program knows {RECORD_VERSION}; use a newer holdfast-controller"
+                "it has version {version}, but this program supports {RECORD_VERSION}; use a newer \
+                 holdfast-controller"
             ),
         )),
         None => Err(Error::corrupt("a catalog record", "it is empty")),

@@ -85,7 +85,7 @@ impl CatalogStore {
         remove_half_written_snapshots(dir)?;
         // sled panics on some damage.
         catch_unwind(AssertUnwindSafe(|| Self::open_checked(dir)))
-            .unwrap_or_else(|_| Err(damaged(dir, "the database library gave up while opening it")))
+            .unwrap_or_else(|_| Err(damaged(dir, "the database library panicked while opening it")))
     }
 
     fn open_checked(dir: &Path) -> Result<Self> {
@@ -114,7 +114,7 @@ impl CatalogStore {
         let found = store.compute_hash()?.to_bytes();
         let stated = store.inner.read().applied.hash;
         if found != stated {
-            return Err(damaged(dir, "its records do not add up to its hash"));
+            return Err(damaged(dir, "its records do not match its hash"));
         }
         Ok(store)
     }
@@ -127,7 +127,7 @@ impl CatalogStore {
         match Self::open(dir) {
             Err(Error::Corrupt { what, why }) => {
                 let aside = aside_path(dir);
-                tracing::error!(%what, %why, aside = %aside.display(), "set a damaged catalog aside; it is rebuilt from snapshot and log");
+                tracing::error!(%what, %why, aside = %aside.display(), "moved the damaged catalog aside; rebuilding it from the snapshot and log");
                 if aside.exists() {
                     std::fs::remove_dir_all(&aside).map_err(|e| Error::io("remove", &aside, e))?;
                 }
@@ -217,7 +217,7 @@ impl CatalogStore {
         if hash.to_bytes() != applied.hash {
             return Err(Error::corrupt(
                 "a catalog snapshot",
-                "its records do not add up to its hash",
+                "its records do not match its hash",
             ));
         }
         batch.insert(STATE_KEY, super::kv::encode(&applied)?);
@@ -254,7 +254,7 @@ impl CatalogStore {
                 let mut inner = self.inner.write();
                 let Some(images) = &mut inner.before_images else {
                     return Err(Error::Unavailable(
-                        "a snapshot was installed while one was built".into(),
+                        "a snapshot was installed while another was being built".into(),
                     ));
                 };
                 let (rows, last) = self.rows_before(images, after.as_deref())?;
@@ -347,7 +347,7 @@ impl CatalogStore {
         }
         match stored.split_first() {
             Some((&INLINE, value)) => Ok(value.to_vec()),
-            _ => Err(Error::corrupt("the catalog", "a record has an unknown form")),
+            _ => Err(Error::corrupt("the catalog", "a record has an unknown format")),
         }
     }
 
@@ -394,7 +394,7 @@ fn stage_value(batch: &mut sled::Batch, key: &[u8], value: &[u8]) -> Result<()> 
     let parts = u16::try_from(value.len().div_ceil(PIECE)).map_err(|_| {
         Error::refused(
             holdfast_core::ErrorKind::TooLarge,
-            "a catalog record is far too large",
+            "a catalog record is too large",
         )
     })?;
     let mut stored = vec![SPLIT];
@@ -454,7 +454,7 @@ fn damaged(dir: &Path, why: &str) -> Error {
 fn sled_error(error: sled::Error) -> Error {
     Error::corrupt(
         "the catalog",
-        format!("the database failed: {error}; restart the controller, which rebuilds it"),
+        format!("the database failed: {error}; restart the controller to rebuild it"),
     )
 }
 

@@ -115,7 +115,7 @@ async fn serve(
     };
     let (clients, queue) = mpsc::channel(ACCEPT_QUEUE);
     member.clients.send_replace(Some(clients));
-    tracing::info!(listen = %member.config.node.listen, node = member.id(), "the controller serves");
+    tracing::info!(listen = %member.config.node.listen, node = member.id(), "the controller is serving");
     holdfast_net::notify::ready();
     let close = async {
         stop.cancelled().await;

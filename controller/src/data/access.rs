@@ -36,7 +36,7 @@ pub(super) fn agent<T>(request: &tonic::Request<T>) -> Result<Agent, Status> {
     if identity.role != Role::Agent {
         let error = Error::refused(
             ErrorKind::Denied,
-            format!("{} is no agent; only agents write", identity.actor()),
+            format!("{} is not an agent; only agents can write", identity.actor()),
         );
         return Err(to_status(&error));
     }
@@ -52,7 +52,7 @@ pub(super) fn reader<T>(request: &tonic::Request<T>) -> Result<Reader, Status> {
         Role::Agent => agent(request).map(Reader::Agent),
         Role::Controller => Err(to_status(&Error::refused(
             ErrorKind::Denied,
-            "controllers read from stores",
+            "controllers must read directly from stores",
         ))),
     }
 }
@@ -97,7 +97,8 @@ impl Data {
         peer: &Agent,
         shown: Option<&pb::SessionRef>,
     ) -> Result<Session> {
-        let shown = shown.ok_or_else(|| Error::refused(ErrorKind::Invalid, "the call shows no session"))?;
+        let shown = shown
+            .ok_or_else(|| Error::refused(ErrorKind::Invalid, "the request does not specify a session"))?;
         let id: SessionId = wire::id(&shown.session)?;
         let unknown = || {
             Error::refused(
@@ -130,7 +131,7 @@ pub(super) fn over(session: &Session) -> Error {
     Error::refused(
         ErrorKind::Fenced,
         format!(
-            "session {} is over ({}); open a new one",
+            "session {} has ended ({}); open a new one",
             session.id, session.reason
         ),
     )

@@ -188,7 +188,7 @@ impl Data {
         match read {
             Ok(root) => Some(root),
             Err(error) => {
-                tracing::error!(snapshot = %parent.id, %error, "the root of a parent snapshot cannot be read");
+                tracing::error!(snapshot = %parent.id, %error, "cannot read the root of the parent snapshot");
                 None
             }
         }
@@ -204,14 +204,14 @@ impl Data {
     ) -> Result<RootClear> {
         let clear = self.decode_root(session, bytes)?;
         if session.is_journal {
-            return denied("a journal's session makes pages");
+            return denied("a journal session cannot commit snapshots");
         }
         if clear.snapshot != session.snapshot {
-            return denied("it names another snapshot than its session");
+            return denied("its snapshot ID differs from that of the session");
         }
         if clear.sequence != session.sequence {
             return denied(format_args!(
-                "its number is {}, the session's {}",
+                "its sequence number is {}, but the session has {}",
                 clear.sequence, session.sequence
             ));
         }
@@ -221,10 +221,10 @@ impl Data {
             None => first,
         };
         if !follows {
-            return denied("the root before it is not the one that its session began with");
+            return denied("its previous root differs from the one recorded when the session started");
         }
         if clear.partial != partial {
-            return denied("it and the call say differently whether the snapshot is partial");
+            return denied("its partial flag differs from that of the request");
         }
         Ok(clear)
     }
@@ -252,7 +252,9 @@ impl Data {
             .await?
         {
             Ok((_, Reply::Snapshot(snapshot))) => Ok(Some(*snapshot)),
-            Ok((_, other)) => Err(Error::Internal(format!("a commit was answered by {other:?}"))),
+            Ok((_, other)) => Err(Error::Internal(format!(
+                "unexpected reply to a commit: {other:?}"
+            ))),
             Err(error) if is_outdated(&catalog.view(), session.vault, as_of_index, &error)? => Ok(None),
             Err(error) => {
                 if is_final(&error) {
@@ -282,7 +284,7 @@ impl Committing {
     fn begin(sessions: &Arc<Mutex<HashSet<SessionId>>>, session: SessionId) -> Result<Self> {
         if !sessions.lock().insert(session) {
             return Err(Error::Unavailable(format!(
-                "session {session} is being committed already"
+                "session {session} is already being committed"
             )));
         }
         Ok(Self {

@@ -46,7 +46,7 @@ impl Data {
         if !reader.may_read(&view, vault)? {
             return Err(Error::refused(
                 ErrorKind::Denied,
-                "this vault is not yours to read",
+                "permission to read this vault is denied",
             ));
         }
         if view.vault(vault)?.is_none() {
@@ -89,7 +89,7 @@ fn avoided(bytes: &Bytes) -> Result<HashSet<(ChunkId, PackId)>> {
     if !rest.is_empty() || pairs.len() > AVOID_MAX {
         return Err(Error::refused(
             ErrorKind::Invalid,
-            format!("what to avoid is at most {AVOID_MAX} pairs of {PAIR} bytes"),
+            format!("the list of copies to avoid must contain at most {AVOID_MAX} pairs of {PAIR} bytes"),
         ));
     }
     let half = |bytes: &[u8]| {

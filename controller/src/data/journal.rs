@@ -50,7 +50,7 @@ impl Data {
         } = reply
         else {
             return Err(Error::Internal(format!(
-                "opening a journal was answered by {reply:?}"
+                "unexpected reply when opening a journal: {reply:?}"
             )));
         };
         self.parts.leases.grant(session.id);
@@ -77,7 +77,7 @@ impl Data {
         // A page that was appended before is known whatever became of its session.
         let session = self.shown_session(peer, session.as_ref()).await?;
         if !session.is_journal {
-            return denied("a backup's session makes snapshots");
+            return denied("a backup session cannot append journal pages");
         }
         let clear = self.decode_root(&session, &root)?;
         let page = NewPage {
@@ -161,7 +161,9 @@ impl Data {
                 next_page,
                 previous: previous_to_wire(&last_root),
             })),
-            Ok((_, other)) => Err(Error::Internal(format!("an append was answered by {other:?}"))),
+            Ok((_, other)) => Err(Error::Internal(format!(
+                "unexpected reply to an append: {other:?}"
+            ))),
             Err(error) if is_outdated(&catalog.view(), session.vault, as_of_index, &error)? => Ok(None),
             Err(error) => {
                 // An equal call beside this one may have been taken.
@@ -182,7 +184,10 @@ impl Data {
         if request.names.len() > limits::JOURNAL_NAMES_ASKED {
             return Err(Error::refused(
                 ErrorKind::TooLarge,
-                format!("at most {} names in one question", limits::JOURNAL_NAMES_ASKED),
+                format!(
+                    "a request can contain at most {} names",
+                    limits::JOURNAL_NAMES_ASKED
+                ),
             ));
         }
         let (view, record) = self.readable(reader, &source).await?;
@@ -210,8 +215,8 @@ impl Data {
             return Err(Error::refused(
                 ErrorKind::Denied,
                 format!(
-                    "WAL file {pruned} of {source} was deleted by its policy (`keep: recovery`): recover from a newer snapshot, or to the \
-                     end of this one's own backup"
+                    "WAL file {pruned} of {source} was deleted by its policy (`keep: recovery`): recover from a \
+                     newer snapshot, or only to the end of this backup"
                 ),
             ));
         }
@@ -246,7 +251,7 @@ impl Data {
         let source = wire::source(source)?;
         let mark = mark[..]
             .try_into()
-            .map_err(|_| Error::refused(ErrorKind::Invalid, "the mark of a tail is not 16 bytes"))?;
+            .map_err(|_| Error::refused(ErrorKind::Invalid, "a spool mark must be 16 bytes"))?;
         let command = Command::MarkTail {
             source,
             agent: peer.name.clone(),
@@ -327,7 +332,7 @@ fn new_file(entry: pb::JournalEntry) -> Result<NewFile> {
     } = entry;
     let content = content[..]
         .try_into()
-        .map_err(|_| Error::refused(ErrorKind::Invalid, "the hash of a content is not 32 bytes"))?;
+        .map_err(|_| Error::refused(ErrorKind::Invalid, "a content hash must be 32 bytes"))?;
     Ok(NewFile {
         name,
         len,

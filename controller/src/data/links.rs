@@ -59,11 +59,11 @@ impl LinkReader {
                 }
                 Ok(_) => {
                     self.index.suspect(place.pack);
-                    tracing::error!(pack = %place.pack, id = %ids[at], "another blob lies where a node was indexed")
+                    tracing::error!(pack = %place.pack, id = %ids[at], "the indexed location of a node contains a different blob")
                 }
                 Err(error) => {
                     self.index.suspect(place.pack);
-                    tracing::error!(pack = %place.pack, id = %ids[at], %error, "a node's header is damaged")
+                    tracing::error!(pack = %place.pack, id = %ids[at], %error, "a node header is damaged")
                 }
             }
         }

@@ -31,7 +31,7 @@ async fn read_root(store: &dyn Store, vault: &VaultId, id: SnapshotId, hash: [u8
     if Root::hash(&bytes) != hash {
         return Err(Error::corrupt(
             name.as_str(),
-            "its hash is not the one that the catalog holds; restore it from another site",
+            "its hash differs from the one in the catalog; restore it from another site",
         ));
     }
     Ok(bytes)
@@ -41,7 +41,7 @@ async fn read_root(store: &dyn Store, vault: &VaultId, id: SnapshotId, hash: [u8
 pub(super) fn denied<T>(why: impl std::fmt::Display) -> Result<T> {
     Err(Error::refused(
         ErrorKind::Denied,
-        format!("the root is refused: {why}"),
+        format!("the root was rejected: {why}"),
     ))
 }
 
@@ -51,7 +51,7 @@ impl Data {
         let clear = RootClear::decode(bytes)?;
         let agent = self.parts.catalog.view().agent(&session.agent)?;
         let Some(agent) = agent.filter(|agent| agent.incarnation == session.incarnation) else {
-            return denied(format_args!("agent {} is not registered any more", session.agent));
+            return denied(format_args!("agent {} is no longer registered", session.agent));
         };
         if agent.signing_key != clear.signer {
             return denied(format_args!(
@@ -60,10 +60,10 @@ impl Data {
             ));
         }
         if clear.is_journal != session.is_journal {
-            return denied("a backup's session makes snapshots, a journal's makes pages");
+            return denied("its type (snapshot or journal page) does not match the session");
         }
         if clear.vault != session.vault || clear.source != session.source {
-            return denied("it names another vault or source than its session");
+            return denied("its vault or source differs from that of the session");
         }
         Ok(clear)
     }
@@ -111,7 +111,7 @@ impl Data {
         {
             return Err(Error::refused(
                 ErrorKind::Conflict,
-                format!("another root was handed in as {name} before; open a new session"),
+                format!("a different root was already submitted as {name}; open a new session"),
             ));
         }
         Ok(())
@@ -124,7 +124,7 @@ impl Data {
             return;
         }
         if let Err(error) = self.parts.store.delete(name).await {
-            tracing::warn!(%name, %error, "a refused root object stays behind until the next gc");
+            tracing::warn!(%name, %error, "a rejected root object remains in the store until the next gc");
         }
     }
 }

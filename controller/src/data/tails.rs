@@ -8,7 +8,7 @@ use crate::{
     error::{Error, Result},
     fleet::Fleet,
 };
-use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_core::{ErrorKind, Name, SourceRef, count_of};
 use holdfast_proto::v1::{JournalTail, Queue, QueueReport};
 
 /// The tails of a source's journal, each agent asked now. One that asks itself has looked into its own spool.
@@ -58,8 +58,9 @@ pub(crate) async fn to_give_up(
         .filter(|mark| shown != Some(&mark[..]));
     let lost: Vec<[u8; 16]> = lost.collect();
     if lost.is_empty() {
-        let text =
-            format!("agent {agent} is connected and has that spool: it sends what waits there by itself");
+        let text = format!(
+            "agent {agent} is connected and has that spool; it uploads the pending WAL automatically"
+        );
         return Err(Error::refused(ErrorKind::Conflict, text));
     }
     Ok(lost)
@@ -84,19 +85,27 @@ fn to_wire(tail: Tail, (is_open, why): (bool, String)) -> JournalTail {
 fn judge(has_answered: bool, queue: Option<&Queue>) -> (bool, String) {
     let Some(queue) = queue else {
         let why = if has_answered {
-            "the agent does not have that spool: its state was lost, or its host joined anew"
+            "the agent no longer has that spool: its state was lost, or its host joined again"
         } else {
-            "the agent is away, so what its spool holds is not known"
+            "the agent is offline, so the content of its spool is unknown"
         };
         return (true, why.into());
     };
     match (queue.spool_files, queue.aside_files) {
         (0, 0) => (false, "its spool is empty".into()),
-        (waiting, 0) => (true, format!("{waiting} files wait in its spool")),
+        (waiting, 0) => (
+            true,
+            format!(
+                "its spool has {waiting}",
+                waiting = count_of(waiting, "pending file")
+            ),
+        ),
         (waiting, aside) => (
             true,
             format!(
-                "{waiting} files wait in its spool, and {aside} are set aside there (damaged, or refused)"
+                "its spool has {waiting} and {aside} set aside",
+                waiting = count_of(waiting, "pending file"),
+                aside = count_of(aside, "damaged or rejected file")
             ),
         ),
     }

@@ -18,7 +18,7 @@ where
 
 pub(super) fn source(source: Option<pb::SourceRef>) -> Result<SourceRef> {
     let pb::SourceRef { agent, source } =
-        source.ok_or_else(|| Error::refused(ErrorKind::Invalid, "the call names no source"))?;
+        source.ok_or_else(|| Error::refused(ErrorKind::Invalid, "the request does not specify a source"))?;
     let invalid = |e: holdfast_core::NameError| Error::refused(ErrorKind::Invalid, e.to_string());
     Ok(SourceRef {
         agent: agent.parse().map_err(invalid)?,
@@ -32,14 +32,14 @@ pub(super) fn chunk_ids(bytes: &Bytes) -> Result<Vec<ChunkId>> {
     if !rest.is_empty() {
         return Err(Error::refused(
             ErrorKind::Invalid,
-            "a list of ids is not a multiple of 32 bytes long",
+            "the length of an ID list must be a multiple of 32 bytes",
         ));
     }
     if ids.len() > limits::IDS_PER_QUERY {
         return Err(Error::refused(
             ErrorKind::TooLarge,
             format!(
-                "{} ids in one call, at most {} are allowed",
+                "the request has {} IDs; at most {} are allowed",
                 ids.len(),
                 limits::IDS_PER_QUERY
             ),
@@ -101,7 +101,7 @@ pub(super) fn wal_range(wal: pb::WalRange) -> Result<WalRange> {
     if segment_of(&first).is_none() || segment_of(&last).is_none() || first > last {
         return Err(Error::refused(
             ErrorKind::Invalid,
-            "the first and last WAL segment of a backup are no such names",
+            "the first or last WAL segment of the backup has an invalid name",
         ));
     }
     Ok(WalRange {

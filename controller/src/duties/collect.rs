@@ -6,7 +6,7 @@ use crate::{
     error::{Error, Result},
     gc::{Gc, GcOptions},
 };
-use holdfast_core::{Clock as _, ErrorKind, SystemClock, UnixMillis};
+use holdfast_core::{Clock as _, ErrorKind, SystemClock, UnixMillis, count_of};
 use std::time::Duration;
 
 /// How often it is looked whether there is something to free.
@@ -89,8 +89,8 @@ impl Duty for Collect {
         Ok(Next::did(
             LOOK,
             format!(
-                "forgot {} deleted snapshots and freed {} MiB",
-                report.snapshots_forgotten,
+                "removed {} and freed {} MiB",
+                count_of(report.snapshots_forgotten, "deleted snapshot"),
                 report.bytes_freed >> 20
             ),
         ))

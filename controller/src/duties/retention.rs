@@ -6,7 +6,7 @@ use crate::{
     error::{Error, Result},
     plans::{Compiled, Policies, retention, wal},
 };
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, UnixMillis, limits};
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef, UnixMillis, count_of, limits};
 use std::{collections::HashMap, time::Duration};
 
 /// How often it is looked whether a source has a new snapshot.
@@ -82,12 +82,12 @@ impl Duty for Retention {
                     };
                     match leading.propose(command).await {
                         Ok(Reply::Count(count)) => {
-                            tracing::info!(source = %name, count, policy = %policy.record.name, "deleted snapshots that no rule keeps");
-                            deleted.push(format!("{count} of {name}"));
+                            tracing::info!(source = %name, count, policy = %policy.record.name, "deleted expired snapshots");
+                            deleted.push(format!("{count} of {name}", count = count_of(count, "snapshot")));
                         }
                         Ok(_) => {}
                         Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
-                            tracing::debug!(source = %name, %refusal, "a retention plan is made anew");
+                            tracing::debug!(source = %name, %refusal, "recomputing the retention plan");
                         }
                         Err(error) => return Err(error),
                     }
@@ -95,7 +95,7 @@ impl Duty for Retention {
                 // Also when snapshots went: where each look finds some, WAL would never have its turn.
                 let pruned = prune(leading, &source, policy).await?;
                 if let Some(count @ 1..) = pruned {
-                    deleted.push(format!("{count} files of WAL of {name}"));
+                    deleted.push(format!("{count} of {name}", count = count_of(count, "WAL file")));
                 }
                 // There may be more of either, or a backup runs that may need some of the WAL.
                 if going.is_empty() && pruned.is_some_and(|count| count < GC_BATCH as u64) {
@@ -135,7 +135,7 @@ async fn prune(leading: &Leading, source: &Source, policy: &Compiled) -> Result<
         Ok(Reply::Count(count)) => Ok(Some(count)),
         Ok(_) => Ok(Some(0)),
         Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
-            tracing::debug!(source = %source.source, %refusal, "WAL is looked at again");
+            tracing::debug!(source = %source.source, %refusal, "WAL retention will be checked again");
             Ok(None)
         }
         Err(error) => Err(error),

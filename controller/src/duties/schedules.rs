@@ -118,7 +118,7 @@ impl Duty for Schedules {
                 Ok(_) => begun.push(run.source.to_string()),
                 // One of its cluster's other sources is being backed up, or somebody was faster.
                 Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
-                    tracing::debug!(source = %run.source, %refusal, "a planned backup waits");
+                    tracing::debug!(source = %run.source, %refusal, "a scheduled backup is waiting");
                 }
                 Err(error) => return Err(error),
             }
@@ -126,10 +126,10 @@ impl Duty for Schedules {
         if begun.is_empty() {
             return Ok(Next::idle(LOOK));
         }
-        tracing::info!(sources = begun.join(" "), "planned backups begin");
+        tracing::info!(sources = begun.join(" "), "starting scheduled backups");
         Ok(Next::did(
             LOOK,
-            format!("began the backup of {}", begun.join(", ")),
+            format!("started the backup of {}", begun.join(", ")),
         ))
     }
 }

@@ -6,7 +6,7 @@ use crate::{
     error::Result,
     verify::Verify,
 };
-use holdfast_core::UnixMillis;
+use holdfast_core::{UnixMillis, count_of};
 use std::time::Duration;
 
 /// How often it is looked whether packs are due.
@@ -90,7 +90,7 @@ impl Duty for Scrub {
         }
         self.record = Some(record);
         Ok(if is_over {
-            Next::did(LOOK, format!("read all {read} packs again"))
+            Next::did(LOOK, format!("scrubbed {read}", read = count_of(read, "pack")))
         } else {
             Next::idle(Duration::ZERO)
         })

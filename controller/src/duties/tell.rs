@@ -10,7 +10,7 @@ use crate::{
     plans::Policies,
 };
 use channel::Channel;
-use holdfast_core::{Name, UnixMillis};
+use holdfast_core::{Name, UnixMillis, count_of};
 use holdfast_notify::{ChannelConfig, Message, Problem};
 use holdfast_policy::{Schedule, words};
 use std::{
@@ -242,7 +242,10 @@ impl Duty for Tell {
             next_look(now, &self.there, &self.gone),
         );
         Ok(if sent > 0 {
-            Next::did(LOOK, format!("sent {sent} messages"))
+            Next::did(
+                LOOK,
+                format!("sent {sent}", sent = count_of(sent, "notification")),
+            )
         } else {
             Next::idle(LOOK)
         })
@@ -301,7 +304,7 @@ fn problem(concern: &Concern) -> Problem {
 fn solved_problem(told: &Told) -> Problem {
     Problem {
         subject: told.subject.clone(),
-        text: format!("this is over: {}", told.text),
+        text: format!("resolved: {}", told.text),
         remedy: String::new(),
         since: told.since,
     }
@@ -339,9 +342,9 @@ pub(crate) fn report_text(report: &Report, now: UnixMillis) -> String {
         ));
     }
     match counts.tested_at {
-        0 => text.push_str("No snapshot was ever restored as a test.\n"),
+        0 => text.push_str("No test restore has been run yet.\n"),
         at => text.push_str(&format!(
-            "A snapshot was last restored as a test {} ago.\n",
+            "The last test restore was {} ago.\n",
             words(now.saturating_sub(at))
         )),
     }

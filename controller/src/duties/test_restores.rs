@@ -93,7 +93,7 @@ impl Duty for TestRestores {
         Ok(if begun.is_empty() {
             Next::idle(LOOK)
         } else {
-            Next::did(LOOK, format!("began test restores of {}", begun.join(", ")))
+            Next::did(LOOK, format!("started test restores of {}", begun.join(", ")))
         })
     }
 }

@@ -42,8 +42,8 @@ pub async fn log_clock_steps(catalog: Catalog) {
         let is_wrong = offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS;
         if is_wrong && !was_wrong {
             tracing::error!(
-                "this machine's clock stepped {} by {}; set it, or restart the controller if the new date is right",
-                if offset > 0 { "ahead" } else { "back" },
+                "the system clock jumped {} by {}; correct it, or restart the controller if the new date is correct",
+                if offset > 0 { "forward" } else { "back" },
                 words(offset.unsigned_abs())
             );
         }

@@ -7,7 +7,7 @@ use crate::{
     fleet::DOUBLE_HINT,
     gc::TAKEOVER,
 };
-use holdfast_core::UnixMillis;
+use holdfast_core::{UnixMillis, count_of};
 use holdfast_policy::words;
 
 /// The duty that tells people.
@@ -24,7 +24,7 @@ impl Health {
     pub(super) fn cluster(&self, view: &CatalogView, now: UnixMillis, report: &mut Report) -> Result<()> {
         for agent in self.fleet.doubles() {
             let text = format!(
-                "two machines use the identity of agent {agent}, and neither gets a job: {DOUBLE_HINT}"
+                "two hosts use the identity of agent {agent}, so neither receives jobs: {DOUBLE_HINT}"
             );
             report
                 .concerns
@@ -35,13 +35,15 @@ impl Health {
         let unknown = self.maintenance.unknown_roots();
         if let Some(error) = self.maintenance.copies_error() {
             let text = format!(
-                "the keys and the catalog's copy, which recovery without a controller needs, cannot be kept in the store: {error}"
+                "cannot write the keys and the catalog copy to the store; recovery without a controller needs \
+                 them: {error}"
             );
             concerns.push(Concern::new("copies", "", text).broken());
         }
         if !unknown.vaults.is_empty() {
             let text = format!(
-                "the store holds {} snapshots or pages of archived WAL that an earlier controller left; they stay as they are",
+                "the store contains snapshots or archived WAL pages from an earlier controller ({} in total); \
+                 they are left unchanged",
                 unknown.count
             );
             concerns.push(Concern::new("unknown", "", text).helps(TAKEOVER));
@@ -50,20 +52,22 @@ impl Health {
             let of = if sources.is_empty() {
                 String::new()
             } else {
-                format!(", of {}", sources.join(", "))
+                format!("; sources: {}", sources.join(", "))
             };
             let text = format!(
-                "the store holds {} snapshots or pages of archived WAL that the catalog does not know{of}: the controller was probably \
-                 brought back in an older state; they stay, and `holdfastctl recover --from STORE --kit KIT --list` restores from them. \
-                 Hosts that joined since then have to join again",
+                "the store contains snapshots or archived WAL pages that are not in the catalog ({} in \
+                 total{of}): the controller's state was probably rolled back. They are retained, and \
+                 `holdfastctl recover --from STORE --kit KIT --list` can restore them. Hosts that joined since \
+                 then must join again",
                 unknown.count
             );
             concerns.push(Concern::new("unknown", "", text));
         }
         if let Some(since) = view.retention_paused_at()? {
-            let text = "retention is paused: the controller's state was rolled back, so later holds and changes of policies are lost";
+            let text = "retention is paused: the controller's state was rolled back, so later holds and policy changes \
+                 are lost";
             let concern = Concern::new("rollback", "", text)
-                .helps("set them again, then: holdfastctl retention resume");
+                .helps("reapply them, then run: holdfastctl retention resume");
             concerns.push(Concern { since, ..concern });
         }
         if let Some(concern) = admins_end(view, now)? {
@@ -73,32 +77,34 @@ impl Health {
             0 => {}
             count => {
                 let text = format!(
-                    "{count} packs of the store are damaged or missing, so that some snapshots may not restore whole: `holdfastctl verify` \
-                     names them; the next backups send again what their hosts still have"
+                    "the store has {count}, so some snapshots may not restore completely; `holdfastctl verify` \
+                     lists them. The next backups upload the data again if it is still on the hosts",
+                    count = count_of(count, "damaged or missing pack")
                 );
                 concerns.push(Concern::new("damage", "", text).broken());
             }
         }
         let offset = self.catalog.wall_offset_millis();
         if offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS {
-            let way = if offset > 0 { "ahead" } else { "back" };
+            let way = if offset > 0 { "forward" } else { "back" };
             let text = format!(
-                "the controller's clock stepped {way} by {}: hosts and commands may not be able to connect. Schedules and retention go on by \
-                 the date of before",
+                "the controller's clock jumped {way} by {}: agents and commands may be unable to connect. \
+                 Schedules and retention continue to use the previous date",
                 words(offset.unsigned_abs())
             );
-            let remedy = "set its clock (timedatectl set-ntp true); if the new date is the right one, restart the controller";
+            let remedy = "correct the clock (timedatectl set-ntp true); if the new date is correct, restart the controller";
             concerns.push(Concern::new("clock", "", text).broken().helps(remedy));
         }
         for (name, state) in self.board.states() {
             if !state.error.is_empty() && name == MESSAGES {
-                let text = format!("messages do not get through: {}", state.error);
+                let text = format!("notifications cannot be delivered: {}", state.error);
                 let concern = Concern::new("messages", "", text).broken();
-                concerns.push(concern.helps("after a change in controller.toml: holdfastctl notify test"));
+                concerns
+                    .push(concern.helps("after correcting controller.toml, run: holdfastctl notify test"));
             } else if !state.error.is_empty() {
-                let text = format!("the controller's task {name} fails: {}", state.error);
+                let text = format!("the controller task {name} is failing: {}", state.error);
                 concerns.push(
-                    Concern::new(format!("task {name}"), "", text).helps("it is tried again by itself"),
+                    Concern::new(format!("task {name}"), "", text).helps("it is retried automatically"),
                 );
             }
         }
@@ -117,16 +123,17 @@ impl Health {
                     let room = view.room(store.free_bytes.saturating_sub(store.reserve_bytes), now)?;
                     store.full_at = room.map(|left| now.saturating_add(left)).unwrap_or_default();
                     room.filter(|left| *left < ROOM_MIN_MS).map(|left| {
-                        let text = format!("it will be full in {}, if it goes on as in the last weeks", words(left));
+                        let text = format!("it will be full in {} at the growth rate of recent weeks", words(left));
                         Concern::new(format!("room {}", store.location), subject, text)
-                            .helps("add room, or let policies keep less")
+                            .helps("add storage or shorten retention")
                     })
                 }
                 "reserve" => Some(
                     Concern::new(
                         format!("reserve {}", store.location),
                         subject,
-                        "it has less than its reserve free: new data is refused, and WAL when half of it is used",
+                        "free space is below the reserve: new backups are refused, and WAL is refused once half \
+                         of the reserve is used",
                     )
                     .helps("delete snapshots and run `gc`")
                     .broken(),
@@ -155,11 +162,11 @@ fn admins_end(view: &CatalogView, now: UnixMillis) -> Result<Option<Concern>> {
         return Ok(None);
     }
     let text = match ends_at.checked_sub(now) {
-        Some(left @ 1..) => format!("the administrator's certificate ends in {}", words(left)),
-        _ => "the administrator's certificate has ended: backups go on, and nobody can give orders".into(),
+        Some(left @ 1..) => format!("the administrator certificate expires in {}", words(left)),
+        _ => "the administrator certificate has expired: backups continue, but administrative commands are refused".into(),
     };
     let concern = Concern::new("admin", "", text);
     Ok(Some(concern.helps(
-        "fetch the recovery kit, and: holdfastctl admin renew --kit FILE",
+        "renew it with the recovery kit: holdfastctl admin renew --kit FILE",
     )))
 }

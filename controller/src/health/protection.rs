@@ -129,7 +129,7 @@ impl Evidence {
             loss: of_directory.or(of_source).map(|(since, files)| {
                 (
                     since,
-                    format!("the last backup lacks {files}: is a disk not mounted?"),
+                    format!("the last backup is missing {files}; check that the disk is mounted"),
                 )
             }),
             defect,

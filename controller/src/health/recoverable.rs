@@ -9,7 +9,7 @@ use crate::{
     data::tails::queue_of,
     error::Result,
 };
-use holdfast_core::{SourceRef, UnixMillis, limits};
+use holdfast_core::{SourceRef, UnixMillis, count_of, limits};
 use holdfast_postgres::{
     ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, Segment, SegmentSize,
     ServerState, TimelineHistory, TimelineId, recoverable,
@@ -93,17 +93,19 @@ fn report(
     }
     if let Some((older, newer)) = found.and_then(|found| found.split) {
         let text = format!(
-            "timelines {older} and {newer} both got WAL after they had parted: two primaries ran side by side"
+            "timelines {older} and {newer} both received WAL after they diverged: two primaries ran at the same time"
         );
         concerns.push(about("split", text).broken().helps(format!(
-            "turn archive_mode off on the one that is not production, then `holdfastctl backup run {name}`; restores choose \
-             with --timeline"
+            "turn archive_mode off on the non-production server, then run `holdfastctl backup run {name}`; \
+             select a timeline for restores with --timeline"
         )));
     }
     let divergent = source.journal.as_ref().map_or(0, |journal| journal.divergent);
     if divergent > 0 && !matches!(limit, Some(Limit::Refused(_))) {
         let text = format!(
-            "{divergent} files of WAL were handed in with another content than is kept; two servers may archive into it"
+            "{divergent} conflicted with archived files of the same name; two servers may be archiving to this \
+             source",
+            divergent = count_of(divergent, "WAL file")
         );
         concerns.push(about("divergent", text).broken().helps(reset(name)));
     }
@@ -111,7 +113,7 @@ fn report(
 
 fn reset(name: &SourceRef) -> String {
     format!(
-        "see that only the right server archives into this source, then `holdfastctl journal reset {name}`"
+        "ensure that only the correct server archives to this source, then run `holdfastctl journal reset {name}`"
     )
 }
 
@@ -124,7 +126,7 @@ fn to_wire(name: &SourceRef, found: &Recoverable) -> v1::Recoverable {
         remedy: match found.limit {
             Limit::EndOfArchive => String::new(),
             Limit::NoArchive | Limit::ArchivingOff => {
-                format!("`holdfastctl check {name}` says how to archive WAL")
+                format!("run `holdfastctl check {name}` for instructions on archiving WAL")
             }
             Limit::Gap(_) | Limit::MinimalWal(_) | Limit::Forked(_) => {
                 format!("once the server archives again, take a backup: `holdfastctl backup run {name}`")
@@ -139,9 +141,9 @@ fn after_reset(newest: &Snapshot) -> v1::Recoverable {
         source: newest.source.to_string(),
         until: newest.finished_at,
         reason: "reset".into(),
-        text: "nothing since its journal was reset is recoverable, because no whole backup has followed"
+        text: "changes since the journal was reset are not recoverable, because there is no complete backup since then"
             .into(),
-        remedy: format!("take one: `holdfastctl backup run {}`", newest.source),
+        remedy: format!("take a backup: `holdfastctl backup run {}`", newest.source),
     }
 }
 

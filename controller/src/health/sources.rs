@@ -10,7 +10,7 @@ use crate::{
     error::Result,
     plans::{Outlook, Policies, Wait, newest_restorable, outlook, retired, waits_for_window, who},
 };
-use holdfast_core::{UnixMillis, limits};
+use holdfast_core::{UnixMillis, count_of, limits};
 use jiff::tz::{Offset, TimeZone};
 
 /// So long before the snapshots of a deleted host go, that is told.
@@ -113,12 +113,13 @@ impl Health {
                 queue_of(report.as_ref(), &tail.agent, name).filter(|queue| queue.mark == tail.mark[..]);
             if queue.is_none() {
                 let text = format!(
-                    "the spool of agent {}, which is away or was lost, may hold WAL that is not here",
+                    "agent {} is offline or was lost, and its spool may contain unarchived WAL",
                     tail.agent
                 );
                 let concern = Concern::new(format!("spool {name} {}", tail.agent), name.to_string(), text);
                 concerns.push(concern.helps(format!(
-                    "to recover without it: `restore --accept-loss`; if it is lost for good: `journal give-up {name} --agent {}`",
+                    "to recover without that WAL, use `restore --accept-loss`; if the spool is permanently lost, \
+                     run `journal give-up {name} --agent {}`",
                     tail.agent
                 )));
             }
@@ -155,11 +156,11 @@ impl Health {
             let why = if !self.fleet.is_connected(&job.agent) {
                 format!("agent {} is not connected", job.agent)
             } else if job.attempt > 1 {
-                format!("it was interrupted {} times", job.attempt - 1)
+                format!("it was interrupted {}", count_of(job.attempt - 1, "time"))
             } else {
-                format!("agent {} has no room for it yet", job.agent)
+                format!("agent {} has no free job slot", job.agent)
             };
-            let text = format!("job {} waits since {} h: {why}", job.id, waits / HOUR_MS);
+            let text = format!("job {} has been waiting for {} h: {why}", job.id, waits / HOUR_MS);
             let mut concern = Concern::new(format!("job {}", job.id), job.source.to_string(), text);
             (concern.since, concern.source) = (job.created_at, Some(job.source));
             concerns.push(concern);
@@ -251,12 +252,13 @@ fn backups(
     let name = &source.source;
     let is_retired = view.is_retired(source)?;
     if let Some(outlook) = outlook.filter(|outlook| outlook.plan.usual.surged_at > 0) {
-        let text = "far more of it than usual changed from one backup to the next: were its files encrypted or replaced?";
+        let text = "an unusually large share of the data changed between two backups; check whether files were \
+             encrypted or replaced";
         let mut concern = Concern::new(format!("surge {name}"), name.to_string(), text);
         concern.since = outlook.plan.usual.surged_at;
         concerns.push(concern.helps(format!(
-            "compare with `holdfastctl diff {name}@SNAPSHOT {name}@latest`; for a week no older snapshot goes by any rule, or \
-             until you say that it was meant: `holdfastctl retention accept {name}`"
+            "compare with `holdfastctl diff {name}@SNAPSHOT {name}@latest`. Retention keeps all older snapshots \
+             for a week, or until you confirm the change with `holdfastctl retention accept {name}`"
         )));
     }
     let latest = source
@@ -273,8 +275,8 @@ fn backups(
         .filter(|test| test.verdict != Verdict::Ok && !is_retired)
     {
         let text = format!(
-            "its last test restore did not go well: {} findings",
-            test.findings
+            "its last test restore did not pass: {}",
+            count_of(test.findings, "finding")
         );
         let mut concern = Concern::new(format!("test {name}"), name.to_string(), text).broken();
         concern.since = test.at;
@@ -292,10 +294,10 @@ fn backups(
         let concern = Concern::new(
             format!("untested {name}"),
             name.to_string(),
-            "its planned test restore could not be run",
+            "its scheduled test restore could not be run",
         );
         concerns.push(concern.helps(format!(
-            "`holdfastctl verify {name} --test-restore --wait` says why"
+            "run `holdfastctl verify {name} --test-restore --wait` to see the cause"
         )));
     }
     Ok(())
@@ -307,7 +309,7 @@ fn expires(source: &Source, kept_until: Option<UnixMillis>, now: UnixMillis) -> 
     let is_near = |until: &u64| (now..now.saturating_add(EXPIRY_NOTICE_MS)).contains(until);
     let until = kept_until.filter(|until| is_near(until) && source.snapshots > 0)?;
     let text = format!(
-        "its host was deleted, and the snapshots that its policy took go on {}",
+        "its host was deleted, and its scheduled snapshots expire on {}",
         retired::day(until)
     );
     let concern = Concern::new(format!("expiry {name}"), name.to_string(), text);
@@ -325,14 +327,14 @@ fn not_whole(source: &Source, latest: &Snapshot) -> Concern {
         format!(", for example {path}: {}", problem.reason)
     });
     let text = format!(
-        "its last backup is partial: {} things could not be read{}",
-        latest.stats.unreadable,
+        "its last backup is partial: {} could not be read{}",
+        count_of(latest.stats.unreadable, "path"),
         example.unwrap_or_default()
     );
     let mut concern = Concern::new(format!("partial {name}"), name.to_string(), text);
     concern.since = latest.finished_at;
     concern.helps(format!(
-        "`describe snapshots {}` names them; exclude what need not be saved",
+        "`describe snapshots {}` lists the paths; exclude any that do not need a backup",
         latest.id
     ))
 }

@@ -74,7 +74,7 @@ fn key(table: u8, rest: &[u8]) -> Vec<u8> {
 /// Opens the database; when that fails for any reason but a lack of rights or space, begins a new one.
 pub(super) fn open_or_set_aside(dir: &Path, options: &IndexOptions) -> Result<(Database, Live)> {
     let why = if dir.join(DAMAGED).exists() {
-        "damage was met while it ran".to_owned()
+        "damage was detected during the previous run".to_owned()
     } else {
         match catch_unwind(AssertUnwindSafe(|| open(dir, options))) {
             Ok(Ok(opened)) => return Ok(opened),
@@ -82,10 +82,10 @@ pub(super) fn open_or_set_aside(dir: &Path, options: &IndexOptions) -> Result<(D
                 return Err(Error::Io { action, path, source });
             }
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "opening it failed abnormally".to_owned(),
+            Err(_) => "the database library panicked while opening it".to_owned(),
         }
     };
-    tracing::warn!(why, "setting the chunk index aside; it is rebuilt from the packs");
+    tracing::warn!(why, "moving the chunk index aside; rebuilding it from the packs");
     let aside = dir.with_extension("damaged");
     match fs::remove_dir_all(&aside) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(Error::io("remove", &aside, e)),
@@ -97,7 +97,7 @@ pub(super) fn open_or_set_aside(dir: &Path, options: &IndexOptions) -> Result<(D
 
 pub(super) fn mark_damaged(dir: &Path) {
     if let Err(error) = fs::write(dir.join(DAMAGED), b"") {
-        tracing::warn!(%error, "cannot note that the chunk index is damaged");
+        tracing::warn!(%error, "cannot mark the chunk index as damaged");
     }
 }
 
@@ -142,7 +142,7 @@ pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live
         if number >= next {
             return Err(Error::corrupt(
                 "the chunk index",
-                format!("pack {number} was never added, the next one is {next}"),
+                format!("pack {number} was never added; the next number is {next}"),
             ));
         }
         live.set(number);
@@ -165,7 +165,7 @@ fn failed(dir: &Path, error: fjall::Error) -> Error {
         fjall::Error::Locked => Error::io(
             "lock the chunk index",
             dir,
-            io::Error::new(io::ErrorKind::ResourceBusy, "another process uses it"),
+            io::Error::new(io::ErrorKind::ResourceBusy, "another process is using it"),
         ),
         other => Error::corrupt("the chunk index", other.to_string()),
     }
@@ -240,7 +240,7 @@ impl Database {
         let next = self.meta_number("next-vault")?.unwrap_or(0);
         let after = next
             .checked_add(1)
-            .ok_or_else(|| Error::corrupt("the chunk index", "vault numbers are used up"))?;
+            .ok_or_else(|| Error::corrupt("the chunk index", "vault numbers are exhausted"))?;
         let mut batch = self.batch();
         batch.put(VAULT, vault.as_bytes(), &next.to_be_bytes());
         batch.put_next_vault(after);

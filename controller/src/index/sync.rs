@@ -108,7 +108,7 @@ async fn add_missing(
                     return Err(error.into());
                 }
                 Err(error) => {
-                    tracing::error!(pack = %pack.id, %error, "a registered pack cannot be indexed");
+                    tracing::error!(pack = %pack.id, %error, "cannot index a registered pack");
                     index.suspect(pack.id);
                     report.failed_count += 1;
                     if report.failed.len() < limits::LISTED_PROBLEMS_MAX {
@@ -185,11 +185,11 @@ pub async fn drop_gone(index: &Arc<ChunkIndex>, view: &CatalogView) -> Result<u6
 pub async fn read_pack(store: &dyn Store, id: PackId, vault: VaultId, len: u64) -> Result<IndexedPack> {
     let directory = match read_directory(store, id, vault, len).await {
         Err(Error::Repo(error)) => {
-            tracing::error!(pack = %id, %error, "a pack's directory is damaged; reading its blobs one by one");
+            tracing::error!(pack = %id, %error, "a pack directory is damaged; reading the blobs individually");
             let bytes = store.get(&ObjectName::pack(&id), limits::PACK_MAX).await?;
             tokio::task::spawn_blocking(move || PackDirectory::salvage(&bytes))
                 .await
-                .map_err(|_| Error::Internal("a reader of packs ended abnormally".into()))?
+                .map_err(|_| Error::Internal("a pack reader failed".into()))?
         }
         other => other?,
     };
@@ -232,7 +232,7 @@ pub async fn read_directory(
     if trailer.id != id {
         return Err(RepoError::Forged {
             what: "a pack",
-            why: "its last bytes name another pack",
+            why: "its trailer has a different pack ID",
         }
         .into());
     }

@@ -90,7 +90,7 @@ impl Receiving {
         let announced = self.announced;
         self.taken += frame.len() as u64;
         if self.taken > announced.len {
-            return Err(refused(announced.pack, "more bytes came than were announced"));
+            return Err(refused(announced.pack, "received more bytes than announced"));
         }
         if self.head.len() < HEADER_LEN {
             let wanted = HEADER_LEN - self.head.len();
@@ -99,10 +99,7 @@ impl Receiving {
             if self.head.len() == HEADER_LEN && pack_vault(&self.head)? != self.vault {
                 return Err(Error::refused(
                     ErrorKind::Denied,
-                    format!(
-                        "pack {} belongs to another vault than the session",
-                        announced.pack
-                    ),
+                    format!("pack {} does not belong to the session's vault", announced.pack),
                 ));
             }
         }
@@ -143,7 +140,7 @@ async fn check(announced: Announced, taken: u64, hashing: Hashing, tail: &Tail) 
     if hashing.finish().await? != announced.pack.0 {
         return Err(Error::corrupt(
             format!("pack {}", announced.pack),
-            "its bytes are not those that its id names; it was changed on its way, send it again",
+            "its content does not match its ID; it was corrupted in transit and must be sent again",
         ));
     }
     directory(tail, announced)
@@ -153,7 +150,7 @@ async fn check(announced: Announced, taken: u64, hashing: Hashing, tail: &Tail) 
 fn directory(tail: &Tail, announced: Announced) -> Result<PackDirectory> {
     let trailer = Trailer::decode(&tail.last(TRAILER_LEN), announced.len)?;
     if trailer.id != announced.pack {
-        return Err(refused(announced.pack, "its last bytes name another pack"));
+        return Err(refused(announced.pack, "its trailer has a different pack ID"));
     }
     // Bounded by the trailer's own check.
     let len = usize::try_from(trailer.directory_len)
@@ -165,7 +162,7 @@ fn directory(tail: &Tail, announced: Announced) -> Result<PackDirectory> {
 }
 
 fn refused(pack: PackId, why: &str) -> Error {
-    Error::refused(ErrorKind::Invalid, format!("pack {pack} is refused: {why}"))
+    Error::refused(ErrorKind::Invalid, format!("pack {pack} was rejected: {why}"))
 }
 
 /// Hashes all but the last bytes, off the async threads, a batch at a time.
@@ -199,7 +196,7 @@ impl Hashing {
     }
 
     async fn hash(&mut self) -> Result<()> {
-        let died = || Error::Internal("a hashing worker ended abnormally".into());
+        let died = || Error::Internal("a hashing worker failed".into());
         let pieces = std::mem::take(&mut self.gathered);
         self.gathered_len = 0;
         let mut hasher = self.hasher.take().ok_or_else(died)?;

@@ -41,7 +41,7 @@ impl Registrar {
     /// # Errors
     /// `Unavailable` when nobody can say what came of it; registering again is safe.
     pub async fn register(&self, pack: PackRegistration) -> Result<PackOutcome> {
-        let ended = || Error::Unavailable("the controller stops".into());
+        let ended = || Error::Unavailable("the controller is shutting down".into());
         let (answer, outcome) = oneshot::channel();
         // Outside the batch, so that packs are mirrored concurrently.
         let holders = self.catalog.mirror(&[ObjectKind::Pack(pack.pack)]).await?;
@@ -83,7 +83,7 @@ fn answer(waiting: Vec<oneshot::Sender<Result<PackOutcome>>>, reply: Result<Repl
             return;
         }
         Ok(other) => {
-            Box::new(move || Error::Internal(format!("registering packs was answered by {other:?}")))
+            Box::new(move || Error::Internal(format!("unexpected reply when registering packs: {other:?}")))
         }
         Err(Error::Refused(refusal)) => Box::new(move || Error::Refused(refusal.clone())),
         Err(error) => Box::new(move || Error::Unavailable(error.to_string())),

@@ -81,7 +81,7 @@ impl Uploads {
                 .is_err()
             {
                 return Err(Error::Unavailable(format!(
-                    "pack {pack} is being received already"
+                    "pack {pack} is already being received"
                 )));
             }
         }

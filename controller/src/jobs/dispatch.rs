@@ -37,7 +37,7 @@ pub async fn dispatch(catalog: Catalog, hub: Arc<Hub>, stop: CancellationToken) 
     loop {
         applied.borrow_and_update();
         if let Err(error) = offer_queued(&catalog, &hub, offered_too).await {
-            tracing::warn!(%error, "queued jobs could not be offered; trying again soon");
+            tracing::warn!(%error, "cannot dispatch queued jobs; will retry");
         }
         offered_too = tokio::select! {
             () = stop.cancelled() => return,
@@ -115,7 +115,7 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
         catalog.propose(Actor::System, None, command).await?;
     }
     if !hub.send(&job.agent, controller_message::Body::Offer(body)) {
-        tracing::debug!(job = %job.id, agent = %job.agent, "the agent's stream did not take the offer");
+        tracing::debug!(job = %job.id, agent = %job.agent, "cannot send the job to the agent");
     }
     Ok(())
 }
@@ -175,7 +175,7 @@ pub async fn lose_jobs_without_agent(catalog: Catalog, hub: Arc<Hub>, stop: Canc
         let jobs = match catalog.view().active_jobs(None) {
             Ok(jobs) => jobs,
             Err(error) => {
-                tracing::warn!(%error, "running jobs could not be read");
+                tracing::warn!(%error, "cannot read running jobs");
                 continue;
             }
         };
@@ -185,7 +185,7 @@ pub async fn lose_jobs_without_agent(catalog: Catalog, hub: Arc<Hub>, stop: Canc
                     &catalog,
                     &hub,
                     job,
-                    "its agent has not been heard of for the length of a lease",
+                    "its agent did not respond before the lease expired",
                 )
                 .await;
             }
@@ -195,14 +195,14 @@ pub async fn lose_jobs_without_agent(catalog: Catalog, hub: Arc<Hub>, stop: Canc
 
 /// Gives one attempt up: a backup is queued again, a restore ends interrupted.
 pub(crate) async fn lose(catalog: &Catalog, hub: &Hub, job: &Job, reason: &str) {
-    tracing::warn!(job = %job.id, agent = %job.agent, reason, "a job's attempt is lost");
+    tracing::warn!(job = %job.id, agent = %job.agent, reason, "a job attempt was lost");
     let command = Command::LoseJob {
         job: job.id,
         attempt: job.attempt,
         reason: reason.into(),
     };
     if let Err(error) = catalog.propose(Actor::System, None, command).await {
-        tracing::warn!(job = %job.id, %error, "the lost attempt could not be noted; trying again");
+        tracing::warn!(job = %job.id, %error, "cannot record the lost job attempt; will retry");
     }
     hub.forget(job.id);
 }

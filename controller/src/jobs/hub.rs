@@ -291,7 +291,7 @@ impl Fleet for Hub {
             limits: Some(limits),
         };
         if !self.send(agent, controller_message::Body::Limits(message)) {
-            tracing::debug!(%job, %agent, "the agent's stream did not take the new limits; they are sent again");
+            tracing::debug!(%job, %agent, "cannot send the new limits to the agent; will retry");
         }
     }
 

@@ -9,7 +9,7 @@ use crate::{
     },
     error::{Error, Result},
 };
-use holdfast_core::{SnapshotId, SourceRef, UnixMillis, limits};
+use holdfast_core::{SnapshotId, SourceRef, UnixMillis, count_of, limits};
 use holdfast_policy::{Known, Taken, plan, words};
 use std::collections::HashSet;
 
@@ -51,7 +51,7 @@ pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Res
         .filter(|leap| leap.to.saturating_sub(leap.from) > LEAP_MS)
     {
         return Ok(Some(format!(
-            "the date leapt by {} from one moment to the next: until it is known to be right, for 30 days, nothing goes",
+            "the date jumped by {}: nothing is deleted for 30 days, in case the new date is wrong",
             words(leap.to.saturating_sub(leap.from))
         )));
     }
@@ -60,7 +60,8 @@ pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Res
     };
     let plan = view.source_plan(&latest.source)?;
     if plan.is_some_and(|plan| plan.usual.surged_at > 0) {
-        let why = "far more than usual changed from one backup to the next: for a week nothing goes";
+        let why =
+            "an unusually large share of the data changed between two backups: nothing is deleted for a week";
         return Ok(Some(why.into()));
     }
     let damaged = view.damaged_packs(Some(latest.vault))?;
@@ -70,8 +71,12 @@ pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Res
             .is_ok_and(|now| now < damage.noted_at + DAMAGE_MS)
     };
     let damaged = damaged.iter().filter(is_recent).count();
-    Ok((damaged > 0)
-        .then(|| format!("{damaged} packs of its vault are damaged: until they are replaced, nothing goes")))
+    Ok((damaged > 0).then(|| {
+        format!(
+            "its vault has {damaged}: nothing is deleted until the data is replaced",
+            damaged = count_of(damaged, "damaged pack")
+        )
+    }))
 }
 
 /// Snapshots that lost most of the files which the ones before had, save those of a time in which that was meant: they take no place of
@@ -171,7 +176,7 @@ pub fn retention(
             match retirement {
                 Some(kept) if kept.is_over(now) => Vec::new(),
                 Some(kept) => vec![format!("its host was deleted: kept until {}", day(kept.until))],
-                None => vec!["its host was deleted: kept until somebody deletes it".into()],
+                None => vec!["its host was deleted: kept until deleted manually".into()],
             }
         } else if is_ruled(&snapshot) {
             let reasons = reasons.next().unwrap_or_default();
@@ -180,19 +185,17 @@ pub fn retention(
                 .map(|reason| reason.as_str().to_owned())
                 .collect()
         } else if snapshot.is_brought_back {
-            vec!["brought back by hand, or from the store".into()]
+            vec!["undeleted, or recovered from the store".into()]
         } else {
-            vec!["asked for by hand".into()]
+            vec!["manual backup".into()]
         };
         if let Some(kept) = former.filter(|kept| stays.is_empty() && snapshot.finished_at <= kept.at.date) {
             let until = if kept.until == 0 {
-                "somebody deletes it".into()
+                "deleted manually".into()
             } else {
                 day(kept.until)
             };
-            stays.push(format!(
-                "of the host that had this name before: kept until {until}"
-            ));
+            stays.push(format!("from an earlier host with this name: kept until {until}"));
         }
         if let Some(loss) = losses
             .iter()

@@ -137,7 +137,7 @@ pub(super) fn keep_bases(newest_first: &mut [Fate], window: u64) {
             for at in [Some(base), next].into_iter().flatten() {
                 journal[at]
                     .stays
-                    .push("recovery within the window begins with it".into());
+                    .push("base backup for the recovery window".into());
             }
         }
         if is_old(journal[base]) {
@@ -265,7 +265,7 @@ pub(super) fn keep_live_timelines(
         );
         if let Some(base) = base.map(|at| &mut good[at]).filter(|base| base.stays.is_empty()) {
             base.stays
-                .push("it leads furthest towards a timeline that got WAL lately".into());
+                .push("best base backup for a timeline that recently received WAL".into());
         }
     }
     Ok(())

@@ -226,9 +226,12 @@ impl Catalog {
             .await
             .map_err(|_| self.no_answer())?
             .map_err(|e| match e {
-                RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => Error::Unavailable(
-                    format!("this node does not lead; the leader is {:?}", forward.leader_id),
-                ),
+                RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
+                    Error::Unavailable(format!(
+                        "this node is not the leader; the leader is {:?}",
+                        forward.leader_id
+                    ))
+                }
                 other => Error::Unavailable(other.to_string()),
             })?;
         match written.data {
@@ -296,7 +299,7 @@ impl Catalog {
                     format!("entry {index} was not applied in time; try again"),
                 )
             })?
-            .map_err(|_| Error::Unavailable("the node stops".into()))?;
+            .map_err(|_| Error::Unavailable("the node is shutting down".into()))?;
         Ok(())
     }
 

@@ -21,11 +21,11 @@ pub fn sync_dir(dir: &Path) -> Result<()> {
 pub fn create_dir(dir: &Path) -> Result<()> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     made.map_err(|e| Error::io("create the directory", dir, e))?;
-    let about = fs::metadata(dir).map_err(|e| Error::io("look at", dir, e))?;
+    let about = fs::metadata(dir).map_err(|e| Error::io("inspect", dir, e))?;
     let mode = about.permissions().mode();
     if mode & 0o077 != 0 {
         fs::set_permissions(dir, fs::Permissions::from_mode(mode & 0o700))
-            .map_err(|e| Error::io("close to others", dir, e))?;
+            .map_err(|e| Error::io("restrict the permissions of", dir, e))?;
     }
     parent(dir).map_or(Ok(()), sync_dir)
 }

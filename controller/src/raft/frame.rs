@@ -107,7 +107,7 @@ pub fn scan(bytes: &[u8], number: u64, is_last: bool) -> Result<Option<Scan>> {
         } else {
             Err(Error::corrupt(
                 what(),
-                "its header is not what it should be; restore the node from its peers or a backup",
+                "its header is invalid; restore the node from its peers or a backup",
             ))
         };
     }
@@ -119,7 +119,7 @@ pub fn scan(bytes: &[u8], number: u64, is_last: bool) -> Result<Option<Scan>> {
                 return Err(Error::corrupt(
                     what(),
                     format!(
-                        "the frame at byte {end} is not what was written; restore the node from its peers or a backup"
+                        "the frame at byte {end} is corrupt; restore the node from its peers or a backup"
                     ),
                 ));
             }

@@ -116,11 +116,11 @@ impl Log {
             tracing::warn!(
                 segment = number,
                 bytes = bytes.len() - scan.end,
-                "cut a torn end off the Raft log"
+                "truncated an incomplete write at the end of the Raft log"
             );
             file.set_len(scan.end as u64)
                 .and_then(|()| file.sync_all())
-                .map_err(|e| Error::io("cut", &path, e))?;
+                .map_err(|e| Error::io("truncate", &path, e))?;
         }
         let mut highest = 0;
         for frame in scan.frames {
@@ -350,7 +350,7 @@ impl Log {
             active
                 .file
                 .set_len(start as u64)
-                .map_err(|e| Error::io("cut", &path, e))?;
+                .map_err(|e| Error::io("truncate", &path, e))?;
             return Err(error);
         }
         // After a failed sync nobody knows what is on disk: never tried again.
@@ -369,7 +369,7 @@ impl Log {
         let made = File::create(&path).and_then(|file| file.write_all_at(&frame::segment_header(number), 0));
         if let Err(e) = made {
             files::remove(&path)?;
-            return Err(Error::io("begin", &path, e));
+            return Err(Error::io("create", &path, e));
         }
         let file = open_segment(&path)?;
         file.sync_all().map_err(|e| fatal_sync(&path, e))?;
@@ -410,7 +410,7 @@ impl EntryPlace {
         if frame::record_header(&entry)[..] != bytes[..] {
             return Err(Error::corrupt(
                 "the Raft log",
-                "an entry is not what was written; restore the node from its peers or a backup",
+                "an entry is corrupt; restore the node from its peers or a backup",
             ));
         }
         Ok(entry)
@@ -432,7 +432,7 @@ fn decode_entry(bytes: &[u8]) -> Result<Entry> {
 fn fatal_sync(path: &Path, source: std::io::Error) -> Error {
     Error::corrupt(
         path.display().to_string(),
-        format!("it could not be synced ({source}), so what is on disk is unknown"),
+        format!("it could not be synced ({source}), so its state on disk is unknown"),
     )
 }
 

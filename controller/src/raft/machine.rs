@@ -62,7 +62,7 @@ impl Machine {
             if store.applied().last < header.applied.last {
                 tracing::warn!(
                     index = header.applied.index(),
-                    "rebuild the catalog from its snapshot"
+                    "rebuilding the catalog from its snapshot"
                 );
                 dump::verify(&path)?;
                 store.replace(reader, header.applied)?;
@@ -219,7 +219,7 @@ impl Machine {
         if header.applied.last != meta.last_log_id || header.snapshot_id != meta.snapshot_id {
             return Err(Error::corrupt(
                 "a received snapshot",
-                "it is not the one that was announced",
+                "it does not match the announced snapshot",
             ));
         }
         let mut own = from.to_owned();
@@ -315,7 +315,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
                 Ok(Ok(snapshot)) => return Ok(snapshot),
                 // A snapshot only makes the log shorter: without one the node goes on.
                 Ok(Err(error)) if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Io) => {
-                    tracing::error!(%error, "the catalog's snapshot cannot be written; trying again in {SNAPSHOT_RETRY:?}");
+                    tracing::error!(%error, retry_ms = SNAPSHOT_RETRY.as_millis(), "cannot write the catalog snapshot; will retry");
                     tokio::time::sleep(SNAPSHOT_RETRY).await;
                     continue;
                 }

@@ -94,7 +94,7 @@ impl Node {
         let (last_time, leap) = (machine.store().catalog_time()?, machine.store().clock_leap()?);
         let last_time = if undoes(leap, last_time, options.clock.wall()) {
             tracing::warn!(
-                "the clock was ahead when entries were made last; catalog time goes back to the clock's"
+                "the clock was ahead when the last entries were written; resetting catalog time to the clock"
             );
             0
         } else {
@@ -190,7 +190,7 @@ impl Node {
     pub async fn shutdown(self) {
         self.tasks.iter().for_each(tokio::task::JoinHandle::abort);
         if let Err(e) = self.catalog.raft().shutdown().await {
-            tracing::warn!(error = %e, "the Raft node did not stop in order");
+            tracing::warn!(error = %e, "the Raft node did not shut down cleanly");
         }
         // They hold the catalog until they are gone.
         for task in self.tasks {
@@ -232,7 +232,7 @@ async fn build_snapshots(
             raft.trigger().snapshot().await
         };
         if let Err(e) = asked {
-            tracing::warn!(error = %e, "cannot ask for a snapshot");
+            tracing::warn!(error = %e, "cannot request a catalog snapshot");
             return;
         }
         since = written;
@@ -273,7 +273,7 @@ pub(crate) async fn clear_log(
             raft.trigger().purge_log(applied).await
         }
         Err(error) => {
-            tracing::warn!(%error, "old entries stay in the Raft log for another day");
+            tracing::warn!(%error, "old Raft log entries are retained for another day");
             Ok(())
         }
     }
@@ -288,8 +288,8 @@ async fn stop_when_broken(raft: Raft) {
         .map(|metrics| format!("{:?}", metrics.running_state));
     // An error here only says that the node was shut down.
     if let Ok(state) = broken {
-        tracing::error!(%state, "the Raft node is broken; the process stops");
-        message!("holdfast-controller: the Raft node is broken, the process stops: {state}");
+        tracing::error!(%state, "the Raft node failed; exiting");
+        message!("holdfast-controller: the Raft node failed; exiting: {state}");
         std::process::abort();
     }
 }

@@ -105,7 +105,7 @@ impl LogStore {
         std::thread::Builder::new()
             .name("raft-log".into())
             .spawn(move || writer.run())
-            .map_err(|e| Error::io("start the log's thread for", dir, e))?;
+            .map_err(|e| Error::io("start the log thread for", dir, e))?;
         let store = Self {
             shared,
             ops,
@@ -175,7 +175,7 @@ impl LogStore {
 
     async fn run(&self, op: impl FnOnce(oneshot::Sender<()>) -> Op) -> Result<(), StorageError> {
         let (done, wait) = oneshot::channel();
-        let gone = || storage_error(ErrorSubject::Logs, ErrorVerb::Write, "the log's thread has ended");
+        let gone = || storage_error(ErrorSubject::Logs, ErrorVerb::Write, "the log thread has exited");
         self.ops.send(op(done)).await.map_err(|_| gone())?;
         wait.await.map_err(|_| gone())
     }
@@ -301,7 +301,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         bytes.extend_from_slice(&content);
         // A full disk must not stop the node for this.
         if let Err(e) = self.committed.write_all_at(&bytes, 0) {
-            tracing::warn!(error = %e, path = %self.committed_path.display(), "cannot note what is committed");
+            tracing::warn!(error = %e, path = %self.committed_path.display(), "cannot record the commit index");
         }
         Ok(())
     }
@@ -331,7 +331,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.ops
             .send(Op::Append(encoded, callback))
             .await
-            .map_err(|_| storage_error(ErrorSubject::Logs, ErrorVerb::Write, "the log's thread has ended"))
+            .map_err(|_| storage_error(ErrorSubject::Logs, ErrorVerb::Write, "the log thread has exited"))
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
@@ -440,7 +440,7 @@ impl Writer {
                 }
                 Err(e) if e.kind() == ErrorKind::NoSpace => {
                     if !self.shared.disk_full.swap(true, Ordering::Relaxed) {
-                        tracing::error!(error = %e, "the disk of the Raft log is full; nothing is accepted until there is space");
+                        tracing::error!(error = %e, "the disk of the Raft log is full; writes are refused until space is freed");
                     }
                 }
                 Err(e) => die(&e),
@@ -456,8 +456,8 @@ impl Writer {
 
 /// Ends the process at once: what it would say from now on could be wrong.
 fn die(error: &Error) -> ! {
-    tracing::error!(%error, "the Raft log failed; the process stops");
-    message!("holdfast-controller: the Raft log failed, the process stops: {error}");
+    tracing::error!(%error, "the Raft log failed; exiting");
+    message!("holdfast-controller: the Raft log failed; exiting: {error}");
     std::process::abort();
 }
 

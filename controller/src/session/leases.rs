@@ -61,7 +61,7 @@ impl Leases {
         }
         Err(Error::refused(
             ErrorKind::Fenced,
-            format!("the lease of session {session} ended; open a new session"),
+            format!("the lease of session {session} expired; open a new session"),
         ))
     }
 
@@ -92,19 +92,19 @@ pub async fn expire_leases(catalog: Catalog, leases: Arc<Leases>, stop: Cancella
         let mut open = match catalog.view().open_sessions() {
             Ok(open) => open,
             Err(error) => {
-                tracing::warn!(%error, "open sessions could not be read");
+                tracing::warn!(%error, "cannot read open sessions");
                 continue;
             }
         };
         open.sort_by_key(|session| session.id);
         for session in leases.ended(open) {
-            tracing::warn!(session = %session.id, source = %session.source, "its lease ended");
+            tracing::warn!(session = %session.id, source = %session.source, "session lease expired");
             let command = Command::ExpireSession {
                 session: session.id,
                 fence: session.fence,
             };
             if let Err(error) = catalog.propose(Actor::System, None, command).await {
-                tracing::warn!(session = %session.id, %error, "its end could not be noted; trying again");
+                tracing::warn!(session = %session.id, %error, "cannot record the session expiry; will retry");
             }
         }
     }

@@ -21,7 +21,7 @@ impl Verify {
             Some(again) if again.is_damaged => again,
             _ => DamagedPack {
                 problem: format!(
-                    "{}; a second look found it whole: see what the system says of the disk or the file server",
+                    "{}; it was intact on a second read. Check the system log for disk or file server errors",
                     found.problem
                 ),
                 lost: Some(Vec::new()),
@@ -58,7 +58,7 @@ impl Verify {
         };
         match (was_damaged, is_damaged) {
             (false, true) => {
-                tracing::error!(pack = %pack.id, "a pack is damaged; the next backups send its content again");
+                tracing::error!(pack = %pack.id, "a pack is damaged; the next backups will upload its content again");
                 self.note(&[pack.id], &[]).await?;
             }
             (true, false) => self.note(&[], &[pack.id]).await?,
@@ -81,7 +81,7 @@ impl Verify {
                 }
             };
             if let Err(error) = examined.await {
-                tracing::warn!(pack = %id, %error, "a pack that may be damaged could not be examined; see `holdfastctl verify`");
+                tracing::warn!(pack = %id, %error, "cannot examine a possibly damaged pack; run `holdfastctl verify`");
             }
         }
     }

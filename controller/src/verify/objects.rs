@@ -109,7 +109,7 @@ impl Verify {
             && clear.snapshot == page.id
             && clear.source == page.source
             && clear.sequence == page.number;
-        Ok((!same).then(|| "it is another page's root".to_owned()))
+        Ok((!same).then(|| "it is the root of a different page".to_owned()))
     }
 
     async fn root_problem(&self, snapshot: &Snapshot) -> Result<Option<String>> {
@@ -125,7 +125,7 @@ impl Verify {
             && clear.snapshot == snapshot.id
             && clear.source == snapshot.source
             && clear.sequence == snapshot.sequence;
-        Ok((!same).then(|| "it is another snapshot's root".to_owned()))
+        Ok((!same).then(|| "it is the root of a different snapshot".to_owned()))
     }
 
     /// Every key object that the catalog holds lies in the store too, signed by an admin.
@@ -156,8 +156,7 @@ impl Verify {
             }
             for (number, _) in found.iter().enumerate().filter(|(_, found)| !**found) {
                 let name = format!("keys/{}/{number}", vault.id);
-                let text =
-                    "this key object of the catalog is not in the store: `holdfastctl doctor` puts it back";
+                let text = "this key object is in the catalog but not in the store; `holdfastctl doctor` restores it";
                 report.finding(&name, text, &[]).await?;
             }
         }
@@ -280,17 +279,16 @@ impl Verify {
             for listed in page {
                 if let Some(vault) = self.foreign_vault(&listed.name).await? {
                     if report.foreign.insert(vault) {
-                        let text = format!(
-                            "it belongs to vault {vault}, which an earlier controller left here; {TAKEOVER}"
-                        );
+                        let text =
+                            format!("it belongs to vault {vault} of an earlier controller; {TAKEOVER}");
                         report.finding(listed.name.as_str(), &text, &[]).await?;
                     }
                 } else if !self.is_known_soon(&listed.name, &is_known).await? {
                     let text = if area == Area::Roots {
-                        "the catalog does not know it: an interrupted run left it, or it is a snapshot or WAL from before the controller \
-                         was brought back in an older state; see `holdfastctl status`"
+                        "it is not in the catalog: it was left by an interrupted run, or is a snapshot or WAL \
+                         written before the controller's state was rolled back; see `holdfastctl status`"
                     } else {
-                        "the catalog does not know it; `holdfastctl gc` removes what an interrupted run left"
+                        "it is not in the catalog; `holdfastctl gc` removes data left by interrupted runs"
                     };
                     report.finding(listed.name.as_str(), text, &[]).await?;
                 }

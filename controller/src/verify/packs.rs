@@ -6,14 +6,14 @@ use crate::{
     error::{Error, Result},
     index::sync,
 };
-use holdfast_core::{ErrorKind, HasKind, PackId, SnapshotId, limits};
+use holdfast_core::{ErrorKind, HasKind, PackId, SnapshotId, count_of, limits};
 use holdfast_repo::{BlobHeader, PackDirectory, PackEntry};
 use holdfast_store::{Area, ObjectKind, ObjectName};
 use std::collections::HashSet;
 
 /// What becomes of a damaged pack.
 const SENT_AGAIN: &str =
-    "the next backups send again what their hosts still have of it, then `holdfastctl gc` can remove it";
+    "the next backups upload its data again if it is still on the hosts; `holdfastctl gc` can then remove it";
 
 /// A pack with a problem, and which of its blobs are lost; none known means all that the index places there.
 pub(super) struct DamagedPack {
@@ -144,7 +144,7 @@ impl Verify {
             let bytes = bytes.clone();
             tokio::task::spawn_blocking(move || PackDirectory::verify(&bytes, id, vault))
                 .await
-                .map_err(|_| Error::Internal("a verification ended abnormally".into()))?
+                .map_err(|_| Error::Internal("a verification task failed".into()))?
         };
         let Err(error) = checked else {
             return self.glance(pack).await;
@@ -154,7 +154,7 @@ impl Verify {
             .ok()
             .map(|directory| lost_blobs(&bytes, directory));
         let text = match &lost {
-            Some(lost) => format!("{error}; {} of its blobs are damaged", lost.len()),
+            Some(lost) => format!("{error}; it has {}", count_of(lost.len(), "damaged blob")),
             None => error.to_string(),
         };
         Ok(damaged(text, lost))

@@ -33,7 +33,7 @@ pub fn cluster_restore_spec(wire: Option<v1::ClusterRestoreSpec>) -> Result<Clus
         accept_loss,
         no_space_check,
         start,
-    } = wire.ok_or_else(|| invalid("the request says nothing to restore"))?;
+    } = wire.ok_or_else(|| invalid("the request does not specify what to restore"))?;
     if !target.starts_with('/') {
         return Err(invalid(format!("the target {target:?} is not an absolute path")));
     }

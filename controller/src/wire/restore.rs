@@ -22,7 +22,7 @@ pub fn restore_spec(wire: Option<v1::RestoreSpec>) -> Result<RestoreSpec> {
         in_place,
         numeric_owner,
         options,
-    } = wire.ok_or_else(|| invalid("the request says nothing to restore"))?;
+    } = wire.ok_or_else(|| invalid("the request does not specify what to restore"))?;
     if !target.starts_with('/') {
         return Err(invalid(format!("the target {target:?} is not an absolute path")));
     }

@@ -39,7 +39,7 @@ pub(super) fn recovery_spec(wire: v1::RecoverySpec) -> Result<RecoverySpec> {
         timeline,
     } = wire;
     if target.is_empty() {
-        return Err(invalid("the request does not say where the recovery ends"));
+        return Err(invalid("the request does not specify a recovery target"));
     }
     Ok(RecoverySpec {
         target,

@@ -158,7 +158,7 @@ fn each_night_is_saved_and_kept_as_the_policy_says() {
         let tasks = nights.json(&["get", "tasks", "collection"]);
         tasks["items"][0]["done"]
             .as_str()
-            .is_some_and(|done| done.starts_with("forgot"))
+            .is_some_and(|done| done.starts_with("removed"))
             .then_some(())
     });
     let _ = nights.cluster.ctl(["verify", "--read-data"]).ok();
@@ -274,7 +274,7 @@ fn people_are_told_once_when_something_is_wrong_and_when_it_is_over() {
     });
     wait::pause_for(Duration::from_secs(3));
     nights.pass(HOUR / 3);
-    let over = [(SOURCE.to_owned(), format!("this is over: {}", told[0].1))];
+    let over = [(SOURCE.to_owned(), format!("resolved: {}", told[0].1))];
     wait::until("the good news", || {
         (receiver.news("/ops", "solved") == over).then_some(())
     });
@@ -298,8 +298,8 @@ fn a_clock_that_is_wrong_by_ten_years_deletes_nothing_and_is_told() {
             .any(|news| news.1.contains(what))
     };
     for (step, what) in [
-        (TEN_YEARS, "clock stepped ahead"),
-        (-TEN_YEARS, "clock stepped back"),
+        (TEN_YEARS, "clock jumped forward"),
+        (-TEN_YEARS, "clock jumped back"),
     ] {
         // A night under that date, in which every duty is due.
         nights.pass_with_step(DAY, step);
@@ -380,7 +380,7 @@ fn a_new_host_of_the_same_name_ends_no_date() {
         .cluster
         .apply(&format!("{NIGHTLY}keep: {{last: 1, at_least: 1}}\n"));
     let plan = nights.json(&["retention", "plan", SOURCE]).to_string();
-    assert!(plan.contains("had this name before"), "{plan}");
+    assert!(plan.contains("an earlier host with this name"), "{plan}");
 }
 
 #[test]

@@ -50,7 +50,7 @@ fn a_deleted_agent_leaves_its_backups_and_its_name() {
     cluster.start_agent(AGENT, None);
     wait::until("the deleted agent to be refused", || {
         let log = cluster.agent_process(AGENT).tail(40);
-        log.contains("the controllers refuse this agent").then_some(())
+        log.contains("the controllers rejected this agent").then_some(())
     });
     cluster.kill_agent(AGENT);
     fs::remove_dir_all(&cluster.agent(AGENT).state_dir).unwrap();
@@ -91,7 +91,7 @@ fn agents_and_admins_follow_a_server_that_moves() {
         command.args(["run", "--config"]).arg(&old_config);
         let refused = Output::of(command);
         let said = format!("{}{}", String::from_utf8_lossy(&refused.stdout), refused.stderr);
-        assert!(refused.code != 0 && said.contains("moved away"), "{said}");
+        assert!(refused.code != 0 && said.contains("has moved to"), "{said}");
         cluster.stop_controller();
     }
     cluster.start_controller(None);

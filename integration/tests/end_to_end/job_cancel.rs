@@ -68,7 +68,11 @@ fn cancel(cluster: &Cluster, job: &str) {
     );
     // Once is enough.
     let again = cluster.ctl(["job", "cancel", job]).expect_code(11);
-    assert!(again.stderr.contains("is over: cancelled"), "{}", again.stderr);
+    assert!(
+        again.stderr.contains("already finished: cancelled"),
+        "{}",
+        again.stderr
+    );
 }
 
 #[test]
@@ -224,7 +228,11 @@ fn jobs_that_are_over_or_unknown_are_told_apart() {
     let job = cluster.start_backup(SOURCE);
     cluster.wait_for_job(&job, "succeeded", |job| job["state"] == "succeeded");
     let over = cluster.ctl(["job", "cancel", &job]).expect_code(11);
-    assert!(over.stderr.contains("is over: succeeded"), "{}", over.stderr);
+    assert!(
+        over.stderr.contains("already finished: succeeded"),
+        "{}",
+        over.stderr
+    );
     let unknown = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
     let _ = cluster.ctl(["job", "cancel", unknown]).expect_code(10);
     let _ = cluster.ctl(["job", "cancel", "nonsense"]).expect_code(2);

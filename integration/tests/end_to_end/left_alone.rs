@@ -109,7 +109,7 @@ impl Alone {
             cluster.stop_controller();
             cluster.start_controller(None);
             cluster.wait_ready();
-            self.wait_told(kind, "its reserve");
+            self.wait_told(kind, "below the reserve");
         }
     }
 
@@ -226,7 +226,7 @@ fn weeks_without_anybody() {
             _ => {}
         }
     }
-    for word in [FAILING, "its reserve"] {
+    for word in [FAILING, "below the reserve"] {
         assert_eq!(
             ["new", "solved"].map(|kind| alone.told(kind, word)),
             [1, 1],

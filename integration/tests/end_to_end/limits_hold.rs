@@ -211,7 +211,7 @@ fn bad_limits_are_refused_before_anything_changes() {
     let (cluster, root) = start("limits_hold_bad");
     let file = cluster.dir().join("bad.yaml");
     for (limits, why) in [
-        ("{bandwidth: 0}", "leave it out"),
+        ("{bandwidth: 0}", "omit it"),
         ("{bandwidth: 10Mb/s}", "not a unit"),
         ("{cpu_weight: 101}", "from 1 to 100"),
         ("{io_class: realtime}", "best-effort"),

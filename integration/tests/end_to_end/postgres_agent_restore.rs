@@ -199,7 +199,7 @@ fn a_cluster_is_brought_to_a_host_by_its_agent_and_started() {
         .restore(&["--tablespace", &space, "--in-place"])
         .expect_code(11);
     assert!(
-        refused.stderr.contains("a server runs there"),
+        refused.stderr.contains("a server is running there"),
         "{}",
         refused.stderr
     );

@@ -325,7 +325,7 @@ fn half_a_cluster_never_starts_and_is_completed_in_place() {
     let mut running = world.server_at(&to);
     running.start();
     let refused = world.restore(&id, &to, &["--in-place"]).expect_code(11);
-    assert!(refused.stderr.contains("server runs"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("server is running"), "{}", refused.stderr);
     running.stop();
 
     // Over a damaged copy, which has gone its own way since.

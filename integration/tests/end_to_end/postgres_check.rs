@@ -58,7 +58,7 @@ impl World {
         let fix = fix.replace(built.to_str().unwrap(), copy.to_str().unwrap());
         let last = fix.lines().last().unwrap();
         if fix.contains("agent.toml") {
-            self.write_line(last, fix.contains("in the section [postgres.main]"));
+            self.write_line(last, fix.contains("in section [postgres.main]"));
         } else if let Some((_, command)) = last.split_once("`holdfastctl ") {
             let _ = self.0.cluster.ctl(command.trim_end_matches('`').split(' ')).ok();
         } else if fix.starts_with("stop the server") {

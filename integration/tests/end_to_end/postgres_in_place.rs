@@ -255,7 +255,7 @@ fn sessions_that_outlived_their_server_keep_restores_away() {
     busy.kill();
     let refused = refused.expect_code(11);
     assert!(
-        refused.stderr.contains("sessions of it still run"),
+        refused.stderr.contains("sessions are still running"),
         "{}",
         refused.stderr
     );
@@ -364,7 +364,7 @@ fn replay_that_ends_at_a_damaged_record_is_no_success() {
     let done = world.restore(&["--accept-loss", "--start", "--server-options", &options]);
     world.assert_rows(20);
     let said = done.expect_code(1).stderr;
-    assert!(said.contains("lacks committed transactions"), "{said}");
+    assert!(said.contains("missing committed transactions"), "{said}");
 }
 
 #[test]

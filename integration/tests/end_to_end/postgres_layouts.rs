@@ -143,7 +143,7 @@ fn a_wal_disk_stays_in_use_and_is_enough_for_every_row() {
     symlink(&disk, other.join("pg_wal")).unwrap();
     let refused = restore(&world, &other, &["--in-place"]).0.expect_code(11);
     assert!(
-        refused.stderr.contains("runs in another directory"),
+        refused.stderr.contains("running in another directory"),
         "{}",
         refused.stderr
     );
@@ -183,7 +183,12 @@ fn a_server_is_known_by_its_directory_whatever_its_number_is() {
     let to = world.server.data().to_str().unwrap();
     let refused = world.cluster.ctl(["restore", SOURCE, "--to", to, "--in-place"]);
     fs::write(&file, own).unwrap();
-    assert!(refused.expect_code(11).stderr.contains("a server runs there"));
+    assert!(
+        refused
+            .expect_code(11)
+            .stderr
+            .contains("a server is running there")
+    );
 }
 
 #[test]
@@ -205,6 +210,6 @@ fn a_restore_over_a_copy_leaves_the_tablespace_of_the_original_alone() {
     fs::remove_file(copy.join("postmaster.opts")).unwrap();
     world.server.start();
     let said = restore(&world, &copy, &["--in-place"]).0.expect_code(11).stderr;
-    assert!(said.contains("runs in another directory"), "{said}");
+    assert!(said.contains("running in another directory"), "{said}");
     assert_eq!(world.server.number(SUM), 1);
 }

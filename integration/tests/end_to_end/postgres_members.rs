@@ -191,7 +191,7 @@ fn primary_and_standby_are_one_source_through_a_failover() {
     fs::write(&file, document).unwrap();
     refused(
         &cluster.ctl(["apply", "-f", file.to_str().unwrap()]),
-        "another vault",
+        "different vault",
     );
 
     // Both archive into one journal, and either brings what the other did not.
@@ -349,7 +349,7 @@ fn a_members_spool_keeps_the_tail_open_until_it_says_that_it_is_empty() {
     let cluster = &world.archiving.cluster;
     wait::until("the member to be refused", || {
         let log = cluster.agent_process(MEMBER).tail(100);
-        log.contains("may not know what the WAL spool holds")
+        log.contains("may not know the state of the WAL spool")
             .then_some(())
     });
     world.set_members(MEMBER);

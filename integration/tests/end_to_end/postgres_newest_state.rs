@@ -65,7 +65,7 @@ fn a_backlog_of_archiving_is_not_taken_for_a_quiet_server() {
         .cluster
         .ctl(["restore", SOURCE, "--at", &time, "--to", to.to_str().unwrap()]);
     let said = refused.expect_code(10).stderr;
-    assert!(said.contains("no WAL of that time is archived"), "{said}");
+    assert!(said.contains("no WAL is archived for that time"), "{said}");
     let status = world.cluster.ctl(["status", "-o", "json"]).ok().json();
     let until = status["recoverable"][0]["until"].as_str().unwrap();
     assert_eq!(
@@ -112,7 +112,7 @@ fn a_backup_is_not_recovered_through_another_timeline_of_its_number() {
     // The twin has the very same history: only its records differ.
     for (server, code, why) in [
         (twin, 1, "another server wrote it"),
-        (later, 11, "took that number"),
+        (later, 11, "used that number"),
     ] {
         serve(&mut world, server);
         world.server.execute("INSERT INTO t VALUES (2)");
@@ -165,7 +165,7 @@ fn backups_of_a_promoted_copy_do_not_displace_the_last_one_of_production() {
     let plan = world.cluster.ctl(["retention", "plan", SOURCE]).ok().text();
     assert!(
         plan.lines()
-            .any(|line| line.contains(&production) && line.contains("got WAL lately")),
+            .any(|line| line.contains(&production) && line.contains("recently received WAL")),
         "{plan}"
     );
 }

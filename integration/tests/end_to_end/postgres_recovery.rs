@@ -312,7 +312,7 @@ fn a_target_is_found_before_the_recovery_and_wal_behind_it_stays_away() {
     let from = format!("{SOURCE}@{snapshot}");
     let refused = world.restore(&to, &from, &["--at", &early]).expect_code(10);
     assert!(
-        refused.stderr.contains("before the end of the backup"),
+        refused.stderr.contains("before the end of the selected backup"),
         "{}",
         refused.stderr
     );

@@ -183,7 +183,7 @@ fn a_standby_that_is_promoted_meanwhile_makes_no_snapshot() {
     });
     let refused = refused.expect_code(11);
     assert!(
-        refused.stderr.contains("promoted while it was backed up")
+        refused.stderr.contains("promoted during the backup")
             && refused.stderr.contains("run the backup again"),
         "{}",
         refused.stderr

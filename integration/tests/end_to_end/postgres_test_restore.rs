@@ -270,7 +270,7 @@ fn rows_are_counted_in_tables_and_another_hosts_order_is_no_damage() {
         (&"ok".into(), &"not-run".into(), &"ok".into()),
         "{done:#}"
     );
-    assert!(done.to_string().contains("whose collations differ"), "{done:#}");
+    assert!(done.to_string().contains("its collations differ"), "{done:#}");
 
     // Where the free space of a page ends, as no server writes it.
     world.damage("wide", 3 * 8192 + 15, 0xff);
@@ -296,7 +296,11 @@ fn what_cannot_be_tried_here_is_refused_and_says_nothing_of_the_snapshot() {
     server.execute("CREATE TABLE in_late TABLESPACE late AS SELECT generate_series(1, 100) AS i");
     world.archiving.archive_all();
     let refused = world.try_restore(SOURCE).expect_code(1);
-    assert!(refused.stderr.contains("makes tablespace"), "{}", refused.stderr);
+    assert!(
+        refused.stderr.contains("creates tablespace"),
+        "{}",
+        refused.stderr
+    );
     assert!(
         refused.stderr.contains(late.to_str().unwrap()),
         "{}",
@@ -342,7 +346,7 @@ fn what_cannot_be_tried_here_is_refused_and_says_nothing_of_the_snapshot() {
             config.insert("scratch".into(), closed.join("scratch").to_str().unwrap().into());
         });
         let refused = world.try_restore(&format!("{SOURCE}@{id}")).expect_code(12);
-        assert!(refused.stderr.contains("may not enter"), "{}", refused.stderr);
+        assert!(refused.stderr.contains("cannot access"), "{}", refused.stderr);
     }
 
     world.configure(|config, _| {

@@ -94,7 +94,7 @@ fn another_hosts_snapshot_gives_no_rights() {
     let all = vec!["sudo", "ping", "null"];
     let (own, said) = world.restore("web1", "own");
     assert_eq!(own, all);
-    assert!(!said.contains("rights"), "{said}");
+    assert!(!said.contains("privileges"), "{said}");
 
     let (foreign, said) = world.restore("web2", "foreign");
     assert!(foreign.is_empty(), "{foreign:?}");

@@ -229,7 +229,7 @@ fn wrong_places_are_refused_and_capacity_holds() {
     let (cluster, other) = (&scenario.cluster, self::scenario("other"));
     for (document, why) in [
         (store_document("b", &cluster.store_dir()), "is the primary store"),
-        (store_document("b", &copy), "holds store copy already"),
+        (store_document("b", &copy), "already contains store copy"),
         (store_document("b", &copy.join("tmp")), "inside another store"),
         (store_document("b", &other.cluster.store_dir()), "another cluster"),
         (store_document("b", scenario.root()), "needs an empty directory"),

@@ -167,13 +167,13 @@ fn one_name_has_one_content() {
     for _ in 0..2 {
         let refused = world.push(&name);
         assert_eq!(refused.code, 1);
-        assert!(refused.stderr.contains("another content"), "{}", refused.stderr);
+        assert!(refused.stderr.contains("different content"), "{}", refused.stderr);
     }
     world.assert_fetched(&name, &original);
     let rows = world.cluster.ctl(["get", "sources", "-o", "json"]).ok().rows();
     assert_eq!(rows[0]["journal"]["divergent"], 1);
     let status = world.cluster.ctl(["status"]).ok().text();
-    assert!(status.contains("another content than is kept"), "{status}");
+    assert!(status.contains("of the same name"), "{status}");
 
     let verified = world.cluster.ctl(["verify", SOURCE, "-o", "json"]).ok().json();
     assert!(verified["pages"].as_u64().unwrap() >= 1, "{verified}");
@@ -188,7 +188,7 @@ fn one_name_has_one_content() {
     let refused = world.push("0000000100000000000000F1");
     assert_eq!(refused.code, 1);
     assert!(
-        refused.stderr.contains("is not what it is said to be"),
+        refused.stderr.contains("does not match: its"),
         "{}",
         refused.stderr
     );

@@ -59,7 +59,7 @@ fn what_breaks_the_archive_is_told_until_the_next_backup() {
     world.reconfigure(|text| text);
     wait_for_reason(&world, "gap");
     let status = world.cluster.ctl(["status"]).ok().text();
-    assert!(status.contains("wait at the server"), "{status}");
+    assert!(status.contains("waiting on the server"), "{status}");
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
     });
     assert!(names_it(&["check", SOURCE]));
     let (_, said) = world.started_copy("refused", &["restore", SOURCE]);
-    assert!(said.contains("WAL was refused since"), "{said}");
+    assert!(said.contains("WAL has been rejected since"), "{said}");
 
     world.server.kill();
     let data = world.server.data().to_str().unwrap();
@@ -52,7 +52,7 @@ fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
         .ctl(["restore", SOURCE, "--to", data, "--in-place"])
         .expect_code(11)
         .stderr;
-    assert!(said.contains("wrote other WAL than is archived"), "{said}");
+    assert!(said.contains("wrote WAL that differs from the archive"), "{said}");
     world.server.start();
 
     let _ = cluster.ctl(["journal", "reset", SOURCE]).ok();
@@ -90,7 +90,7 @@ fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
             .ok()
             .stderr;
         assert_eq!(
-            said.contains("WAL was refused since"),
+            said.contains("WAL has been rejected since"),
             expected == "abcd",
             "{said}"
         );

@@ -236,7 +236,7 @@ fn what_waits_in_a_spool_keeps_its_tail_open() {
     let _ = world.restore("refused", &[]).expect_code(11);
     assert!(!world.path("refused").exists());
     assert_eq!(world.tails()[0]["open"], true);
-    world.wait_status("may hold WAL that is not here");
+    world.wait_status("may contain unarchived WAL");
 
     let _ = world.restore("accepted", &["--latest", "--accept-loss"]).ok();
     let mut accepted = world.recovered("accepted");
@@ -437,7 +437,7 @@ fn another_content_under_a_name_is_refused_or_set_aside() {
         .unwrap();
     let refused = world.pushed(&name);
     assert_eq!(refused.code, 1);
-    assert!(refused.stderr.contains("another content"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("different content"), "{}", refused.stderr);
 
     // With nobody to ask, the spool takes it; then it is refused there, too, when it changes.
     world.cluster.kill_controller();
@@ -455,7 +455,7 @@ fn another_content_under_a_name_is_refused_or_set_aside() {
     let aside = fs::read_dir(world.spool().join("aside")).unwrap().count();
     assert_eq!(aside, 1);
     world.wait_status("set aside");
-    world.wait_status("another content than is kept");
+    world.wait_status("of the same name");
     assert_eq!(world.tails()[0]["open"], true);
 }
 

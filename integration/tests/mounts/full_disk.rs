@@ -140,13 +140,7 @@ fn people_are_told_once_of_a_full_disk_and_when_there_is_room() {
         fs::write(cluster.dir().join("clock"), (minutes * 60).to_string()).unwrap();
         wait::pause_for(Duration::from_secs(4));
     };
-    let is_full = |cluster: &Cluster| {
-        cluster
-            .ctl(["status"])
-            .ok()
-            .text()
-            .contains("less than its reserve")
-    };
+    let is_full = |cluster: &Cluster| cluster.ctl(["status"]).ok().text().contains("below the reserve");
     disk.resize(3);
     wait::until("status to say it", || is_full(&cluster).then_some(()));
     for _ in 0..3 {
@@ -154,13 +148,13 @@ fn people_are_told_once_of_a_full_disk_and_when_there_is_room() {
     }
     let told = receiver.news("/ops", "new");
     assert_eq!(told.len(), 1, "{told:?}");
-    assert!(told[0].1.contains("less than its reserve"), "{told:?}");
+    assert!(told[0].1.contains("below the reserve"), "{told:?}");
     disk.resize(48);
     wait::until("status to take it back", || (!is_full(&cluster)).then_some(()));
     for _ in 0..3 {
         pass(&cluster);
     }
-    let over = [(told[0].0.clone(), format!("this is over: {}", told[0].1))];
+    let over = [(told[0].0.clone(), format!("resolved: {}", told[0].1))];
     assert_eq!(receiver.news("/ops", "solved"), over);
     assert_eq!(receiver.news("/ops", "new").len(), 1);
 }

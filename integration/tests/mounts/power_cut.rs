@@ -188,10 +188,8 @@ impl Bench {
         // What a cut left unregistered is left over, not lost; `gc` takes it away.
         let text = format!("{}\n{}", verified.text(), verified.stderr);
         let found: Vec<_> = text.lines().filter(|line| line.starts_with("FOUND")).collect();
-        let is_whole = !found.is_empty()
-            && found
-                .iter()
-                .all(|line| line.contains("the catalog does not know it"));
+        let is_whole =
+            !found.is_empty() && found.iter().all(|line| line.contains("it is not in the catalog"));
         if verified.code != 0 && !is_whole {
             return Err(format!(
                 "verify finds damage: {}{}",

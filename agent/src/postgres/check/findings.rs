@@ -1,5 +1,6 @@
 //! What is wrong with a server and its host, each with the line that mends it. Pure.
 
+use holdfast_core::count_of;
 use std::{
     path::{Path, PathBuf},
     time::Duration,
@@ -131,7 +132,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
         found.add(
             "pg_wal",
             format!(
-                "{} MiB of {} MiB are free where the WAL is: the server stops when it is full",
+                "only {} MiB of {} MiB are free on the WAL file system; the server stops when it is full",
                 free >> 20,
                 all >> 20
             ),
@@ -156,10 +157,11 @@ fn reading(facts: &Facts, found: &mut Found) {
         let all = all.map(|path| toml::Value::String(path.display().to_string()));
         found.add(
             "allow",
-            format!("agent.toml does not let the agent read {}", shown.join(", ")),
+            format!("agent.toml does not allow the agent to read {}", shown.join(", ")),
             format!(
-                "let this line of agent.toml, before its first section, take the place of the one that is there, and restart the \
-                 agent:\nallow = {}",
+                "replace the `allow` line in agent.toml (before the first section) with this line, and restart \
+                 the agent:\n\
+                 allow = {}",
                 toml::Value::Array(all.collect())
             ),
         );
@@ -168,15 +170,15 @@ fn reading(facts: &Facts, found: &mut Found) {
         found.add(
             &path.display().to_string(),
             format!("the agent cannot read it: {why}"),
-            "see that it is there, and let the agent run as its owner or as root (`User=` in the agent's unit)",
+            "check that it exists, and run the agent as its owner or as root (`User=` in the agent's unit)",
         );
     }
     for path in &facts.moved {
         found.add(
             &path.display().to_string(),
-            "it is a link, and no backup holds what it leads to",
-            "stop the server, put what the link leads to in its place, and start the server; to have data on another disk, make a \
-             tablespace there",
+            "it is a symbolic link, and its target is not backed up",
+            "stop the server, replace the link with its target, and start the server; to keep data on another \
+             disk, create a tablespace there",
         );
     }
 }
@@ -185,7 +187,7 @@ fn settings(facts: &Facts, found: &mut Found) {
     if facts.slots_used >= facts.slots_max {
         found.add(
             "max_replication_slots",
-            "no replication slot is free, by which a backup keeps the WAL that it needs",
+            "no replication slot is free; a backup needs one to retain its WAL",
             format!(
                 "ALTER SYSTEM SET max_replication_slots = {}; then restart the server",
                 facts.slots_used + SLOTS_MORE
@@ -195,14 +197,14 @@ fn settings(facts: &Facts, found: &mut Found) {
     if !facts.full_page_writes {
         found.add(
             "full_page_writes",
-            "it is off: pages that are torn while they are copied could not be repaired",
+            "it is off: pages torn during the copy could not be repaired",
             "ALTER SYSTEM SET full_page_writes = on;\nSELECT pg_reload_conf();",
         );
     }
     if !facts.fsync {
         found.add(
             "fsync",
-            "it is off: after a power cut the server's own files may be damaged, and so every backup of them",
+            "it is off: a power failure can corrupt the server's files and all later backups of them",
             "ALTER SYSTEM SET fsync = on;\nSELECT pg_reload_conf();",
         );
     }
@@ -210,8 +212,11 @@ fn settings(facts: &Facts, found: &mut Found) {
         let data = word(&facts.data_directory.display().to_string());
         found.add(
             "data_checksums",
-            "pages have no checksums, so that damage in the cluster itself is backed up unseen",
-            format!("stop the server, run this line as the server's user, and start it again:\npg_checksums --enable -D {data}"),
+            "data checksums are disabled, so corruption in the cluster is backed up undetected",
+            format!(
+                "stop the server, run this command as the server's user, and start the server again:\n\
+                 pg_checksums --enable -D {data}"
+            ),
         );
     }
 }
@@ -223,7 +228,7 @@ fn archiving(facts: &Facts, found: &mut Found) {
         let socket = socket.unwrap_or(Path::new(DEFAULT_SOCKET));
         found.add(
             "socket",
-            "the agent does not listen for this host's servers, so that no WAL can be archived",
+            "the agent has no socket for local servers, so WAL cannot be archived",
             format!(
                 "add this line to agent.toml, before its first section, and restart the agent:\nsocket = {}",
                 toml::Value::String(socket.display().to_string())
@@ -234,9 +239,11 @@ fn archiving(facts: &Facts, found: &mut Found) {
     if let Some(user) = &facts.server_user {
         found.add(
             "user",
-            format!("the server runs as {user}, whom agent.toml does not let push or fetch WAL"),
             format!(
-                "let this line of agent.toml stand in the section [postgres.{}], and restart the agent:\nuser = {}",
+                "the server runs as {user}, but agent.toml does not allow that user to push or fetch WAL"
+            ),
+            format!(
+                "set this line in section [postgres.{}] of agent.toml, and restart the agent:\nuser = {}",
                 facts.name,
                 toml::Value::String(user.clone())
             ),
@@ -246,7 +253,7 @@ fn archiving(facts: &Facts, found: &mut Found) {
     if facts.archive_mode == "off" {
         found.add(
             "archive_mode",
-            "it is off: nothing after a backup can be recovered",
+            "it is off: changes after a backup cannot be recovered",
             "ALTER SYSTEM SET archive_mode = on; then restart the server",
         );
         return;
@@ -255,7 +262,7 @@ fn archiving(facts: &Facts, found: &mut Found) {
         found.add(
             "archive_library",
             format!(
-                "it is {:?}, which takes the place of archive_command",
+                "it is {:?}, which overrides archive_command",
                 facts.archive_library
             ),
             "ALTER SYSTEM SET archive_library = '';\nSELECT pg_reload_conf();",
@@ -277,7 +284,7 @@ fn progress(facts: &Facts, line: &str, found: &mut Found) {
         found.add(
             "archive_timeout",
             format!(
-                "it is {}: while little is written, transactions lie on this host alone until a segment is full",
+                "it is {}: when the write rate is low, transactions remain unarchived until a segment is full",
                 match facts.archive_timeout.as_secs() {
                     0 => "off".to_owned(),
                     seconds => format!("{} minutes", seconds / 60),
@@ -298,23 +305,26 @@ fn progress(facts: &Facts, line: &str, found: &mut Found) {
         let by_hand = facts.last_failed.as_ref().map_or_else(String::new, |file| {
             let data = word(&facts.data_directory.display().to_string());
             let push = line.replace("%p", &format!("pg_wal/{file}")).replace("%%", "%");
-            format!("\nIf it fails again, this says why, run as the server's user:\ncd {data} && {push}")
+            format!(
+                "\nIf it fails again, run this as the server's user to see the cause:\ncd {data} && {push}"
+            )
         });
         found.add(
             "archiver",
-            format!("the server could not archive {file}; its log says why"),
+            format!("the server could not archive {file}; see the server log"),
             // Told to read its settings again, an archiver tries at once instead of within a minute.
-            format!("once that is mended, let it try again at once:\nSELECT pg_reload_conf();{by_hand}"),
+            format!("after fixing the cause, retry immediately with:\nSELECT pg_reload_conf();{by_hand}"),
         );
     } else if facts.ready > READY_MAX || facts.oldest_ready > ARCHIVE_AGE_MAX {
         found.add(
             "archive_status",
             format!(
-                "{} files of WAL wait to be archived, the first for {} minutes",
-                facts.ready,
+                "{} waiting to be archived, the oldest for {} minutes",
+                count_of(facts.ready, "WAL file"),
                 facts.oldest_ready.as_secs() / 60
             ),
-            "the archiver catches up by itself while the controllers take WAL; this line lets it begin at once:\nSELECT pg_reload_conf();",
+            "the archiver catches up automatically while the controllers accept WAL; to start it now, run:\n\
+             SELECT pg_reload_conf();",
         );
     }
 }
@@ -339,11 +349,11 @@ fn wrong_command(facts: &Facts) -> Option<&'static str> {
         .as_ref()
         .is_some_and(|pushes| pushes.source.as_ref() == Some(&facts.source));
     if !is_source {
-        Some("it does not hand WAL to this agent for this source")
+        Some("it does not send WAL to this agent for this source")
     } else if !facts.program_is_there {
-        Some("the program that it calls is not there")
+        Some("the program that it calls does not exist")
     } else if !facts.socket_is_ours {
-        Some("the socket that it names is not this agent's")
+        Some("it specifies a socket that is not this agent's")
     } else {
         None
     }

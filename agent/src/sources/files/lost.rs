@@ -1,7 +1,10 @@
 //! Roots that lost most of their files since the last backup: a disk that is not mounted looks like that.
 
 use crate::engine::{self, Outcome, Stats};
-use holdfast_core::limits::{FILE_COUNTS_MAX, PROBLEM_TEXT_MAX};
+use holdfast_core::{
+    count_of,
+    limits::{FILE_COUNTS_MAX, PROBLEM_TEXT_MAX},
+};
 use holdfast_proto::v1::{FileCount, Problem};
 use holdfast_repo::{EntryKind, RootTree};
 use holdfast_restore::latest::lost_most;
@@ -30,7 +33,7 @@ pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) 
             if matches!(tree.entry.kind, EntryKind::Dir { files: 0, .. }) {
                 outcome.mounts_left_out.push(Problem {
                     path: tree.path.clone().into(),
-                    reason: "no file is in it: is its disk not mounted?".into(),
+                    reason: "it contains no files; check that its disk is mounted".into(),
                 });
             }
             continue;
@@ -44,8 +47,10 @@ pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) 
             } else {
                 format!("only {has}")
             };
-            let reason =
-                format!("it had {had} files at the last backup and has {now} now: is its disk not mounted?");
+            let reason = format!(
+                "it had {had} at the last backup and has {now} now; check that its disk is mounted",
+                had = count_of(had, "file")
+            );
             engine::report(stats, &mut outcome.problems, tree.path.clone(), &reason);
             outcome.file_counts.push(count(before, true));
         }

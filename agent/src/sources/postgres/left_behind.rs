@@ -37,11 +37,11 @@ pub async fn refuse(connection: &Connection, source: &SourceRef, at: Segment, no
     let since = i64::try_from(missed.kept_at).ok();
     let since = since.and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
     Err(AgentError::Server {
-        action: "back the standby up",
+        action: "back up the standby",
         message: format!(
-            "it follows no server, and lacks what its cluster wrote since: it replays {at}, and {} was archived{}; a backup of it \
-             would pass for today's state. Mend its replication (its log says what is wrong) and let it catch up, or back another \
-             server of the cluster up: --agent NAME",
+            "it is not replicating and is behind its cluster: it has replayed to {at}, but {} was archived{}. A \
+             backup would be mistaken for the current state. Fix replication (see the standby's log) and let it \
+             catch up, or back up another server of the cluster with --agent NAME",
             missed.name,
             since.map_or_else(String::new, |since| format!(" at {since:.0}"))
         ),

@@ -21,7 +21,7 @@ impl Archive {
         let mut backoff = Backoff::within(TIMEOUT);
         while let Err(error) = self.backfill_once(place.clone(), timeline).await {
             if !error.kind().is_transient() || !backoff.pause().await {
-                tracing::warn!(%error, source = %self.source, "WAL from before the promotion could not be archived");
+                tracing::warn!(%error, source = %self.source, "cannot archive WAL from before the promotion");
                 if error.kind().is_transient() {
                     *self.history.lock() = None;
                 }
@@ -57,7 +57,7 @@ impl Archive {
                     Err(error) if error.kind().is_transient() => return Err(error),
                     // It was recycled meanwhile.
                     Err(error) => {
-                        tracing::info!(%error, source = %self.source, file = %name, "WAL from before the promotion is passed over")
+                        tracing::info!(%error, source = %self.source, file = %name, "skipping WAL from before the promotion")
                     }
                 }
             }

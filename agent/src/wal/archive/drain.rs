@@ -117,7 +117,7 @@ impl Archive {
                         let fill = spooling.spool.fill();
                         tracing::warn!(
                             %error, source = %self.source, files = fill.files, bytes = fill.bytes,
-                            "spooled WAL does not get to the controllers; trying again"
+                            "cannot upload spooled WAL to the controllers; retrying"
                         );
                         said = Some(Instant::now());
                     }
@@ -143,7 +143,7 @@ impl Archive {
         match spooling.tail.take_back().await {
             Ok(()) => true,
             Err(error) => {
-                tracing::warn!(%error, source = %self.source, "the controllers do not know that the spool is empty");
+                tracing::warn!(%error, source = %self.source, "cannot report the empty spool to the controllers");
                 // Told again when the agent starts.
                 true
             }
@@ -180,7 +180,7 @@ impl Archive {
                 Err(Stopped::Failed(error))
                     if left > 0 && is_over(&error) && !spooling.stop.is_cancelled() =>
                 {
-                    tracing::info!(%error, source = %self.source, "the journal is opened anew");
+                    tracing::info!(%error, source = %self.source, "reopening the journal");
                     *turn = None;
                     left -= 1;
                 }
@@ -263,7 +263,7 @@ impl Archive {
         open.used = Instant::now();
         tracing::debug!(target: "holdfast::phase", phase = "drain-kept");
         if answer.outcomes.len() != new.len() {
-            let why = "the controllers answered for another number of files".into();
+            let why = "the controllers returned results for the wrong number of files".into();
             return Err(Stopped::Failed(AgentError::Internal(why)));
         }
         for (at, outcome) in new.iter().zip(&answer.outcomes) {
@@ -302,7 +302,7 @@ impl Archive {
     }
 
     fn sent(&self, spooling: &Spooling, file: &Sending) -> std::result::Result<(), Stopped> {
-        tracing::debug!(source = %self.source, file = %file.name, "spooled WAL is kept");
+        tracing::debug!(source = %self.source, file = %file.name, "archived spooled WAL");
         spooling
             .spool
             .remove(&file.name, file.held.generation)
@@ -312,8 +312,8 @@ impl Archive {
     fn refused(&self, spooling: &Spooling, file: &Sending) -> std::result::Result<(), Stopped> {
         tracing::error!(
             source = %self.source, file = %file.name, dir = %spooling.spool.dir().display(),
-            "spooled WAL is in the journal with another content already, which stays; the spooled one is set aside. Two servers \
-             must not archive into one source"
+            "spooled WAL conflicts with an archived file of the same name; the archived file is retained and the \
+             spooled one is set aside. Two servers must not archive to one source"
         );
         spooling
             .spool
@@ -327,7 +327,7 @@ impl Archive {
         let (spool, file, generation) = (Arc::clone(&spooling.spool), name.to_owned(), held.generation);
         match blocking(move || spool.look_again(&file, generation)).await {
             Ok(()) => {
-                tracing::warn!(source = %self.source, file = name, "spooled WAL was called damaged and is whole");
+                tracing::warn!(source = %self.source, file = name, "spooled WAL was reported as damaged but is intact");
                 // Should that go on, it does not at full speed.
                 tokio::time::sleep(PAUSES.0).await;
                 return Ok(());
@@ -350,7 +350,8 @@ impl Archive {
             Err(error) => {
                 tracing::error!(
                     %error, source = %self.source, file = name, dir = %spooling.spool.dir().display(),
-                    "spooled WAL is damaged and the server has it no more; it is set aside, and the journal lacks it"
+                    "spooled WAL is damaged and the server no longer has it; it was set aside and is missing \
+                     from the journal"
                 );
                 return spooling.spool.set_aside(name, held.generation);
             }
@@ -359,11 +360,11 @@ impl Archive {
         let batch = Arc::new(vec![copy]);
         match self.keep_batch(&mut turn, &files, &batch).await {
             Ok(()) => {
-                tracing::warn!(source = %self.source, file = name, "spooled WAL was damaged; the server's own copy was kept");
+                tracing::warn!(source = %self.source, file = name, "spooled WAL was damaged; archived the server's copy instead");
                 spooling.spool.remove(name, held.generation)
             }
             Err(error) if error.kind() == ErrorKind::Conflict => {
-                tracing::error!(%error, source = %self.source, file = name, "spooled WAL is set aside");
+                tracing::error!(%error, source = %self.source, file = name, "spooled WAL was set aside");
                 spooling.spool.set_aside(name, held.generation)
             }
             Err(error) => {
@@ -377,7 +378,7 @@ impl Archive {
     async fn server_files(&self, spooling: &Spooling) -> Result<Arc<ClusterFiles>> {
         let seen = self.place.lock().clone();
         let (data, uid) = seen.or_else(|| spooling.tail.place()).ok_or_else(|| {
-            AgentError::Invalid("where the server's files are is not known any more".into())
+            AgentError::Invalid("the location of the server's files is no longer known".into())
         })?;
         let allow = self.allow.clone();
         blocking(move || ClusterFiles::open(&data, uid, &allow).map(Arc::new)).await
@@ -458,7 +459,7 @@ fn upload_pack(
     match remote.upload(id, Bytes::from(bytes)) {
         Err(error) if error.kind() == ErrorKind::Conflict => {
             // It came to them before, no page listed it in time, and garbage collection took it: that id is gone for ever.
-            tracing::info!(%error, "a pack of the spool is sent anew");
+            tracing::info!(%error, "uploading a spooled pack again");
             let (id, bytes) = spooled.pack_anew(pack).map_err(unread)?;
             remote.upload(id, Bytes::from(bytes)).map_err(Stopped::Failed)
         }
@@ -476,13 +477,15 @@ async fn server_copy(
     let parsed = WalFile::parse(name, files.size)?;
     let open = async || -> Result<Candidate> {
         let opened = candidates(Arc::clone(files), vec![parsed]).await?.pop();
-        opened.ok_or_else(|| AgentError::Internal("a file got lost".into()))?
+        opened.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?
     };
     if let Some(content) = held.content {
         let (candidate, sealing) = (open().await?, sealing.clone());
         let own = blocking(move || sealing.content(&candidate)).await?;
         if own != content {
-            return Err(AgentError::Invalid("the server's own copy is another one".into()));
+            return Err(AgentError::Invalid(
+                "the server's copy has different content".into(),
+            ));
         }
     }
     open().await

@@ -96,7 +96,7 @@ impl Archive {
         let connections = open.connections.clone();
         match bring(&self.state, connections, &self.source, kept, Arc::new(out)).await {
             Err(error) if is_damage(&error) => {
-                tracing::warn!(%error, source = %self.source, file = %name, "what is kept cannot be compared");
+                tracing::warn!(%error, source = %self.source, file = %name, "cannot compare with the archived file");
                 return Ok(false);
             }
             brought => brought?,
@@ -108,7 +108,7 @@ impl Archive {
         if is_alike {
             tracing::info!(
                 source = %self.source, file = %name, left_at = %end,
-                "its timeline was left in this segment; another server has archived it up to there already"
+                "the timeline ended in this segment; another server has already archived it up to that point"
             );
         }
         Ok(is_alike)

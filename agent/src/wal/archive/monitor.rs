@@ -47,8 +47,8 @@ impl Archive {
             return Err(AgentError::Server {
                 action: "archive WAL",
                 message: format!(
-                    "source {} is the cluster in {}, not the one in {}, which needs a source of its own; correct --source in \
-                     its archive_command, or `connection` in agent.toml",
+                    "source {} is the cluster in {}, not the one in {}, which needs its own source; correct \
+                     --source in its archive_command, or `connection` in agent.toml",
                     self.source,
                     own.data_directory.display(),
                     files.place.0.display()
@@ -162,14 +162,14 @@ impl Archive {
         match data.map(|data| ClusterFiles::open(&data, 0, &self.allow).map(|files| files.ready_summary())) {
             Some(Ok(ready)) => self.monitor.lock().ready = ready,
             Some(Err(error)) if error.kind() != ErrorKind::NotFound => {
-                tracing::debug!(%error, source = %self.source, "the server cannot be looked at");
+                tracing::debug!(%error, source = %self.source, "cannot inspect the server");
             }
             _ => self.monitor.lock().ready = Ready::default(),
         }
         if let Some(spooling) = &self.spooling
             && let Err(error) = spooling.spool.look_aside()
         {
-            tracing::warn!(%error, source = %self.source, "what lies aside is not known");
+            tracing::warn!(%error, source = %self.source, "cannot list the WAL files that were set aside");
         }
     }
 }

@@ -212,7 +212,7 @@ impl Archive {
         if !answer.missing.is_empty() {
             return Err(AgentError::Remote(Fault::new(
                 ErrorKind::Fenced,
-                "the controllers lack chunks of this page; it is sent again",
+                "the controllers are missing chunks of this page; it will be sent again",
             )));
         }
         open.next_page = answer.next_page;
@@ -226,7 +226,7 @@ impl Archive {
         let mut turn = self.turn.lock().await;
         let is_idle = turn.as_ref().is_some_and(|open| open.used.elapsed() >= IDLE);
         if is_idle && let Some(open) = turn.take() {
-            close(&open, "nothing to archive for a while").await;
+            close(&open, "idle timeout").await;
         }
     }
 }
@@ -241,7 +241,7 @@ pub(super) async fn close(open: &Opened, reason: &str) {
         .close_session(request)
         .await
     {
-        tracing::debug!(error = %Fault::from(status), "the journal could not be closed; its lease will end");
+        tracing::debug!(error = %Fault::from(status), "cannot close the journal; its lease will expire");
     }
 }
 

@@ -144,7 +144,9 @@ impl Archive {
                 let why = why.map_or_else(String::new, |why| format!(" ({why})"));
                 return Err(AgentError::Server {
                     action: "archive WAL",
-                    message: format!("{full}, and the controllers take nothing{why}; the server tries again"),
+                    message: format!(
+                        "{full}, and the controllers are not accepting WAL{why}; the server will retry"
+                    ),
                     kind: ErrorKind::Unavailable,
                 });
             }
@@ -173,12 +175,12 @@ impl Archive {
             return Ok(Put::Kept);
         }
         if *writing {
-            return Err(unavailable("the agent ends"));
+            return Err(unavailable("the agent is shutting down"));
         }
         if spooling.is_refused.load(Ordering::Relaxed) {
             let why = spooling.trouble.lock().clone().unwrap_or_default();
             return Err(AgentError::NotAllowed(format!(
-                "the controllers do not take what waits in the spool: {why}"
+                "the controllers are not accepting the spooled WAL: {why}"
             )));
         }
         if !spooling.takes() || !spooling.spool.could_take(wanted.len) {
@@ -186,7 +188,7 @@ impl Archive {
                 Put::Straight
             } else {
                 Put::Full(unavailable(
-                    "the spool takes nothing in any more, and is not drained yet",
+                    "the spool no longer accepts WAL and is not drained yet",
                 ))
             });
         }
@@ -254,7 +256,7 @@ impl Archive {
             return Err(AgentError::Server {
                 action: "spool WAL",
                 message: format!(
-                    "WAL of another cluster than {system_id} waits in {}; a new cluster needs a source of its own",
+                    "WAL of a cluster other than {system_id} is waiting in {}; a new cluster needs its own source",
                     spooling.spool.dir().display()
                 ),
                 kind: ErrorKind::Conflict,
@@ -287,7 +289,7 @@ impl Archive {
         match failed {
             None => Ok(Put::Kept),
             Some(error) if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Io) => {
-                tracing::info!(%error, source = %self.source, "WAL cannot be spooled now");
+                tracing::info!(%error, source = %self.source, "cannot spool WAL at the moment");
                 Ok(Put::Full(error))
             }
             Some(error) => Err(error),
@@ -339,7 +341,7 @@ impl Archive {
         tokio::spawn(async move {
             let Some(spooling) = &this.spooling else { return };
             if let Err(error) = this.spool_ahead(spooling, &files, but).await {
-                tracing::debug!(%error, source = %this.source, "nothing more is spooled ahead");
+                tracing::debug!(%error, source = %this.source, "stopped spooling WAL ahead");
             }
             spooling.is_ahead.store(false, Ordering::Release);
         });
@@ -408,7 +410,7 @@ impl Archive {
             };
             tracing::warn!(
                 %error, source = %self.source,
-                "the controllers may not know what the WAL spool holds; telling them again"
+                "the controllers may not know the state of the WAL spool; reporting it again"
             );
             tokio::select! {
                 () = spooling.stop.cancelled() => return,
@@ -459,7 +461,7 @@ impl Archive {
             match tokio::time::timeout(CLOSE_PATIENCE, spooling.tail.take_back()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) | Err(_) => {
-                    tracing::info!(source = %self.source, "the controllers do not know that the spool is empty");
+                    tracing::info!(source = %self.source, "cannot report the empty spool to the controllers");
                 }
             }
         }

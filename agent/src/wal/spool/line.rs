@@ -122,7 +122,7 @@ impl Line<'_> {
         let unfinished = self.spool.dir.join(format!("{}.{number}{UNFINISHED}", from.name));
         let written = spooled::write(&self.sealing, from, self.system_id, &unfinished);
         let note = self.spool.synced(written)?;
-        let about = fs::metadata(&unfinished).map_err(AgentError::io("look at", &unfinished))?;
+        let about = fs::metadata(&unfinished).map_err(AgentError::io("inspect", &unfinished))?;
         Ok(Written {
             note,
             disk: about.len(),

@@ -58,7 +58,7 @@ impl Addresses {
 fn checked(addresses: &[String]) -> Result<Vec<String>> {
     if addresses.is_empty() || addresses.len() > ADDRESSES_MAX {
         return Err(NetError::Invalid(format!(
-            "give 1 to {ADDRESSES_MAX} controller addresses"
+            "specify 1 to {ADDRESSES_MAX} controller addresses"
         )));
     }
     addresses.iter().map(|address| with_port(address)).collect()

@@ -32,7 +32,7 @@ where
             None => {}
         }
     }
-    let died = || NetError::Internal("an attempt to connect ended abnormally".into());
+    let died = || NetError::Internal("a connection task failed".into());
     Err(failures
         .into_iter()
         .map(|failure| failure.unwrap_or_else(died))

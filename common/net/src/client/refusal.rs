@@ -6,8 +6,9 @@ use rustls_pki_types::UnixTime;
 use std::{io, time::Duration};
 
 const COMPARE_CLOCKS: &str =
-    "compare `date -u` on both machines, and set the clock that is wrong (timedatectl set-ntp true)";
-const IS_IT_RUNNING: &str = "is the controller running? on its host: systemctl status holdfast-controller";
+    "compare `date -u` on both hosts, and correct the wrong clock (timedatectl set-ntp true)";
+const IS_IT_RUNNING: &str =
+    "check that the controller is running; on its host: systemctl status holdfast-controller";
 
 /// What all addresses said, as one error. An answer that is wrong tells more than many that are missing.
 pub(super) fn of_all(failures: Vec<(&String, NetError)>) -> NetError {
@@ -45,7 +46,7 @@ fn is_answer(error: &NetError) -> bool {
 pub(super) fn of_lookup(address: &str, error: &io::Error) -> NetError {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     NetError::Unavailable(error.to_string()).with_hint(format!(
-        "`getent hosts {host}` must give the controller's address on this machine: add it to the DNS or to /etc/hosts"
+        "`getent hosts {host}` must return the controller's address on this host: add it to DNS or /etc/hosts"
     ))
 }
 
@@ -56,7 +57,7 @@ pub(super) fn of_socket(error: io::Error) -> NetError {
             IS_IT_RUNNING
         }
         io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => {
-            "this machine has no way there: look at its network, and at the address"
+            "there is no route to that address: check the address and this host's network"
         }
         _ => return NetError::Unavailable(error.to_string()),
     };
@@ -65,8 +66,8 @@ pub(super) fn of_socket(error: io::Error) -> NetError {
 
 /// Nothing came back at all.
 pub(super) fn of_silence(waited: Duration) -> NetError {
-    NetError::Unavailable(format!("no answer within {} s", waited.as_secs()))
-        .with_hint("is that host up, and does a firewall let this machine through to that port?")
+    NetError::Unavailable(format!("no response within {} s", waited.as_secs()))
+        .with_hint("check that the host is up and that no firewall blocks the port")
 }
 
 /// The handshake of TLS.
@@ -74,14 +75,14 @@ pub(super) fn of_handshake(error: io::Error) -> NetError {
     match error.get_ref().and_then(|error| error.downcast_ref::<Tls>()) {
         Some(Tls::InvalidCertificate(why)) => of_certificate(why),
         Some(Tls::AlertReceived(Alert::CertificateRevoked)) => {
-            NetError::Denied("our certificate was revoked or replaced".into())
+            NetError::Denied("this host's certificate was revoked or replaced".into())
         }
         Some(Tls::AlertReceived(alert)) => {
             NetError::Untrusted(format!("the server refused the handshake ({alert:?})"))
         }
         Some(Tls::InvalidMessage(_)) => {
-            NetError::Untrusted("what answers there does not speak TLS, so it is no controller".into())
-                .with_hint("look at the port: that of a controller is `listen` in its controller.toml")
+            NetError::Untrusted("the server does not use TLS, so it is not a controller".into())
+                .with_hint("check the port: it must match `listen` in controller.toml")
         }
         Some(other) => NetError::Untrusted(format!("the TLS handshake failed ({other})")),
         None => of_socket(error),
@@ -91,31 +92,32 @@ pub(super) fn of_handshake(error: io::Error) -> NetError {
 fn of_certificate(why: &CertificateError) -> NetError {
     let not_ours = |why: &str| {
         NetError::Untrusted(format!(
-            "the server did not show that it is a controller of this cluster: {why}"
+            "the server could not prove that it is a controller of this cluster: {why}"
         ))
     };
     match why {
         CertificateError::NotValidYetContext { time, not_before } => NetError::Clock(format!(
-            "the clocks of the two machines differ by {} or more: here it is {}, and the controller's certificate begins at {}",
+            "the clocks of the two hosts differ by {} or more: the local time is {}, but the controller's \
+             certificate is valid from {}",
             span(not_before.as_secs().saturating_sub(time.as_secs())),
             text(*time),
             text(*not_before)
         ))
         .with_hint(COMPARE_CLOCKS),
         CertificateError::ExpiredContext { time, not_after } => NetError::Clock(format!(
-            "the controller's certificate ended at {}, and here it is {}, which is {} later: the clocks of the two machines differ \
-             by that or more, or the certificate was not renewed",
+            "the controller's certificate expired at {}, and the local time is {}, which is {} later: the clocks \
+             of the two hosts differ by at least that much, or the certificate was not renewed",
             text(*not_after),
             text(*time),
             span(time.as_secs().saturating_sub(not_after.as_secs()))
         ))
         .with_hint(COMPARE_CLOCKS),
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            not_ours("another cluster made its certificate")
-                .with_hint("is that the controller's address, and are the files here those of its cluster?")
+            not_ours("its certificate was issued by another cluster")
+                .with_hint("check the controller address, and that the local credentials belong to its cluster")
         }
         CertificateError::ApplicationVerificationFailure => {
-            not_ours("its certificate names another role or cluster")
+            not_ours("its certificate is for another role or cluster")
         }
         why => not_ours(&why.to_string()),
     }

@@ -116,8 +116,8 @@ impl Typed {
         let rows = checks
             .chunks(10)
             .map(|row| format!("# {LINE_CHECKS} {}\n", row.join(" ")));
-        let head =
-            "# Lines that begin with # need not be typed. With those below, every mistyped line is named.\n";
+        let head = "# Lines that begin with # are optional. If you type the ones below, errors identify each mistyped \
+             line.\n";
         std::iter::once(head.to_owned()).chain(rows).collect()
     }
 
@@ -127,7 +127,7 @@ impl Typed {
             return Some(format!("in line {number}, the word before the colon is wrong"));
         }
         if self.check.is_empty() {
-            return Some("it ends before its line `check:`".into());
+            return Some("it ends before the `check:` line".into());
         }
         let checksum = self.checksum();
         if checksum == self.check {
@@ -135,7 +135,7 @@ impl Typed {
         }
         let equal = checksum.chars().zip(self.check.chars()).filter(|(a, b)| a == b);
         if self.check.len() != CHECK_LEN || equal.count() > CHECK_LEN / 2 {
-            return Some("its line `check:` is wrong".into());
+            return Some("the `check:` line is wrong".into());
         }
         let wrong: Vec<&Line> = if self.line_checks.is_empty() {
             self.search().into_iter().collect()

@@ -82,7 +82,7 @@ impl RootCa {
         let params = ca_params(&format!("Holdfast root {cluster}"), now, ROOT_LIFETIME, 1)?;
         let certificate = params
             .self_signed(&key.pair()?)
-            .map_err(NetError::internal("make the root certificate"))?;
+            .map_err(NetError::internal("create the root certificate"))?;
         Ok(Self {
             certificate: certificate.into(),
             key,
@@ -134,7 +134,7 @@ impl RootCa {
         let name = format!("Holdfast issuing CA {cluster}");
         let certificate = ca_params(&name, now, ISSUING_LIFETIME, 0)?
             .signed_by(&request.public_key, &self.issuer()?)
-            .map_err(NetError::internal("make the issuing CA's certificate"))?;
+            .map_err(NetError::internal("create the issuing CA's certificate"))?;
         Ok(certificate.into())
     }
 
@@ -150,7 +150,7 @@ impl RootCa {
     ) -> Result<Vec<CertificateDer<'static>>> {
         if identity.role != Role::Admin {
             return Err(NetError::Denied(format!(
-                "the root issues admins only, not {identity}"
+                "the root CA issues only admin certificates, not {identity}"
             )));
         }
         let until = now + ADMIN_LIFETIME;
@@ -239,14 +239,14 @@ impl IssuingCa {
         let end = ends_at(&self.certificate)?;
         if end <= now {
             return Err(NetError::Unavailable(
-                "the controllers' CA has ended; an administrator renews it: holdfastctl admin renew --kit FILE".into(),
+                "the controller CA has expired; an administrator must renew it: holdfastctl admin renew --kit FILE".into(),
             ));
         }
         let validity = (now, end.min(now + LEAF_LIFETIME));
         let mut chain = match identity.role {
             Role::Admin => {
                 return Err(NetError::Denied(
-                    "admins are made by the offline root alone, with the recovery kit".into(),
+                    "admin certificates can only be issued with the recovery kit".into(),
                 ));
             }
             Role::Agent | Role::Controller => {
@@ -294,7 +294,7 @@ fn common_params(name: &str, (from, until): (SystemTime, SystemTime)) -> Result<
     params.not_after = until.into();
     params.use_authority_key_identifier_extension = true;
     let mut serial = [0; 16];
-    getrandom::fill(&mut serial).map_err(NetError::internal("draw random bytes"))?;
+    getrandom::fill(&mut serial).map_err(NetError::internal("generate random bytes"))?;
     // A serial number is a positive integer.
     serial[0] &= 0x7f;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
@@ -313,7 +313,10 @@ pub(crate) fn issue_leaf(
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let text = |s: String| s.try_into().map_err(NetError::internal("name a certificate"));
+    let text = |s: String| {
+        s.try_into()
+            .map_err(NetError::internal("set the certificate name"))
+    };
     params.subject_alt_names = vec![SanType::URI(text(identity.to_string())?)];
     if identity.role == Role::Controller {
         params
@@ -325,7 +328,7 @@ pub(crate) fn issue_leaf(
     }
     let certificate = params
         .signed_by(&request.public_key, issuer)
-        .map_err(NetError::internal("make a certificate"))?;
+        .map_err(NetError::internal("create a certificate"))?;
     Ok(certificate.into())
 }
 
@@ -333,7 +336,7 @@ pub(crate) fn issue_leaf(
 fn read_request(request: &[u8]) -> Result<CertificateSigningRequestParams> {
     if request.len() > REQUEST_MAX {
         return Err(NetError::TooLarge(format!(
-            "a certificate request of more than {REQUEST_MAX} bytes"
+            "the certificate request exceeds {REQUEST_MAX} bytes"
         )));
     }
     let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))

@@ -36,7 +36,7 @@ impl TlsIdentity {
     pub fn new(chain: Vec<CertificateDer<'static>>, key: TlsKey) -> Result<Self> {
         let leaf = chain
             .first()
-            .ok_or_else(|| NetError::Invalid("an empty certificate chain".into()))?;
+            .ok_or_else(|| NetError::Invalid("the certificate chain is empty".into()))?;
         check_key_belongs(leaf, &key)?;
         let identity = Identity::from_certificate(leaf)?;
         Ok(Self { chain, key, identity })

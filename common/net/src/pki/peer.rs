@@ -46,7 +46,7 @@ fn self_signed(cluster: ClusterId, name: Name, key: TlsKey) -> Result<TlsIdentit
     let uri = identity
         .to_string()
         .try_into()
-        .map_err(NetError::internal("name a certificate"))?;
+        .map_err(NetError::internal("set the certificate name"))?;
     let mut params = CertificateParams::default();
     params.subject_alt_names = vec![SanType::URI(uri)];
     let certificate = params
@@ -58,7 +58,7 @@ fn self_signed(cluster: ClusterId, name: Name, key: TlsKey) -> Result<TlsIdentit
 fn fingerprint(public_key: &[u8]) -> Result<Name> {
     hex::encode(&blake3::hash(public_key).as_bytes()[..FINGERPRINT_LEN])
         .parse()
-        .map_err(NetError::internal("name a peer key"))
+        .map_err(NetError::internal("set the peer key name"))
 }
 
 /// Accepts exactly one fingerprint.

@@ -92,7 +92,7 @@ impl ClientRule {
         let inner = WebPkiClientVerifier::builder_with_provider(roots(root)?, provider())
             .allow_unauthenticated()
             .build()
-            .map_err(NetError::internal("prepare the check of client certificates"))?;
+            .map_err(NetError::internal("prepare client certificate verification"))?;
         Ok(Arc::new(Self { inner, cluster }))
     }
 }
@@ -250,7 +250,7 @@ impl ServerRule {
 fn webpki(root: &CertificateDer<'_>) -> Result<Arc<WebPkiServerVerifier>> {
     WebPkiServerVerifier::builder_with_provider(roots(root)?, provider())
         .build()
-        .map_err(NetError::internal("prepare the check of server certificates"))
+        .map_err(NetError::internal("prepare server certificate verification"))
 }
 
 /// Whether clients of a cluster would believe a controller that shows this chain.
@@ -263,10 +263,11 @@ pub fn check_controller(
     cluster: ClusterId,
 ) -> Result<()> {
     let untrusted = |why: &dyn std::fmt::Display| {
-        NetError::Untrusted(format!("hosts would not believe this certificate: {why}"))
+        NetError::Untrusted(format!("hosts would not trust this certificate: {why}"))
     };
     let (leaf, rest) = chain.split_first().ok_or_else(|| untrusted(&"it is empty"))?;
-    let name = ServerName::try_from(CONTROLLER_DNS_NAME).map_err(NetError::internal("name the server"))?;
+    let name =
+        ServerName::try_from(CONTROLLER_DNS_NAME).map_err(NetError::internal("set the server name"))?;
     let now = UnixTime::since_unix_epoch(Duration::from_millis(SystemClock.wall()));
     ServerRule::with_root(root, cluster)?
         .verify_server_cert(leaf, rest, &name, &[], now)

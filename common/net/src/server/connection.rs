@@ -87,9 +87,9 @@ impl Connection {
         given_up: CancellationToken,
     ) -> Option<TlsStream<ReadAhead<TcpStream>>> {
         let outcome = tokio::select! {
-            () = given_up.cancelled() => Err("given up for a newer one".to_owned()),
-            () = self.shutdown.cancelled() => Err("the server stops".to_owned()),
-            () = tokio::time::sleep(limits::HANDSHAKE_TIMEOUT) => Err("took too long".to_owned()),
+            () = given_up.cancelled() => Err("dropped in favour of a newer connection".to_owned()),
+            () = self.shutdown.cancelled() => Err("the server is shutting down".to_owned()),
+            () = tokio::time::sleep(limits::HANDSHAKE_TIMEOUT) => Err("timed out".to_owned()),
             stream = async {
                 let socket = ReadAhead::of(socket)?;
                 let limit = |tls: &mut ServerConnection| tls.set_buffer_limit(Some(limits::TLS_BUFFER));
@@ -102,7 +102,7 @@ impl Connection {
             // Without ALPN agreement the peer may speak HTTP/1.1, which nothing here does.
             Ok(stream) if stream.get_ref().1.alpn_protocol() == Some(b"h2") => Some(stream),
             Ok(_) => {
-                tracing::debug!(%address, "refused a peer that does not speak HTTP/2");
+                tracing::debug!(%address, "refused a peer that does not support HTTP/2");
                 None
             }
             Err(reason) => {
@@ -124,7 +124,7 @@ impl Connection {
             None => match Place::take(&self.shared.strangers, &self.cut) {
                 Some(place) => Some(Arc::new(place)),
                 None => {
-                    tracing::warn!(address = %self.address, "too many hosts join at once; this one is dropped");
+                    tracing::warn!(address = %self.address, "too many hosts are joining at once; dropping this connection");
                     return;
                 }
             },
@@ -213,8 +213,8 @@ async fn answer(
         )),
         Some(_) if is_over && path != RENEWAL => Some(to_status_with(
             ErrorKind::Unauthenticated,
-            "this certificate is not good at this time: it only serves to get a new one",
-            Some("the agent gets one by itself; see its log"),
+            "this certificate has expired or is not yet valid: it can only be used to request a new one",
+            Some("the agent renews it automatically; see its log"),
         )),
         Some(identity) => shared.authorizer.check(identity).err().map(|reason| {
             to_status_with(
@@ -241,11 +241,11 @@ async fn answer(
     // A stranger's request is taken in whole first: it holds no more than this until then.
     let (head, body) = request.into_parts();
     let Ok(body) = to_bytes(axum::body::Body::new(body), limits::STRANGER_MESSAGE_MAX).await else {
-        let what = "the request is cut short, or longer than any that joins";
+        let what = "the join request is truncated or too long";
         return Ok(to_status_with(ErrorKind::TooLarge, what, None).into_http());
     };
     if !place.begin() {
-        let what = "too many hosts join at once";
+        let what = "too many hosts are joining at once";
         return Ok(to_status_with(ErrorKind::Unavailable, what, None).into_http());
     }
     let request = Request::from_parts(head, axum::body::Body::from(body));

@@ -35,8 +35,8 @@ pub(super) fn collector(variable: impl Fn(&str) -> Option<String>) -> Result<Opt
     check_endpoint(name, &endpoint)?;
     match PROTOCOLS.into_iter().find_map(named) {
         Some((name, protocol)) if protocol != GRPC => Err(NetError::Invalid(format!(
-            "{name} is {protocol:?}, and spans are sent by {GRPC} only: name the collector's port for that (usually 4317), and set \
-             {name}={GRPC}"
+            "{name} is {protocol:?}, but spans can only be sent by {GRPC}: use the collector's gRPC port \
+             (usually 4317), and set {name}={GRPC}"
         ))),
         _ => Ok(Some(endpoint)),
     }

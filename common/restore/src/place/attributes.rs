@@ -356,7 +356,7 @@ impl Attributes {
                 && !is_wanted
                 && let Err(errno) = handle.remove(name)
             {
-                tracing::debug!(name = %name.escape_ascii(), error = %errno, "an extended attribute stays");
+                tracing::debug!(name = %name.escape_ascii(), error = %errno, "cannot remove an extended attribute");
             }
         }
     }

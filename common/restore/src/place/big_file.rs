@@ -64,7 +64,7 @@ impl BigFile {
     pub(super) fn sized(self) -> Result<Arc<Self>> {
         if let Err(errno) = rustix::fs::ftruncate(&self.file, self.size) {
             self.failed.store(true, Relaxed);
-            return Err(self.dir.failed("size", &self.name, errno));
+            return Err(self.dir.failed("resize", &self.name, errno));
         }
         Ok(Arc::new(self))
     }
@@ -170,12 +170,12 @@ impl BigFile {
         let resumable =
             self.dir.target.rewrite && !(self.has_failed() || self.dir.target.is_cluster && self.is_beside());
         if (self.is_rewritten() && !self.is_beside()) || (resumable && self.size > REWRITE_MIN) {
-            tracing::debug!(path = %shown, "an incomplete file stays, to be completed by the next restore in place");
+            tracing::debug!(path = %shown, "keeping an incomplete file for the next in-place restore to complete");
             if !self.is_rewritten() || *self.begun.lock() {
                 let _ = self.unfinished();
             }
         } else {
-            tracing::debug!(path = %shown, "an incomplete file is removed");
+            tracing::debug!(path = %shown, "removing an incomplete file");
             self.dir.remove(self.temporary.as_deref().unwrap_or(&self.name));
         }
     }

@@ -90,7 +90,7 @@ impl Deferred {
                 Waiting::Partial => {}
                 Waiting::Displaced => {
                     let reason = format!(
-                        "what had this name before is kept beside it as {}",
+                        "the previous entry with this name was kept as {}",
                         shown(&item.now)
                     );
                     tracing::warn!(path = %shown(&item.path), "{reason}");
@@ -108,7 +108,7 @@ impl Deferred {
             target.add_problem(
                 item.path,
                 ErrorKind::Conflict,
-                "a directory has this name, and was not deleted",
+                "a directory with this name exists and was not deleted",
             );
         }
     }

@@ -362,7 +362,7 @@ impl<'c> Cleaner<'c> {
         }
         if self.mounts + self.left_out > kept {
             self.is_blocked = true;
-            let reason = "a directory has this name, and holds what the backup leaves out: move it away";
+            let reason = "a directory with this name contains files that the backup excludes: move it away";
             self.problems
                 .add_text(path.path_of(name), ErrorKind::Conflict, reason.into());
         }
@@ -378,7 +378,7 @@ impl<'c> Cleaner<'c> {
                 entries(self.opener, both.node, 1, &mut |entry| twins.add(&entry.name))?;
                 if twins.is_full() && ignores_case(dir) != Some(false) {
                     return Err(RestoreError::io(
-                        "tell apart the names in",
+                        "distinguish the names in",
                         shown(&both.path.path()),
                         Errno::FBIG,
                     ));

@@ -166,7 +166,7 @@ impl Dir {
         let is_new = match fs::mkdirat(self.fd(), name, MODE_PASSAGE) {
             Ok(()) => true,
             Err(Errno::EXIST) => false,
-            Err(errno) => return Err(self.failed("make", name, errno)),
+            Err(errno) => return Err(self.failed("create", name, errno)),
         };
         let handle = open_dir(self.fd(), name).map_err(|errno| self.failed("enter", name, errno))?;
         if is_new {
@@ -190,7 +190,7 @@ impl Dir {
         match made {
             Ok(()) => {}
             Err(Errno::EXIST) if self.target.replace => {}
-            Err(errno) => return Err(self.failed("make", name, errno)),
+            Err(errno) => return Err(self.failed("create", name, errno)),
         }
         let handle = open_dir(self.fd(), name).map_err(|errno| self.failed("enter", name, errno))?;
         let target = &self.target;
@@ -223,7 +223,10 @@ impl Dir {
         if !self.target.deferred.add(self, name, &aside, Waiting::Displaced) {
             self.note_left(
                 name,
-                Some(format!("what had this name is kept as {}", shown(&aside))),
+                Some(format!(
+                    "the previous entry with this name was kept as {}",
+                    shown(&aside)
+                )),
             );
         }
         Ok(())
@@ -261,7 +264,7 @@ impl Dir {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
         let now = temporary.as_deref().unwrap_or(name);
         let file = open_below(self.fd(), now, flags, Mode::RUSR | Mode::WUSR)
-            .map_err(|errno| self.failed("make", name, errno))?;
+            .map_err(|errno| self.failed("create", name, errno))?;
         Ok((file, temporary))
     }
 
@@ -331,7 +334,7 @@ impl Dir {
 
     pub(super) fn remove(&self, name: &[u8]) {
         if let Err(errno) = fs::unlinkat(self.fd(), name, AtFlags::empty()) {
-            tracing::warn!(path = %shown(&self.path.path_of(name)), error = %errno, "an incomplete file cannot be removed");
+            tracing::warn!(path = %shown(&self.path.path_of(name)), error = %errno, "cannot remove an incomplete file");
         }
     }
 
@@ -346,14 +349,14 @@ impl Dir {
             EntryKind::CharDevice { rdev } => (FileType::CharacterDevice, *rdev),
             EntryKind::BlockDevice { rdev } => (FileType::BlockDevice, *rdev),
             EntryKind::File { .. } | EntryKind::Dir { .. } => {
-                return Err(self.failed("make", &entry.name, Errno::INVAL));
+                return Err(self.failed("create", &entry.name, Errno::INVAL));
             }
         };
         let made = match &entry.kind {
             EntryKind::Symlink { target } => fs::symlinkat(&target[..], self.fd(), now),
             _ => fs::mknodat(self.fd(), now, kind, mode, device),
         };
-        made.map_err(|errno| self.failed("make", &entry.name, errno))?;
+        made.map_err(|errno| self.failed("create", &entry.name, errno))?;
         let attributes = Attributes::from(entry);
         let now = attributes
             .set_at(self.fd(), now, kind, &self.target)
@@ -435,7 +438,7 @@ impl Drop for Dir {
         attributes.set_flags(self.fd(), &self.target);
         let reason = left.unwrap_or_else(|errno| {
             Some(match errno {
-                EXPOSED => "it was private, and the target's file system lets others look into it".into(),
+                EXPOSED => "it was private, but the target file system lets other users read it".into(),
                 errno => format!("its owner, mode or times cannot be set: {errno}"),
             })
         });

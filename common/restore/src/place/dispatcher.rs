@@ -142,7 +142,7 @@ impl<'p> Dispatcher<'p> {
                         let lacking = self.prove(opener, &there, content, entry.size())?;
                         there
                             .reserve(&lacking)
-                            .map_err(|errno| dir.failed("find room for", &entry.name, errno))?;
+                            .map_err(|errno| dir.failed("allocate space for", &entry.name, errno))?;
                         return BigFile::over(dir, entry).map(Some);
                     }
                 }

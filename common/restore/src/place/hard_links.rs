@@ -273,7 +273,8 @@ impl State {
     fn begin(&mut self, key: LinkKey, dir: &Dir, entry: Entry) -> Entry {
         if self.groups.len() >= GROUPS_MAX {
             if !std::mem::replace(&mut self.is_full, true) {
-                let reason = "it and others that follow have more names than can be remembered, and come back as files of their own";
+                let reason =
+                    "too many hard links to track: this file and later ones are restored as separate files";
                 let path = dir.path.path_of(&entry.name);
                 dir.target.add_problem(path, ErrorKind::TooLarge, reason);
             }

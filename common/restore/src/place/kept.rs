@@ -45,8 +45,10 @@ impl Kept {
         let rules = match rules.transpose() {
             Ok(rules) => rules,
             Err(why) => {
-                let reason =
-                    format!("nothing is deleted here, since what the backup left out cannot be told: {why}");
+                let reason = format!(
+                    "nothing is deleted here, because the paths excluded from the backup cannot be \
+                         determined: {why}"
+                );
                 problems.add_text(top.path(), ErrorKind::Invalid, reason);
                 ExcludeRules::new(["*"]).ok()
             }

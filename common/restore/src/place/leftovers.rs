@@ -25,7 +25,7 @@ pub(super) fn remove(dir: &Dir) -> Vec<Vec<u8>> {
             partials.push(name);
             continue;
         }
-        tracing::info!(name = %crate::shown(&name), "a temporary file of an earlier restore is removed");
+        tracing::info!(name = %crate::shown(&name), "removing a temporary file of an earlier restore");
         // One that cannot be removed is only untidy.
         let _ = fs::unlinkat(dir.fd(), &name[..], AtFlags::empty());
     }

@@ -231,7 +231,7 @@ fn accounts(target: Option<BorrowedFd<'_>>) -> (Accounts, Accounts) {
     }
     let here = |path| {
         Accounts::read(path).unwrap_or_else(|error| {
-            tracing::warn!(path, %error, "owners are not found by name: the accounts of this host cannot be read");
+            tracing::warn!(path, %error, "cannot read this host's accounts; owners are not mapped by name");
             Accounts::default()
         })
     };

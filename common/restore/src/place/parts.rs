@@ -45,7 +45,7 @@ impl<'s> Part<'s> {
             Layout::Content | Layout::Tree { .. } => path.len(),
             Layout::Below(prefix) => {
                 let outside =
-                    || RestoreError::Invalid("--path names something that does not lie below --strip-prefix");
+                    || RestoreError::Invalid("--path specifies a path that is not below --strip-prefix");
                 let prefix = names(prefix);
                 if let Some(below) = prefix.strip_prefix(&path[..]) {
                     for name in below {
@@ -68,7 +68,7 @@ impl<'s> Part<'s> {
         });
         let (way, place) = match (layout, rest.split_last()) {
             (Layout::Tree { .. }, _) if !is_dir => {
-                return Err(RestoreError::BadTree("a file stands where a tree belongs"));
+                return Err(RestoreError::BadTree("found a file instead of a directory tree"));
             }
             (Layout::Tree { below, .. }, _) if !below.is_empty() => {
                 base = &[];
@@ -103,11 +103,11 @@ pub(super) fn choose<'s>(
     let trees = &snapshot.root().sealed.trees;
     if options.layout == Layout::Content && trees.len() != 1 {
         return Err(RestoreError::Invalid(
-            "only a snapshot of one tree can be restored without its path",
+            "only a snapshot with a single root can be restored without its path",
         ));
     }
     if !options.paths.is_empty() && !options.except.is_empty() {
-        return Err(RestoreError::Invalid("exceptions are of whole trees only"));
+        return Err(RestoreError::Invalid("exceptions apply only to complete trees"));
     }
     let is_meant = |tree: &RootTree| match &options.layout {
         Layout::Tree { path, .. } => tree.path == *path,

@@ -23,7 +23,7 @@ pub(super) fn admit(dir: &Dir, mut entry: Entry) -> Option<Entry> {
         entry.kind,
         EntryKind::CharDevice { .. } | EntryKind::BlockDevice { .. }
     ) {
-        note("device, left out");
+        note("device, skipped");
         return None;
     }
     let is_file = matches!(entry.kind, EntryKind::File { .. });

@@ -45,7 +45,7 @@ impl BigFile {
         match dir.create_new(&entry.name) {
             Ok(file) => Self::sized(Self::new(dir, entry, file, None, Earlier::default())),
             Err(Errno::EXIST) => Self::beside(dir, entry),
-            Err(errno) => Err(dir.failed("make", &entry.name, errno)),
+            Err(errno) => Err(dir.failed("create", &entry.name, errno)),
         }
     }
 
@@ -70,7 +70,7 @@ impl BigFile {
         }
         let file = dir
             .create_new(&temporary)
-            .map_err(|errno| dir.failed("make", &entry.name, errno))?;
+            .map_err(|errno| dir.failed("create", &entry.name, errno))?;
         Self::sized(Self::new(
             dir,
             entry,
@@ -102,7 +102,7 @@ impl BigFile {
         );
         if resized {
             rewritten.begin()?;
-            fs::ftruncate(&rewritten.file, entry.size()).map_err(|errno| failed("size", errno))?;
+            fs::ftruncate(&rewritten.file, entry.size()).map_err(|errno| failed("resize", errno))?;
         }
         Ok(Arc::new(rewritten))
     }
@@ -145,7 +145,7 @@ impl BigFile {
     /// Makes a hole where something else is.
     pub(super) fn clear(&self, offset: u64, len: u64) -> Result<()> {
         self.begin()?;
-        let failed = |errno| self.dir.failed("make a hole in", &self.name, errno);
+        let failed = |errno| self.dir.failed("punch a hole in", &self.name, errno);
         let end = offset
             .saturating_add(len)
             .min(self.earlier.itself.as_ref().map_or(0, Existing::len));
@@ -187,7 +187,7 @@ impl BigFile {
             .and_then(|()| self.unfinished())
             // On disk before any of the content is: a power cut leaves no old time on new content either.
             .and_then(|()| fs::fsync(&self.file))
-            .map_err(|errno| self.dir.failed("begin to rewrite", &self.name, errno))?;
+            .map_err(|errno| self.dir.failed("start rewriting", &self.name, errno))?;
         *begun = true;
         Ok(())
     }

@@ -99,8 +99,8 @@ impl Destination {
                 _ => {
                     return Err(RestoreError::Target {
                         target,
-                        reason: "it is not empty; give another directory, or --in-place to restore over what is there, which also \
-                                 completes a restore that was interrupted",
+                        reason: "it is not empty; choose another directory, or use --in-place to restore over the \
+                             existing files or resume an interrupted restore",
                     });
                 }
             }
@@ -200,7 +200,7 @@ impl Target {
             if locked == Err(Errno::WOULDBLOCK) {
                 return Err(RestoreError::Target {
                     target: shown,
-                    reason: "another restore is working in it; wait for its end",
+                    reason: "another restore is running in it; wait for it to finish",
                 });
             }
         } else {
@@ -208,7 +208,7 @@ impl Target {
         }
         let (uid, gid) = (rustix::process::geteuid(), rustix::process::getegid());
         let device = fs::fstat(&root)
-            .map_err(|e| failed("look at the target", e.into()))?
+            .map_err(|e| failed("inspect the target", e.into()))?
             .st_dev;
         let inherits = fs::fgetxattr(&root, "system.posix_acl_default", &mut [0_u8; 0]).is_ok();
         let synced = root.try_clone().map_err(|e| failed("open the target", e))?;
@@ -289,13 +289,14 @@ impl Target {
 
     pub(super) fn report(&self) -> RestoreReport {
         if self.counts.owners_kept.load(Relaxed) > 0 {
-            tracing::info!("owners were not restored: only root may");
+            tracing::info!("ownership was not restored: this requires root");
         }
         let left = self.counts.attributes_left.load(Relaxed);
         if left > 0 {
             tracing::warn!(
                 entries = left,
-                "extended attributes or flags were not restored: only root may, or the target's file system has none"
+                "extended attributes or flags were not restored: this requires root and a file system that \
+                 supports them"
             );
         }
         RestoreReport {

@@ -50,7 +50,7 @@ impl Unlocked {
         if let Err(errno) =
             mode.and_then(|()| self.flags.map_or(Ok(()), |flags| fs::ioctl_setflags(file, flags)))
         {
-            tracing::warn!(error = %errno, "the mode or the flags that a restore lifted cannot be put back");
+            tracing::warn!(error = %errno, "cannot reset the mode or flags that the restore changed temporarily");
         }
     }
 }

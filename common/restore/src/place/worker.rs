@@ -254,7 +254,7 @@ impl Worker {
             let mut offset = 0;
             if entry.is_sparse {
                 rustix::fs::ftruncate(&file, entry.size())
-                    .map_err(|errno| dir.failed("size", &entry.name, errno))?;
+                    .map_err(|errno| dir.failed("resize", &entry.name, errno))?;
             }
             for (n, chunk) in chunks.iter().enumerate() {
                 if n > 0 {

@@ -120,26 +120,26 @@ impl Conflict {
     pub(crate) fn problem(&self, path: Vec<u8>, place: &str) -> Problem {
         let (reason, hint) = match self {
             Self::Link => (
-                format!("{place} is a symbolic link where the snapshot has a directory, and a restore follows no link"),
+                format!("{place} is a symbolic link where the snapshot has a directory, and restores do not follow links"),
                 format!(
-                    "to restore to where the link leads: --strip-prefix {} --to {} --in-place; or remove the link",
+                    "to restore to the link's target, use --strip-prefix {} --to {} --in-place; or remove the link",
                     quoted(&shown(&path)),
                     quoted(place)
                 ),
             ),
             Self::Dir => (
-                format!("{place} is a directory where the snapshot has none"),
-                "move that directory away, or let --delete remove it".into(),
+                format!("{place} is a directory, but is not one in the snapshot"),
+                "move that directory away, or use --delete to remove it".into(),
             ),
             Self::NoDir => (
-                format!("{place} is no directory, and the snapshot has something below it"),
+                format!("{place} is not a directory, but the snapshot has entries below it"),
                 "move it away, and run the same command again".into(),
             ),
             Self::Twin(first) => (
-                format!("the target's file system takes this name for the same as {}, which is restored", shown(first)),
-                "restore such names to another directory with --path, or to a file system that tells them apart".into(),
+                format!("the target file system treats this name as equal to {}, which is restored", shown(first)),
+                "restore such names to another directory with --path, or to a file system that distinguishes them".into(),
             ),
-            Self::Unknown(errno) => (format!("{place} cannot be looked up: {errno}"), "see whether the target's disk is in order and takes such names".into()),
+            Self::Unknown(errno) => (format!("{place} cannot be looked up: {errno}"), "check that the target disk is healthy and supports such names".into()),
 Self::Protected => (
                 format!("{place} is immutable or append-only"),
                 "`chattr -i -a FILE` allows it to be replaced".into(),

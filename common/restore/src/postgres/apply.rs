@@ -81,8 +81,8 @@ pub(super) fn run(
     let plan = plan::plan(&backup.manifest, request, tablespaces, &looked)?;
     if plan.begin == Begin::Replace && backup.manifest.lacks_files(snapshot.root().clear.partial) {
         return Err(PostgresError::bad(
-            "files of the cluster could not be read when it was made, and in place they would be removed: restore it to \
-             an empty directory",
+            "the backup could not read some files of the cluster, and an in-place restore would remove them: \
+             restore to an empty directory",
         )
         .into());
     }
@@ -142,8 +142,9 @@ pub(super) fn run(
         {
             return Err(RestoreError::Target {
                 target: plan.dir.display().to_string(),
-                reason: "the store lacks content of this backup (--dry-run names it), so the cluster stays as it is; choose another \
-                     snapshot, or --accept-loss to try with what its own files still hold",
+                reason: "content of this backup is missing from the store (--dry-run lists it), so the cluster was \
+                     not changed; choose another snapshot, or use --accept-loss to try with the data in the \
+                     cluster's existing files",
             });
         }
         if request.checks_space {
@@ -263,7 +264,8 @@ impl Work<'_> {
         self.notes.extend(kept);
         if separate.is_none() && wal_dir::is_link(site.dir()) {
             self.notes.push(Note {
-                text: "pg_wal is now a plain directory: its link led to no directory of the cluster's owner that this restore may write to".into(),
+                text: "pg_wal is now a plain directory: its link did not point to a directory that belongs to the \
+                     cluster's owner and that this restore may write to".into(),
                 next: "stop the server, move pg_wal to its disk, and link it again".into(),
             });
         }

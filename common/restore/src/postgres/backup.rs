@@ -126,11 +126,11 @@ fn check_label(bytes: &[u8], manifest: &Manifest) -> Result<bool, PostgresError>
             source,
         })?;
     if label.incremental.is_some() {
-        return Err(PostgresError::bad("it is incremental to another one"));
+        return Err(PostgresError::bad("it is an incremental backup"));
     }
     if (label.start, label.segment.timeline()) != (manifest.start_lsn, manifest.timeline) {
         return Err(PostgresError::bad(format!(
-            "its backup_label begins at {}, and its backup.json at {}",
+            "its backup_label starts at {}, but its backup.json at {}",
             label.start, manifest.start_lsn
         )));
     }
@@ -145,18 +145,18 @@ fn check_control(bytes: &[u8], manifest: &Manifest) -> Result<(), PostgresError>
     })?;
     if control.system_id != manifest.system_id {
         return Err(PostgresError::bad(format!(
-            "its pg_control is of the cluster {}, and its backup.json of {}",
+            "its pg_control belongs to cluster {}, but its backup.json to {}",
             control.system_id, manifest.system_id
         )));
     }
     if control.wal_segment_size != manifest.wal_segment_size {
         return Err(PostgresError::bad(
-            "its pg_control and its backup.json disagree on the size of WAL segments",
+            "its pg_control and backup.json disagree on the WAL segment size",
         ));
     }
     if control.checkpoint.lsn < manifest.start_lsn {
         return Err(PostgresError::bad(
-            "its pg_control is older than the checkpoint with which it begins",
+            "its pg_control is older than its starting checkpoint",
         ));
     }
     Ok(())
@@ -181,6 +181,6 @@ fn check_wal(opener: &mut BlobOpener, snapshot: &Snapshot, manifest: &Manifest) 
 
 fn lacks(segment: Segment) -> PostgresError {
     PostgresError::bad(format!(
-        "its WAL segment {segment} is not there, without which no server starts from it"
+        "its WAL segment {segment} is missing, so a server cannot start from it"
     ))
 }

@@ -38,7 +38,7 @@ impl DataDir {
     pub fn open(path: &Path) -> Result<Self> {
         let dir = target_dir::look(path, None)?;
         let dir = dir.ok_or_else(|| failed("open", path)(Errno::NOENT.into()))?;
-        let about = fs::fstat(&dir).map_err(|errno| failed("look at", path)(errno.into()))?;
+        let about = fs::fstat(&dir).map_err(|errno| failed("inspect", path)(errno.into()))?;
         let owner = RunAs {
             uid: about.st_uid,
             gid: about.st_gid,
@@ -112,7 +112,7 @@ impl DataDir {
         let mut bytes = Vec::new();
         let read = from(
             file.metadata()
-                .map_err(failed("look at", &self.path.join(name)))?
+                .map_err(failed("inspect", &self.path.join(name)))?
                 .len(),
         )
         .and_then(|from| file.seek(SeekFrom::Start(from)))
@@ -129,7 +129,7 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(failed("open", &path())(error)),
         };
-        let about = file.metadata().map_err(failed("look at", &path()))?;
+        let about = file.metadata().map_err(failed("inspect", &path()))?;
         if about.uid() != self.owner.uid {
             return Err(PostgresError::NotTheirs {
                 file: self.shown(name),
@@ -159,7 +159,7 @@ impl DataDir {
         if !rustix::process::geteuid().is_root() {
             return Ok(());
         }
-        let failed = |errno: Errno| failed("look above", &self.path)(errno.into());
+        let failed = |errno: Errno| failed("inspect the parent of", &self.path)(errno.into());
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let mut about = fs::fstat(&self.dir).map_err(failed)?;
         let mut dir = fs::openat(&self.dir, "..", flags, Mode::empty()).map_err(failed)?;

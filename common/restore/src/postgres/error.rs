@@ -20,8 +20,8 @@ pub enum PostgresError {
     Bad(String),
     /// A part of the cluster is not in it.
     #[error(
-        "the backup has {path} only as a link to {target}: what lay there is not in it, and a server that started from it would write \
-         there"
+        "the backup contains {path} only as a symbolic link to {target}: the link's content is missing, and a \
+         server started from the backup would write there"
     )]
     MovedPart {
         /// The link, below its tree.
@@ -30,7 +30,7 @@ pub enum PostgresError {
         target: String,
     },
     /// A newer version made it.
-    #[error("this PostgreSQL backup has version {0} of its form, which this version does not know")]
+    #[error("this PostgreSQL backup has format version {0}, which this version of Holdfast does not support")]
     Newer(u64),
     /// A file of the backup or of the target is not PostgreSQL's.
     #[error("{what}: {source}")]
@@ -44,7 +44,7 @@ pub enum PostgresError {
     #[error("{0}")]
     Mapping(String),
     /// Two targets would lie in each other.
-    #[error("{inner} lies in {outer}: data directory and tablespaces need places of their own")]
+    #[error("{inner} is inside {outer}: the data directory and tablespaces must not overlap")]
     Nested {
         /// What lies within.
         inner: String,
@@ -52,19 +52,19 @@ pub enum PostgresError {
         outer: String,
     },
     /// The data directory is not empty.
-    #[error("{dir} cannot be restored into: it is not empty")]
+    #[error("cannot restore into {dir}: it is not empty")]
     NotEmpty {
         /// Its path.
         dir: String,
     },
     /// It holds what is no cluster and no unfinished restore.
-    #[error("{dir} cannot be restored into: it holds neither a cluster nor an unfinished restore of one")]
+    #[error("cannot restore into {dir}: it contains neither a cluster nor an unfinished restore")]
     Foreign {
         /// Its path.
         dir: String,
     },
     /// It holds another cluster.
-    #[error("{dir} cannot be restored into: it belongs to the cluster {theirs}, and the backup is of {ours}")]
+    #[error("cannot restore into {dir}: it belongs to cluster {theirs}, but the backup is of cluster {ours}")]
     OtherCluster {
         /// Its path.
         dir: String,
@@ -74,7 +74,7 @@ pub enum PostgresError {
         ours: SystemId,
     },
     /// A server runs there.
-    #[error("{dir} cannot be restored into: a server runs there (process {pid})")]
+    #[error("cannot restore into {dir}: a server is running there (process {pid})")]
     Running {
         /// Its path.
         dir: String,
@@ -83,7 +83,7 @@ pub enum PostgresError {
     },
     /// Sessions outlived their server.
     #[error(
-        "{dir} cannot be restored into: the server there was killed, and sessions of it still run, which may write"
+        "cannot restore into {dir}: its server was killed, but some sessions are still running and may write"
     )]
     Sessions {
         /// Its path.
@@ -91,14 +91,14 @@ pub enum PostgresError {
     },
     /// A server ran there while the restore was prepared.
     #[error(
-        "{dir} has changed since this restore began: a server ran there in the meantime; nothing was written"
+        "{dir} has changed since this restore started: a server ran there in the meantime; nothing was written"
     )]
     Changed {
         /// Its path.
         dir: String,
     },
     /// Another cluster has its WAL or a tablespace where a link leads.
-    #[error("{link} leads to the files of {user}")]
+    #[error("{link} points to the files of {user}")]
     LinkInUse {
         /// Its path.
         link: String,
@@ -107,8 +107,8 @@ pub enum PostgresError {
     },
     /// A server was promoted before the end of its WAL.
     #[error(
-        "the restored server lacks committed transactions: replay ended at {at}, but the WAL has commits up to {commit}; it is damaged \
-         where replay ended, or belongs to another history than the backup"
+        "the restored server is missing committed transactions: replay ended at {at}, but the WAL has commits up \
+         to {commit}; the WAL is damaged where replay ended, or belongs to a different history from the backup"
     )]
     EndedEarly {
         /// Where replay ended.
@@ -124,11 +124,12 @@ pub enum PostgresError {
     BrokenWal(WalBreak),
     /// Two servers took one number for their timelines.
     #[error(
-        "the archive's timeline {0} is not the one that this backup is on: two recoveries or promotions took that number"
+        "timeline {0} in the archive is not the timeline of this backup: two recoveries or promotions used that \
+         number"
     )]
     SharedTimeline(TimelineId),
     /// Only the operator knows which of two timelines is production.
-    #[error("two timelines went on side by side since {since}: {older} and {younger}")]
+    #[error("two timelines have been active in parallel since {since}: {older} and {younger}")]
     SideBySide {
         /// When the younger one began.
         since: String,
@@ -139,7 +140,7 @@ pub enum PostgresError {
     },
     /// Nobody here has the owner's name.
     #[error(
-        "the cluster belongs to {name}, of whom there is no account on this machine; the number {id} is that of {other} here"
+        "the cluster belongs to {name}, who has no account on this host; ID {id} belongs to {other} here"
     )]
     NoAccount {
         /// The owner.
@@ -150,17 +151,17 @@ pub enum PostgresError {
         other: String,
     },
     /// Another restore works there.
-    #[error("{dir} cannot be restored into: another restore works there; wait for its end")]
+    #[error("cannot restore into {dir}: another restore is running there; wait for it to finish")]
     Busy {
         /// Its path.
         dir: String,
     },
     /// Where the target is, and what is archived, do not fit.
-    #[error("the WAL that is archived does not lead there: {0}")]
+    #[error("the archived WAL does not reach the target: {0}")]
     Way(PgError),
     /// Some of the WAL on the way is not archived.
     #[error(
-        "WAL on the way to the target is not archived: {missing} (it can be replayed {})",
+        "WAL needed to reach the target is not archived: {missing} (it can be replayed {})",
         until(reaches)
     )]
     WalMissing {
@@ -171,8 +172,8 @@ pub enum PostgresError {
     },
     /// The cluster that is replaced has more WAL, which does not connect with the archive.
     #[error(
-        "{dir} has WAL that is archived nowhere and goes on behind a gap: {segments}; what lies before it is missing, so that this \
-         recovery would end before it"
+        "{dir} has unarchived WAL after a gap: {segments}; the preceding WAL is missing, so this recovery would \
+         end before it"
     )]
     WouldLose {
         /// Its data directory.
@@ -182,13 +183,13 @@ pub enum PostgresError {
     },
     /// The cluster that is replaced has these segments of another past than the archive.
     #[error(
-        "the cluster that lies there wrote other WAL than is archived, which this recovery would leave out: {0}"
+        "the existing cluster wrote WAL that differs from the archive, and this recovery would omit it: {0}"
     )]
     Diverged(String),
     /// The cluster that is replaced went on along a timeline that is not archived.
     #[error(
-        "{dir} went on along timeline {timeline}, and this recovery follows timeline {follows}: it would end without what is \
-         archived nowhere, {segments}"
+        "{dir} continued on timeline {timeline}, but this recovery follows timeline {follows} and would omit \
+         unarchived WAL: {segments}"
     )]
     OtherTimeline {
         /// Its data directory.
@@ -201,15 +202,15 @@ pub enum PostgresError {
         segments: String,
     },
     /// It would not fit.
-    #[error("there is not enough room, and nothing was written: {}", space::told(lacks))]
+    #[error("there is not enough free space; nothing was written: {}", space::told(lacks))]
     NoRoom {
         /// Where.
         lacks: Vec<Lack>,
     },
     /// What a timeline goes on from is not known.
     #[error(
-        "WAL of timeline {timeline} is archived, and what that goes on from is not: without {:08X}.history this recovery \
-         would end before it",
+        "WAL of timeline {timeline} is archived, but its history is not: without {:08X}.history this recovery \
+         would end before that timeline",
         timeline.get()
     )]
     NoHistory {
@@ -217,7 +218,7 @@ pub enum PostgresError {
         timeline: TimelineId,
     },
     /// Nothing that was written since the target is archived.
-    #[error("no WAL of that time is archived: {}", newest_text(newest))]
+    #[error("no WAL is archived for that time: {}", newest_text(newest))]
     NotThatFar {
         /// When the newest was written.
         newest: Option<jiff::Timestamp>,
@@ -229,18 +230,18 @@ pub enum PostgresError {
         last: Option<jiff::Timestamp>,
     },
     /// No server stops before its files are consistent.
-    #[error("the target comes before the end of the backup that was chosen")]
+    #[error("the target is before the end of the selected backup")]
     TooEarly,
     /// The target itself is nowhere.
-    #[error("{what} is not in the WAL that is archived after the backup")]
+    #[error("{what} is not in the WAL archived after the backup")]
     NoSuchTarget {
         /// What was looked for.
         what: String,
     },
     /// There are no programs of the server's version on this machine.
     #[error(
-        "the programs of PostgreSQL {major} are not on this machine, so the restored server was not started (postgres and pg_ctl \
-         were looked for in {} and on PATH)", super::server::packaged(*major).join(", ")
+        "PostgreSQL {major} is not installed on this host, so the restored server was not started (searched for \
+         postgres and pg_ctl in {} and on PATH)", super::server::packaged(*major).join(", ")
     )]
     NoPrograms {
         /// The major version.
@@ -248,7 +249,7 @@ pub enum PostgresError {
     },
     /// A server that was started ended before it had recovered. What it printed names files, settings and more: it stays on its host.
     #[error(
-        "the restored server on {dir} ended before it had recovered{}; {} has all that it said",
+        "the restored server in {dir} exited before recovery finished{}; see {} for its full log",
         in_brackets(last_words(said)),
         log.display()
     )]
@@ -262,7 +263,8 @@ pub enum PostgresError {
     },
     /// Its directory could become another one before the server is there.
     #[error(
-        "the restored server on {dir} was not started: who may write to {above} could put another cluster in its place"
+        "the restored server in {dir} was not started: anyone with write access to {above} could substitute \
+         another cluster"
     )]
     Replaceable {
         /// Its data directory.
@@ -271,15 +273,15 @@ pub enum PostgresError {
         above: String,
     },
     /// Something in a data directory that its server did not write.
-    #[error("{file} is not read: it belongs to another user than the cluster")]
+    #[error("{file} was not read: it does not belong to the cluster's owner")]
     NotTheirs {
         /// The file.
         file: String,
     },
     /// A server would write over somebody else's tablespace.
     #[error(
-        "the WAL on the way makes tablespace {oid} in {place}, where something lies already, and a server that replays it would write \
-         over that; nothing was restored to {dir}"
+        "the WAL to be replayed creates tablespace {oid} in {place}, which is not empty and would be \
+         overwritten; nothing was restored to {dir}"
     )]
     MakesTablespace {
         /// Its number.
@@ -290,7 +292,7 @@ pub enum PostgresError {
         dir: String,
     },
     /// This host's configuration does not allow it.
-    #[error("{what} would be written to {place}, which is no restore target on this host")]
+    #[error("{what} would be written to {place}, which is not a restore target on this host")]
     NotAllowed {
         /// Which part of the cluster.
         what: String,
@@ -319,7 +321,7 @@ fn until(reaches: &Option<String>) -> String {
 
 fn newest_text(newest: &Option<jiff::Timestamp>) -> String {
     newest.as_ref().map_or_else(
-        || "none is behind the backup".into(),
+        || "there is none after the backup".into(),
         |at| format!("the newest was written at {at}"),
     )
 }
@@ -341,7 +343,7 @@ impl PostgresError {
     pub fn without_log(&self) -> String {
         match self {
             Self::NotRecovered { said, .. } => format!(
-                "the restored server ended before it had recovered{}",
+                "the restored server exited before recovery finished{}",
                 in_brackets(last_words(said))
             ),
             other => other.to_string(),
@@ -353,107 +355,118 @@ impl PostgresError {
     pub fn hint(&self) -> Option<&'static str> {
         Some(match self {
             Self::NotEmpty { .. } => {
-                "choose an empty directory; --in-place completes an interrupted restore, or restores over the same cluster or its pg_wal"
+                "choose an empty directory, or use --in-place to resume an interrupted restore or to restore \
+                 over the same cluster or its pg_wal"
             }
             Self::Foreign { .. } | Self::OtherCluster { .. } => {
-                "choose an empty directory: --in-place writes only over the same cluster"
+                "choose an empty directory: --in-place overwrites only the same cluster"
             }
-            Self::Running { .. } => "stop that server first; if no server runs there, remove postmaster.pid",
+            Self::Running { .. } => {
+                "stop that server first; if no server is running there, remove postmaster.pid"
+            }
             Self::Sessions { .. } => {
-                "end them first (ps -fu postgres shows them); if there are none, remove postmaster.pid"
+                "terminate them first (ps -fu postgres lists them); if there are none, remove postmaster.pid"
             }
-            Self::Changed { .. } => "if it is to be replaced nevertheless, run the same command again",
+            Self::Changed { .. } => "to replace it anyway, run the same command again",
             Self::LinkInUse { .. } => {
-                "remove that link, or let it lead to a directory of this cluster's own; give a tablespace another place with \
-                 --tablespace NAME=DIR"
+                "remove that link, or point it to a directory used only by this cluster; relocate a tablespace \
+                 with --tablespace NAME=DIR"
             }
             Self::EndedEarly { .. } => {
-                "the server runs and takes writes: stop it, unless that state will do. Its log names the record that it could not read; \
-                 try another snapshot: SOURCE@SNAPSHOT --latest"
+                "the server is running and accepts writes: stop it unless this state is acceptable. Its log \
+                 shows the record that it could not read; try another snapshot: SOURCE@SNAPSHOT --latest"
             }
             Self::BrokenWal(_) => {
-                "choose a snapshot that begins behind that segment, or take a backup if the origin runs; or recover only that far: \
-                 --lsn with that position, or --accept-loss"
+                "choose a snapshot that starts after that segment, or take a backup if the original server is \
+                 running; or recover only up to that point, using --lsn with that position or --accept-loss"
             }
             Self::SharedTimeline(_) => {
-                "--immediate restores this backup without later WAL; an earlier snapshot (SOURCE@SNAPSHOT --latest) follows the archive. \
-                 If the server of this backup is production: holdfastctl journal reset SOURCE"
+                "--immediate restores this backup without later WAL; an earlier snapshot (SOURCE@SNAPSHOT \
+                 --latest) follows the archive. If this backup is of the production server, run: holdfastctl \
+                 journal reset SOURCE"
             }
             Self::SideBySide { .. } => {
-                "say which one is production: restore with --timeline NUMBER (the lower one if a standby was promoted for a test, the \
-                 higher one if the old primary lived on after a failover)"
+                "select the production timeline with --timeline NUMBER (the lower one if a standby was promoted \
+                 for a test, the higher one if the old primary kept running after a failover)"
             }
             Self::NoAccount { .. } => {
-                "make that account (packages of PostgreSQL do), and run the same command again"
+                "create that account (PostgreSQL packages do so), and run the same command again"
             }
             Self::TablespaceNotEmpty { .. } | Self::Nested { .. } => {
-                "give the tablespace another place: --tablespace NAME=DIR"
+                "relocate the tablespace: --tablespace NAME=DIR"
             }
             Self::NotAllowed { .. } => {
-                "choose another place (--to, --tablespace NAME=DIR); or add that one to `restore_targets` in agent.toml on that host, \
-                 and restart the agent"
+                "choose another location (--to, --tablespace NAME=DIR), or add this one to `restore_targets` in \
+                 agent.toml on that host and restart the agent"
             }
             Self::MakesTablespace { .. } => {
-                "restore on another host; or from a backup that began after the tablespace was made; or, if what lies there is of no \
-                 use, move it away and run the same command again"
+                "restore on another host, or from a backup that started after the tablespace was created; or, if \
+                 the existing files are not needed, move them away and run the same command again"
             }
             Self::MovedPart { .. } => {
-                "--layout files restores what there is as files; in the cluster, move that part back (or use a tablespace) and take a backup"
+                "--layout files restores the available data as files; in the source cluster, move that directory \
+                 back (or use a tablespace) and take a backup"
             }
             Self::Bad(_) | Self::File { .. } => "choose another snapshot",
             Self::Way(_) => "choose another snapshot (SOURCE@SNAPSHOT), target or --timeline",
             Self::WalMissing { .. } => {
-                "recover to a target before the gap, or choose a snapshot after it; holdfastctl get journal shows what there is. If the \
-                 controller was brought back in an older state, WAL from since then is in the store: holdfastctl recover --from STORE --kit KIT"
+                "recover to a target before the gap, or choose a snapshot after it; `holdfastctl get journal` \
+                 lists the archived WAL. If the controller's state was rolled back, later WAL is still in the \
+                 store: holdfastctl recover --from STORE --kit KIT"
             }
             Self::NoRoom { .. } => {
-                "free space there, choose another directory, or give tablespaces another place (--tablespace NAME=DIR); where the \
-                 file system compresses, --no-space-check"
+                "free space there, choose another directory, or relocate tablespaces (--tablespace NAME=DIR); on \
+                 a compressing file system, use --no-space-check"
             }
             Self::WouldLose { .. } => {
-                "start that server and let it archive them, or archive what is missing before them (holdfast-agent wal push); or, to \
-                 recover without them, --accept-loss: they are kept aside"
+                "start that server and let it archive the segments, or archive the missing WAL before them \
+                 (holdfast-agent wal push); to recover without them, use --accept-loss, which moves them aside"
             }
             Self::Diverged(_) => {
-                "it was set back, or a copy of it archived too. To keep its state, start it and run holdfastctl journal reset SOURCE; for \
-                 the archive's state, restore to another directory, or add --accept-loss: that WAL is kept aside"
+                "it was rolled back, or a copy of it also archived. To keep its state, start it and run \
+                 `holdfastctl journal reset SOURCE`. To get the archived state, restore to another directory, or \
+                 add --accept-loss, which moves that WAL aside"
             }
             Self::OtherTimeline { .. } => {
-                "to recover along that timeline as far as its WAL is there, give its number as --timeline; or, to recover without it, \
-                 --accept-loss: it is kept aside"
+                "to recover along that timeline as far as its WAL is available, pass its number to --timeline; \
+                 to recover without that WAL, use --accept-loss, which moves it aside"
             }
             Self::NoHistory { .. } => {
-                "on the server, in its data directory: holdfast-agent wal push --source NAME pg_wal/THAT.history; or recover along an older \
-                 timeline: --timeline NUMBER"
+                "in the server's data directory, run: holdfast-agent wal push --source NAME pg_wal/THAT.history; \
+                 or recover along an older timeline: --timeline NUMBER"
             }
             Self::NotThatFar { .. } => {
-                "if the server runs, have it archive what it wrote (SELECT pg_switch_wal()); --latest recovers all that there is. In place, \
-                 a timeline that was never archived needs --timeline NUMBER"
+                "if the server is running, make it archive its current WAL (SELECT pg_switch_wal()); --latest \
+                 recovers all available WAL. For an in-place restore, a timeline that was never archived needs \
+                 --timeline NUMBER"
             }
             Self::NothingLater { .. } => {
-                "if nothing was written since, restore all there is (--latest instead of the time); if the origin runs, let it end a \
-                 transaction and a segment (SELECT txid_current(); then SELECT pg_switch_wal();), and try again"
+                "if nothing was written since, use --latest instead of the time; if the original server is \
+                 running, commit a transaction and switch segments (SELECT txid_current(); then SELECT \
+                 pg_switch_wal();), and try again"
             }
             Self::TooEarly => "choose an earlier snapshot: SOURCE@SNAPSHOT or SOURCE@TIME",
             Self::NoSuchTarget { .. } => {
-                "choose another target, --timeline, or an earlier snapshot (SOURCE@SNAPSHOT); if the origin runs, it may not have archived it yet: \
-                 SELECT pg_switch_wal()"
+                "choose another target, --timeline, or an earlier snapshot (SOURCE@SNAPSHOT); if the original \
+                 server is running, it may not have archived that WAL yet: SELECT pg_switch_wal()"
             }
-            Self::Newer(_) => "update Holdfast on the machine that restores it",
+            Self::Newer(_) => "upgrade Holdfast on the host that runs the restore",
             Self::NoPrograms { .. } => {
-                "what was restored is whole; start it on a machine with that version, or install it and run its pg_ctl start; programs in \
-                 another place are found when their directory is on PATH"
+                "the restored files are complete; start the server on a host with that version, or install it \
+                 and run its pg_ctl start. If the programs are in another directory, add it to PATH"
             }
             Self::NotRecovered { said, .. } if said.contains(QUIET) => {
-                "no transaction is archived that ended after the target, so that the server cannot tell whether it was reached: let the \
-                 origin write something and end its segment (SELECT pg_switch_wal()); or, if nothing was written since, restore \
-                 without the target"
+                "no transaction that ended after the target is archived, so the server cannot confirm that the \
+                 target was reached: write something on the original server and switch segments (SELECT \
+                 pg_switch_wal()); or, if nothing was written since, restore without the target"
             }
             Self::NotRecovered { .. } => {
-                "what was restored is whole; mend what the server complains of, and start it with its pg_ctl start"
+                "the restored files are complete; fix the error that the server reports, and start it with \
+                 pg_ctl start"
             }
             Self::Replaceable { .. } => {
-                "what was restored is whole; start it there with its pg_ctl start, or restore it below a directory of root's"
+                "the restored files are complete; start the server with pg_ctl start, or restore below a \
+                 directory owned by root"
             }
             Self::Mapping(_) | Self::Busy { .. } | Self::NotTheirs { .. } => return None,
         })

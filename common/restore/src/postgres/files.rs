@@ -77,7 +77,7 @@ pub(super) fn open_dir(above: impl AsFd, name: &[u8]) -> rustix::io::Result<Owne
 pub(super) fn make_dir(above: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd> {
     match fs::mkdirat(above, name, Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST) => {}
-        Err(errno) => return Err(failed("make", name)(errno)),
+        Err(errno) => return Err(failed("create", name)(errno)),
     }
     open_dir(above, name).map_err(failed("enter", name))
 }
@@ -87,7 +87,7 @@ pub(super) fn write(dir: BorrowedFd<'_>, name: &[u8], bytes: &[u8], owner: Owner
     // Of the form of all temporary names, so that the next restore removes what this one leaves.
     let temporary = format!(".holdfast-{}-0", SnapshotId::generate()).into_bytes();
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
-    let file = open_below(dir, &temporary, flags, Mode::RUSR | Mode::WUSR).map_err(failed("make", name))?;
+    let file = open_below(dir, &temporary, flags, Mode::RUSR | Mode::WUSR).map_err(failed("create", name))?;
     let mut file = File::from(file);
     let written = owner
         .give(file.as_fd(), owner.file_mode())
@@ -136,7 +136,7 @@ pub(super) fn rename_new(dir: BorrowedFd<'_>, from: &[u8], to: &[u8]) -> Result<
     match fs::renameat_with(dir, from, dir, to, RenameFlags::NOREPLACE) {
         Ok(()) => fs::fsync(dir)
             .map(|()| true)
-            .map_err(failed("sync what holds", to)),
+            .map_err(failed("sync the directory of", to)),
         Err(Errno::NOENT | Errno::EXIST) => Ok(false),
         Err(errno) => Err(failed("rename", from)(errno)),
     }
@@ -145,7 +145,7 @@ pub(super) fn rename_new(dir: BorrowedFd<'_>, from: &[u8], to: &[u8]) -> Result<
 /// Removes a file if it is there, and syncs the directory.
 pub(super) fn remove(dir: BorrowedFd<'_>, name: &[u8]) -> Result<()> {
     match fs::unlinkat(dir, name, AtFlags::empty()) {
-        Ok(()) => fs::fsync(dir).map_err(failed("sync what holds", name)),
+        Ok(()) => fs::fsync(dir).map_err(failed("sync the directory of", name)),
         Err(Errno::NOENT) => Ok(()),
         Err(errno) => Err(failed("remove", name)(errno)),
     }

@@ -86,10 +86,10 @@ pub(super) fn refuse_break(survey: &WalSurvey, request: &Request) -> Result<Opti
     };
     let next = match request.recover_to.as_ref().map(|to| to.recovery.mode) {
         Some(RecoveryMode::Standby) => {
-            "check that the standby gets that segment from its primary, and take a backup"
+            "check that the standby receives that segment from its primary, and take a backup"
         }
         _ if request.accept_loss => {
-            "later transactions come back only with a snapshot that begins behind that segment"
+            "later transactions can only be recovered from a snapshot that starts after that segment"
         }
         _ => return Err(error),
     };

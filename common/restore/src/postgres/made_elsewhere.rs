@@ -88,11 +88,11 @@ impl<'y> YoungTablespaces<'y> {
                 dir: plan.dir.display().to_string(),
             };
             let place = path_of(made).filter(|place| place.is_absolute());
-            let place = place.ok_or_else(|| taken(Path::new("a place that cannot be read")))?;
+            let place = place.ok_or_else(|| taken(Path::new("an unreadable location")))?;
             if let Some(allowed) = allowed {
                 confine::place(
                     allowed,
-                    &format!("tablespace {oid}, which the WAL on the way makes,"),
+                    &format!("tablespace {oid}, which is created during WAL replay,"),
                     &place,
                 )?;
             }

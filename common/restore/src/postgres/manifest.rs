@@ -143,13 +143,13 @@ impl TryFrom<Wire> for Manifest {
         };
         if tablespaces.len() > TABLESPACES_MAX {
             return Err(PostgresError::bad(format!(
-                "it names more than {TABLESPACES_MAX} tablespaces"
+                "it lists more than {TABLESPACES_MAX} tablespaces"
             )));
         }
         for (at, tablespace) in tablespaces.iter().enumerate() {
             if tablespaces[..at].iter().any(|other| other.oid == tablespace.oid) {
                 return Err(PostgresError::bad(format!(
-                    "it names tablespace {} twice",
+                    "it lists tablespace {} twice",
                     tablespace.oid
                 )));
             }
@@ -164,7 +164,7 @@ impl TryFrom<Wire> for Manifest {
         let (start_lsn, stop_lsn): (Lsn, Lsn) =
             (start_lsn.parse().map_err(bad)?, stop_lsn.parse().map_err(bad)?);
         if stop_lsn < start_lsn {
-            return Err(PostgresError::bad("it ends before it begins"));
+            return Err(PostgresError::bad("it ends before it starts"));
         }
         Ok(Self {
             system_id: system_id.parse().map_err(bad)?,

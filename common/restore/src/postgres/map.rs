@@ -24,8 +24,8 @@ pub(super) fn moved(
     let known = TablespaceMap::parse(map.unwrap_or_default()).map_err(bad)?;
     if let Some(target) = moved.iter().find(|target| known.path(target.oid).is_none()) {
         return Err(PostgresError::Mapping(format!(
-            "tablespace {} cannot be moved: it was made while the backup ran, so that replaying the WAL makes it at its \
-             own place; restore it there, or from a later backup",
+            "tablespace {} cannot be moved: it was created during the backup, so WAL replay creates it at its \
+             original location; restore it there, or use a later backup",
             target.name
         )));
     }

@@ -344,7 +344,7 @@ impl WalDir {
         let temporary = format!(".holdfast-{name}");
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
         let out = open_below(to, temporary.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
-            .map_err(failed("make", name.as_bytes()))?;
+            .map_err(failed("create", name.as_bytes()))?;
         let copied = io::copy(&mut open(&self.dir, name)?, &mut File::from(out));
         let len = copied.map_err(|source| RestoreError::Io {
             doing: "copy",

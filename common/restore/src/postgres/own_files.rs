@@ -78,7 +78,7 @@ pub(super) fn set_aside(
             path.join(name).display(),
             moved.join(", ")
         ),
-        next: "take over the newer settings and keys that you need, then remove that directory".into(),
+        next: "copy any newer settings and keys that you need, then remove that directory".into(),
     }))
 }
 

@@ -60,7 +60,7 @@ impl OwnerView {
         match FileType::from_raw_mode(fs::statat(&dir, name, fs::AtFlags::SYMLINK_NOFOLLOW)?.st_mode) {
             FileType::RegularFile => {}
             FileType::Directory => return Err(io::ErrorKind::IsADirectory.into()),
-            _ => return Err(io::Error::other("it is no regular file")),
+            _ => return Err(io::Error::other("it is not a regular file")),
         }
         let file = open_file(dir, name.as_bytes())?;
         self.require(&file, READ)?;
@@ -89,7 +89,7 @@ impl OwnerView {
         if self.rights((about.st_mode, about.st_uid, about.st_gid), &acl[..len]) & right == 0 {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
-                "the cluster's owner may not read it",
+                "the cluster's owner cannot read it",
             ));
         }
         Ok(())

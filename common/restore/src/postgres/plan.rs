@@ -104,7 +104,7 @@ pub(super) fn targets(
             && other != dir
         {
             return Err(PostgresError::Mapping(format!(
-                "tablespace {} is sent to two places, {} and {}",
+                "tablespace {} is mapped to two locations, {} and {}",
                 outside[at].name,
                 other.display(),
                 dir.display()
@@ -155,7 +155,7 @@ fn mapping(outside: &[&Tablespace], text: &OsStr) -> Result<(usize, PathBuf), Po
     };
     match &found[..] {
         [] => Err(PostgresError::Mapping(format!(
-            "{shown} names no tablespace: write OID=DIR, NAME=DIR or LOCATION=DIR; {}",
+            "{shown} does not match a tablespace: use OID=DIR, NAME=DIR or LOCATION=DIR; {}",
             known()
         ))),
         [(at, dir)] => {
@@ -166,14 +166,14 @@ fn mapping(outside: &[&Tablespace], text: &OsStr) -> Result<(usize, PathBuf), Po
                 && !dir.as_os_str().as_bytes().iter().any(is_odd);
             if !is_plain || dir.as_os_str().len() > LOCATION_MAX {
                 return Err(PostgresError::Mapping(format!(
-                    "{shown} does not lead to an absolute path of at most {LOCATION_MAX} bytes, without '..', \
-                     backslashes and line breaks"
+                    "{shown} must map to an absolute path of at most {LOCATION_MAX} bytes, without '..', \
+                     backslashes or line breaks"
                 )));
             }
             Ok((*at, dir.clone()))
         }
         _ => Err(PostgresError::Mapping(format!(
-            "{shown} can mean several tablespaces: use the OID; {}",
+            "{shown} matches several tablespaces: use the OID; {}",
             known()
         ))),
     }

@@ -267,8 +267,13 @@ pub(super) fn find(
 
 fn open_end(last: Option<jiff::Timestamp>) -> Note {
     Note {
-        text: format!("{}; the server recovers all that is archived", PostgresError::NothingLater { last }),
-        next: "nothing, if the origin was idle then; otherwise let it archive the rest (SELECT pg_switch_wal()), and restore again".into(),
+        text: format!(
+            "{}; the server recovers all archived WAL",
+            PostgresError::NothingLater { last }
+        ),
+        next: "no action is needed if the original server was idle then; otherwise make it archive the rest \
+             (SELECT pg_switch_wal()), and restore again"
+            .into(),
     }
 }
 

@@ -121,7 +121,7 @@ impl RunAs {
         match tried {
             Ok(ended) if ended.status.success() => Ok(()),
             Ok(ended) => Err(String::from_utf8_lossy(&ended.stderr).trim().to_owned()),
-            Err(error) => Err(format!("unshare of util-linux cannot be run: {error}")),
+            Err(error) => Err(format!("cannot run unshare from util-linux: {error}")),
         }
     }
 }

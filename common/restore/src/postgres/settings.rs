@@ -35,10 +35,9 @@ impl Settings<'_> {
     ) -> Result<()> {
         let found = files::read(self.dir, AUTO, PG_SETTINGS_MAX)?;
         if found.is_none() && fs::statat(self.dir, AUTO, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
-            return Err(PostgresError::bad(
-                "its postgresql.auto.conf is no file, or longer than any server's",
-            )
-            .into());
+            return Err(
+                PostgresError::bad("its postgresql.auto.conf is not a regular file or is too large").into(),
+            );
         }
         let mut auto = SettingsFile::parse(&found.unwrap_or_default()).map_err(bad)?;
         match saved {
@@ -51,7 +50,7 @@ impl Settings<'_> {
         for limit in adjustments.raised {
             self.note(
                 format!(
-                    "{} is raised from {} to {} in postgresql.auto.conf, as the origin had it",
+                    "{} is raised from {} to {} in postgresql.auto.conf to match the original server",
                     limit.setting, limit.found, limit.needed
                 ),
                 format!(
@@ -62,7 +61,8 @@ impl Settings<'_> {
         }
         if adjustments.is_asynchronous {
             self.note(
-                "synchronous_standby_names is emptied in postgresql.auto.conf: without a standby no commit would return",
+                "synchronous_standby_names is cleared in postgresql.auto.conf: without a standby, commits would \
+                 block",
                 "set it again with ALTER SYSTEM once this server has standbys",
             );
         }
@@ -81,8 +81,8 @@ impl Settings<'_> {
         };
         if text.is_none() {
             self.note(
-                "the snapshot has no postgresql.conf: its server kept that outside the data directory",
-                "start the server by its service, or with the server option -c config_file=FILE",
+                "the snapshot has no postgresql.conf: the original server kept it outside the data directory",
+                "start the server through its service, or with the server option -c config_file=FILE",
             );
         }
         Ok(SettingsFile::parse(&text.unwrap_or_default()).map_err(bad)?)
@@ -126,8 +126,9 @@ impl Settings<'_> {
         }
         file.set("include", &main.to_string_lossy()).map_err(bad)?;
         self.note(
-            format!("the server uses {} as it is now", main.display()),
-            "the configuration at the time of the backup: holdfastctl ls SOURCE@SNAPSHOT /postgresql/backup",
+            format!("the server uses the current {}", main.display()),
+            "to see the configuration at the time of the backup, run: holdfastctl ls SOURCE@SNAPSHOT \
+             /postgresql/backup",
         );
         self.replace(MAIN, file.render())
     }
@@ -136,7 +137,7 @@ impl Settings<'_> {
     fn install(&mut self, saved: &SavedConfig, auto: &mut SettingsFile) -> Result<()> {
         for file in &saved.unread {
             self.note(
-                format!("the backup lacks a configuration file, {file}"),
+                format!("the backup is missing the configuration file {file}"),
                 "provide it before the server starts",
             );
         }
@@ -159,7 +160,8 @@ impl Settings<'_> {
             main.set(setting, name).map_err(bad)?;
         }
         self.note(
-            format!("the origin's configuration is now in {}: postgresql.conf, pg_hba.conf and pg_ident.conf, with all that they included", self.plan.dir.display()),
+            format!("the original server's configuration is now in {}: postgresql.conf, pg_hba.conf and \
+                 pg_ident.conf, with all included files", self.plan.dir.display()),
             "a service that reads /etc/postgresql does not use these files: copy the settings there before it starts this server",
         );
         self.replace(MAIN, main.render())

@@ -32,7 +32,7 @@ pub(super) fn refuse(dir: BorrowedFd<'_>, path: &Path, sent_elsewhere: &[u32]) -
         let user = if let Some(origin) = origin.filter(|origin| is_same(place.as_fd(), &origin.join(&name))) {
             format!("the cluster in {origin:?}, of which this directory is a copy")
         } else if let Some(pid) = server_using(place.as_fd(), &name, None) {
-            format!("a server that runs in another directory (process {pid})")
+            format!("a server running in another directory (process {pid})")
         } else {
             continue;
         };

@@ -262,7 +262,10 @@ mod tests {
         let pid = dir.join("postmaster.pid");
         std::fs::write(&pid, format!("{}\n", std::process::id())).unwrap();
         let running = set_aside(&plan).unwrap_err();
-        assert!(running.to_string().contains("a server runs there"), "{running}");
+        assert!(
+            running.to_string().contains("a server is running there"),
+            "{running}"
+        );
         assert_untouched(WAS);
 
         std::fs::remove_file(pid).unwrap();

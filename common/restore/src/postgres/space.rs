@@ -93,13 +93,13 @@ pub(super) fn check(coming: Vec<(PathBuf, u64)>, replaced: Replaced) -> Result<(
         let what = existing.as_os_str().as_bytes();
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let handle = fs::open(existing, flags, Mode::empty()).map_err(failed("open", what))?;
-        let device = fs::fstat(&handle).map_err(failed("look at", what))?.st_dev;
-        let about = fs::fstatvfs(&handle).map_err(failed("look at", what))?;
+        let device = fs::fstat(&handle).map_err(failed("inspect", what))?.st_dev;
+        let about = fs::fstatvfs(&handle).map_err(failed("inspect", what))?;
         // What a file system keeps for root is not there for a database.
         free.push((device, about.f_bavail.saturating_mul(about.f_frsize)));
         let is_kept = replaced == Replaced::Files && dir.ends_with("pg_wal");
         let there = if replaced != Replaced::Nothing && existing == dir && !is_kept {
-            taken(&handle, device, DEPTH_MAX, replaced).map_err(failed("look through", what))?
+            taken(&handle, device, DEPTH_MAX, replaced).map_err(failed("scan", what))?
         } else {
             0
         };
@@ -168,7 +168,7 @@ pub(super) fn told(lacks: &[Lack]) -> String {
             .map(|dir| shown(dir.as_os_str().as_bytes()))
             .collect();
         format!(
-            "{} MiB are needed in {}, where {} MiB are free",
+            "{} MiB are needed in {}, but only {} MiB are free",
             lack.needs.div_ceil(1 << 20),
             dirs.join(" and "),
             lack.free >> 20

@@ -272,7 +272,7 @@ pub(super) fn nowhere(target: &RecoveryTarget, last: Option<jiff::Timestamp>) ->
     let what = match target {
         RecoveryTarget::Xid(xid) => format!("the end of transaction {xid}"),
         RecoveryTarget::Name(name) => format!("a restore point {name:?}"),
-        RecoveryTarget::Lsn(lsn) => format!("a record at {lsn} or behind it"),
+        RecoveryTarget::Lsn(lsn) => format!("a record at or after {lsn}"),
         _ => return PostgresError::NothingLater { last },
     };
     PostgresError::NoSuchTarget { what }

@@ -72,10 +72,10 @@ pub(super) fn choose(
             let id = live.history.timeline();
             let notes = live.passed_over.iter().map(|other| Note {
                 text: format!(
-                    "this recovery follows timeline {id}, and leaves out {}, which ran beside it",
+                    "this recovery follows timeline {id} and omits {}, which ran in parallel",
                     probe.describe(*other, Lsn::ZERO)
                 ),
-                next: format!("to recover that one instead: --timeline {other}"),
+                next: format!("to recover that timeline instead, use --timeline {other}"),
             });
             Ok((id, notes.collect()))
         }

@@ -31,12 +31,12 @@ pub(super) fn place(
         let to = name.strip_suffix(".partial").unwrap_or(name);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
         let file = open_below(wal, temporary.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
-            .map_err(failed("make", name.as_bytes()))?;
+            .map_err(failed("create", name.as_bytes()))?;
         let mut file = File::from(file);
         let len = journal.write(opener, name, &mut file)?;
         if len != expected.len {
             return Err(RestoreError::Protocol(
-                "a file of another length than the catalog says",
+                "the length of a file differs from that in the catalog",
             ));
         }
         fs::renameat(wal, &temporary, wal, to).map_err(failed("rename", name.as_bytes()))?;
@@ -89,10 +89,10 @@ pub(super) fn complete_timeline(switch: Switch, size: SegmentSize, wal: Borrowed
     let create = |name: &str| open_below(wal, name.as_bytes(), flags, Mode::RUSR | Mode::WUSR);
     let mut to = match create(&name) {
         Err(Errno::EXIST) => return Ok(()),
-        file => File::from(file.map_err(failed("make", name.as_bytes()))?),
+        file => File::from(file.map_err(failed("create", name.as_bytes()))?),
     };
     let done = format!("archive_status/{name}.done");
-    create(&done).map_err(failed("make", done.as_bytes()))?;
+    create(&done).map_err(failed("create", done.as_bytes()))?;
     io::copy(&mut from, &mut to).map_err(|source| RestoreError::Io {
         doing: "write",
         what: name,

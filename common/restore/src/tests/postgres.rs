@@ -496,7 +496,7 @@ async fn gaps_leave_no_cluster_that_starts() {
     world.run(Some("x"), false).await.unwrap();
     (world.snapshot, world.backup) = (snapshot, backup);
     let refusal = world.run(Some("x"), true).await.unwrap_err().to_string();
-    assert!(refusal.contains("lacks content"), "{refusal}");
+    assert!(refusal.contains("is missing from the store"), "{refusal}");
     assert!(world.has("global/pg_control"));
 }
 

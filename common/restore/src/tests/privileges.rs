@@ -53,8 +53,8 @@ async fn rights_are_left_out_and_named() {
         .map(|left| format!("{} {}", String::from_utf8_lossy(&left.path), left.reason))
         .collect();
     let expected = [
-        "/t/disk device, left out",
-        "/t/null device, left out",
+        "/t/disk device, skipped",
+        "/t/null device, skipped",
         "/t/ping capabilities",
         "/t/sudo set-user-id",
         "/t/wall set-group-id",

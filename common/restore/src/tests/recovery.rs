@@ -138,7 +138,7 @@ async fn forged_roots_are_refused_and_reported() {
         assert_eq!(found.refused().len(), 1);
         let error = found.snapshot(ID).await.err().unwrap();
         assert_ne!(error.kind(), ErrorKind::NotFound, "{error}");
-        assert!(error.to_string().contains("was refused"), "{error}");
+        assert!(error.to_string().contains("was rejected"), "{error}");
     }
     store.damage(&name, root.into());
     assert_eq!(recovery(&store, &cluster.kit).await.snapshots().len(), 1);

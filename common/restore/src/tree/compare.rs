@@ -68,7 +68,7 @@ pub async fn compare(
 ) -> Result<()> {
     if before.root.clear.vault != after.root.clear.vault {
         return Err(RestoreError::Invalid(
-            "snapshots of different vaults cannot be compared: the same content has another name in each",
+            "snapshots of different vaults cannot be compared: identical content has different IDs in each vault",
         ));
     }
     let (before, after) = (before.clone(), after.clone());
@@ -423,7 +423,7 @@ impl Cursor {
             }
             Node::File(_) => {
                 return Err(RestoreError::BadTree(
-                    "a file's node stands where a directory belongs",
+                    "found a file node instead of a directory node",
                 ));
             }
         }

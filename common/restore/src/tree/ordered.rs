@@ -32,7 +32,7 @@ pub(crate) fn entries(
         }
         Node::File(_) => {
             return Err(RestoreError::BadTree(
-                "a file's node stands where a directory belongs",
+                "found a file node instead of a directory node",
             ));
         }
     }
@@ -132,9 +132,7 @@ pub(super) fn walk(
                     .into_iter(),
             ),
             Node::File(_) => {
-                return Err(
-                    RestoreError::BadTree("a file's node stands where a directory belongs").at(&path),
-                );
+                return Err(RestoreError::BadTree("found a file node instead of a directory node").at(&path));
             }
         };
         stack.push(Frame {

@@ -42,7 +42,7 @@ impl Search {
         match opener.open_node(id, self.ahead.get(&id))? {
             Node::Dir(node) => Ok(self.names.opened(node)?),
             Node::File(_) => Err(RestoreError::BadTree(
-                "a file's node stands where a directory belongs",
+                "found a file node instead of a directory node",
             )),
         }
     }

@@ -140,14 +140,17 @@ mod tests {
             ("{bandwidth: 10Mb/s}", "not a unit"),
             ("{bandwidth: fast}", "not a unit"),
             ("{bandwidth: 99999999999GiB}", "too large"),
-            ("{bandwidth: 0}", "leave it out"),
+            ("{bandwidth: 0}", "omit it"),
             ("{read_rate: 5B/s}", "1KiB/s"),
             ("{cpu_weight: 0}", "from 1 to 100"),
             ("{cpu_weight: 101}", "from 1 to 100"),
             ("{io_class: realtime}", "idle, best-effort or none"),
-            ("{io_class: idle, io_priority: 3}", "best-effort alone"),
-            ("{io_priority: 3}", "best-effort alone"),
-            ("{io_class: best-effort, io_priority: 8}", "0 is served first"),
+            (
+                "{io_class: idle, io_priority: 3}",
+                "requires the I/O class best-effort",
+            ),
+            ("{io_priority: 3}", "requires the I/O class best-effort"),
+            ("{io_class: best-effort, io_priority: 8}", "0 (highest)"),
             ("{band: 1MiB}", "unknown field"),
         ] {
             let error = read(yaml).unwrap_err();

@@ -121,7 +121,7 @@ impl Control {
         };
         let agent = name_of(&agent)?;
         let snapshot = self.visible_snapshot(snapshot).await?;
-        self.require_keys(&agent, &snapshot, "restore to this machine instead")
+        self.require_keys(&agent, &snapshot, "restore to this host instead")
             .await?;
         let command = Command::CreateJob {
             job: JobId::generate(),
@@ -151,7 +151,7 @@ impl Control {
         self.require_keys(
             &agent,
             &snapshot,
-            "choose an agent of that vault (holdfastctl get agents), restore to this machine",
+            "choose an agent in that vault (holdfastctl get agents), restore to this host",
         )
         .await?;
         let command = Command::CreateJob {
@@ -186,7 +186,7 @@ impl Control {
         self.require_keys(
             &agent,
             &snapshot,
-            "choose an agent of that vault, see `get agents`",
+            "choose an agent in that vault (holdfastctl get agents)",
         )
         .await?;
         let command = Command::CreateJob {
@@ -219,8 +219,8 @@ impl Control {
         Err(Error::refused(
             ErrorKind::Denied,
             format!(
-                "agent {agent} does not hold the keys of this snapshot's vault; {instead}, or let a host into that vault: \
-                 holdfastctl token create NAME --vault {vault}"
+                "agent {agent} does not have the keys of this snapshot's vault; {instead}, or add a host to that \
+                 vault: holdfastctl token create NAME --vault {vault}"
             ),
         ))
     }
@@ -234,7 +234,7 @@ impl Control {
             return Err(Error::refused(
                 ErrorKind::Conflict,
                 format!(
-                    "two machines use the identity of agent {agent}, and neither gets a job: {DOUBLE_HINT}"
+                    "two hosts use the identity of agent {agent}, so neither receives jobs: {DOUBLE_HINT}"
                 ),
             ));
         }
@@ -337,14 +337,15 @@ impl Watch {
             };
             if stopped {
                 self.over = true;
-                return Some(Err(Error::Unavailable("the controller stops".into())));
+                return Some(Err(Error::Unavailable("the controller is shutting down".into())));
             }
         }
     }
 
     fn look(&mut self) -> Result<v1::WatchJobResponse> {
         let job = self.control.catalog.view().job(self.job)?;
-        let job = job.ok_or_else(|| Error::refused(ErrorKind::NotFound, "the job's record is gone"))?;
+        let job =
+            job.ok_or_else(|| Error::refused(ErrorKind::NotFound, "the job record no longer exists"))?;
         self.over = job.state.is_over();
         let progress = self.control.fleet.progress(self.job).unwrap_or_default();
         let job = wire_job(&job, Some(&progress));

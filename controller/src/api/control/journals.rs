@@ -77,7 +77,7 @@ impl Control {
         match self.catalog.propose(actor, id, command).await? {
             Reply::Count(generation) => Ok(v1::ResetJournalResponse { generation }),
             other => Err(Error::Internal(format!(
-                "a journal's reset was answered by {other:?}"
+                "unexpected reply to a journal reset: {other:?}"
             ))),
         }
     }

@@ -24,7 +24,7 @@ pub(super) fn after_of(token: &str) -> Result<Option<Vec<u8>>> {
     }
     hex::decode(token)
         .map(Some)
-        .map_err(|_| invalid("`after` is not a page token of an earlier answer"))
+        .map_err(|_| invalid("`after` is not a page token from an earlier response"))
 }
 
 pub(super) fn next_of<T>(page: &Page<T>) -> String {

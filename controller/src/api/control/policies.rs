@@ -70,7 +70,7 @@ impl Control {
         } = request;
         if name == NONE {
             return Err(invalid(
-                "`none` says that a source has no policy; choose another name",
+                "the name `none` is reserved for sources without a policy; choose another name",
             ));
         }
         let policy =
@@ -80,7 +80,7 @@ impl Control {
             .map_err(|error| invalid(format!("policy {name}: {error}")))?;
         if policy.name.as_str() != name {
             return Err(invalid(format!(
-                "the document is of policy {}, not of {name}",
+                "the document defines policy {}, not {name}",
                 policy.name
             )));
         }
@@ -92,9 +92,9 @@ impl Control {
         if let Some(unknown) = unknown {
             let known: Vec<&str> = self.channels.keys().map(Name::as_str).collect();
             let known = if known.is_empty() {
-                "it has none".to_owned()
+                "no channels are configured".to_owned()
             } else {
-                format!("there are: {}", known.join(", "))
+                format!("configured channels: {}", known.join(", "))
             };
             return Err(invalid(format!(
                 "policy {name}: notify: controller.toml has no section [notify.{unknown}]; {known}"
@@ -292,7 +292,7 @@ impl Control {
         let Some(policy) = plan.as_ref().and_then(|plan| policies.get(&plan.policy)) else {
             return Err(Error::refused(
                 ErrorKind::NotFound,
-                format!("source {name} has no policy: nothing of it is deleted by itself"),
+                format!("source {name} has no policy, so its snapshots are never deleted automatically"),
             ));
         };
         let plan = retention(&view, &name, policy, self.catalog.both_clocks()?)?;
@@ -321,7 +321,8 @@ impl Control {
             .collect();
         if wanted.is_empty() {
             let text = match request.channel.as_str() {
-                "" => "nobody is told anything: controller.toml has no section [notify.NAME]".to_owned(),
+                "" => "no notification channels are configured: controller.toml has no section [notify.NAME]"
+                    .to_owned(),
                 name => format!("controller.toml has no section [notify.{name}]"),
             };
             return Err(Error::refused(ErrorKind::NotFound, text));

@@ -21,7 +21,7 @@ impl Control {
         let v1::PutStoreRequest { request_id, document } = request;
         if document.len() > DOCUMENT_MAX {
             return Err(invalid(format!(
-                "a store's document has at most {DOCUMENT_MAX} bytes"
+                "a store document must not exceed {DOCUMENT_MAX} bytes"
             )));
         }
         let store: StoreDocument =

@@ -36,7 +36,7 @@ impl Control {
             if len > TAKEOVER_MAX {
                 return Err(Error::refused(
                     ErrorKind::TooLarge,
-                    format!("a takeover has at most {TAKEOVER_MAX} bytes"),
+                    format!("a takeover request must not exceed {TAKEOVER_MAX} bytes"),
                 ));
             }
             records.extend_from_slice(&part.catalog_part);
@@ -71,7 +71,7 @@ impl Control {
 }
 
 fn genuine_root(root: v1::FoundRoot) -> Result<GenuineRoot> {
-    let hash = |bytes: &[u8]| <[u8; 32]>::try_from(bytes).map_err(|_| invalid("a hash has 32 bytes"));
+    let hash = |bytes: &[u8]| <[u8; 32]>::try_from(bytes).map_err(|_| invalid("a hash must be 32 bytes"));
     let files = root.files.into_iter().map(|file| {
         Ok(NewFile {
             content: hash(&file.content)?,

@@ -18,19 +18,21 @@ const OBJECTS_LISTED: usize = 4;
 /// # Errors
 /// What is wrong with it.
 pub(super) fn check(view: &CatalogView, vault: VaultId, name: &Name, object: &[u8]) -> Result<()> {
-    let refused = |kind, why: String| Err(Error::refused(kind, format!("the key object is refused: {why}")));
+    let refused = |kind, why: String| {
+        Err(Error::refused(
+            kind,
+            format!("the key object was rejected: {why}"),
+        ))
+    };
     let admins = admins(view)?;
     if let Err(error) = verify_signature_only(object, &admins, vault) {
         return refused(error.kind(), error.to_string());
     }
     match newest_keys(&[object], &admins, vault) {
-        None => refused(
-            ErrorKind::Invalid,
-            "it holds something else than keys of a vault".into(),
-        ),
+        None => refused(ErrorKind::Invalid, "it does not contain vault keys".into()),
         Some((_, Some(signed), _)) if signed != *name => refused(
             ErrorKind::Invalid,
-            format!("an admin signed it for vault {signed}, not for {name}"),
+            format!("it was signed for vault {signed}, not for {name}"),
         ),
         // Without a name: of an earlier version of holdfastctl.
         Some(_) => Ok(()),

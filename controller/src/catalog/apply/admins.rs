@@ -11,7 +11,7 @@ pub(super) fn renew<R: Read>(cx: &mut Context<'_, '_, R>, admin: &Admin) -> Outc
     {
         return refuse(
             ErrorKind::Denied,
-            format!("a newer certificate of admin {} counts already", admin.name),
+            format!("admin {} already has a newer certificate", admin.name),
         );
     }
     let renewed = Admin {

@@ -30,7 +30,8 @@ pub(super) fn check<R: Read>(
         return refuse(
             ErrorKind::TooLarge,
             format!(
-                "a restore sends at most {TABLESPACES_MAX} tablespaces elsewhere, and a path has at most {PATH_MAX} bytes"
+                "a restore can relocate at most {TABLESPACES_MAX} tablespaces, and a path must not exceed \
+                 {PATH_MAX} bytes"
             ),
         );
     }
@@ -80,7 +81,7 @@ pub(super) fn check_backup<R: Read>(
     if texts.into_iter().any(|text| text.len() > TARGET_TEXT_MAX) {
         return refuse(
             ErrorKind::TooLarge,
-            format!("what a recovery aims at has at most {TARGET_TEXT_MAX} bytes"),
+            format!("a recovery target must not exceed {TARGET_TEXT_MAX} bytes"),
         );
     }
     Ok(())

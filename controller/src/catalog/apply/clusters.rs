@@ -33,7 +33,8 @@ pub(super) fn check_free<R: Read>(cx: &Context<'_, '_, R>, system_id: u64, job: 
         return refuse(
             ErrorKind::Conflict,
             format!(
-                "the PostgreSQL cluster {system_id} is being backed up as {} by job {1}; wait, or: holdfastctl job cancel {1}",
+                "the PostgreSQL cluster {system_id} is being backed up as {} by job {1}; wait, or run: \
+                 holdfastctl job cancel {1}",
                 other.source, other.id
             ),
         );
@@ -77,7 +78,7 @@ pub(super) fn check_same<R: Read>(
     refuse(
         kind,
         format!(
-            "source {name} is of the PostgreSQL cluster {before}, and the server is now one of {system_id}; {}",
+            "source {name} belongs to PostgreSQL cluster {before}, but the server now runs cluster {system_id}; {}",
             remedy(name)
         ),
     )
@@ -86,6 +87,6 @@ pub(super) fn check_same<R: Read>(
 /// What helps when a server is of another cluster than its source.
 pub(super) fn remedy(source: &SourceRef) -> String {
     format!(
-        "a second cluster needs a source of its own; if it replaces the first: `holdfastctl journal reset {source}`"
+        "a second cluster needs its own source; if it replaces the first, run `holdfastctl journal reset {source}`"
     )
 }

@@ -17,7 +17,7 @@ pub(super) fn note<R: Read>(
     if damaged.len() + whole.len() > limits::LIST_PAGE {
         return refuse(
             ErrorKind::TooLarge,
-            format!("at most {} packs are noted at once", limits::LIST_PAGE),
+            format!("at most {} packs can be reported at once", limits::LIST_PAGE),
         );
     }
     for id in damaged {

@@ -27,7 +27,7 @@ pub(super) fn delete<R: Read>(
         return refuse(
             ErrorKind::Conflict,
             format!(
-                "agent {name} has job {0} that is not over; wait, or: holdfastctl job cancel {0}",
+                "agent {name} has an unfinished job {0}; wait, or run: holdfastctl job cancel {0}",
                 job.id
             ),
         );
@@ -42,8 +42,8 @@ pub(super) fn delete<R: Read>(
                 return refuse(
                     ErrorKind::Conflict,
                     format!(
-                        "agent {name} may hold WAL of {source_name} in its spool; if that is lost with the host: \
-                         holdfastctl journal give-up {source_name} --agent {name}"
+                        "agent {name} may have WAL of {source_name} in its spool; if the spool was lost with the \
+                         host, run: holdfastctl journal give-up {source_name} --agent {name}"
                     ),
                 );
             }
@@ -51,8 +51,8 @@ pub(super) fn delete<R: Read>(
                 return refuse(
                     ErrorKind::Conflict,
                     format!(
-                        "agent {name} is a member of {source_name}; take it out of `members` in that source's file, then: \
-                         holdfastctl apply -f FILE"
+                        "agent {name} is a member of {source_name}; remove it from `members` in that source's \
+                         file, then run: holdfastctl apply -f FILE"
                     ),
                 );
             }
@@ -72,7 +72,7 @@ fn keep<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, until: UnixMillis) ->
     if until != 0 && until <= cx.now {
         return refuse(
             ErrorKind::Invalid,
-            "--keep-until names a time that is over; choose a later one",
+            "--keep-until is in the past; choose a later time",
         );
     }
     let at = snapshots::now(cx)?;
@@ -111,14 +111,14 @@ pub(super) fn before<R: Read>(
             refuse(
                 ErrorKind::Conflict,
                 format!(
-                    "an agent {name} was deleted, whose backups are in vault {known}; choose another name, or: \
+                    "a deleted agent named {name} has backups in vault {known}; choose another name, or run: \
                      holdfastctl token create {name} --vault {known}"
                 ),
             )
         }
         None if replace => refuse(
             ErrorKind::NotFound,
-            format!("there is no agent {name} to replace; leave --replace out"),
+            format!("there is no agent {name} to replace; omit --replace"),
         ),
         deleted => Ok(deleted),
     }

@@ -8,7 +8,7 @@ use crate::catalog::{
     model::{GcRun, SessionState, SnapshotState, VaultUse},
     query::{PackPlace, Queries},
 };
-use holdfast_core::{ErrorKind, PackId, SnapshotId, SourceRef};
+use holdfast_core::{ErrorKind, PackId, SnapshotId, SourceRef, count_of};
 use std::collections::BTreeSet;
 
 /// Most packs or snapshots of one command: bounds the entry and the batch that it becomes.
@@ -18,7 +18,10 @@ fn check_none_runs<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
     match cx.txn.gc_run()? {
         Some(run) => refuse(
             ErrorKind::Conflict,
-            format!("a garbage collection runs already (since entry {})", run.fence),
+            format!(
+                "garbage collection is already running (since entry {})",
+                run.fence
+            ),
         ),
         None => Ok(()),
     }
@@ -52,8 +55,8 @@ pub(super) fn begin<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         return refuse(
             ErrorKind::Conflict,
             format!(
-                "{} backups run, for example of {}; try again when they have ended",
-                open.len(),
+                "{} in progress, including {}; try again when no backup is running",
+                count_of(open.len(), "backup"),
                 session.source
             ),
         );
@@ -70,7 +73,7 @@ pub(super) fn end<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64) -> Outcome {
     if !cx.txn.condemned_packs()?.is_empty() {
         return refuse(
             ErrorKind::Conflict,
-            "packs are condemned still; they are spared or deleted first",
+            "some packs are still marked for deletion; they must be kept or deleted first",
         );
     }
     cx.txn.delete(vec![keys::GC]);
@@ -99,12 +102,15 @@ pub(super) fn forget<R: Read>(
         }
         snapshots::check_hold(cx, &snapshot)?;
         if pinned.contains(id) {
-            return refuse(ErrorKind::Conflict, format!("a backup builds on snapshot {id}"));
+            return refuse(
+                ErrorKind::Conflict,
+                format!("a running backup depends on snapshot {id}"),
+            );
         }
         if snapshot.undo_left(now, ignore_undo) > 0 {
             return refuse(
                 ErrorKind::Conflict,
-                format!("snapshot {id} can still be brought back"),
+                format!("snapshot {id} can still be undeleted"),
             );
         }
         cx.txn.delete(keys::snapshot(*id));
@@ -208,7 +214,7 @@ pub(super) fn check_batch(items: usize) -> Outcome<()> {
     if items > GC_BATCH {
         return refuse(
             ErrorKind::TooLarge,
-            format!("at most {GC_BATCH} things in one command"),
+            format!("a command can contain at most {GC_BATCH} items"),
         );
     }
     Ok(())
@@ -218,7 +224,7 @@ pub(super) fn check<R: Read>(cx: &Context<'_, '_, R>, fence: u64, items: usize) 
     check_batch(items)?;
     match cx.txn.gc_run()? {
         Some(run) if run.fence == fence => Ok(()),
-        Some(_) => refuse(ErrorKind::Fenced, "another garbage collection runs"),
-        None => refuse(ErrorKind::Fenced, "this garbage collection is over"),
+        Some(_) => refuse(ErrorKind::Fenced, "another garbage collection is running"),
+        None => refuse(ErrorKind::Fenced, "this garbage collection has finished"),
     }
 }

@@ -46,7 +46,7 @@ pub(super) fn init<R: Read>(cx: &mut Context<'_, '_, R>, meta: &Meta) -> Outcome
         } else {
             refuse(
                 ErrorKind::Conflict,
-                format!("this node belongs to cluster {} already", there.cluster),
+                format!("this node already belongs to cluster {}", there.cluster),
             )
         };
     }
@@ -62,10 +62,10 @@ pub(super) fn init<R: Read>(cx: &mut Context<'_, '_, R>, meta: &Meta) -> Outcome
 
 pub(super) fn add_admin_key<R: Read>(cx: &mut Context<'_, '_, R>, key: &AdminKey) -> Outcome {
     let Some(mut meta) = cx.txn.meta()? else {
-        return refuse(ErrorKind::Unavailable, "the cluster is not founded yet");
+        return refuse(ErrorKind::Unavailable, "the cluster is not initialised yet");
     };
     if key.0.len() != 32 {
-        return refuse(ErrorKind::Invalid, "an Ed25519 public key has 32 bytes");
+        return refuse(ErrorKind::Invalid, "an Ed25519 public key must be 32 bytes");
     }
     if !meta.admin_keys.contains(key) {
         meta.admin_keys.push(key.clone());
@@ -76,12 +76,12 @@ pub(super) fn add_admin_key<R: Read>(cx: &mut Context<'_, '_, R>, key: &AdminKey
 
 pub(super) fn put_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str, remove: bool) -> Outcome {
     let Some(mut meta) = cx.txn.meta()? else {
-        return refuse(ErrorKind::Unavailable, "the cluster is not founded yet");
+        return refuse(ErrorKind::Unavailable, "the cluster is not initialised yet");
     };
     if address.len() > ADDRESS_LEN_MAX {
         return refuse(
             ErrorKind::Invalid,
-            format!("an address has at most {ADDRESS_LEN_MAX} bytes"),
+            format!("an address must not exceed {ADDRESS_LEN_MAX} bytes"),
         );
     }
     let is_known = meta.addresses.iter().any(|known| known == address);
@@ -93,7 +93,8 @@ pub(super) fn put_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str, r
             return refuse(
                 ErrorKind::TooLarge,
                 format!(
-                    "{ADDRESSES_MAX} addresses are told already; take an old one out: holdfastctl address remove {}",
+                    "{ADDRESSES_MAX} addresses are already advertised; remove an old one: holdfastctl address \
+                     remove {}",
                     meta.addresses.last().map_or("ADDRESS", String::as_str)
                 ),
             );
@@ -120,7 +121,7 @@ pub(super) fn put_vault<R: Read>(
         return refuse(
             ErrorKind::Invalid,
             format!(
-                "a key object has 1 to {} bytes, this one {}",
+                "a key object must be 1 to {} bytes, not {}",
                 limits::KEY_OBJECT_MAX,
                 key_object.len()
             ),
@@ -131,7 +132,7 @@ pub(super) fn put_vault<R: Read>(
     {
         return refuse(
             ErrorKind::Conflict,
-            format!("vault {name} exists already, with id {}", other.id),
+            format!("vault {name} already exists with ID {}", other.id),
         );
     }
     let mut vault = match cx.txn.vault(id)? {
@@ -158,7 +159,7 @@ pub(super) fn put_vault<R: Read>(
     if vault.key_objects == KEY_OBJECTS_MAX {
         return refuse(
             ErrorKind::TooLarge,
-            format!("vault {name} has {KEY_OBJECTS_MAX} key objects already"),
+            format!("vault {name} already has {KEY_OBJECTS_MAX} key objects"),
         );
     }
     let created = vault.key_objects == 0;
@@ -180,18 +181,18 @@ pub(super) fn create_token<R: Read>(cx: &mut Context<'_, '_, R>, new: NewToken<'
     if new.ttl_ms == 0 || new.ttl_ms > longest {
         return refuse(
             ErrorKind::Invalid,
-            "a token lives between a moment and 7 days; choose --ttl accordingly",
+            "--ttl must be greater than zero and at most 7 days",
         );
     }
     if new.wrapped_vault.len() > limits::KEY_OBJECT_MAX {
         return refuse(ErrorKind::TooLarge, "the wrapped vault keys are too long");
     }
     if cx.txn.token(new.auth_hash)?.is_some() {
-        return refuse(ErrorKind::Conflict, "this token exists already; create another");
+        return refuse(ErrorKind::Conflict, "this token already exists; create another");
     }
     if new.role == TokenRole::Agent {
         let Some(vault) = new.vault else {
-            return refuse(ErrorKind::Invalid, "a token for an agent names its vault");
+            return refuse(ErrorKind::Invalid, "an agent token must specify a vault");
         };
         if cx.txn.vault(vault)?.is_none() {
             return refuse(ErrorKind::NotFound, format!("there is no vault {vault}"));
@@ -229,13 +230,13 @@ fn check_name<R: Read>(
         _ if !replace => refuse(
             ErrorKind::Conflict,
             format!(
-                "agent {name} exists already; for a rebuilt host: holdfastctl token create {name} --replace"
+                "agent {name} already exists; for a rebuilt host, run: holdfastctl token create {name} --replace"
             ),
         ),
         agent if agent.vault != vault => refuse(
             ErrorKind::Conflict,
             format!(
-                "agent {name} belongs to vault {}, the token to vault {vault}",
+                "agent {name} belongs to vault {}, but the token is for vault {vault}",
                 agent.vault
             ),
         ),
@@ -265,7 +266,7 @@ pub(super) fn use_token<R: Read>(
             }
             1
         }
-        (TokenRole::Agent, None) => return refuse(ErrorKind::Invalid, "the token names no vault"),
+        (TokenRole::Agent, None) => return refuse(ErrorKind::Invalid, "the token does not specify a vault"),
         (TokenRole::Agent, Some(vault)) => {
             let before = check_name(cx, name, vault, token.replace)?;
             if before.is_some() {
@@ -323,12 +324,12 @@ pub(super) fn hello<R: Read>(cx: &mut Context<'_, '_, R>, hello: Hello<'_>) -> O
         );
     }
     if hello.signing_key.len() != 32 || hello.sealing_key.len() > 256 || hello.keys_mac.len() > 64 {
-        return refuse(ErrorKind::Invalid, "the agent's keys have wrong lengths");
+        return refuse(ErrorKind::Invalid, "the agent's keys have invalid lengths");
     }
     if hello.allow.len() > ALLOW_MAX || hello.allow.iter().any(|path| path.len() > 4096) {
         return refuse(
             ErrorKind::TooLarge,
-            format!("an agent announces at most {ALLOW_MAX} paths"),
+            format!("an agent can announce at most {ALLOW_MAX} paths"),
         );
     }
     let is_first = agent.signing_key.is_empty();
@@ -339,7 +340,8 @@ pub(super) fn hello<R: Read>(cx: &mut Context<'_, '_, R>, hello: Hello<'_>) -> O
         return refuse(
             ErrorKind::Denied,
             format!(
-                "agent {} shows other keys than when it joined; join it again: holdfastctl token create {} --replace",
+                "the keys of agent {} have changed since it joined; join it again: holdfastctl token create {} \
+                 --replace",
                 hello.agent, hello.agent
             ),
         );

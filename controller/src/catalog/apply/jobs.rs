@@ -36,7 +36,7 @@ pub(super) fn create<R: Read>(
     agent: &Name,
 ) -> Outcome {
     if cx.txn.job(id)?.is_some() {
-        return refuse(ErrorKind::Conflict, format!("job {id} exists already"));
+        return refuse(ErrorKind::Conflict, format!("job {id} already exists"));
     }
     if cx.txn.agent(agent)?.is_none() {
         return refuse(ErrorKind::NotFound, format!("there is no agent {agent}"));
@@ -55,7 +55,8 @@ pub(super) fn create<R: Read>(
                 return refuse(
                     ErrorKind::Conflict,
                     format!(
-                        "source {source_name} has job {job} that is not over; wait, or: holdfastctl job cancel {job}"
+                        "source {source_name} has an unfinished job {job}; wait, or run: holdfastctl job cancel \
+                         {job}"
                     ),
                 );
             }
@@ -101,14 +102,14 @@ pub(super) fn create<R: Read>(
             if spec.paths.len() > RESTORE_PATHS_MAX {
                 return refuse(
                     ErrorKind::TooLarge,
-                    format!("a restore names at most {RESTORE_PATHS_MAX} paths"),
+                    format!("a restore can specify at most {RESTORE_PATHS_MAX} paths"),
                 );
             }
             let mut paths = spec.paths.iter().chain([&spec.target]);
             if paths.any(|path| path.len() > RESTORE_PATH_MAX) {
                 return refuse(
                     ErrorKind::TooLarge,
-                    format!("a path of a restore has at most {RESTORE_PATH_MAX} bytes"),
+                    format!("a restore path must not exceed {RESTORE_PATH_MAX} bytes"),
                 );
             }
         }
@@ -141,7 +142,8 @@ fn ask_for<R: Read>(cx: &mut Context<'_, '_, R>, mut planned: Job) -> Outcome {
         return refuse(
             ErrorKind::Conflict,
             format!(
-                "a planned backup of {} runs, which may have read files before they changed; when job {} is over, try again",
+                "a scheduled backup of {} is running and may have read files before they changed; try again when \
+                 job {} has finished",
                 planned.source, planned.id
             ),
         );
@@ -193,7 +195,7 @@ pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u3
     if !matches!(job.state, JobState::Queued | JobState::Offered) {
         return refuse(
             ErrorKind::Conflict,
-            format!("attempt {attempt} of job {id} is {} already", job.state.as_str()),
+            format!("attempt {attempt} of job {id} is already {}", job.state.as_str()),
         );
     }
     job.state = JobState::Running;
@@ -213,10 +215,7 @@ pub(super) fn finish<R: Read>(
         return Ok(Reply::Job(Box::new(job)));
     }
     if !outcome.state.is_over() {
-        return refuse(
-            ErrorKind::Invalid,
-            "a job cannot end in a state that is not an end",
-        );
+        return refuse(ErrorKind::Invalid, "a job cannot finish in a non-final state");
     }
     let mut outcome = JobOutcome {
         error: outcome.error.chars().take(ERROR_MAX).collect(),
@@ -272,7 +271,7 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
         over => {
             return refuse(
                 ErrorKind::Conflict,
-                format!("job {id} is {} already", over.as_str()),
+                format!("job {id} is already {}", over.as_str()),
             );
         }
     }
@@ -338,7 +337,7 @@ pub(super) fn cancel<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId) -> Outcome
     if job.state.is_over() {
         return refuse(
             ErrorKind::Conflict,
-            format!("job {id} is over: {}", job.state.as_str()),
+            format!("job {id} has already finished: {}", job.state.as_str()),
         );
     }
     if let Some(committed) = committed_outcome(cx, &job)? {

@@ -27,7 +27,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
         return refuse(
             ErrorKind::NotFound,
             format!(
-                "there is no source {}; make one first: holdfastctl apply -f FILE",
+                "there is no source {}; create it first: holdfastctl apply -f FILE",
                 new.source
             ),
         );
@@ -115,7 +115,7 @@ pub(super) fn bind(
         return refuse(
             ErrorKind::Conflict,
             format!(
-                "the journal of {source} holds WAL of the cluster {}, not of {system_id}; {}",
+                "the journal of {source} contains WAL of cluster {}, not of {system_id}; {}",
                 journal.system_id,
                 clusters::remedy(source)
             ),
@@ -144,7 +144,7 @@ pub(super) fn append<R: Read>(
         if page.root_hash != new.root_hash {
             return refuse(
                 ErrorKind::Conflict,
-                format!("page {} is there with another root", new.id),
+                format!("page {} already exists with a different root", new.id),
             );
         }
         let Some(journal) = cx.txn.source(&page.source)?.and_then(|source| source.journal) else {
@@ -159,14 +159,14 @@ pub(super) fn append<R: Read>(
     if !session.is_journal {
         return refuse(
             ErrorKind::Invalid,
-            format!("session {id} is of a backup, not of a journal"),
+            format!("session {id} is a backup session, not a journal session"),
         );
     }
     check(cx, &session, as_of_index, new)?;
     let Some(mut source) = cx.txn.source(&session.source)? else {
         return refuse(
             ErrorKind::NotFound,
-            format!("there is no source {} any more", session.source),
+            format!("source {} no longer exists", session.source),
         );
     };
     let Some(mut journal) = source.journal.take() else {
@@ -179,7 +179,7 @@ pub(super) fn append<R: Read>(
         return refuse(
             ErrorKind::Fenced,
             format!(
-                "page {} does not follow the last one of the journal of {}; open it anew",
+                "page {} does not follow the last page in the journal of {}; reopen the journal",
                 new.number, session.source
             ),
         );
@@ -224,7 +224,7 @@ fn check<R: Read>(
     if as_of_index > cx.index {
         return refuse(
             ErrorKind::Invalid,
-            "the check of a page cannot be of a later index than the page",
+            "the index of a page check must not be later than that of the page",
         );
     }
     if cx.txn.vault_use(session.vault)?.last_loss_index > as_of_index {
@@ -236,13 +236,13 @@ fn check<R: Read>(
     if new.root_len == 0 || new.root_len > limits::ROOT_MAX as u64 {
         return refuse(
             ErrorKind::Invalid,
-            format!("a root object has at most {} bytes", limits::ROOT_MAX),
+            format!("a root object must not exceed {} bytes", limits::ROOT_MAX),
         );
     }
     if new.files.is_empty() || new.files.len() > limits::JOURNAL_PAGE_FILES {
         return refuse(
             ErrorKind::Invalid,
-            format!("a page has 1 to {} files", limits::JOURNAL_PAGE_FILES),
+            format!("a page must contain 1 to {} files", limits::JOURNAL_PAGE_FILES),
         );
     }
     let names: BTreeSet<&str> = new.files.iter().map(|file| file.name.as_str()).collect();
@@ -250,7 +250,7 @@ fn check<R: Read>(
         return refuse(
             ErrorKind::Invalid,
             format!(
-                "the files of a page have different names of 1 to {} characters 0-9, A-Z, a-z and '.'",
+                "file names in a page must be unique and consist of 1 to {} characters from 0-9, A-Z, a-z and '.'",
                 limits::JOURNAL_NAME_MAX
             ),
         );

@@ -24,7 +24,7 @@ pub(super) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> O
     if source.open_session.is_some() {
         let cancel = source
             .active_job
-            .map(|job| format!(", or: holdfastctl job cancel {job}"));
+            .map(|job| format!(", or run: holdfastctl job cancel {job}"));
         let text = format!(
             "source {name} is being backed up; wait{}",
             cancel.unwrap_or_default()
@@ -34,7 +34,7 @@ pub(super) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> O
     let Some(next) = source.generation().next() else {
         return refuse(
             ErrorKind::TooLarge,
-            format!("the journal of {name} was reset too often; make a new source"),
+            format!("the journal of {name} has been reset too many times; create a new source"),
         );
     };
     advance(cx, &mut source, next)?;

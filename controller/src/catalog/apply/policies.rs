@@ -37,7 +37,7 @@ pub(super) fn put<R: Read>(
     if document.len() > DOCUMENT_MAX {
         return refuse(
             ErrorKind::TooLarge,
-            format!("a policy's document has at most {DOCUMENT_MAX} bytes"),
+            format!("a policy document must not exceed {DOCUMENT_MAX} bytes"),
         );
     }
     let before = cx.txn.policy(name)?;
@@ -45,7 +45,10 @@ pub(super) fn put<R: Read>(
     if created && cx.txn.policies()?.len() >= POLICIES_MAX {
         return refuse(
             ErrorKind::TooLarge,
-            format!("there are {POLICIES_MAX} policies already; delete some: holdfastctl get policies"),
+            format!(
+                "the limit of {POLICIES_MAX} policies has been reached; delete unused ones (see `holdfastctl get \
+                 policies`)"
+            ),
         );
     }
     let changed = before
@@ -78,7 +81,7 @@ fn schedule_of(document: &str) -> [Option<serde_json::Value>; 3] {
 pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
     if cx.txn.policy(name)?.is_none() {
         let why = if name.as_str() == STANDARD {
-            format!("policy {name} is built in; nothing was changed in it")
+            format!("policy {name} is built in and has not been modified")
         } else {
             format!("there is no policy {name}")
         };
@@ -92,7 +95,8 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outco
             return refuse(
                 ErrorKind::Conflict,
                 format!(
-                    "source {source} has policy {name}; give it another one first, or none (`policy: none` in its file)"
+                    "source {source} uses policy {name}; first assign another policy, or set `policy: none` in \
+                     its file"
                 ),
             );
         }
@@ -131,7 +135,8 @@ pub(super) fn assign<R: Read>(
         return refuse(
             ErrorKind::NotFound,
             format!(
-                "source {source}: there is no policy {policy}; apply its document first, or see: holdfastctl get policies"
+                "source {source}: there is no policy {policy}; apply the policy first, or see `holdfastctl get \
+                 policies`"
             ),
         );
     }
@@ -166,7 +171,7 @@ pub(super) fn run<R: Read>(
         return refuse(ErrorKind::NotFound, format!("source {source} has no policy"));
     };
     let Reply::Job(mut job) = jobs::create(cx, id, &JobWork::Backup, source, agent)? else {
-        return refuse(ErrorKind::Internal, "a new job was answered by something else");
+        return refuse(ErrorKind::Internal, "unexpected reply when creating a job");
     };
     if plan.planned != planned {
         (plan.planned, plan.failures, plan.failed_at) = (planned, 0, 0);
@@ -325,12 +330,12 @@ pub(super) fn test<R: Read>(
     if plan.tested >= planned {
         return refuse(
             ErrorKind::Conflict,
-            format!("that test restore of {source} was begun already"),
+            format!("that test restore of {source} has already started"),
         );
     }
     let work = JobWork::TestRestore(TestRestoreSpec { snapshot, recovery });
     let Reply::Job(mut job) = jobs::create(cx, id, &work, source, agent.unwrap_or(&source.agent))? else {
-        return refuse(ErrorKind::Internal, "a new job was answered by something else");
+        return refuse(ErrorKind::Internal, "unexpected reply when creating a job");
     };
     plan.tested = planned;
     job.requested_by = format!("{REQUESTED_BY}{}", plan.policy);

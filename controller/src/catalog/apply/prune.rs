@@ -21,7 +21,7 @@ pub(super) fn files<R: Read>(
     if source.open_session.is_some() || cx.txn.history_hash(name)? != *history {
         return refuse(
             ErrorKind::Conflict,
-            format!("the snapshots of {name} changed since the plan was made; it is made anew"),
+            format!("the snapshots of {name} changed after the plan was computed; it will be recomputed"),
         );
     }
     let closed_key = keys::journal_closed(name, generation);

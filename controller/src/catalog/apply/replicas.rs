@@ -78,14 +78,14 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document:
     if let Some(other) = all.iter().find(|other| (other.id == id) != (other.name == *name)) {
         return refuse(
             ErrorKind::Conflict,
-            format!("this location holds store {} already", other.name),
+            format!("this location already contains store {}", other.name),
         );
     }
     let before = all.iter().find(|record| record.id == id);
     if before.is_none() && all.len() >= REPLICAS_MAX {
         return refuse(
             ErrorKind::TooLarge,
-            format!("there are {REPLICAS_MAX} stores already; delete one"),
+            format!("the limit of {REPLICAS_MAX} stores has been reached; delete one"),
         );
     }
     let record = ReplicaRecord {

@@ -32,7 +32,8 @@ pub(super) fn remembered<R: Read>(txn: &Txn<'_, R>, proposal: &Proposal) -> Resu
         return Ok(None);
     };
     if request.asked != asked(proposal)? {
-        let text = format!("request id {id} was used for another request; give every request its own");
+        let text =
+            format!("request ID {id} was used for a different request; use a unique ID for each request");
         return Ok(Some(Reply::Refused(Refusal::new(ErrorKind::Conflict, text))));
     }
     Ok(Some(request.reply))

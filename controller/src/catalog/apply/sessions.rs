@@ -26,7 +26,7 @@ pub(super) fn may_open<R: Read>(cx: &Context<'_, '_, R>, name: &Name, incarnatio
     if cx.txn.gc_run()?.is_some_and(|run| !run.is_beside) {
         return refuse(
             ErrorKind::Unavailable,
-            "a garbage collection runs; backups and journals go on when it has ended",
+            "garbage collection is running; backups and WAL archiving resume when it finishes",
         );
     }
     match cx.txn.agent(name)? {
@@ -47,8 +47,8 @@ pub(super) fn check_serves(source: &Source, agent: &Name) -> Outcome<()> {
     refuse(
         ErrorKind::Denied,
         format!(
-            "agent {agent} does not serve {}; if its server is of the same PostgreSQL cluster, name it in the source's \
-             `postgres: {{members: [{agent}]}}`",
+            "agent {agent} does not serve {}; if its server belongs to the same PostgreSQL cluster, add it to \
+             the source: `postgres: {{members: [{agent}]}}`",
             source.source
         ),
     )
@@ -76,7 +76,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
         return refuse(
             ErrorKind::Fenced,
             format!(
-                "attempt {} of job {} does not run (it is {})",
+                "attempt {} of job {} is not running (it is {})",
                 new.attempt,
                 new.job,
                 job.state.as_str()
@@ -93,7 +93,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
         return refuse(
             ErrorKind::Conflict,
             format!(
-                "source {} has session {open} open; try again when it ended",
+                "source {} has an open session {open}; try again when it has finished",
                 new.source
             ),
         );
@@ -150,7 +150,7 @@ pub(super) fn find_open<R: Read>(cx: &Context<'_, '_, R>, id: SessionId, fence: 
         Some(session) if session.state == SessionState::Open && session.fence == fence => Ok(session),
         Some(session) if session.fence == fence => refuse(
             ErrorKind::Fenced,
-            format!("session {id} is over ({}); open a new one", session.reason),
+            format!("session {id} has ended ({}); open a new one", session.reason),
         ),
         _ => refuse(
             ErrorKind::Fenced,
@@ -216,7 +216,10 @@ pub(super) fn register<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[PackRegist
     if packs.len() > limits::REGISTER_BATCH {
         return refuse(
             ErrorKind::TooLarge,
-            format!("at most {} packs are registered at once", limits::REGISTER_BATCH),
+            format!(
+                "at most {} packs can be registered at once",
+                limits::REGISTER_BATCH
+            ),
         );
     }
     let mut outcomes = Vec::with_capacity(packs.len());
@@ -240,7 +243,7 @@ fn register_one<R: Read>(
     if session.vault != new.vault {
         return refuse(
             ErrorKind::Denied,
-            "a session registers packs of its own vault only",
+            "a session can only register packs of its own vault",
         );
     }
     let pack = NewPack {
@@ -274,7 +277,7 @@ pub(super) fn add_pack<R: Read>(
         return refuse(
             ErrorKind::Invalid,
             format!(
-                "a pack has at most {} bytes, this one {}",
+                "a pack must not exceed {} bytes, but this one has {}",
                 limits::PACK_MAX,
                 new.len
             ),
@@ -283,14 +286,17 @@ pub(super) fn add_pack<R: Read>(
     if cx.txn.pack_deleted_at(new.id)?.is_some() {
         return Ok(PackOutcome::Refused(Refusal::new(
             ErrorKind::Conflict,
-            format!("pack {} was deleted for ever; seal its content anew", new.id),
+            format!(
+                "pack {} was permanently deleted; upload its content in a new pack",
+                new.id
+            ),
         )));
     }
     if let Some(there) = cx.txn.pack(new.id)? {
         if there.vault != new.vault || there.len != new.len {
             return refuse(
                 ErrorKind::Conflict,
-                format!("pack {} is registered for another vault or length", new.id),
+                format!("pack {} is registered with a different vault or length", new.id),
             );
         }
         // A garbage collection that was about to delete it leaves it alone.

@@ -51,13 +51,13 @@ pub(super) fn commit<R: Read>(
     if session.is_journal {
         return refuse(
             ErrorKind::Invalid,
-            format!("session {id} is of a journal, not of a backup"),
+            format!("session {id} is a journal session, not a backup session"),
         );
     }
     if as_of_index > cx.index {
         return refuse(
             ErrorKind::Invalid,
-            "the commit check cannot be of a later index than the commit",
+            "the index of the commit check must not be later than that of the commit",
         );
     }
     if cx.txn.vault_use(session.vault)?.last_loss_index > as_of_index {
@@ -69,13 +69,13 @@ pub(super) fn commit<R: Read>(
     if new.root_len == 0 || new.root_len > limits::ROOT_MAX as u64 {
         return refuse(
             ErrorKind::Invalid,
-            format!("a root object has at most {} bytes", limits::ROOT_MAX),
+            format!("a root object must not exceed {} bytes", limits::ROOT_MAX),
         );
     }
     let Some(mut source) = cx.txn.source(&session.source)? else {
         return refuse(
             ErrorKind::NotFound,
-            format!("there is no source {} any more", session.source),
+            format!("source {} no longer exists", session.source),
         );
     };
     let snapshot = Snapshot {
@@ -159,7 +159,7 @@ pub(super) fn check_hold<R: Read>(cx: &Context<'_, '_, R>, snapshot: &Snapshot) 
         return refuse(
             ErrorKind::Conflict,
             format!(
-                "snapshot {0} is held: {1}; first: holdfastctl snapshot release {0}",
+                "snapshot {0} is held: {1}; release it first: holdfastctl snapshot release {0}",
                 snapshot.id, snapshot.hold
             ),
         );
@@ -187,7 +187,7 @@ pub(super) fn delete_by_policy<R: Read>(
     if cx.txn.history_hash(source)? != *history {
         return refuse(
             ErrorKind::Conflict,
-            format!("the snapshots of {source} changed since the plan was made; it is made anew"),
+            format!("the snapshots of {source} changed after the plan was computed; it will be recomputed"),
         );
     }
     let mut was_whole = false;
@@ -196,7 +196,10 @@ pub(super) fn delete_by_policy<R: Read>(
         check_hold(cx, &snapshot)?;
         was_whole |= !snapshot.partial;
         if snapshot.source != *source || snapshot.state != SnapshotState::Visible {
-            return refuse(ErrorKind::Invalid, format!("snapshot {id} is none of {source}"));
+            return refuse(
+                ErrorKind::Invalid,
+                format!("snapshot {id} does not belong to {source}"),
+            );
         }
         hide(cx, snapshot, undo_ms)?;
     }
@@ -206,7 +209,7 @@ pub(super) fn delete_by_policy<R: Read>(
     if !ids.is_empty() && !has_expired && !has_left(cx, source, was_whole)? {
         return refuse(
             ErrorKind::Internal,
-            format!("no rule deletes the last whole snapshot of {source}"),
+            format!("retention never deletes the last complete snapshot of {source}"),
         );
     }
     Ok(Reply::Count(ids.len() as u64))
@@ -238,11 +241,11 @@ pub(super) fn hold<R: Read>(
     if snapshot.state == SnapshotState::Deleted && !reason.is_empty() {
         return refuse(
             ErrorKind::Conflict,
-            format!("snapshot {id} is deleted; first: holdfastctl snapshot undelete {id}"),
+            format!("snapshot {id} is deleted; undelete it first: holdfastctl snapshot undelete {id}"),
         );
     }
     if until != 0 && until <= cx.now {
-        return refuse(ErrorKind::Invalid, "the hold would be over already");
+        return refuse(ErrorKind::Invalid, "the hold would expire in the past");
     }
     snapshot.hold = reason.chars().take(HOLD_MAX).collect();
     snapshot.hold_until = if reason.is_empty() { 0 } else { until };
@@ -258,7 +261,7 @@ pub(super) fn undelete<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> 
     if cx.txn.gc_run()?.is_some_and(|run| !run.is_beside) {
         return refuse(
             ErrorKind::Unavailable,
-            "a garbage collection runs; try again when it has ended",
+            "garbage collection is running; try again when it has finished",
         );
     }
     if snapshot.state == SnapshotState::Deleted {

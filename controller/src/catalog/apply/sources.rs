@@ -38,15 +38,15 @@ pub(super) fn put<R: Read>(
     if document.len() > DOCUMENT_MAX {
         return refuse(
             ErrorKind::TooLarge,
-            format!("a source's document has at most {DOCUMENT_MAX} bytes"),
+            format!("a source document must not exceed {DOCUMENT_MAX} bytes"),
         );
     }
     let why = match (files, postgres) {
-        (Some(files), None) if files.roots.is_empty() => Some("names no path; give at least one"),
+        (Some(files), None) if files.roots.is_empty() => Some("has no path; specify at least one"),
         (Some(_), None) | (None, Some(_)) => None,
         (None, None) if spec.is_some() => None,
-        (None, None) => Some("says nothing to back up; give files or postgres"),
-        (Some(_), Some(_)) => Some("is of files and of PostgreSQL; make two sources of it"),
+        (None, None) => Some("has nothing to back up; specify files or postgres"),
+        (Some(_), Some(_)) => Some("specifies both files and PostgreSQL; split it into two sources"),
     };
     if let Some(why) = why {
         return refuse(ErrorKind::Invalid, format!("source {name} {why}"));
@@ -58,7 +58,7 @@ pub(super) fn put<R: Read>(
         return refuse(
             ErrorKind::NotFound,
             format!(
-                "there is no agent {}; let it join first: holdfastctl token create {}",
+                "there is no agent {}; join it first: holdfastctl token create {}",
                 name.agent, name.agent
             ),
         );
@@ -125,7 +125,9 @@ fn check_members<R: Read>(
     if different.len() <= members.len() {
         return refuse(
             ErrorKind::Invalid,
-            format!("source {name}: name each member once, and without its own agent, which is always one"),
+            format!(
+                "source {name}: list each member once, and omit the source's own agent, which is always a member"
+            ),
         );
     }
     for member in members {
@@ -133,8 +135,8 @@ fn check_members<R: Read>(
             return refuse(
                 ErrorKind::NotFound,
                 format!(
-                    "source {name}: there is no agent {member} to be its member; let it join the vault of {} first: holdfastctl \
-                     token create {member} --vault VAULT (`get agents` shows which that is)",
+                    "source {name}: there is no agent {member} to add as a member; first join it to the vault of \
+                     {}: holdfastctl token create {member} --vault VAULT (`get agents` shows the vault)",
                     name.agent
                 ),
             );
@@ -143,9 +145,9 @@ fn check_members<R: Read>(
             return refuse(
                 ErrorKind::Invalid,
                 format!(
-                    "source {name}: agent {member} is of another vault than {}, so neither could read what the other backs up; \
-                     let a new agent join on that host: holdfastctl token create NAME --vault VAULT (`get agents` shows which \
-                     {} has)",
+                    "source {name}: agent {member} is in a different vault from {}, so neither could read the \
+                     other's backups; join a new agent on that host: holdfastctl token create NAME --vault VAULT \
+                     (`get agents` shows the vault of {})",
                     name.agent, name.agent
                 ),
             );
@@ -178,7 +180,7 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
     if let Some(job) = source.active_job {
         return refuse(
             ErrorKind::Conflict,
-            format!("source {name} is being backed up; wait, or: holdfastctl job cancel {job}"),
+            format!("source {name} is being backed up; wait, or run: holdfastctl job cancel {job}"),
         );
     }
     if source.open_session.is_some() {
@@ -192,8 +194,9 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
         return refuse(
             ErrorKind::Conflict,
             format!(
-                "agent {0} may hold WAL of {name} in its spool; take `spool` out of its agent.toml and restart it, and when it has \
-                 sent all of it, try again; if that spool is lost: holdfastctl journal give-up {name} --agent {0}",
+                "agent {0} may have WAL of {name} in its spool; remove `spool` from its agent.toml, restart it, \
+                 and try again when the spool is empty. If the spool is lost, run: holdfastctl journal give-up \
+                 {name} --agent {0}",
                 tail.agent
             ),
         );
@@ -201,7 +204,7 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
     if source.journal.is_some_and(|journal| journal.next_page > 1) {
         return refuse(
             ErrorKind::Conflict,
-            format!("source {name} has a journal, which nothing could address without it; it is kept"),
+            format!("source {name} cannot be deleted, because its journal would become inaccessible"),
         );
     }
     if !cx
@@ -212,7 +215,8 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
         return refuse(
             ErrorKind::Conflict,
             format!(
-                "source {name} still has snapshots (deleted ones count until gc forgets them); delete them first: holdfastctl get snapshots {name}"
+                "source {name} still has snapshots (deleted ones count until gc removes them); delete them first \
+                 (see `holdfastctl get snapshots {name}`)"
             ),
         );
     }

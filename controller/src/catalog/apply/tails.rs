@@ -34,7 +34,7 @@ pub(super) fn open<R: Read>(
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(
             ErrorKind::NotFound,
-            format!("there is no source {name}; make one first: holdfastctl apply -f FILE"),
+            format!("there is no source {name}; create it first: holdfastctl apply -f FILE"),
         );
     };
     sessions::check_serves(&source, mark.agent)?;
@@ -115,7 +115,7 @@ pub(super) fn give_up<R: Read>(
     let Some(journal) = journal.filter(|journal| journal.tails.iter().any(is_lost)) else {
         return refuse(
             ErrorKind::NotFound,
-            format!("no spool of agent {agent} may hold WAL of {name}: there is nothing to give up"),
+            format!("agent {agent} has no spool with pending WAL of {name}: there is nothing to give up"),
         );
     };
     journal.tails.retain(|tail| !is_lost(tail));
@@ -128,7 +128,7 @@ fn check_agent<R: Read>(cx: &Context<'_, '_, R>, mark: &Mark<'_>) -> Outcome<()>
         Some(agent) if agent.incarnation == mark.incarnation => Ok(()),
         _ => refuse(
             ErrorKind::Denied,
-            format!("agent {} was replaced by a newer host, or is gone", mark.agent),
+            format!("agent {} was deleted or replaced by a newer host", mark.agent),
         ),
     }
 }

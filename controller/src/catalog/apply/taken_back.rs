@@ -27,7 +27,7 @@ pub(super) fn snapshot<R: Read>(
     if cx.txn.vault_use(snapshot.vault)?.last_loss_index > as_of_index {
         return refuse(
             ErrorKind::Conflict,
-            "packs of this vault were deleted or found damaged since it was looked at; start the controller again",
+            "packs of this vault were deleted or found damaged since the check; restart the controller",
         );
     }
     let Some(mut source) = cx.txn.source(&snapshot.source)? else {
@@ -41,7 +41,7 @@ pub(super) fn snapshot<R: Read>(
         return refuse(
             ErrorKind::Conflict,
             format!(
-                "another snapshot of {} has number {} by now",
+                "another snapshot of {} already has number {}",
                 snapshot.source, snapshot.sequence
             ),
         );

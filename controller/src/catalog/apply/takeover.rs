@@ -32,7 +32,7 @@ pub(super) fn source<R: Read>(
             return refuse(
                 ErrorKind::Conflict,
                 format!(
-                    "a host {} has joined this cluster with another vault than that of its old backups",
+                    "host {} has joined this cluster with a different vault from that of its old backups",
                     agent.name
                 ),
             );
@@ -94,7 +94,7 @@ pub(super) fn page<R: Read>(
     if new.files.len() > limits::JOURNAL_PAGE_FILES || !new.files.iter().all(|file| is_name(&file.name)) {
         return refuse(
             ErrorKind::Invalid,
-            format!("page {} of {name} holds something else than WAL", new.id),
+            format!("page {} of {name} contains data other than WAL", new.id),
         );
     }
     let generation = Generation::of_page(new.number);

@@ -115,7 +115,7 @@ impl Channel {
             }
             return;
         };
-        tracing::warn!(channel = %self.name, %error, "a message could not be sent");
+        tracing::warn!(channel = %self.name, %error, "cannot send a notification");
         self.backoff = match error.retry() {
             Retry::Never => BACKOFF_MS.1,
             Retry::Soon => (self.backoff * 2).clamp(BACKOFF_MS.0, BACKOFF_MS.1),

@@ -96,7 +96,10 @@ async fn an_error_of_the_moment_is_told_and_is_no_damage() {
     world.faults.at(Step::Read, reads - 3, Fault::Fails);
     let findings = world.findings(true).await;
     assert_eq!(findings.len(), 1, "{findings:?}");
-    assert!(findings[0].problem.contains("found it whole"), "{findings:?}");
+    assert!(
+        findings[0].problem.contains("intact on a second read"),
+        "{findings:?}"
+    );
     assert!(damaged(&world).is_empty());
 }
 

@@ -144,7 +144,7 @@ fn clients_leave_a_frozen_leader_and_schedules_continue() {
     );
     let log = cluster.agent_process(scenario::AGENT).tail(100);
     assert!(
-        log.contains("a call failed") && !log.contains("keep-alive timed out"),
+        log.contains("a request to the controller failed") && !log.contains("keep-alive timed out"),
         "the agent waited for a keepalive timeout:\n{log}"
     );
 
