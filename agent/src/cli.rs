@@ -14,9 +14,9 @@ use clap::{Parser, Subcommand};
 use holdfast_core::{HasKind as _, message, report};
 use std::{path::PathBuf, process::ExitCode};
 
-/// Backs up this host to a Holdfast cluster.
+/// Back up this host to a Holdfast cluster.
 #[derive(Debug, Parser)]
-#[command(name = "holdfast-agent", version)]
+#[command(name = "holdfast-agent", version, max_term_width = 100)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -24,85 +24,112 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Turn a token into this host's identity, and write a configuration if there is none.
+    /// Join a cluster with a token.
+    ///
+    /// Creates this host's identity, and writes a configuration file if none exists.
+    #[command(after_help = JOIN_EXAMPLES)]
     Join {
-        /// File that holds the token, or - for standard input.
+        /// File with the token from `holdfastctl token create`, or - for standard input.
         #[arg(long, value_name = "FILE")]
         token_file: PathBuf,
-        /// Directory that may be backed up; repeat for more.
+        /// Directory that may be backed up. May be repeated.
         #[arg(long, value_name = "DIR")]
         allow: Vec<PathBuf>,
-        /// Configuration to write unless it exists.
+        /// Configuration file; written unless it exists.
         #[arg(long, default_value = "/etc/holdfast/agent.toml")]
         config: PathBuf,
-        /// Where identity, keys and caches are kept.
+        /// Directory for the identity, keys and caches.
         #[arg(long, default_value = "/var/lib/holdfast-agent")]
         state_dir: PathBuf,
-        /// Also install the agent as a service of systemd, and start it.
+        /// Also install and start the agent's systemd service.
         #[arg(long)]
         install_unit: bool,
     },
-    /// Serve: connect to the controllers and do what they ask and the configuration allows.
+    /// Run the agent.
+    ///
+    /// Connects to the controllers and runs the jobs that the configuration allows.
+    #[command(after_help = RUN_EXAMPLES)]
     Run {
-        /// The configuration.
+        /// Configuration file.
         #[arg(long, default_value = "/etc/holdfast/agent.toml")]
         config: PathBuf,
-        /// Only check whether it would start with this configuration, as this user.
+        /// Check that the agent can start with this configuration as the current user, then exit.
         #[arg(long)]
         check: bool,
-        /// Hand restores to the service that listens there, so that this process needs no right to write.
+        /// Delegate restores to the service on this socket, so that the agent needs no write access to their targets.
         #[arg(long, value_name = "SOCKET")]
         restore_service: Option<PathBuf>,
     },
-    /// Carry out one restore for the running agent; holdfast-restore.socket starts this.
+    /// Run one restore for the agent; started by holdfast-restore.socket.
     #[command(hide = true)]
     ServeRestore {
-        /// The agent's configuration.
+        /// The agent's configuration file.
         #[arg(long, default_value = "/etc/holdfast/agent.toml")]
         config: PathBuf,
     },
-    /// Archive the WAL of a PostgreSQL server on this host: its archive_command and restore_command.
+    /// Archive or fetch WAL for a PostgreSQL server on this host.
     #[command(subcommand)]
     Wal(WalCommand),
 }
 
 #[derive(Debug, Subcommand)]
 enum WalCommand {
-    /// Hand a file to the running agent; done once the controllers keep it. archive_command = 'holdfast-agent wal push --source
-    /// NAME %p'
+    /// Archive a WAL file; use as archive_command.
+    ///
+    /// Passes the file to the running agent, and succeeds once it is stored durably.
+    #[command(after_help = PUSH_EXAMPLES)]
     Push {
-        /// The source on this agent.
+        /// Name of the source on this agent.
         #[arg(long, value_name = "NAME")]
         source: String,
-        /// Where the agent listens.
+        /// Socket of the running agent.
         #[arg(long, default_value = SOCKET)]
         socket: PathBuf,
-        /// The file: %p.
+        /// Path of the file to archive (%p).
         path: PathBuf,
     },
-    /// Get a file from the running agent. restore_command = 'holdfast-agent wal fetch --source NAME %f %p'
+    /// Fetch an archived WAL file; use as restore_command.
+    ///
+    /// Exits with 1 if the archive does not have the file, and with 126 on any other failure, which aborts recovery.
+    #[command(after_help = FETCH_EXAMPLES)]
     Fetch {
-        /// The source: NAME on this agent, or AGENT/NAME.
+        /// Source to fetch from: NAME on this agent, or AGENT/NAME.
         #[arg(long, value_name = "NAME")]
         source: String,
-        /// Where the agent listens.
+        /// Socket of the running agent.
         #[arg(long, default_value = SOCKET)]
         socket: PathBuf,
-        /// Seconds to try while no controller answers.
+        /// How long to retry while no controller is reachable.
         #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(..=MONTH))]
         fetch_timeout: u64,
-        /// The server is a standby, which asks again by itself: what cannot be had now ends nothing.
+        /// The server is a standby and retries automatically: exit with 1 instead of 126 if the file is unavailable.
         #[arg(long)]
         standby: bool,
-        /// Also call a file absent that may still wait in the spool of an agent which is away: what it holds is given up.
+        /// Report a file as missing even if it may still be in the spool of an offline agent. Recovery then ends
+        /// without that WAL.
         #[arg(long)]
         accept_loss: bool,
-        /// The file's name: %f.
+        /// Name of the file to fetch (%f).
         name: String,
-        /// Where it goes: %p.
+        /// Path to write the file to (%p).
         path: PathBuf,
     },
 }
+
+const JOIN_EXAMPLES: &str = "Examples:
+  holdfast-agent join --token-file web1.token --allow /srv --install-unit";
+
+const RUN_EXAMPLES: &str = "Examples:
+  holdfast-agent run --config /etc/holdfast/agent.toml
+  holdfast-agent run --check";
+
+const PUSH_EXAMPLES: &str = "Examples:
+  # In postgresql.conf
+  archive_command = 'holdfast-agent wal push --source main %p'";
+
+const FETCH_EXAMPLES: &str = "Examples:
+  # In postgresql.conf
+  restore_command = 'holdfast-agent wal fetch --source db1/main %f %p'";
 
 /// Seconds; nobody waits longer.
 const MONTH: u64 = 30 * 24 * 3600;

@@ -11,9 +11,9 @@ use holdfast_controller::{
 use holdfast_core::{HasKind as _, message, report};
 use std::{path::PathBuf, process::ExitCode};
 
-/// Keeps the catalog of a Holdfast cluster and the packs of its stores.
+/// Run a Holdfast controller, which schedules jobs and maintains the catalog and the stores.
 #[derive(Debug, Parser)]
-#[command(name = "holdfast-controller", version)]
+#[command(name = "holdfast-controller", version, max_term_width = 100)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -21,21 +21,27 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Serve until SIGTERM.
+    /// Run the controller until it receives SIGTERM.
+    #[command(after_help = RUN_EXAMPLES)]
     Run {
-        /// The configuration.
+        /// Configuration file.
         #[arg(long, default_value = "/etc/holdfast/controller.toml")]
         config: PathBuf,
-        /// Only check whether it would start with this configuration, as this user.
+        /// Check that the controller can start with this configuration as the current user, then exit.
         #[arg(long)]
         check: bool,
     },
     /// Join an existing cluster as an additional controller.
-    #[command(
-        after_help = "Example:\n  holdfast-controller join --token-file ctl2.token --address ctl2.example.com"
-    )]
+    #[command(after_help = JOIN_EXAMPLES)]
     Join(Join),
 }
+
+const RUN_EXAMPLES: &str = "Examples:
+  holdfast-controller run --config /etc/holdfast/controller.toml
+  holdfast-controller run --check";
+
+const JOIN_EXAMPLES: &str = "Examples:
+  holdfast-controller join --token-file ctl2.token --address ctl2.example.com";
 
 fn main() -> ExitCode {
     holdfast_core::keep_files_private();

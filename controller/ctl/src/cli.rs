@@ -1,7 +1,9 @@
 //! The command line, as clap reads it.
 
 mod disaster;
+mod examples;
 mod fleet;
+mod groups;
 mod members;
 mod restore;
 mod snapshots;
@@ -24,7 +26,7 @@ use crate::{
     output::Format,
 };
 use clap::{
-    Args, Parser, Subcommand, ValueEnum,
+    Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum,
     builder::{OsStringValueParser, TypedValueParser as _},
 };
 use clap_complete::Shell;
@@ -32,11 +34,11 @@ use holdfast_core::{Name, SourceRef};
 use holdfast_net::Role;
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
-/// Operates a Holdfast cluster.
+/// Manage a Holdfast cluster: back up, restore and monitor your data.
 #[derive(Debug, Parser)]
-#[command(name = "holdfastctl", version, max_term_width = 100)]
+#[command(name = "holdfastctl", version, max_term_width = 100, after_help = examples::OVERVIEW)]
 pub(crate) struct Cli {
-    /// Directory of the admin's context and keys [default: ~/.config/holdfast].
+    /// Directory with the administrator's context and keys [default: ~/.config/holdfast].
     // Not as a path, which clap takes for missing where it is empty.
     #[arg(
         long,
@@ -50,145 +52,190 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
+impl Cli {
+    /// Parses the process's arguments. Unlike `try_parse`, its help groups the commands by task.
+    pub(crate) fn from_args() -> Result<Self, clap::Error> {
+        let mut command = groups::grouped(Self::command());
+        let matches = command.try_get_matches_from_mut(std::env::args_os())?;
+        Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Found a cluster: make its CA, the first controller's identity, the recovery kit and the admin's context.
+    /// Create a cluster.
+    ///
+    /// Generates the certificate authority, the first controller's identity, the recovery kit and the administrator's
+    /// context.
+    #[command(after_help = examples::INIT)]
     Init(InitArgs),
-    /// Invite a host.
+    /// Create join tokens for new hosts.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Create or change what documents describe, and nothing else.
+    /// Create or update sources, policies and stores from YAML.
+    ///
+    /// Resources that the documents do not mention are not changed.
+    #[command(after_help = examples::APPLY)]
     Apply(FileArgs),
-    /// Show what `apply` would change, or what differs between two snapshots; exits with 4 when that is anything.
+    /// Compare two snapshots, or preview an apply.
+    ///
+    /// Exits with 4 if there are differences.
+    #[command(after_help = examples::DIFF)]
     Diff(DiffArgs),
-    /// Delete something by kind and name; its snapshots stay.
+    /// Delete a source, agent, policy or store.
+    ///
+    /// Existing snapshots are retained. To delete a snapshot, use `snapshot delete`.
+    #[command(after_help = examples::DELETE)]
     Delete {
-        /// What it is.
+        /// Kind of resource.
         kind: DeleteKind,
-        /// Name, for example web1/uploads for a source, web1 for an agent.
+        /// Name of the resource, such as web1/uploads for a source or web1 for an agent.
         name: String,
-        /// Of an agent: when the snapshots that policies took of it go, or `forever` [default: as far ahead as its policies reach back, a
-        /// year at least].
+        /// For an agent: when its scheduled snapshots expire, or `forever` [default: after the longest retention period
+        /// of its policies, and at least one year].
         #[arg(long, value_name = "TIME")]
         keep_until: Option<String>,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// List things.
+    /// List snapshots, sources, agents, jobs or other resources.
+    #[command(after_help = examples::GET)]
     Get(GetArgs),
-    /// Show everything about one thing, or about each of a kind.
+    /// Show resources in detail.
+    #[command(after_help = examples::DESCRIBE)]
     Describe(DescribeArgs),
     /// Run backups.
     #[command(subcommand)]
     Backup(BackupCommand),
-    /// Restore a snapshot, whole or in part.
+    /// Restore a snapshot, or selected files or keys.
+    #[command(after_help = examples::RESTORE)]
     #[command(override_usage = "holdfastctl restore [OPTIONS] --to <TO> <SOURCE>\n       \
                                 holdfastctl restore [OPTIONS] --into <SERVER> --keys <PATTERN> <SOURCE>")]
     Restore(RestoreArgs),
-    /// List the files of a snapshot.
+    /// List the files in a snapshot.
+    #[command(after_help = examples::LS)]
     Ls {
-        /// SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME.
+        /// Snapshot to read: SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME.
         source: String,
         /// Directory or file within the snapshot.
         path: Option<OsString>,
-        /// Descend into directories.
+        /// List subdirectories recursively.
         #[arg(short, long)]
         recursive: bool,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Find files in all snapshots, and list their versions.
+    /// Search all snapshots for files and list their versions.
+    #[command(after_help = examples::FIND)]
     Find(FindArgs),
-    /// Write a file of a snapshot to standard output.
+    /// Write a file from a snapshot to standard output.
+    #[command(after_help = examples::CAT)]
     Cat {
-        /// SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME.
+        /// Snapshot to read: SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME.
         source: String,
         /// File within the snapshot.
         path: OsString,
     },
-    /// Check that what is stored is whole, and with keys that it restores; exits with 4 on findings.
+    /// Check stored data for corruption, or test a restore.
+    ///
+    /// By default, checks that the stored objects are complete. Exits with 4 if problems are found.
+    #[command(after_help = examples::VERIFY)]
     Verify {
-        /// Only this source, with --test-restore also SOURCE@SNAPSHOT or SOURCE@TIME; without it all that is stored.
+        /// Source to verify; with --test-restore, also SOURCE@SNAPSHOT or SOURCE@TIME [default: all stored data].
         source: Option<String>,
-        /// Read every byte, decrypt and compare.
+        /// Also read, decrypt and check all content.
         #[arg(long)]
         read_data: bool,
-        /// Have an agent restore it into its scratch directory, and remove it again. Files are read back and compared; on a PostgreSQL
-        /// backup, with its WAL, a server is started and looked through with pg_amcheck and queries. A Redis snapshot is loaded into
-        /// a temporary server.
+        /// Restore into an agent's scratch directory, check the result and remove it. Files are read back and compared.
+        /// A PostgreSQL backup is started with its WAL and checked with pg_amcheck and queries. A Redis snapshot is
+        /// loaded into a temporary server.
         #[arg(long, requires = "source", conflicts_with = "read_data")]
         test_restore: bool,
-        /// With --test-restore: by this agent [default: the source's].
+        /// With --test-restore: the agent that runs the test [default: the source's agent].
         #[arg(long, requires = "test_restore")]
         agent: Option<Name>,
-        /// With --test-restore: wait for the end, and exit with 4 on findings.
+        /// With --test-restore: wait for the result, and exit with 4 if problems are found.
         #[arg(long, requires = "test_restore")]
         wait: bool,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Have a source's agent look whether it can be backed up as it should be; exits with 4 on findings, each with the line that
-    /// mends it.
+    /// Check that a source is ready for backup.
+    ///
+    /// The source's agent runs the checks and suggests a fix for each problem. Exits with 4 if problems are found.
+    #[command(after_help = examples::CHECK)]
     Check {
         /// Source, for example db1/main.
         source: SourceRef,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Delete snapshots, bring them back within the undo period, or keep them from being deleted.
+    /// Delete, undelete, hold or lock snapshots.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// See what the policies of sources delete.
+    /// Preview or resume the expiry of snapshots.
     #[command(subcommand)]
     Retention(RetentionCommand),
-    /// Look after archived WAL.
+    /// Manage archived WAL.
     #[command(subcommand)]
     Journal(JournalCommand),
-    /// Show the cluster at a glance.
+    /// Show a summary of the cluster's health.
+    #[command(after_help = examples::STATUS)]
     Status(StatusArgs),
-    /// Try whether those are reached who are told when something is wrong.
+    /// Test notification channels.
     #[command(subcommand)]
     Notify(NotifyCommand),
-    /// Look after stores that hold copies.
+    /// Manage stores.
     #[command(subcommand)]
     Store(StoreCommand),
-    /// Look for problems here and in the cluster; exits with 4 when there are any.
+    /// Diagnose problems on this machine and in the cluster.
+    ///
+    /// Exits with 4 if problems are found.
+    #[command(after_help = examples::DOCTOR)]
     Doctor(DoctorArgs),
-    /// Free the space of what no snapshot needs any more.
+    /// Reclaim space that no snapshot uses.
+    #[command(after_help = examples::GC)]
     Gc(GcArgs),
-    /// Follow or stop jobs.
+    /// Watch or cancel a job.
     #[command(subcommand)]
     Job(JobCommand),
-    /// Show who did what.
+    /// Show the audit log of administrative actions.
+    #[command(after_help = examples::AUDIT)]
     Audit(OutputArgs),
-    /// Tell hosts where controllers are, before the server moves.
+    /// Manage the controller addresses advertised to agents.
     #[command(subcommand)]
     Address(AddressCommand),
-    /// Add, remove and list controllers, or change the leader.
+    /// Add, remove or list controllers, or change the leader.
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Manage administrators.
     #[command(subcommand)]
     Admin(AdminCommand),
-    /// Restore without any controller, from a store and the recovery kit.
+    /// Restore from a store and the recovery kit, without a controller.
+    #[command(after_help = examples::RECOVER)]
     Recover(RecoverArgs),
-    /// Take over the backups that an earlier controller left in this one's store, with the old recovery kit.
+    /// Import the backups that a previous cluster left in the store.
+    ///
+    /// Requires the previous cluster's recovery kit.
+    #[command(after_help = examples::TAKEOVER)]
     Takeover(TakeoverArgs),
-    /// Write what makes a shell complete commands and options: `source <(holdfastctl completion bash)`.
+    /// Generate shell completions.
+    #[command(after_help = examples::COMPLETION)]
     Completion {
-        /// The shell.
+        /// Shell to generate completions for.
         shell: Shell,
     },
-    /// Write a manual page: `holdfastctl man restore | man -l -`.
+    /// Generate manual pages.
+    #[command(after_help = examples::MAN)]
     Man(ManArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// Command, for example: token create [default: all of them at a glance].
+    /// Command to document, such as `token create` [default: the overview page].
     #[arg(conflicts_with = "dir")]
     pub(crate) command: Vec<String>,
-    /// Write the pages of all commands into this directory, for example /usr/local/share/man/man1.
+    /// Write the pages for all commands to this directory.
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
 }
@@ -198,16 +245,16 @@ pub(crate) struct InitArgs {
     /// Name of the cluster.
     #[arg(long)]
     pub(crate) name: Name,
-    /// Address at which agents and admins reach the first controller (HOST or HOST:PORT).
+    /// Address at which agents and administrators reach the first controller (HOST or HOST:PORT).
     #[arg(long)]
     pub(crate) address: String,
-    /// File for the recovery kit; must not exist.
+    /// File to write the recovery kit to; must not exist.
     #[arg(long)]
     pub(crate) recovery_kit: PathBuf,
     /// Directory for the first controller's configuration and identity.
     #[arg(long)]
     pub(crate) controller_dir: PathBuf,
-    /// Your name as an administrator.
+    /// Name of the administrator.
     #[arg(long, default_value = "admin")]
     pub(crate) admin: Name,
     /// Name of the first controller.
@@ -217,7 +264,8 @@ pub(crate) struct InitArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token with which one host can join, once.
+    /// Create a single-use token with which a host joins the cluster.
+    #[command(after_help = examples::TOKEN_CREATE)]
     Create(TokenArgs),
 }
 
@@ -225,19 +273,19 @@ pub(crate) enum TokenCommand {
 pub(crate) struct TokenArgs {
     /// Name of the joining host.
     pub(crate) name: Name,
-    /// What it becomes.
+    /// Role of the host: agent or controller.
     #[arg(long, default_value = "agent", value_parser = joinable)]
     pub(crate) role: Role,
-    /// Vault of an agent [default: one of its own, named like it].
+    /// Vault that the agent uses [default: its own vault, named after the agent].
     #[arg(long)]
     pub(crate) vault: Option<Name>,
-    /// How long the token is good, for example 15m, 2h or 1d.
+    /// How long the token is valid, such as 15m, 2h or 1d.
     #[arg(long, default_value = "15m", value_parser = duration)]
     pub(crate) ttl: Duration,
-    /// File for the token; must not exist. Without it the token goes to standard output.
+    /// File to write the token to; must not exist [default: standard output].
     #[arg(long)]
     pub(crate) out: Option<PathBuf>,
-    /// The host was rebuilt: it takes over name, vault and sources, and the old certificate is refused.
+    /// Replace a rebuilt host. The new host takes over the name, vault and sources, and the old certificate is revoked.
     #[arg(long)]
     pub(crate) replace: bool,
     #[command(flatten)]
@@ -261,7 +309,7 @@ pub(crate) struct DiffArgs {
     /// First snapshot: SOURCE@SNAPSHOT, SOURCE@latest or SOURCE@TIME.
     #[arg(requires = "after")]
     pub(crate) before: Option<String>,
-    /// Second snapshot.
+    /// Second snapshot, in the same form.
     pub(crate) after: Option<String>,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
@@ -282,45 +330,45 @@ pub(crate) enum Kind {
     Members,
     #[value(alias = "vault")]
     Vaults,
-    /// When sources are backed up, and which snapshots stay.
+    /// Schedules and retention rules.
     #[value(alias = "policy")]
     Policies,
-    /// Stores that hold copies, and how far they are behind.
+    /// Secondary stores and their replication lag.
     #[value(alias = "store")]
     Stores,
-    /// The next backups of each source, and why one that is due waits.
+    /// The next backups of each source, and the reason for any delay.
     Schedule,
-    /// What the controllers do by themselves, and how it goes.
+    /// The controllers' background tasks and their state.
     #[value(alias = "task")]
     Tasks,
-    /// Files of a source's journal, or what they make up and what is missing; needs the source's name.
+    /// A source's archived WAL files, or their ranges and gaps; requires the source's name.
     Journal,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
-    /// What to list.
+    /// Kind of resource to list.
     pub(crate) kind: Kind,
-    /// Only this one; for snapshots also a source, for the journal its source.
+    /// Name or ID of one resource. For snapshots and the journal, a source name selects that source's entries.
     pub(crate) name: Option<String>,
-    /// Form of the output.
+    /// Output format.
     #[arg(short, long, default_value = "table")]
     pub(crate) output: Format,
-    /// Show again whenever something changes, until interrupted.
+    /// Print the list again after each change, until interrupted.
     #[arg(long)]
     pub(crate) watch: bool,
-    /// Deleted snapshots too.
+    /// Include deleted snapshots.
     #[arg(long)]
     pub(crate) include_deleted: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct DescribeArgs {
-    /// What to show.
+    /// Kind of resource to show.
     pub(crate) kind: Kind,
-    /// Only this one; for snapshots also a source.
+    /// Name or ID of one resource. For snapshots, a source name selects that source's snapshots.
     pub(crate) name: Option<String>,
-    /// Form of the output: yaml or json.
+    /// Output format: yaml or json.
     #[arg(short, long, default_value = "yaml")]
     pub(crate) output: Format,
 }
@@ -328,21 +376,23 @@ pub(crate) struct DescribeArgs {
 /// For commands that answer with one text or one JSON value.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct OutputArgs {
-    /// Form of the output.
+    /// Output format.
     #[arg(short, long, default_value = "table")]
     pub(crate) output: Format,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Back a source up now.
+    /// Back up a source now.
+    #[command(after_help = examples::BACKUP_RUN)]
     Run {
         /// Source, for example web1/uploads.
         source: SourceRef,
-        /// Which of a PostgreSQL source's members does it; otherwise its own agent, or while that is away a connected member.
+        /// Member of the source that runs the backup [default: the source's agent, or a connected member if that agent
+        /// is offline].
         #[arg(long)]
         agent: Option<Name>,
-        /// Wait for the end; exits with 3 when some of it could not be read.
+        /// Wait for the backup to finish. Exits with 3 if some data could not be read.
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
@@ -352,21 +402,27 @@ pub(crate) enum BackupCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum JournalCommand {
-    /// Begin a source's WAL archive anew and take a backup, after its server was set back or replaced. Deletes nothing.
+    /// Start a new WAL archive for a source and take a backup.
+    ///
+    /// Use this after the server was rolled back or replaced. Nothing is deleted.
+    #[command(after_help = examples::JOURNAL_RESET)]
     Reset {
         /// Source, for example db1/main.
         source: SourceRef,
-        /// Take no backup now; nothing new can be recovered until one is taken.
+        /// Do not take a backup now. New changes cannot be recovered until the next backup.
         #[arg(long)]
         no_backup: bool,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Say that a lost agent's spool will never be sent: nothing waits for it any more, unless it turns up again.
+    /// Stop waiting for the WAL in a lost agent's spool.
+    ///
+    /// The spool is no longer expected, unless the agent reports it again.
+    #[command(after_help = examples::JOURNAL_GIVE_UP)]
     GiveUp {
         /// Source, for example db1/main.
         source: SourceRef,
-        /// Whose spool is lost.
+        /// Agent whose spool is lost.
         #[arg(long)]
         agent: Name,
         #[command(flatten)]
@@ -376,16 +432,18 @@ pub(crate) enum JournalCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum JobCommand {
-    /// Stop a job.
+    /// Cancel a job.
+    #[command(after_help = examples::JOB_CANCEL)]
     Cancel {
-        /// Job id.
+        /// Job ID.
         job: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Follow a job to its end.
+    /// Show a job's progress until it finishes.
+    #[command(after_help = examples::JOB_WATCH)]
     Watch {
-        /// Job id.
+        /// Job ID.
         job: String,
         #[command(flatten)]
         output: OutputArgs,
@@ -394,10 +452,11 @@ pub(crate) enum JobCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AdminCommand {
-    /// Renew the administrator's certificate and the controllers' CA with the recovery kit, once a year.
+    /// Renew the administrator's certificate and the controllers' CA.
     ///
-    /// Only the offline root in the kit makes them. What was copied from the admin's context before can no longer connect. A context
-    /// that was lost is made anew: say where a controller is with --address.
+    /// Run this once a year. It requires the recovery kit, which holds the offline root key. Earlier copies of the
+    /// administrator's context can no longer connect. To recreate a lost context, specify a controller with --address.
+    #[command(after_help = examples::ADMIN_RENEW)]
     Renew(RenewArgs),
 }
 
@@ -410,7 +469,7 @@ fn joinable(text: &str) -> Result<Role, String> {
 
 /// Reads `90s`, `15m`, `2h` or `1d`.
 fn duration(text: &str) -> Result<Duration, String> {
-    let bad = || format!("{text:?} is not a duration: write for example 15m, 2h or 1d");
+    let bad = || format!("{text:?} is not a valid duration; use a value such as 15m, 2h or 1d");
     let duration = Duration::from_millis(holdfast_policy::millis(text).ok_or_else(bad)?);
     let most = holdfast_core::limits::TOKEN_TTL_MAX;
     if duration.as_secs() == 0 || duration > most {

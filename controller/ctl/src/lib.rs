@@ -29,7 +29,6 @@ mod progress;
 mod rows;
 mod selector;
 
-use clap::Parser as _;
 use holdfast_core::ErrorKind;
 use holdfast_net::telemetry::{self, TelemetryConfig};
 use std::process::ExitCode;
@@ -37,7 +36,7 @@ use std::process::ExitCode;
 /// Parses the arguments, runs the command, reports its error; returns the exit code.
 #[must_use]
 pub fn run() -> ExitCode {
-    let cli = match cli::Cli::try_parse() {
+    let cli = match cli::Cli::from_args() {
         Ok(cli) => cli,
         Err(error) => {
             // Help and version are answers, not errors.

@@ -11,15 +11,15 @@ use std::io::Write as _;
 /// How data is shown. `json` is stable; the others may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// Columns.
+    /// A table.
     Table,
-    /// More columns.
+    /// A table with additional columns.
     Wide,
-    /// One JSON value.
+    /// JSON; stable, for scripts.
     Json,
-    /// The same in YAML.
+    /// YAML, with the same fields as JSON.
     Yaml,
-    /// Names alone, one per line.
+    /// Names only, one per line.
     Name,
 }
 

@@ -68,7 +68,7 @@ fn list_command(program: &Path, words: &mut Vec<String>, found: &mut BTreeSet<St
         let entry = line.trim_start();
         let indent = line.len() - entry.len();
         match section {
-            "Commands:" if indent == 2 => {
+            _ if section.to_lowercase().ends_with("commands:") && indent == 2 => {
                 below.extend(entry.split_whitespace().next().map(str::to_owned));
             }
             "Options:" if entry.starts_with('-') && indent <= 6 => {

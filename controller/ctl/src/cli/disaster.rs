@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// Also try whether this recovery kit opens the keys of every vault.
+    /// Also check that this recovery kit decrypts the keys of every vault.
     #[arg(long)]
     pub(crate) kit: Option<PathBuf>,
     #[command(flatten)]
@@ -15,13 +15,14 @@ pub(crate) struct DoctorArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct TakeoverArgs {
-    /// The store that this controller serves now: a directory or file:// URL.
+    /// This controller's primary store: a directory or file:// URL.
     #[arg(long)]
     pub(crate) from: String,
-    /// The recovery kit of the cluster that made the backups.
+    /// Recovery kit of the cluster that created the backups.
     #[arg(long)]
     pub(crate) kit: PathBuf,
-    /// Also when the store is not complete: what is left of its missing snapshots is then collected as garbage.
+    /// Proceed even if the store is incomplete. The remaining data of its missing snapshots is then deleted by garbage
+    /// collection.
     #[arg(long)]
     pub(crate) accept_loss: bool,
     #[command(flatten)]
@@ -30,16 +31,16 @@ pub(crate) struct TakeoverArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct RebuildArgs {
-    /// Found a controller on this machine, and fill its primary store from this one.
+    /// Create a controller on this machine and fill its primary store from the --from store.
     #[arg(long, conflicts_with_all = ["list", "snapshot", "to", "paths"], requires_all = ["address", "controller_dir", "new_kit"])]
     pub(crate) rebuild: bool,
-    /// With --rebuild: where agents and admins reach the new controller (HOST or HOST:PORT).
+    /// With --rebuild: address at which agents and administrators reach the new controller (HOST or HOST:PORT).
     #[arg(long, requires = "rebuild")]
     pub(crate) address: Option<String>,
-    /// With --rebuild: directory for its configuration and identity.
+    /// With --rebuild: directory for the new controller's configuration and identity.
     #[arg(long, requires = "rebuild")]
     pub(crate) controller_dir: Option<PathBuf>,
-    /// With --rebuild: file for the new recovery kit; must not exist.
+    /// With --rebuild: file to write the new recovery kit to; must not exist.
     #[arg(long, requires = "rebuild")]
     pub(crate) new_kit: Option<PathBuf>,
 }

@@ -1,41 +1,44 @@
 //! What changes as hosts and servers come, move and go.
 
-use super::OutputArgs;
+use super::{OutputArgs, examples};
 use clap::{Subcommand, ValueEnum};
 
 /// What `delete` knows.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum DeleteKind {
-    /// What was backed up of a host.
+    /// The definition of data to back up.
     #[value(alias = "sources")]
     Source,
-    /// A host that is gone for good.
+    /// A host that is permanently retired.
     #[value(alias = "agents")]
     Agent,
-    /// When sources are backed up, and which snapshots stay. Refused while one has it.
+    /// A schedule with retention rules; refused while a source uses it.
     #[value(alias = "policies")]
     Policy,
-    /// A store that holds copies. Its content stays.
+    /// A secondary store; its contents are not deleted.
     #[value(alias = "stores")]
     Store,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AddressCommand {
-    /// Tell all agents of an address at which the controller is, or soon will be; they keep those that they know.
+    /// Advertise a controller address to all agents.
+    ///
+    /// Use this before a controller moves. Agents also keep the addresses that they already know.
+    #[command(after_help = examples::ADDRESS_ADD)]
     Add {
-        /// HOST:PORT.
+        /// Controller address, as HOST:PORT.
         address: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Tell new hosts no more of an address; who knows it keeps it as one of several.
+    /// Stop advertising an address; agents that know it keep it.
     Remove {
-        /// HOST:PORT.
+        /// Controller address, as HOST:PORT.
         address: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Show what agents are told beside the addresses of their tokens.
+    /// List the addresses advertised in addition to those in join tokens.
     List(OutputArgs),
 }

@@ -1,6 +1,6 @@
 //! `cluster`: the controllers of a cluster.
 
-use super::OutputArgs;
+use super::{OutputArgs, examples};
 use clap::{Args, Subcommand};
 use holdfast_core::Name;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ pub(crate) enum ClusterCommand {
     /// List the controllers with their role, state and lag.
     Members(OutputArgs),
     /// Add controllers that have joined and are running.
-    #[command(after_help = "Example:\n  holdfastctl cluster add ctl2 ctl3 --kit recovery-kit.txt --wait")]
+    #[command(after_help = examples::CLUSTER_ADD)]
     Add(AddMembersArgs),
     /// Remove a controller. Its files are not deleted.
     Remove {

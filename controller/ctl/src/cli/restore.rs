@@ -11,7 +11,7 @@ use std::{
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
-    /// SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME (with a time zone).
+    /// Snapshot to restore: SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME (with a time zone).
     pub(crate) source: String,
     /// Directory to restore to.
     #[arg(long, required_unless_present = "into")]
@@ -22,11 +22,12 @@ pub(crate) struct RestoreArgs {
     pub(crate) target: TargetArgs,
     #[command(flatten)]
     pub(crate) redis: RedisArgs,
-    /// On this agent's host instead of this machine, by the agent, where its agent.toml allows it (`restore_targets`).
+    /// Restore on this agent's host instead of this machine. `restore_targets` in its agent.toml must allow the
+    /// directory.
     #[arg(long)]
     pub(crate) agent: Option<Name>,
-    /// With --in-place: delete what is in the restored directories and not in the snapshot, save what the backup leaves out:
-    /// excludes, and other file systems. It comes last, and not at all when something could not be restored.
+    /// With --in-place: delete files in the restored directories that are not in the snapshot, except excluded paths
+    /// and other file systems. Deletion runs last, and is skipped if anything could not be restored.
     #[arg(long, requires = "in_place", conflicts_with_all = ["keep_newer", "only_missing"])]
     pub(crate) delete: bool,
     #[command(flatten)]
@@ -70,42 +71,42 @@ pub(crate) struct RedisArgs {
 /// Which files are restored, where they go, and what becomes of those that are there.
 #[derive(Debug, Args)]
 pub(crate) struct FilesArgs {
-    /// Only this path within the snapshot, or what fits a pattern (*, ?, ** for any number of directories); may be
-    /// given several times.
+    /// Restore only this path, or the paths that match a pattern (*, ?, or ** for any number of directories). May be
+    /// repeated.
     #[arg(long = "path")]
     pub(crate) paths: Vec<OsString>,
-    /// Of a PostgreSQL backup: where a tablespace goes, as OID=DIR, NAME=DIR or LOCATION=DIR; may be given several
-    /// times. Others go to their own place, which must be empty.
+    /// Relocate a PostgreSQL tablespace, as OID=DIR, NAME=DIR or LOCATION=DIR. May be repeated. Other tablespaces
+    /// return to their original locations, which must be empty.
     #[arg(long = "tablespace", value_name = "TABLESPACE=DIR", conflicts_with = "paths")]
     pub(crate) tablespaces: Vec<OsString>,
-    /// How it is laid out: a PostgreSQL or Redis backup becomes a data directory that a server starts from, unless its files
-    /// are asked for.
+    /// Layout of the restored data. By default, a PostgreSQL or Redis backup becomes a data directory that a server can
+    /// start from.
     #[arg(long, default_value = "auto")]
     pub(crate) layout: RestoreLayout,
-    /// The directory may hold something already: only what differs is fetched. Completes a restore that
-    /// was interrupted.
+    /// Restore into a directory that is not empty, fetching only the data that differs. Also resumes an interrupted
+    /// restore.
     #[arg(long)]
     pub(crate) in_place: bool,
-    /// Give things to the numbers of their owners, not to the accounts that have their names here.
+    /// Restore ownership by numeric UID and GID instead of by name.
     #[arg(long)]
     pub(crate) numeric_owner: bool,
-    /// Restore what lies below this directory of the snapshot straight into --to, instead of below its whole path.
+    /// Restore the contents of this snapshot directory directly into --to, without its leading path.
     #[arg(long, value_name = "DIR")]
     pub(crate) strip_prefix: Option<PathBuf>,
-    /// With --in-place: replace only what has an earlier modification time than in the snapshot.
+    /// With --in-place: replace only files whose modification time is earlier than in the snapshot.
     #[arg(long, requires = "in_place", conflicts_with = "only_missing")]
     pub(crate) keep_newer: bool,
-    /// With --in-place: keep everything that is there.
+    /// With --in-place: restore only missing files and keep all existing ones.
     #[arg(long, requires = "in_place")]
     pub(crate) only_missing: bool,
-    /// With --in-place: write large files over where they lie instead of beside. Writes less; after an interruption they are unusable
-    /// until the restore is run again.
+    /// With --in-place: overwrite large files directly, without a temporary copy. This writes less, but after an
+    /// interruption those files are unusable until the restore is repeated.
     #[arg(long, requires = "in_place")]
     pub(crate) overwrite: bool,
-    /// Show the plan, and change nothing.
+    /// Show the plan without changing anything.
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Ask nothing at a terminal.
+    /// Do not ask for confirmation.
     #[arg(short, long)]
     pub(crate) yes: bool,
 }
@@ -113,9 +114,10 @@ pub(crate) struct FilesArgs {
 #[derive(Debug, Args)]
 #[command(allow_missing_positional = true)]
 pub(crate) struct FindArgs {
-    /// Only in this source [default: in all].
+    /// Source to search [default: all sources].
     pub(crate) source: Option<holdfast_core::SourceRef>,
-    /// A part of a name or a pattern (*, ?, **), in any case and any directory; or an absolute path, for its versions.
+    /// Part of a name or a pattern (*, ?, **), matched case-insensitively in any directory. An absolute path lists the
+    /// versions of that file.
     pub(crate) name: OsString,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
@@ -125,44 +127,46 @@ pub(crate) struct FindArgs {
 /// WAL; of SOURCE@SNAPSHOT the end of that backup.
 #[derive(Debug, Default, Args)]
 pub(crate) struct TargetArgs {
-    /// To a time, with its zone: of files and Redis the newest snapshot by then, of PostgreSQL everything that was committed by then.
+    /// Restore to a point in time, given with a time zone. Files and Redis use the newest snapshot at that time;
+    /// PostgreSQL recovers every transaction committed by then.
     #[arg(long, value_name = "TIME", group = "target")]
     pub(crate) at: Option<String>,
-    /// To the end of that transaction.
+    /// Recover to the end of this transaction.
     #[arg(long, value_name = "XID", group = "target", help_heading = "PostgreSQL")]
     pub(crate) xid: Option<u64>,
-    /// To that position in the WAL.
+    /// Recover to this WAL position.
     #[arg(long, value_name = "X/X", group = "target", help_heading = "PostgreSQL")]
     pub(crate) lsn: Option<String>,
-    /// To a named restore point (pg_create_restore_point).
+    /// Recover to a restore point created with pg_create_restore_point.
     #[arg(long, value_name = "NAME", group = "target", help_heading = "PostgreSQL")]
     pub(crate) name: Option<String>,
-    /// To the end of the backup.
+    /// Recover to the end of the backup; the default for SOURCE@SNAPSHOT.
     #[arg(long, group = "target", help_heading = "PostgreSQL")]
     pub(crate) immediate: bool,
-    /// As far as there is WAL.
+    /// Recover to the end of the WAL; the default for SOURCE.
     #[arg(long, group = "target", help_heading = "PostgreSQL")]
     pub(crate) latest: bool,
-    /// Recover also without WAL that may still wait in the spool of an agent, or that the replaced cluster has behind a gap,
-    /// on a newer timeline or from another past, and which the archive lacks, or that follows a damaged record: it is lost to this copy.
+    /// Recover even if some WAL cannot be used; the restored copy then lacks those changes. This covers WAL that may
+    /// still be in an agent's spool, WAL after a corrupt record, and unarchived WAL of the replaced cluster that
+    /// follows a gap, is on a newer timeline or diverges from the archive.
     #[arg(long, help_heading = "PostgreSQL")]
     pub(crate) accept_loss: bool,
-    /// Restore also where there seems to be no room, as on a file system that compresses.
+    /// Skip the free-space check, for example on a compressing file system.
     #[arg(long)]
     pub(crate) no_space_check: bool,
-    /// Leave out what is exactly at the time, transaction or position.
+    /// Stop just before the target time, transaction or position.
     #[arg(long, requires = "target", help_heading = "PostgreSQL")]
     pub(crate) exclusive: bool,
-    /// What the server does at the target.
+    /// What the server does when it reaches the target.
     #[arg(long, default_value = "promote", help_heading = "PostgreSQL")]
     pub(crate) action: Action,
-    /// Along which timeline: latest, current (the backup's), or its number.
+    /// Timeline to follow: latest, current (the backup's timeline) or a number.
     #[arg(long, value_parser = timeline, help_heading = "PostgreSQL")]
     pub(crate) timeline: Option<Timeline>,
-    /// As a standby: it goes on replaying what its primary sends, or what --restore-command brings.
+    /// Restore as a standby, which keeps replaying WAL from its primary or from --restore-command.
     #[arg(long, group = "target", help_heading = "PostgreSQL")]
     pub(crate) standby: bool,
-    /// With --standby: how it reaches its primary (primary_conninfo); keep passwords in a passfile.
+    /// With --standby: the connection string of the primary (primary_conninfo). Keep passwords in a passfile.
     #[arg(
         long,
         value_name = "CONNINFO",
@@ -170,8 +174,8 @@ pub(crate) struct TargetArgs {
         help_heading = "PostgreSQL"
     )]
     pub(crate) primary: Option<String>,
-    /// With --standby: what fetches archived WAL, as in "/usr/bin/holdfast-agent wal fetch --standby --source db1/main %f
-    /// %p".
+    /// With --standby: the command that fetches archived WAL, such as "/usr/bin/holdfast-agent wal fetch --standby
+    /// --source db1/main %f %p".
     #[arg(
         long,
         value_name = "COMMAND",
@@ -190,12 +194,12 @@ pub(crate) struct TargetArgs {
 /// What a server does at its target.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Action {
-    /// Take writes, on a new timeline.
+    /// Accept writes on a new timeline.
     #[default]
     Promote,
-    /// Wait and answer queries.
+    /// Pause recovery and accept read-only queries.
     Pause,
-    /// Stop.
+    /// Shut down.
     Shutdown,
 }
 
@@ -216,26 +220,26 @@ fn timeline(text: &str) -> Result<Timeline, String> {
             .ok()
             .and_then(TimelineId::new)
             .map(Timeline::Is)
-            .ok_or_else(|| format!("{text:?} is neither latest, current nor a timeline's number")),
+            .ok_or_else(|| format!("{text:?} is not a valid timeline; use latest, current or a number")),
     }
 }
 
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("destination").args(["to", "into"]))]
 pub(crate) struct RecoverArgs {
-    /// Store: a directory, file:// URL, s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX.
+    /// Store to read: a directory, file:// URL, s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX.
     #[arg(long)]
     pub(crate) from: String,
-    /// Of a bucket: the file with its endpoint and keys.
+    /// For a bucket: the file with its endpoint and credentials.
     #[arg(long, value_name = "FILE")]
     pub(crate) credentials: Option<PathBuf>,
-    /// Of a bucket with Object Lock: read the protected versions, whatever was deleted or overwritten.
+    /// For a bucket with Object Lock: read the locked versions, even of objects that were deleted or overwritten.
     #[arg(long, requires = "credentials")]
     pub(crate) locked: bool,
-    /// The recovery kit.
+    /// Recovery kit file.
     #[arg(long)]
     pub(crate) kit: PathBuf,
-    /// List the snapshots that the store holds.
+    /// List the snapshots in the store.
     #[arg(long, conflicts_with_all = ["snapshot", "to", "into"])]
     pub(crate) list: bool,
     #[command(flatten)]
@@ -259,8 +263,8 @@ pub(crate) struct RecoverArgs {
 /// How what is restored is laid out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RestoreLayout {
-    /// As what it is a backup of needs it.
+    /// Choose the layout from the source kind.
     Auto,
-    /// As files below their paths in the snapshot.
+    /// Restore plain files under their paths in the snapshot.
     Files,
 }

@@ -1,64 +1,75 @@
 //! Which snapshots stay.
 
-use super::OutputArgs;
+use super::{OutputArgs, examples};
 use clap::Subcommand;
 use holdfast_core::SourceRef;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Delete a snapshot; it can be brought back until the undo period ends.
+    /// Delete a snapshot; it can be undeleted during the undo period.
+    #[command(after_help = examples::SNAPSHOT_DELETE)]
     Delete {
-        /// Snapshot id or SOURCE@SNAPSHOT.
+        /// Snapshot ID or SOURCE@SNAPSHOT.
         snapshot: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Bring a deleted snapshot back.
+    /// Undo the deletion of a snapshot.
     Undelete {
-        /// Snapshot id or SOURCE@SNAPSHOT.
+        /// Snapshot ID or SOURCE@SNAPSHOT.
         snapshot: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Keep a snapshot from being deleted, by rules or by hand.
+    /// Protect a snapshot from retention and manual deletion.
+    #[command(after_help = examples::SNAPSHOT_HOLD)]
     Hold {
-        /// Snapshot id or SOURCE@SNAPSHOT.
+        /// Snapshot ID or SOURCE@SNAPSHOT.
         snapshot: String,
-        /// Why, for whoever finds it.
+        /// Reason for the hold, shown to other administrators.
         #[arg(long)]
         reason: String,
-        /// Until when, as a time with its zone [default: until it is released].
+        /// When the hold expires, as a time with a time zone [default: when it is released].
         #[arg(long, value_name = "TIME")]
         until: Option<String>,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Let a snapshot go by the rules again.
+    /// Release a hold so that retention applies again.
     Release {
-        /// Snapshot id or SOURCE@SNAPSHOT.
+        /// Snapshot ID or SOURCE@SNAPSHOT.
         snapshot: String,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Lock a snapshot in the buckets that have Object Lock, so that nobody can delete it there before a date.
+    /// Lock a snapshot until a date in buckets with Object Lock.
+    ///
+    /// The snapshot cannot be deleted from those buckets before that date.
+    #[command(after_help = examples::SNAPSHOT_PROTECT)]
     Protect(super::ProtectArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RetentionCommand {
-    /// Say that a backup which lost most files, or changed far more than usual, is as it should be: rules go on, and nobody is told again.
+    /// Accept an unusual change in a source and resume its retention.
+    ///
+    /// Use this when a backup lost most of its files, or changed far more than usual, and the change was intended. The
+    /// alert is cleared.
     Accept {
         /// Source, for example web1/uploads.
         source: SourceRef,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Let rules delete again after the controller's state was rolled back. Check holds and policies first.
+    /// Resume retention after the controller's state was rolled back.
+    ///
+    /// Review holds and policies first.
     Resume {
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Show which snapshots of a source would be deleted now, and why each other one stays.
+    /// Show which snapshots would be deleted now, and why the others are retained.
+    #[command(after_help = examples::RETENTION_PLAN)]
     Plan {
         /// Source, for example web1/uploads.
         source: SourceRef,

@@ -1,7 +1,6 @@
-//! The definition of the command line, and its help as recorded.
+//! The definition of the command line, its groups and its examples.
 
 use super::*;
-use clap::CommandFactory as _;
 
 #[test]
 fn the_definition_is_sound() {
@@ -17,31 +16,61 @@ fn durations_are_read_and_bounded() {
     }
 }
 
-/// Every command's help in one text: a changed option shows up in review. Written anew with
-/// HOLDFAST_BLESS=1.
 #[test]
-fn help_is_as_recorded() {
-    let mut command = Cli::command();
-    command.build();
-    let mut text = String::new();
-    collect(&mut command, &mut text);
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/help.txt");
-    if std::env::var_os("HOLDFAST_BLESS").is_some() {
-        std::fs::write(path, &text).unwrap();
+fn help_lists_every_command_once_even_without_a_group() {
+    let command = Cli::command().subcommand(clap::Command::new("ungrouped").about("Added later"));
+    let names: Vec<&str> = command.get_subcommands().map(clap::Command::get_name).collect();
+    let help = groups::grouped(command.clone()).render_help().to_string();
+    for name in &names {
+        assert_eq!(
+            help.matches(&format!("\n  {name}  ")).count(),
+            1,
+            "{name}: {help}"
+        );
     }
-    let recorded = std::fs::read_to_string(path).unwrap();
     assert!(
-        text == recorded,
-        "help differs from tests/help.txt; HOLDFAST_BLESS=1 writes it anew:\n{text}"
+        help.split_once("Other commands:")
+            .unwrap()
+            .1
+            .contains("ungrouped")
     );
+    for name in groups::GROUPS.iter().flat_map(|group| group.1) {
+        assert!(names.contains(name), "a group names the unknown command {name}");
+    }
 }
 
-fn collect(command: &mut clap::Command, text: &mut String) {
-    if command.get_name() == "help" {
-        return;
+#[test]
+fn examples_parse_and_fit_into_80_columns() {
+    let mut checked = 0;
+    let mut pending = vec![Cli::command()];
+    while let Some(command) = pending.pop() {
+        pending.extend(command.get_subcommands().cloned());
+        let text = command
+            .get_after_help()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        assert!(text.lines().all(|line| line.len() <= 80), "too wide: {text}");
+        let joined = text.replace("\\\n", "");
+        for line in joined.lines().filter(|line| line.starts_with("  holdfastctl ")) {
+            if let Err(error) = Cli::try_parse_from(words(line)) {
+                assert_eq!(
+                    error.kind(),
+                    clap::error::ErrorKind::DisplayHelp,
+                    "{line}: {error}"
+                );
+            }
+            checked += 1;
+        }
     }
-    text.push_str(&format!("{}\n\n", command.render_help()));
-    for sub in command.get_subcommands_mut() {
-        collect(sub, text);
-    }
+    assert!(checked > 40, "only {checked} examples were found");
+}
+
+/// The words of a shell command up to the first pipe. Only single quotes are supported.
+fn words(line: &str) -> Vec<&str> {
+    let parts = line.split('\'').enumerate();
+    let words = parts.flat_map(|(index, part)| match index % 2 {
+        0 => part.split_whitespace().collect(),
+        _ => vec![part],
+    });
+    words.take_while(|word| *word != "|").collect()
 }

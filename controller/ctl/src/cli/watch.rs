@@ -1,12 +1,12 @@
 //! How all is, and who is told.
 
-use super::OutputArgs;
+use super::{OutputArgs, examples};
 use clap::{Args, Subcommand};
 use holdfast_core::Name;
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
-    /// Exit with 4 when something is not protected as promised, for monitoring.
+    /// Exit with 4 if protection is at risk; intended for monitoring.
     #[arg(long)]
     pub(crate) check: bool,
     #[command(flatten)]
@@ -15,9 +15,12 @@ pub(crate) struct StatusArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NotifyCommand {
-    /// Send a test message over the channels in controller.toml; exits with 4 when one does not take it.
+    /// Send a test message to the channels in controller.toml.
+    ///
+    /// Exits with 4 if a delivery fails.
+    #[command(after_help = examples::NOTIFY_TEST)]
     Test {
-        /// Only this one, a section [notify.NAME].
+        /// Channel to test: the NAME of a `[notify.NAME]` section [default: all channels].
         channel: Option<Name>,
         #[command(flatten)]
         output: OutputArgs,

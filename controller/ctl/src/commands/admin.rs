@@ -24,13 +24,13 @@ use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 pub(crate) struct RenewArgs {
-    /// The recovery kit.
+    /// Recovery kit file.
     #[arg(long)]
     pub(crate) kit: PathBuf,
-    /// Address of a controller (HOST or HOST:PORT) [default: those of the context].
+    /// Address of a controller (HOST or HOST:PORT) [default: from the context].
     #[arg(long)]
     pub(crate) address: Option<String>,
-    /// Name of the administrator [default: that of the context].
+    /// Name of the administrator [default: from the context].
     #[arg(long)]
     pub(crate) admin: Option<Name>,
 }

@@ -1,0 +1,133 @@
+//! The examples in each command's help. A test checks that they parse and fit into 80 columns.
+
+/// Formats lines as an `Examples:` section.
+macro_rules! examples {
+    ($($name:ident: [$($line:literal),+ $(,)?])+) => {
+        $(pub(super) const $name: &str = concat!("Examples:", $("\n  ", $line),+);)+
+    };
+}
+
+examples! {
+    OVERVIEW: [
+        "holdfastctl status",
+        "holdfastctl backup run web1/uploads --wait",
+        "holdfastctl restore web1/uploads --to /tmp/restored",
+        "holdfastctl help restore",
+    ]
+    INIT: [
+        "holdfastctl init --name prod --address ctl1.example.com \\",
+        "    --recovery-kit kit.txt --controller-dir /etc/holdfast",
+    ]
+    TOKEN_CREATE: [
+        "holdfastctl token create web1 --out web1.token",
+        "# Share a vault, so that two hosts can restore each other's data",
+        "holdfastctl token create web2 --vault web1 --out web2.token",
+        "# Rejoin a host that was rebuilt",
+        "holdfastctl token create web1 --replace --out web1.token",
+    ]
+    APPLY: [
+        "holdfastctl apply -f uploads.yaml",
+        "holdfastctl apply -f policies/ -f sources/",
+    ]
+    DIFF: [
+        "holdfastctl diff web1/uploads@2027-03-01T00:00:00Z web1/uploads@latest",
+        "holdfastctl diff -f uploads.yaml",
+    ]
+    DELETE: [
+        "holdfastctl delete source web1/uploads",
+        "holdfastctl delete agent web1 --keep-until forever",
+    ]
+    GET: [
+        "holdfastctl get snapshots web1/uploads",
+        "holdfastctl get jobs --watch",
+        "holdfastctl get sources -o json",
+    ]
+    DESCRIBE: [
+        "holdfastctl describe source web1/uploads",
+        "holdfastctl describe journal db1/main",
+    ]
+    BACKUP_RUN: [
+        "holdfastctl backup run web1/uploads --wait",
+        "# Back up a PostgreSQL source from its standby",
+        "holdfastctl backup run db1/main --agent db2 --wait",
+    ]
+    RESTORE: [
+        "# The latest snapshot, into an empty directory",
+        "holdfastctl restore web1/uploads --to /tmp/restored",
+        "# Selected files",
+        "holdfastctl restore web1/uploads --to /tmp/conf --path '/srv/**/*.conf'",
+        "# Deleted files, in their original location on the original host",
+        "holdfastctl restore web1/uploads --agent web1 --to /srv/uploads \\",
+        "    --strip-prefix /srv/uploads --in-place --only-missing",
+        "# PostgreSQL, to a point in time",
+        "holdfastctl restore db1/main --at '2027-03-01 09:30 UTC' \\",
+        "    --to /srv/pg/restored --start --server-options '-p 5433'",
+        "# Redis keys, into a running server",
+        "holdfastctl restore cache1/main --keys 'user:*' --into redis://127.0.0.1:6379",
+    ]
+    LS: [
+        "holdfastctl ls web1/uploads /srv/uploads",
+        "holdfastctl ls -r web1/uploads@2027-03-01T00:00:00Z",
+    ]
+    FIND: [
+        "holdfastctl find invoice",
+        "holdfastctl find web1/uploads '*.ods'",
+        "holdfastctl find /srv/uploads/report.txt",
+    ]
+    CAT: ["holdfastctl cat web1/uploads /srv/uploads/report.txt"]
+    VERIFY: [
+        "holdfastctl verify --read-data",
+        "holdfastctl verify db1/main --test-restore --wait",
+    ]
+    CHECK: ["holdfastctl check db1/main"]
+    SNAPSHOT_DELETE: ["holdfastctl snapshot delete SNAPSHOT"]
+    SNAPSHOT_HOLD: [
+        "holdfastctl snapshot hold SNAPSHOT --reason 'before the upgrade'",
+        "holdfastctl snapshot hold SNAPSHOT --reason audit --until 2027-12-31T00:00:00Z",
+    ]
+    SNAPSHOT_PROTECT: ["holdfastctl snapshot protect SNAPSHOT --until 2027-12-31T00:00:00Z --yes"]
+    RETENTION_PLAN: ["holdfastctl retention plan web1/uploads"]
+    JOURNAL_RESET: ["holdfastctl journal reset db1/main"]
+    JOURNAL_GIVE_UP: ["holdfastctl journal give-up db1/main --agent db1"]
+    JOB_CANCEL: ["holdfastctl job cancel JOB"]
+    JOB_WATCH: ["holdfastctl job watch JOB"]
+    STATUS: [
+        "holdfastctl status -o wide",
+        "holdfastctl status --check",
+    ]
+    NOTIFY_TEST: [
+        "holdfastctl notify test",
+        "holdfastctl notify test slack",
+    ]
+    DOCTOR: [
+        "holdfastctl doctor",
+        "holdfastctl doctor --kit kit.txt",
+    ]
+    GC: [
+        "holdfastctl gc --dry-run",
+        "holdfastctl gc",
+    ]
+    AUDIT: ["holdfastctl audit -o json"]
+    ADDRESS_ADD: ["holdfastctl address add backup.example.com:7443"]
+    CLUSTER_ADD: ["holdfastctl cluster add ctl2 ctl3 --kit kit.txt --wait"]
+    ADMIN_RENEW: [
+        "holdfastctl admin renew --kit kit.txt",
+        "# Recreate a lost context",
+        "holdfastctl admin renew --kit kit.txt --address ctl1.example.com --admin admin",
+    ]
+    RECOVER: [
+        "holdfastctl recover --from /mnt/store --kit kit.txt --list",
+        "holdfastctl recover --from /mnt/store --kit kit.txt SNAPSHOT --to /restored",
+        "holdfastctl recover --from s3://backups/prod --credentials cloud.toml \\",
+        "    --kit kit.txt --list",
+    ]
+    TAKEOVER: [
+        "holdfastctl takeover --from /var/lib/holdfast-controller/store \\",
+        "    --kit old-kit.txt",
+    ]
+    COMPLETION: ["source <(holdfastctl completion bash)"]
+    MAN: [
+        "holdfastctl man restore | man -l -",
+        "holdfastctl man --dir /usr/local/share/man/man1",
+    ]
+}
