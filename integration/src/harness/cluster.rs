@@ -302,6 +302,13 @@ impl Cluster {
         });
     }
 
+    /// Waits until the controller accepts connections. Unlike [`Self::wait_ready`], this needs no valid credentials.
+    pub fn wait_listening(&self) {
+        wait::until("the controller to listen", || {
+            std::net::TcpStream::connect(&self.address).ok()
+        });
+    }
+
     // --- Agents -------------------------------------------------------------
 
     /// Token, join and start of a new agent that may read `allow`; returns once it is connected.

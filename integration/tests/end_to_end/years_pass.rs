@@ -130,6 +130,7 @@ fn the_kit_brings_back_a_lost_context_and_a_ca_that_ended() {
     years.pass(6 * 365);
     years.cluster.stop_controller();
     years.cluster.start_controller(None);
+    years.cluster.wait_listening();
     fs::remove_dir_all(years.cluster.config_dir()).unwrap();
 
     let unknown = years.renew(&[]);
