@@ -23,6 +23,17 @@ pub(crate) struct Directory {
     pub retired: Vec<Name>,
 }
 
+impl Directory {
+    /// Whether the member with this key should adopt it in place of `known`.
+    ///
+    /// A new member replays the log, which contains rosters from before it was added. Adopting one of those would make it
+    /// refuse the current leader, and all members of that roster may have been replaced since.
+    pub(super) fn supersedes(&self, known: &Self, key: &Name) -> bool {
+        let mut keys = self.peers.iter().map(|peer| &peer.key).chain(&self.retired);
+        self.version > known.version && (known.version > 0 || keys.any(|listed| listed == key))
+    }
+}
+
 impl From<&Roster> for Directory {
     fn from(roster: &Roster) -> Self {
         let working = roster.members.iter().filter(|member| !member.is_failed);
@@ -57,5 +68,33 @@ impl MemberFile {
     pub(super) fn save(&self, identity_dir: &Path) -> Result<()> {
         let bytes = serde_json::to_vec_pretty(self).map_err(|error| Error::Internal(error.to_string()))?;
         files::replace(&identity_dir.join(MEMBER_FILE), &bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn directory(version: u64, keys: &[&str], retired: &[&str]) -> Directory {
+        let peer = |(key, id): (&&str, u64)| Peer {
+            id,
+            address: String::new(),
+            key: key.parse().unwrap(),
+        };
+        Directory {
+            version,
+            peers: keys.iter().zip(1..).map(peer).collect(),
+            retired: retired.iter().map(|key| key.parse().unwrap()).collect(),
+        }
+    }
+
+    #[test]
+    fn a_new_member_ignores_rosters_from_before_it_was_added() {
+        let (own, joined) = ("f".parse().unwrap(), directory(0, &["d", "e"], &[]));
+        assert!(!directory(5, &["a", "b", "c"], &[]).supersedes(&joined, &own));
+        let added = directory(90, &["d", "e", "f"], &["a", "b", "c"]);
+        assert!(added.supersedes(&joined, &own));
+        assert!(directory(95, &["d", "e"], &["f"]).supersedes(&joined, &own));
+        assert!(!directory(80, &["d", "e", "f"], &[]).supersedes(&added, &own));
     }
 }

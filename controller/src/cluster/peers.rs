@@ -86,7 +86,7 @@ impl Peers {
     /// Adopts a directory if it is newer.
     pub(super) fn learn(&self, directory: &Directory) {
         let mut known = self.directory.write();
-        if directory.version > known.version {
+        if directory.supersedes(&known, self.fingerprint()) {
             known.clone_from(directory);
             let is_peer = |id: u64| directory.peers.iter().any(|peer| peer.id == id);
             self.channels.lock().retain(|(id, _), _| is_peer(*id));
