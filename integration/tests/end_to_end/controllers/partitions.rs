@@ -1,7 +1,7 @@
 //! Partitions and pauses while garbage collection runs: the catalog stays linearizable, and a deposed leader deletes nothing.
 //! Needs root, because each controller runs in its own network namespace.
 
-use super::{DAY, admin_tls, assert_nothing_was_repaired, assert_verifies};
+use super::{DAY, admin_tls, assert_nothing_was_repaired, assert_verifies, objects};
 use holdfast_integration::{
     harness::{Cluster, Members, Options, Output},
     scenario::{AGENT, Scenario},
@@ -266,6 +266,8 @@ fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
         // The fault begins after the collection has its permission, and before it deletes.
         let leader = cluster.wait_in_sync();
         let (process, others) = (members.process(&leader), members.except(&leader));
+        let stored = |name: &String| objects(&members.all[name].store_dir);
+        let before = stored(&leader);
         let mark = process.mark();
         let gc = cluster.ctl_beside(&["gc", "--ignore-undo-period"]);
         while !gc.is_finished()
@@ -290,11 +292,17 @@ fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
             process.resume();
         }
         history.wait_for_writes();
+        // Followers apply a committed deletion shortly after the leader. An uncommitted one never reaches them.
+        let deleted = &before - &stored(&leader);
+        wait::until("the majority to confirm the old leader's deletions", || {
+            (others.iter().any(|name| stored(name).is_disjoint(&deleted))).then_some(())
+        });
         links.iter().for_each(|(from, to)| set_link(from, to, true));
         process.resume();
         println!(
-            "{round}: {} links cut; gc exited with {}",
+            "{round}: {} links cut; {} objects deleted; gc exited with {}",
             links.len(),
+            deleted.len(),
             gc.join().unwrap().code
         );
         cluster.wait_in_sync();
