@@ -2,6 +2,7 @@
 
 mod disaster;
 mod examples;
+mod first_steps;
 mod fleet;
 mod groups;
 mod members;
@@ -11,6 +12,7 @@ mod stores;
 mod watch;
 
 pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
+pub(crate) use first_steps::{CreateBackupArgs, SetupArgs};
 pub(crate) use fleet::{AddressCommand, DeleteKind};
 pub(crate) use members::{AddMembersArgs, ClusterCommand};
 pub(crate) use restore::{
@@ -69,6 +71,12 @@ pub(crate) enum Command {
     /// context.
     #[command(after_help = examples::INIT)]
     Init(InitArgs),
+    /// Set up a controller and an agent on this host.
+    ///
+    /// Creates a cluster and starts both systemd services. Requires root and the installed packages. If it fails, fix
+    /// the cause and run it again.
+    #[command(after_help = examples::SETUP)]
+    Setup(SetupArgs),
     /// Create join tokens for new hosts.
     #[command(subcommand)]
     Token(TokenCommand),
@@ -383,6 +391,9 @@ pub(crate) struct OutputArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
+    /// Create a file source and back it up.
+    #[command(after_help = examples::BACKUP_CREATE)]
+    Create(CreateBackupArgs),
     /// Back up a source now.
     #[command(after_help = examples::BACKUP_RUN)]
     Run {

@@ -25,6 +25,7 @@ mod recover;
 mod restore;
 mod retention;
 mod run_notes;
+mod setup;
 mod snapshot;
 mod status;
 mod store;
@@ -55,6 +56,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
     match command {
         // Those that must work without a cluster.
         Command::Init(args) => init::run(context::directory(config_dir)?, &args),
+        Command::Setup(args) => setup::run(context::directory(config_dir)?, &args).await,
         Command::Admin(AdminCommand::Renew(args)) => {
             admin::renew(context::directory(config_dir)?, &args).await
         }
@@ -109,6 +111,9 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         }
         Command::Get(args) => get::get(&connect(config_dir).await?, &args).await,
         Command::Describe(args) => get::describe(&connect(config_dir).await?, &args).await,
+        Command::Backup(BackupCommand::Create(args)) => {
+            backup::create(&connect(config_dir).await?, &args).await
+        }
         Command::Backup(BackupCommand::Run {
             source,
             agent,

@@ -18,6 +18,12 @@ examples! {
         "holdfastctl init --name prod --address ctl1.example.com \\",
         "    --recovery-kit kit.txt --controller-dir /etc/holdfast",
     ]
+    SETUP: [
+        "holdfastctl setup --recovery-kit /root/kit.txt --allow /etc --allow /srv",
+    ]
+    BACKUP_CREATE: [
+        "holdfastctl backup create web1/uploads /srv/uploads --exclude '*.tmp'",
+    ]
     TOKEN_CREATE: [
         "holdfastctl token create web1 --out web1.token",
         "# Share a vault, so that two hosts can restore each other's data",

@@ -131,7 +131,7 @@ async fn put(cluster: &Cluster, document: &Document) -> Result<&'static str> {
     })
 }
 
-async fn put_source(cluster: &Cluster, document: &SourceDocument) -> Result<(bool, bool)> {
+pub(super) async fn put_source(cluster: &Cluster, document: &SourceDocument) -> Result<(bool, bool)> {
     let (files, postgres, spec) = match document.spec()? {
         SourceSpec::Files(files) => (Some(files), None, None),
         SourceSpec::Postgres(postgres) => (None, Some(postgres), None),

@@ -1,5 +1,9 @@
 //! `backup run`.
 
+mod create;
+
+pub(super) use create::create;
+
 use super::{job, run_notes};
 use crate::{
     cluster::{Cluster, job_id, request_id, retry, wire_source},

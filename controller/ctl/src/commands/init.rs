@@ -1,8 +1,8 @@
-//! `init`: founds a cluster on paper. Nothing runs yet; the first controller founds it for real when it starts.
+//! `init`: writes the keys and configuration of a new cluster. The first controller creates the catalog when it starts.
 
 mod layout;
 
-pub(super) use layout::Layout;
+pub(super) use layout::{Layout, SERVICE_CONFIG_DIR};
 
 use crate::{
     cli::InitArgs,
@@ -33,8 +33,25 @@ pub(super) fn run(config_dir: PathBuf, args: &InitArgs) -> Result<()> {
     found(config_dir, args, "holdfastctl token create HOST --out HOST.token")
 }
 
-/// `then` is the command that is due once the controller runs.
+/// Creates a cluster and prints the next steps. `then` is the command to run once the controller has started.
 pub(super) fn found(config_dir: PathBuf, args: &InitArgs, then: &str) -> Result<()> {
+    let created = create(config_dir, args)?;
+    report(args, &created, then);
+    Ok(())
+}
+
+/// The files of a new cluster.
+pub(super) struct Created {
+    layout: Layout,
+    context: Context,
+    /// Whether the service account exists, or none is needed.
+    has_user: bool,
+    /// Whether `controller.toml` was written, rather than found.
+    is_written: bool,
+}
+
+/// Writes the recovery kit, the controller's identity and configuration, and the administrator's context.
+pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<Created> {
     let address = with_port(&args.address).map_err(lift)?;
     let layout = Layout::of(&args.controller_dir)?;
     refuse_leftovers(&config_dir, &layout, &args.recovery_kit)?;
@@ -57,8 +74,12 @@ pub(super) fn found(config_dir: PathBuf, args: &InitArgs, then: &str) -> Result<
         let _ = fs::remove_file(&args.recovery_kit);
     })?;
     let has_user = !layout.is_of_service() || layout.give_to_service()?;
-    report(args, &layout, &context, has_user, is_written, then);
-    Ok(())
+    Ok(Created {
+        layout,
+        context,
+        has_user,
+        is_written,
+    })
 }
 
 /// Never overwrites keys: whatever they protect would be lost.
@@ -67,7 +88,7 @@ pub(super) fn refuse_leftovers(config_dir: &Path, layout: &Layout, kit: &Path) -
     if Context::exists(config_dir) {
         return conflict(
             format!(
-                "{} holds the admin's context of a cluster already",
+                "{} already contains an administrator's context",
                 config_dir.display()
             ),
             "set HOLDFAST_CONFIG_DIR to another directory for a second cluster",
@@ -80,13 +101,13 @@ pub(super) fn refuse_leftovers(config_dir: &Path, layout: &Layout, kit: &Path) -
         .find(|dir| ControllerIdentity::exists(dir))
     {
         return conflict(
-            format!("{} holds a controller's identity already", dir.display()),
+            format!("{} already contains a controller's identity", dir.display()),
             "choose another --controller-dir",
         );
     }
     if kit.exists() {
         return conflict(
-            format!("{} exists already", kit.display()),
+            format!("{} already exists", kit.display()),
             "choose another file for --recovery-kit",
         );
     }
@@ -209,7 +230,13 @@ fn config(layout: &Layout, address: &str) -> Result<String> {
     ))
 }
 
-fn report(args: &InitArgs, layout: &Layout, context: &Context, has_user: bool, is_written: bool, then: &str) {
+fn report(args: &InitArgs, created: &Created, then: &str) {
+    let Created {
+        layout,
+        context,
+        has_user,
+        is_written,
+    } = created;
     let config = layout.config();
     let run = match (layout.is_of_service(), has_user) {
         (false, _) => format!("holdfast-controller run --config {}", config.display()),
@@ -222,27 +249,27 @@ fn report(args: &InitArgs, layout: &Layout, context: &Context, has_user: bool, i
     };
     let (host, port) = context.addresses[0].rsplit_once(':').unwrap_or_default();
     let listens = match interface(host) {
-        _ if !is_written => format!("as {} says, which was there already", config.display()),
+        _ if !is_written => format!("as set in the existing {}", config.display()),
         ANY => format!(
-            "on all interfaces, port {port}, because {host} is a name; for a single one, write its address as `listen` in\n\
+            "on all interfaces, port {port}, because {host} is a host name; to restrict this, set `listen` in\n\
              \x20                    {}",
             config.display()
         ),
         host => format!("on {host}, port {port}"),
     };
     message!(
-        "Founded cluster {} ({}).\n\
+        "Created cluster {} ({}).\n\
          \n\
          Recovery kit:        {}\n\
-         \x20                    Whoever holds it can read every backup. Print it, keep it offline in two places,\n\
-         \x20                    and remove it from this machine.\n\
-         Admin's context:     {}\n\
-         Controller's files:  {}, {}\n\
-         It will listen:      {listens}\n\
+         \x20                    It decrypts every backup. Print it, store it offline in two places,\n\
+         \x20                    and delete it from this host.\n\
+         Admin context:       {}\n\
+         Controller files:    {}, {}\n\
+         Listens:             {listens}\n\
          \n\
          Next: {run}\n\
          Then: {then}\n\
-         Once a year, with the recovery kit: holdfastctl admin renew --kit FILE (`holdfastctl status` tells when)",
+         Once a year, when `holdfastctl status` reminds you: holdfastctl admin renew --kit FILE",
         context.cluster_name,
         context.cluster,
         args.recovery_kit.display(),

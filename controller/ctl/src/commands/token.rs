@@ -3,7 +3,7 @@
 mod vault;
 
 use crate::{
-    cli::TokenArgs,
+    cli::{OutputArgs, TokenArgs},
     cluster::{Cluster, bytes_of, request_id, retry},
     error::{Result, fault, lift},
     output::{self, Format},
@@ -12,8 +12,12 @@ use holdfast_core::{ErrorKind, Name, message};
 use holdfast_net::{Role, durable, pki::Fingerprint, token::JoinToken};
 use holdfast_proto::v1;
 use serde::Serialize;
+use std::time::Duration;
 use vault::Invited;
 use zeroize::Zeroizing;
+
+/// Lifetime of a token that is used by the command that creates it.
+const IMMEDIATE_TTL: Duration = Duration::from_secs(120);
 
 pub(super) async fn create(cluster: &Cluster, args: &TokenArgs) -> Result<()> {
     if let Some(out) = args.out.as_deref().filter(|out| out.exists()) {
@@ -22,6 +26,27 @@ pub(super) async fn create(cluster: &Cluster, args: &TokenArgs) -> Result<()> {
                 .with_hint("choose another file for --out"),
         );
     }
+    let (token, vault) = issue(cluster, args).await?;
+    hand_out(args, &token, vault.as_ref())
+}
+
+/// Returns the text of a token for an agent that joins immediately.
+pub(super) async fn for_agent(cluster: &Cluster, name: &Name) -> Result<Zeroizing<String>> {
+    let args = TokenArgs {
+        name: name.clone(),
+        role: Role::Agent,
+        vault: None,
+        ttl: IMMEDIATE_TTL,
+        out: None,
+        replace: false,
+        output: OutputArgs {
+            output: Format::Table,
+        },
+    };
+    Ok(issue(cluster, &args).await?.0.to_text())
+}
+
+async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option<Invited>)> {
     let vault = match args.role {
         Role::Agent => Some(vault::invite(cluster, args).await?),
         Role::Controller | Role::Admin => None,
@@ -63,7 +88,7 @@ pub(super) async fn create(cluster: &Cluster, args: &TokenArgs) -> Result<()> {
     })
     .await?;
     token.expires_at = answer.into_inner().expires_at;
-    hand_out(args, &token, vault.as_ref())
+    Ok((token, vault))
 }
 
 /// A token for programs. Its text is there only where it is in no file.

@@ -10,7 +10,7 @@ use std::{
 };
 
 /// Where holdfast-controller.service reads its configuration.
-const SERVICE_CONFIG_DIR: &str = "/etc/holdfast";
+pub(crate) const SERVICE_CONFIG_DIR: &str = "/etc/holdfast";
 /// Where it may write.
 const SERVICE_STATE_DIR: &str = "/var/lib/holdfast-controller";
 /// Whom it runs as.

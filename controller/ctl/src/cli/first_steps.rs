@@ -1,0 +1,45 @@
+//! Arguments of `setup` and `backup create`.
+
+use super::OutputArgs;
+use clap::Args;
+use holdfast_core::{Name, SourceRef};
+use std::path::PathBuf;
+
+#[derive(Debug, Args)]
+pub(crate) struct SetupArgs {
+    /// File to write the recovery kit to; must not exist.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) recovery_kit: PathBuf,
+    /// Directory that the agent may back up. May be repeated.
+    #[arg(long, value_name = "DIR", required = true)]
+    pub(crate) allow: Vec<PathBuf>,
+    /// Name of the agent [default: the host name].
+    #[arg(long, value_name = "NAME")]
+    pub(crate) agent: Option<Name>,
+    /// Address of the controller, as HOST or HOST:PORT. Set it if other hosts will join.
+    #[arg(long, default_value = "127.0.0.1")]
+    pub(crate) address: String,
+    /// Name of the cluster.
+    #[arg(long, default_value = "main")]
+    pub(crate) name: Name,
+    /// Your administrator name, as recorded in the audit log.
+    #[arg(long, value_name = "NAME", default_value = "admin")]
+    pub(crate) admin: Name,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CreateBackupArgs {
+    /// Name of the new source, as AGENT/NAME.
+    pub(crate) source: SourceRef,
+    /// Absolute paths of directories or files on the agent's host.
+    #[arg(required = true, value_name = "PATH")]
+    pub(crate) roots: Vec<String>,
+    /// Exclude files that match this gitignore-style pattern. May be repeated.
+    #[arg(long, value_name = "PATTERN")]
+    pub(crate) exclude: Vec<String>,
+    /// Policy for later backups and retention, or `none` [default: standard].
+    #[arg(long, value_name = "NAME")]
+    pub(crate) policy: Option<Name>,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
