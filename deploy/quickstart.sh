@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# Holdfast on one machine, in a few minutes: builds it, starts a controller and an agent as ordinary
-# processes, backs a directory up twice, restores it, compares byte by byte, and says what to type next.
-# Needs Rust and a C compiler; no root. Everything it makes lies in one directory; your own is only read.
+# A demo on one machine: starts a controller and an agent as ordinary processes, backs up a directory twice,
+# restores it and compares the result. Uses the installed programs, or builds them with Rust and a C compiler.
+# Does not need root. It writes only to its own directory; the directory to back up is only read.
 set -euo pipefail
 
 usage() {
     cat <<'TEXT'
 usage: deploy/quickstart.sh [DIR]     back up and restore DIR (default /usr/share); run it as often as you like
        deploy/quickstart.sh --cluster three controllers: back up files, PostgreSQL and Redis, kill the leader, restore
-       deploy/quickstart.sh --down    stop everything and remove everything it made
+       deploy/quickstart.sh --down    stop and remove the demo
 
-Environment: HOLDFAST_QUICKSTART_DIR   where it all goes (default ~/.local/share/holdfast-quickstart)
-             HOLDFAST_BIN_DIR          use the programs in this directory instead of building them
-             CARGO_TARGET_DIR          is honoured
+Environment: HOLDFAST_QUICKSTART_DIR   directory of the demo (default ~/.local/share/holdfast-quickstart)
+             HOLDFAST_BIN_DIR          use the programs in this directory (default: installed programs, or a new build)
+             CARGO_TARGET_DIR          Cargo's target directory
 TEXT
 }
 
@@ -31,7 +31,7 @@ fail() {
 # Nothing ends without a word, whatever `set -e` stumbles over.
 ended() {
     case $2 in exit*) return ;; esac
-    [ "$1" = 0 ] || printf 'quickstart: ended with %s at: %s\n' "$1" "$2" >&2
+    [ "$1" = 0 ] || printf 'quickstart: exited with %s at: %s\n' "$1" "$2" >&2
 }
 trap 'ended $? "$BASH_COMMAND"' EXIT
 
@@ -77,12 +77,12 @@ wait_for() {
     for _ in $(seq $((seconds * 5))); do
         "$@" >/dev/null 2>&1 && return
         if ! kill -0 "$(cat "$base/run/$name.pid")" 2>/dev/null; then
-            fail "the $name ended: $(tail -n 1 "$base/log/$name.log"); all that it said is in $base/log/$name.log"
+            fail "the $name exited: $(tail -n 1 "$base/log/$name.log"); its log is $base/log/$name.log"
         fi
         sleep 0.2
     done
     tail -n 20 "$base/log/$name.log" >&2 || true
-    fail "waited $seconds s in vain for the $name; its log is $base/log/$name.log"
+    fail "timed out after $seconds s waiting for the $name; its log is $base/log/$name.log"
 }
 
 ctl() { HOLDFAST_CONFIG_DIR=$base/admin "$base/bin/holdfastctl" "$@"; }
@@ -100,7 +100,7 @@ agent_connected() { ctl get agents -o json | tr -d ' \n' | grep -q '"connected":
 
 down() {
     if [ ! -e "$base/$MARKER" ]; then
-        echo "quickstart: nothing of ours in $base"
+        echo "quickstart: there is no demo in $base"
         return
     fi
     stop agent
@@ -129,7 +129,7 @@ same() {
     for compare in facts contents; do
         cmp -s <("$compare" "$wanted") <("$compare" "$got") && continue
         diff <("$compare" "$wanted" | tr '\0' '\n') <("$compare" "$got" | tr '\0' '\n') | head -n 20 >&2 || true
-        fail "$what: $wanted and $got differ as shown above, unless somebody changed $wanted meanwhile"
+        fail "$what: $wanted and $got differ as shown above; was $wanted modified during the demo?"
     done
     note "$what: $(find "$got" -xdev -mindepth 1 | wc -l) entries, $(du -sh --apparent-size "$got" | cut -f1), equal byte by byte"
 }
@@ -146,7 +146,7 @@ enough_space_to_build() {
     while [ ! -d "$dir" ]; do dir=$(dirname "$dir"); done
     free=$(df -B1 --output=avail "$dir" | tail -n 1)
     [ "$free" -gt "$BUILD_BYTES" ] ||
-        fail "building takes about $((BUILD_BYTES >> 20)) MiB in $target, which has $((free >> 20)) MiB free: make room, or set CARGO_TARGET_DIR"
+        fail "building takes about $((BUILD_BYTES >> 20)) MiB in $target, which has $((free >> 20)) MiB free: free some space, or set CARGO_TARGET_DIR"
     note "the first time this takes about $BUILD_MINUTES minutes on 2 cores, and $((BUILD_BYTES >> 30)) GiB in $target"
 }
 
@@ -158,14 +158,28 @@ compile() {
     command -v cc >/dev/null || fail "a C compiler is missing (Debian: apt-get install gcc): install it and run this again"
     enough_space_to_build "$target"
     (cd "$repo" && cargo build --release --locked -p holdfast-controller -p holdfast-agent -p holdfastctl) ||
-        fail "the build failed; what cargo said above tells why"
+        fail "the build failed; see the errors above"
+}
+
+# Prints the directory on PATH that contains all three programs. The demo's own copies do not count.
+installed() {
+    local dir
+    dir=$(command -v holdfastctl) || return 1
+    dir=$(dirname "$dir")
+    [ "$dir" != "$base/bin" ] && [ -x "$dir/holdfast-agent" ] && [ -x "$dir/holdfast-controller" ] && echo "$dir"
 }
 
 build() {
     local target programs
     target=$(cd "$repo" && realpath -m "${CARGO_TARGET_DIR:-target}")
-    programs=${HOLDFAST_BIN_DIR:-$target/release}
-    [ -n "${HOLDFAST_BIN_DIR:-}" ] || compile "$target"
+    if [ -n "${HOLDFAST_BIN_DIR:-}" ]; then
+        programs=$HOLDFAST_BIN_DIR
+    elif programs=$(installed); then
+        note "using the programs installed in $programs"
+    else
+        programs=$target/release
+        compile "$target"
+    fi
     mkdir -p "$base/bin"
     local program
     for program in holdfast-controller holdfast-agent holdfastctl; do
@@ -197,8 +211,8 @@ start_controller() {
     local port
     port=$(sed -n 's/^listen = .*:\([0-9]*\)"$/\1/p' "$base/controller/controller.toml")
     if ! pid_of controller >/dev/null && is_taken "$port"; then
-        fail "another program listens on port $port, where this cluster's controller has to: end that program" \
-            "(ss -ltnp 'sport = :$port' names it), or begin anew on another port with $0 --down"
+        fail "the demo's port $port is in use: stop the program that uses it" \
+            "(ss -ltnp 'sport = :$port' names it), or run $0 --down and start again"
     fi
     start controller "$base/controller/controller.toml"
     wait_for controller 60 ctl status
@@ -239,7 +253,7 @@ TOML
     start_controller
     ctl token create local --out "$base/agent.token" >"$base/log/token.log" 2>&1 || {
         cat "$base/log/token.log" >&2
-        fail "no token for the agent"
+        fail "cannot create a token for the agent"
     }
     "$base/bin/holdfast-agent" join --token-file "$base/agent.token" --allow "$base/scratch" \
         --config "$base/agent.toml" --state-dir "$base/agent" >"$base/log/join.log" 2>&1 || {
@@ -288,7 +302,7 @@ backup() {
     whole=$code
     case $code in
         0) note "local/$1: done in $((SECONDS - began)) s" ;;
-        3) note "local/$1: done in $((SECONDS - began)) s, without what $(id -un) may not read (see: holdfastctl get snapshots)" ;;
+        3) note "local/$1: done in $((SECONDS - began)) s, without the files that $(id -un) cannot read (see: holdfastctl get snapshots)" ;;
         *) fail "the backup of local/$1 failed (exit code $code); the logs are in $base/log" ;;
     esac
 }
@@ -350,13 +364,13 @@ enough_space() {
     needed=$((size * 2 + 4 * SCRATCH_BYTES))
     free=$(df -B1 --output=avail "$base" | tail -n 1)
     [ "$free" -gt "$needed" ] ||
-        fail "$base has $((free >> 20)) MiB free, this needs $((needed >> 20)) MiB: name a smaller directory, or set HOLDFAST_QUICKSTART_DIR"
+        fail "$base has $((free >> 20)) MiB free, this needs $((needed >> 20)) MiB: choose a smaller directory, or set HOLDFAST_QUICKSTART_DIR"
 }
 
 # Creates the demo directory, and locks it on descriptor 9.
 claim_base() {
     if [ -e "$base" ] && [ ! -e "$base/$MARKER" ] && [ -n "$(ls -A "$base")" ]; then
-        fail "$base exists and is not ours: set HOLDFAST_QUICKSTART_DIR"
+        fail "$base exists and is not a demo directory: set HOLDFAST_QUICKSTART_DIR"
     fi
     mkdir -p "$base/run" "$base/log"
     chmod 700 "$base"
@@ -369,9 +383,9 @@ up() {
     local dir name
     dir=$(realpath -e "$1" 2>/dev/null) || fail "$1 does not exist"
     if [ ! -d "$dir" ] || [ ! -r "$dir" ]; then fail "$dir is not a directory that you can read"; fi
-    case $dir/ in "$base"/*) fail "$dir lies in quickstart's own directory" ;; esac
-    case $base/ in "$dir"/*) fail "$dir holds quickstart's own directory $base: name another, or set HOLDFAST_QUICKSTART_DIR" ;; esac
-    case $dir$base in *[\"\\$'\n']*) fail "quotes, backslashes and line breaks in $dir or $base are beyond this script" ;; esac
+    case $dir/ in "$base"/*) fail "$dir is inside the demo directory" ;; esac
+    case $base/ in "$dir"/*) fail "$dir contains the demo directory $base: choose another directory, or set HOLDFAST_QUICKSTART_DIR" ;; esac
+    case $dir$base in *[\"\\$'\n']*) fail "quotes, backslashes and line breaks in $dir or $base are not supported" ;; esac
     claim_base
     enough_space "$dir"
     build 9>&-
@@ -391,7 +405,7 @@ up() {
     source_of "$name" "$dir"
     source_of scratch "$base/scratch"
 
-    say "Backing up $dir, and a copy of some of it that will change"
+    say "Backing up $dir, and a sample copied from it"
     local whole
     backup "$name"
     make_scratch "$dir"
@@ -416,7 +430,7 @@ up() {
         restore "local/$name" "$base/restored/$name"
         same "$dir" "$dir" "$(restored "$base/restored/$name" "$dir")"
     else
-        note "$dir holds what $(id -un) may not read: it is restored without that, and not compared as a whole"
+        note "$dir contains files that $(id -un) cannot read, so its restore is not compared"
         restore "local/$name@$(newest "$name")" "$base/restored/$name"
     fi
     discard "$base/scratch-before"
@@ -425,22 +439,22 @@ up() {
     ctl get snapshots
     cat <<TEXT
 
-What is where
+Files
     $base/controller   the controller: configuration, Raft log, catalog, index
-    $base/store        the packs: compressed and sealed, unreadable without the agent's keys
+    $base/store        the store: compressed and encrypted backups
     $base/agent        the agent: its keys and caches
-    $base/kit.txt      the recovery kit: with it and the store alone, everything comes back
-    $base/restored     what was restored
-    $base/log          what both programs say
+    $base/kit.txt      the recovery kit: with the store, it is enough to restore everything
+    $base/restored     the restored files
+    $base/log          the logs
 
-What to type next
+Next steps
     export HOLDFAST_CONFIG_DIR=$base/admin PATH=$base/bin:\$PATH
     holdfastctl status
     holdfastctl get snapshots
     holdfastctl ls local/$name
     holdfastctl restore local/$name --to /tmp/restored-by-hand
     holdfastctl verify --read-data
-    $0 --down          # stops both processes and removes all of this
+    $0 --down          # stop and remove the demo
 TEXT
 }
 

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Installs a controller and an agent with their shipped units, as docs/install.md does, and looks whether they back up and restore.
-# They run under a real systemd, in namespaces of its own and on an overlay of this machine's root: nothing outside it changes.
+# Tests the systemd units and the Debian packages under a real systemd. It runs in its own namespaces, on an overlay of
+# this machine's root, so nothing outside it changes.
 #
-#   integration/units.sh BIN     BIN holds the three programs
+#   integration/units.sh BIN [OLD]     BIN contains the three programs; OLD those to upgrade from (default: BIN)
 #
-# Needs root. Ends with 77 and a word where no systemd can be booted.
+# Needs root. Exits with 77 if systemd cannot be booted.
 set -euo pipefail
 
 skip() {
@@ -12,7 +12,7 @@ skip() {
     exit 77
 }
 
-# boot DIR BIN REPO: becomes the systemd; in namespaces of its own already.
+# boot DIR BIN REPO: executes systemd in the new namespaces. Installs the programs of BIN manually, unless BIN is empty.
 boot() {
     local dir=$1 bin=$2 repo=$3 root=$1/root node
     mount --make-rprivate /
@@ -36,12 +36,15 @@ boot() {
 
     # Of the machine's own units only the journal starts, and of an installed Holdfast nothing is left.
     rm -rf "$root"/etc/systemd/system/*.{wants,requires} "$root"/etc/systemd/system/holdfast* \
-        "$root"/etc/holdfast "$root"/var/lib/holdfast*
+        "$root"/etc/holdfast "$root"/var/lib/holdfast* "$root/root/.config/holdfast"
     find "$root"/usr/lib/systemd/system -path '*.wants/*' ! -name 'systemd-journald*' -delete
     ln -sf /dev/null "$root/etc/systemd/system/network-online.target"
-    sed -i '/^holdfast:/d' "$root/etc/passwd" "$root/etc/group"
-    install "$bin"/holdfast-{controller,agent} "$bin/holdfastctl" "$root/usr/bin/"
-    install -m 644 "$repo"/deploy/systemd/* "$root/etc/systemd/system/"
+    sed -i '/^holdfast:/d' "$root"/etc/{passwd,group,shadow,gshadow}
+    cp -r "$dir/files" "$root/root/files"
+    if [ -n "$bin" ]; then
+        install "$bin"/holdfast-{controller,agent} "$bin/holdfastctl" "$root/usr/bin/"
+        install -m 644 "$repo"/deploy/systemd/* "$root/etc/systemd/system/"
+    fi
 
     mkdir "$root/old"
     cd "$root"
@@ -51,24 +54,57 @@ boot() {
     exec env -i container=holdfast-test PATH="$PATH" /lib/systemd/systemd --system --unit=basic.target </dev/null
 }
 
-# What somebody types, and what comes of it; runs inside.
-try() {
-    local port=$1 pids
-    export HOLDFAST_CONFIG_DIR=/root/units HOME=/root
-    wrong() {
-        printf 'units.sh: %s\n' "$*" >&2
-        journalctl --no-pager -o short -u 'holdfast*' | tail -n 60 >&2
-        exit 1
-    }
-    soon() {
-        local left
-        for left in $(seq 300); do
-            "$@" >/dev/null 2>&1 && return
-            sleep 0.1
-        done
-        wrong "in vain for ${left:+30 s}: $*"
-    }
+wrong() {
+    printf 'units.sh: %s\n' "$*" >&2
+    journalctl --no-pager -o short -u 'holdfast*' | tail -n 60 >&2
+    exit 1
+}
 
+soon() {
+    for _ in $(seq 600); do
+        "$@" >/dev/null 2>&1 && return
+        sleep 0.1
+    done
+    wrong "timed out: $*"
+}
+
+is_connected() { holdfastctl get agents -o json | tr -d ' \n' | grep -q '"connected":true'; }
+
+# Runs the commands of the installation guide on a host without Holdfast.
+tutorial() {
+    cd /root/files
+    [ "$(wc -l <tutorial.sh)" = 5 ] || wrong "the guide no longer has five commands"
+    bash -ex tutorial.sh || wrong "the guide's commands failed"
+    [ ! -e /etc/systemd/system/holdfast-agent.service ] || wrong "the packaged unit is overridden"
+    grep 'holdfastctl setup' tutorial.sh | bash -e || wrong "setup cannot be repeated"
+    if holdfastctl backup create web1/etc /etc/apt; then wrong "backup create replaced a source"; fi
+    holdfastctl backup create web1/etc /etc || wrong "backup create cannot be repeated"
+}
+
+# Installs the packages over the manual installation, purges them, and installs them again.
+upgrade() {
+    local before
+    before=$(systemctl show -P MainPID holdfast-controller)
+    dpkg -i /root/files/*.deb
+    [ "$before" != "$(systemctl show -P MainPID holdfast-controller)" ] || wrong "the old controller is still running"
+    soon is_connected
+    holdfastctl backup run box/all --wait || wrong "no backup after the upgrade"
+    rm /etc/systemd/system/holdfast*
+    dpkg --remove holdfastctl holdfast-agent holdfast-controller
+    if systemctl --quiet is-active holdfast-agent holdfast-controller; then wrong "a removed service is running"; fi
+    before=$(find /etc/holdfast /var/lib/holdfast-* -type f -exec sha256sum {} + | sort)
+    dpkg --purge holdfastctl holdfast-agent holdfast-controller
+    [ "$before" = "$(find /etc/holdfast /var/lib/holdfast-* -type f -exec sha256sum {} + | sort)" ] || wrong "purge changed data"
+    dpkg -i /root/files/*.deb
+    systemctl enable --now holdfast-controller holdfast-agent
+    holdfastctl verify --read-data || wrong "the backups are corrupt after a purge"
+    holdfastctl restore box/all --to /srv/back/purged
+    cmp /srv/shop/orders /srv/back/purged/srv/shop/orders
+}
+
+# Tests the sandboxes of the units on a manual installation.
+manual() {
+    local port=7443 pids
     useradd --system --home-dir /var/lib/holdfast-controller --no-create-home --shell /usr/sbin/nologin holdfast
     holdfastctl init --name units --address "127.0.0.1:$port" --recovery-kit /root/units.kit --controller-dir /etc/holdfast
     runuser -u holdfast -- holdfast-controller run --check --config /etc/holdfast/controller.toml
@@ -77,7 +113,7 @@ try() {
     holdfast-agent join --token-file /root/box.token --allow /srv --allow /home --allow /usr/lib/modules
     sed -i 's|^restore_targets = .*|restore_targets = ["/srv/back"]|' /etc/holdfast/agent.toml
     systemctl enable --now holdfast-agent || wrong "the agent does not start"
-    soon sh -c 'holdfastctl get agents -o json | tr -d " \n" | grep -q "\"connected\":true"'
+    soon is_connected
 
     # What units hide or forbid: homes, modules, files of others, attributes for the system alone.
     mkdir -p /srv/shop /srv/back /home/ann /usr/lib/modules/0-units
@@ -115,11 +151,17 @@ try() {
 }
 
 case ${1:-} in
-    boot | try)
+    boot)
         "$@" </dev/null
         exit
         ;;
-    '' | -*) sed -n '2,8s/^# \{0,1\}//p' "$0" >&2; exit 2 ;;
+    inside)
+        export HOME=/root
+        unset HOLDFAST_CONFIG_DIR XDG_CONFIG_HOME
+        for scenario in "${@:2}"; do "$scenario" </dev/null; done
+        exit
+        ;;
+    '' | -*) sed -n '2,7s/^# \{0,1\}//p' "$0" >&2; exit 2 ;;
 esac
 
 bin=$(realpath -e "$1")
@@ -132,14 +174,17 @@ groups=/sys/fs/cgroup/unified
 group=$groups/holdfast-units-$$
 mkdir "$group" 2>/dev/null || skip "no control group can be made"
 dir=$(mktemp -d)
-mkdir "$dir/root" "$dir/layer"
+mkdir "$dir/root" "$dir/layer" "$dir/files"
 booted=
+# The first process of the namespace takes all others with it.
+halt() {
+    [ -n "$booted" ] || return 0
+    kill -KILL "$booted" 2>/dev/null || true
+    wait "$booted" 2>/dev/null || true
+    booted=
+}
 finish() {
-    # The first process of the namespace takes all others with it.
-    if [ -n "$booted" ]; then
-        kill -KILL "$booted" 2>/dev/null || true
-        wait "$booted" 2>/dev/null || true
-    fi
+    halt
     for _ in $(seq 50); do
         find "$group" -depth -type d -exec rmdir {} + 2>/dev/null && break
         sleep 0.1
@@ -147,21 +192,34 @@ finish() {
     rm -rf --one-file-system "$dir"
 }
 trap finish EXIT
-setsid bash -c 'echo $$ >"$1/cgroup.procs"; shift; exec unshare --pid --fork --kill-child --mount --uts --ipc --cgroup "$@"' \
-    _ "$group" bash "$me" boot "$dir" "$bin" "$repo" >"$dir/log" 2>&1 </dev/null &
-booted=$!
-inside() { nsenter -t "$(pgrep -P "$booted" | head -n 1)" -m -p -u -i -C "$@"; }
-state=
-for _ in $(seq 100); do
-    sleep 0.1
-    state=$(inside systemctl is-system-running 2>/dev/null || true)
-    case $state in running | degraded) break ;; esac
-    kill -0 "$booted" 2>/dev/null || break
-done
-case $state in
-    running | degraded) ;;
-    *) skip "systemd did not come up: $(tail -n 1 "$dir/log")" ;;
-esac
-port=$(python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])')
-inside bash -s try "$port" <"$me"
-echo "units.sh: the shipped units work"
+inside() { nsenter -t "$(pgrep -P "$booted" | head -n 1)" -m -p -u -i -C -n "$@"; }
+
+# on_new_host BIN SCENARIO...: boots a host, runs the scenarios on it, and halts it.
+on_new_host() {
+    local state=
+    mkdir "$group/$2"
+    # shellcheck disable=SC2016 # The inner shell expands them.
+    setsid bash -c 'echo $$ >"$1/cgroup.procs"; shift; exec unshare --pid --fork --kill-child --mount --uts --ipc --cgroup --net "$@"' \
+        _ "$group/$2" bash "$me" boot "$dir" "$1" "$repo" >"$dir/log" 2>&1 </dev/null &
+    booted=$!
+    for _ in $(seq 600); do
+        sleep 0.1
+        state=$(inside systemctl is-system-running 2>/dev/null || true)
+        case $state in running | degraded) break ;; esac
+        kill -0 "$booted" 2>/dev/null || break
+    done
+    case $state in
+        running | degraded) ;;
+        *) skip "systemd did not start: $(tail -n 1 "$dir/log")" ;;
+    esac
+    inside bash -s inside "${@:2}" <"$me"
+    halt
+}
+
+DPKG_DEB_COMPRESSOR_TYPE=none HOLDFAST_BIN_DIR=$bin HOLDFAST_PACKAGE_DIR=$dir/files "$repo/deploy/package.sh" deb
+# The first code block of that section.
+awk '/^## One host/ { section = 1 } section && /^```$/ { exit } block; section && /^```sh$/ { block = 1 }' \
+    "$repo/docs/install.md" >"$dir/files/tutorial.sh"
+on_new_host "" tutorial
+on_new_host "$(realpath -e "${2:-$bin}")" manual upgrade
+echo "units.sh: the units and packages work"

@@ -10,6 +10,8 @@ use std::{
 
 /// Units of the administrator; those of packages lie elsewhere.
 const UNIT_DIR: &str = "/etc/systemd/system";
+/// Units that the packages and the tarball install.
+const PACKAGED_UNIT_DIR: &str = "/usr/lib/systemd/system";
 const SERVICE: &str = "holdfast-agent.service";
 const UNITS: [(&str, &str); 3] = [
     (
@@ -67,7 +69,13 @@ impl Units {
     pub fn install(&self) -> Result<Vec<(PathBuf, bool)>> {
         let mut units = Vec::new();
         for (name, text) in UNITS {
-            let path = Path::new(UNIT_DIR).join(name);
+            let (own, packaged) = (
+                Path::new(UNIT_DIR).join(name),
+                Path::new(PACKAGED_UNIT_DIR).join(name),
+            );
+            // A copy in /etc would override the units of later package versions.
+            let is_packaged = self.program == PROGRAM && packaged.exists() && !own.exists();
+            let path = if is_packaged { packaged } else { own };
             let is_new = !path.exists();
             if is_new {
                 durable::create(&path, text.replace(PROGRAM, &self.program).as_bytes(), 0o644)?;

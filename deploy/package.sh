@@ -1,0 +1,168 @@
+#!/usr/bin/env bash
+# Builds Debian packages, RPM packages and a tarball. All three formats are made from the same staged files.
+set -euo pipefail
+
+usage() {
+    cat <<'TEXT'
+usage: deploy/package.sh [deb] [rpm] [tar]     build these formats (default: all)
+
+Environment: HOLDFAST_PACKAGE_DIR   output directory (default: packages/ in the target directory)
+             HOLDFAST_BIN_DIR       package the programs in this directory instead of building them
+             CARGO_TARGET_DIR       Cargo's target directory
+
+Needs the Debian packages binutils and help2man, dpkg-dev for deb, and rpm for rpm. Does not need root.
+TEXT
+}
+
+readonly PACKAGES=(holdfastctl holdfast-controller holdfast-agent)
+declare -rA SUMMARY=(
+    [holdfastctl]="Command-line client for Holdfast backups"
+    [holdfast-controller]="Controller for Holdfast backups"
+    [holdfast-agent]="Agent for Holdfast backups"
+)
+readonly DESCRIPTION="Holdfast makes encrypted, deduplicated backups of files and databases."
+
+fail() {
+    printf 'package.sh: %s\n' "$*" >&2
+    exit 1
+}
+
+# need PROGRAM PACKAGE
+need() { command -v "$1" >/dev/null || fail "$1 is missing: install the package $2"; }
+
+# stage PACKAGE: installs its files below $work/PACKAGE/usr.
+stage() {
+    local name=$1 usr=$work/$1/usr
+    local program=$usr/bin/$name share=$usr/share
+    install -Ds "$programs/$name" "$program"
+    install -Dm 644 LICENSE "$share/doc/$name/copyright"
+    mkdir -p "$share/man/man1"
+    case $name in
+        holdfastctl)
+            "$program" man --dir "$share/man/man1" 2>/dev/null
+            "$program" completion bash | install -Dm 644 /dev/stdin "$share/bash-completion/completions/$name"
+            "$program" completion zsh | install -Dm 644 /dev/stdin "$share/zsh/vendor-completions/_$name"
+            "$program" completion fish | install -Dm 644 /dev/stdin "$share/fish/vendor_completions.d/$name.fish"
+            install -Dm 644 -t "$share/doc/$name/examples" deploy/examples/*.yaml
+            ;;
+        holdfast-controller)
+            install -Dm 644 -t "$usr/lib/systemd/system" deploy/systemd/holdfast-controller.service
+            install -Dm 644 deploy/package/sysusers.conf "$usr/lib/sysusers.d/holdfast.conf"
+            install -Dm 644 -t "$share/doc/$name/examples" deploy/examples/controller.toml
+            ;;
+        holdfast-agent)
+            install -Dm 644 -t "$usr/lib/systemd/system" deploy/systemd/holdfast-{agent,restore}*
+            install -Dm 644 -t "$share/doc/$name/examples" deploy/examples/agent.toml
+            ;;
+    esac
+    if [ "$name" != holdfastctl ]; then
+        help2man --no-info --name "${SUMMARY[$name]}" --output "$share/man/man1/$name.1" "$program"
+    fi
+    gzip -9n "$share"/man/man1/*
+}
+
+# script PACKAGE FUNCTION CONDITION: prints a maintainer script that calls FUNCTION if CONDITION holds.
+script() {
+    cat deploy/package/service.sh
+    printf '\nif %s; then %s %s; fi\n' "$3" "$2" "$1"
+}
+
+# shellcheck disable=SC2016 # The package manager sets $1.
+build_deb() {
+    local name=$1 root=$work/deb/debian/$1 depends architecture
+    mkdir -p "$root/DEBIAN"
+    cp -al "$work/$name/usr" "$root/"
+    touch "$work/deb/debian/control"
+    depends=$(cd "$work/deb" && dpkg-shlibdeps -O "$root/usr/bin/$name")
+    depends=${depends#shlibs:Depends=}
+    architecture=$(dpkg --print-architecture)
+    if [ "$name" = holdfast-controller ]; then depends+=", systemd | systemd-sysusers"; fi
+    cat >"$root/DEBIAN/control" <<TEXT
+Package: $name
+Version: $version
+Architecture: $architecture
+Maintainer: The Holdfast developers
+Installed-Size: $(du -sk "$root/usr" | cut -f1)
+Depends: $depends
+Recommends: ca-certificates
+Section: admin
+Priority: optional
+Description: ${SUMMARY[$name]}
+ $DESCRIPTION
+TEXT
+    (cd "$root" && find usr -type f -exec md5sum {} + >DEBIAN/md5sums)
+    if [ "$name" != holdfastctl ]; then
+        script "$name" after_install '[ "$1" = configure ]' >"$root/DEBIAN/postinst"
+        script "$name" before_remove '[ "$1" = remove ]' >"$root/DEBIAN/prerm"
+        script "$name" after_remove '[ "$1" = remove ] || [ "$1" = purge ]' >"$root/DEBIAN/postrm"
+        chmod 755 "$root"/DEBIAN/p*
+    fi
+    dpkg-deb --root-owner-group --build "$root" "$out/${name}_${version}_$architecture.deb" >/dev/null
+}
+
+# shellcheck disable=SC2016 # The package manager sets $1.
+build_rpm() {
+    local name=$1 spec=$work/$1.spec
+    {
+        printf '%s\n' "Name: $name" "Version: $version" "Release: 1" "Summary: ${SUMMARY[$name]}" "License: Apache-2.0"
+        if [ "$name" = holdfast-controller ]; then echo "Requires(post): /usr/bin/systemd-sysusers"; fi
+        printf '%s\n' %description "$DESCRIPTION" %install "cp -a '$work/$name/usr' %{buildroot}/" %files
+        echo "%dir /usr/share/doc/$name"
+        echo "%dir /usr/share/doc/$name/examples"
+        find "$work/$name" -type f -printf '"/%P"\n'
+        if [ "$name" != holdfastctl ]; then
+            echo %post && script "$name" after_install true
+            echo %preun && script "$name" before_remove '[ "$1" = 0 ]'
+            echo %postun && script "$name" after_remove '[ "$1" = 0 ]'
+        fi
+    } >"$spec"
+    rpmbuild --quiet -bb "$spec" --define "_topdir $work/rpm" --define "_rpmdir $out" \
+        --define '_rpmfilename %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' \
+        --define '_build_id_links none' --define 'debug_package %{nil}' --define '__os_install_post %{nil}'
+}
+
+build_tar() {
+    local name top
+    top=holdfast-$version-linux-$(uname -m)
+    mkdir "$work/$top"
+    for name in "${PACKAGES[@]}"; do cp -al "$work/$name/usr/." "$work/$top/"; done
+    tar --create --gzip --sort=name --owner=0 --group=0 --file "$out/$top.tar.gz" --directory "$work" "$top"
+}
+
+formats=("$@")
+[ $# -gt 0 ] || formats=(deb rpm tar)
+for format in "${formats[@]}"; do
+    case $format in
+        deb) need dpkg-shlibdeps dpkg-dev ;;
+        rpm) need rpmbuild rpm ;;
+        tar) ;;
+        -h | --help) usage; exit 0 ;;
+        *) usage >&2; exit 2 ;;
+    esac
+done
+need strip binutils
+need help2man help2man
+
+umask 022
+programs=${HOLDFAST_BIN_DIR:+$(realpath -e "$HOLDFAST_BIN_DIR")}
+out=${HOLDFAST_PACKAGE_DIR:+$(realpath -m "$HOLDFAST_PACKAGE_DIR")}
+cd "$(dirname "$0")/.."
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+out=${out:-$target/packages}
+if [ -z "$programs" ]; then
+    cargo build --profile dist --locked
+    programs=$target/dist
+fi
+version=$("$programs/holdfastctl" --version | cut -d' ' -f2)
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+mkdir -p "$out"
+
+for name in "${PACKAGES[@]}"; do stage "$name"; done
+for format in "${formats[@]}"; do
+    case $format in
+        tar) build_tar ;;
+        *) for name in "${PACKAGES[@]}"; do "build_$format" "$name"; done ;;
+    esac
+done
+ls -1d "$out"/holdfast*"$version"*
