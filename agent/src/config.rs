@@ -52,6 +52,9 @@ pub struct Config {
     /// Redis and Valkey instances that may be backed up, by name.
     #[serde(default)]
     pub redis: BTreeMap<Name, holdfast_redis::InstanceConfig>,
+    /// PostgreSQL servers that may be dumped, by name.
+    #[serde(default)]
+    pub postgres_dump: BTreeMap<Name, holdfast_dump::ServerConfig>,
     /// Where servers on this host push and fetch their WAL; nowhere unless named.
     pub socket: Option<PathBuf>,
     /// Logs, traces, metrics.
@@ -160,6 +163,9 @@ impl Config {
             instance
                 .check()
                 .map_err(|error| format!("[redis.{name}]: {error}"))?;
+        }
+        for (name, server) in &self.postgres_dump {
+            holdfast_dump::Server::new(server).map_err(|error| format!("[postgres_dump.{name}]: {error}"))?;
         }
         let mut served = BTreeSet::new();
         for (name, cluster) in &self.postgres {

@@ -50,6 +50,9 @@ pub enum AgentError {
     /// Files of a PostgreSQL cluster, or what its server said.
     #[error(transparent)]
     Postgres(#[from] PgError),
+    /// A PostgreSQL dump.
+    #[error(transparent)]
+    Dump(#[from] holdfast_dump::DumpError),
     /// A Redis server or its files.
     #[error(transparent)]
     Redis(#[from] holdfast_redis::RedisError),
@@ -71,6 +74,7 @@ impl HasKind for AgentError {
             Self::Net(error) => error.kind(),
             Self::Repo(error) => error.kind(),
             Self::Server { kind, .. } => *kind,
+            Self::Dump(error) => error.kind(),
             Self::Postgres(error) => error.kind(),
             Self::Redis(error) => error.kind(),
             Self::Interrupted(_) => ErrorKind::Interrupted,

@@ -4,6 +4,7 @@ pub(crate) mod above;
 mod files;
 mod interface;
 mod postgres;
+mod postgres_dump;
 mod redis;
 mod writer;
 
@@ -63,6 +64,7 @@ pub(crate) fn open(work: Work) -> Result<Box<dyn SourceKind>> {
         Work::Postgres(spec) => Box::new(postgres::Postgres(spec)),
         Work::Other(spec) => match spec.kind.as_str() {
             holdfast_redis::KIND => Box::new(redis::Redis(parse(&spec.settings)?)),
+            holdfast_dump::KIND => Box::new(postgres_dump::PostgresDump(parse(&spec.settings)?)),
             kind => return Err(unsupported(kind)),
         },
     })
@@ -80,6 +82,11 @@ pub(crate) fn restorer(
     Ok(match snapshot.root().sealed.source_kind().map(Name::as_str) {
         None => None,
         Some(holdfast_redis::KIND) => Some(Box::new(redis::restorer(config, server, parse(options)?)?)),
+        Some(holdfast_dump::KIND) => Some(Box::new(postgres_dump::restorer(
+            config,
+            server,
+            parse(options)?,
+        )?)),
         Some(kind) => return Err(unsupported(kind)),
     })
 }

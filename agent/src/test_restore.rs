@@ -11,10 +11,8 @@ mod collations;
 mod files;
 mod findings;
 mod made_elsewhere;
-mod processes;
 mod queries;
 mod scratch;
-mod settings;
 mod trial;
 mod verdict;
 
@@ -30,7 +28,7 @@ use crate::{
 use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{JobResult, TestRestoreWork};
-use holdfast_restore::postgres::Backup;
+use holdfast_restore::postgres::{Backup, scratch_settings as settings};
 use trial::Trial;
 
 /// Carries a test restore out. One at a time on an agent.

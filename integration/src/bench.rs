@@ -2,6 +2,7 @@
 
 pub mod copies;
 pub mod daily;
+pub mod dump;
 pub mod limits;
 pub mod load;
 pub mod measure;

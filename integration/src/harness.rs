@@ -5,6 +5,7 @@ pub mod archiving;
 mod binaries;
 mod cluster;
 mod ctl;
+mod dump;
 mod jobs;
 mod kills;
 mod line;

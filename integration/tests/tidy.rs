@@ -21,6 +21,7 @@ const LINES_MAX: usize = 600;
 const FLOORS: &[(&str, &[&str])] = &[
     ("holdfast-proto", &[]),
     ("holdfast-core", &[]),
+    ("holdfast-dump", &["holdfast-core", "holdfast-net"]),
     ("holdfast-fs", &[]),
     ("holdfast-repo", &["holdfast-core"]),
     ("holdfast-store", &["holdfast-core", "holdfast-repo"]),
@@ -33,6 +34,7 @@ const FLOORS: &[(&str, &[&str])] = &[
         "holdfast-restore",
         &[
             "holdfast-core",
+            "holdfast-dump",
             "holdfast-redis",
             "holdfast-fs",
             "holdfast-postgres",
@@ -47,6 +49,7 @@ const FLOORS: &[(&str, &[&str])] = &[
         "holdfast-agent",
         &[
             "holdfast-core",
+            "holdfast-dump",
             "holdfast-redis",
             "holdfast-fs",
             "holdfast-repo",
@@ -73,6 +76,7 @@ const FLOORS: &[(&str, &[&str])] = &[
         "holdfastctl",
         &[
             "holdfast-core",
+            "holdfast-dump",
             "holdfast-redis",
             "holdfast-repo",
             "holdfast-store",

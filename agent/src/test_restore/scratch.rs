@@ -4,10 +4,11 @@
 //! mark is locked while a process works there, so that an agent that starts beside another one leaves that one's alone. It goes
 //! last: whatever ends the removal, the next start goes on with it.
 
-use super::{files, processes};
+use super::files;
 use crate::error::{AgentError, Result};
 use holdfast_core::JobId;
 use holdfast_fs::{open_file, place_of};
+use holdfast_restore::scratch_processes;
 use rustix::{
     fs::{AtFlags, FlockOperation, Mode, OFlags, fchmod, flock, mkdirat, openat, unlinkat},
     io::Errno,
@@ -128,7 +129,7 @@ impl Held {
         let mut left = REMOVALS;
         loop {
             let place = place_of(&self.dir).map_err(AgentError::io("resolve", path))?;
-            processes::stop(&place)?;
+            scratch_processes::stop(&place).map_err(AgentError::io("stop the server that runs in", path))?;
             match self.remove_once(path) {
                 Ok(()) => return Ok(()),
                 Err(error) if left == 0 => return Err(error),

@@ -95,6 +95,9 @@ pub enum RestoreError {
     /// A PostgreSQL backup is not restored.
     #[error(transparent)]
     Postgres(#[from] PostgresError),
+    /// A restore into a running PostgreSQL server failed.
+    #[error(transparent)]
+    Dump(#[from] holdfast_dump::DumpError),
     /// A Redis snapshot cannot be restored.
     #[error(transparent)]
     Redis(#[from] holdfast_redis::RedisError),
@@ -211,6 +214,7 @@ impl HasKind for RestoreError {
             Self::Store(error) => error.kind(),
             Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) => ErrorKind::Corrupt,
             Self::Repo(error) => error.kind(),
+            Self::Dump(error) => error.kind(),
             Self::Postgres(error) => error.kind(),
             Self::Redis(error) => error.kind(),
             Self::At { source, .. } => source.kind(),

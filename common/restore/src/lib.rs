@@ -19,6 +19,7 @@ mod allowed;
 pub mod bounds;
 mod chunks;
 mod content;
+pub mod dump;
 mod error;
 mod excludes;
 mod file_segments;
@@ -37,6 +38,7 @@ mod recover;
 pub mod redis;
 mod report;
 pub mod restorer;
+pub mod scratch_processes;
 mod source;
 mod target_dir;
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The command line, as clap reads it.
 
 mod disaster;
+mod dump;
 mod examples;
 mod first_steps;
 mod fleet;
@@ -12,6 +13,7 @@ mod stores;
 mod watch;
 
 pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
+pub(crate) use dump::DumpArgs;
 pub(crate) use first_steps::{CreateBackupArgs, SetupArgs};
 pub(crate) use fleet::{AddressCommand, DeleteKind};
 pub(crate) use members::{AddMembersArgs, ClusterCommand};

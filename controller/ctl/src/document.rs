@@ -41,6 +41,9 @@ pub struct SourceDocument {
     /// A Redis source's settings; likewise.
     #[serde(skip_serializing_if = "Option::is_none")]
     redis: Option<holdfast_redis::Settings>,
+    /// A PostgreSQL dump source's settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    postgres_dump: Option<holdfast_dump::Settings>,
     /// Resource limits for its jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
@@ -65,6 +68,8 @@ struct Spec {
     postgres: Option<Postgres>,
     #[serde(skip_serializing_if = "Option::is_none")]
     redis: Option<holdfast_redis::Settings>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    postgres_dump: Option<holdfast_dump::Settings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
 }
@@ -97,6 +102,7 @@ pub enum SourceSpec {
 enum Protected<'d> {
     Files(&'d Files),
     Postgres(&'d Postgres),
+    PostgresDump(&'d holdfast_dump::Settings),
     Redis(&'d holdfast_redis::Settings),
 }
 
@@ -110,6 +116,10 @@ impl SourceDocument {
             below
                 .and_then(|spec| spec.postgres.as_ref())
                 .map(Protected::Postgres),
+            self.postgres_dump.as_ref().map(Protected::PostgresDump),
+            below
+                .and_then(|spec| spec.postgres_dump.as_ref())
+                .map(Protected::PostgresDump),
             self.redis.as_ref().map(Protected::Redis),
             below.and_then(|spec| spec.redis.as_ref()).map(Protected::Redis),
         ];
@@ -148,6 +158,11 @@ impl SourceDocument {
                 })
             }
             Protected::Postgres(postgres) => SourceSpec::Postgres(postgres.spec(&self.name)),
+            Protected::PostgresDump(settings) => SourceSpec::Other(v1::SourceSpec {
+                kind: holdfast_dump::KIND.into(),
+                settings: serde_json::to_string(settings).map_err(lift_display)?,
+                members: Vec::new(),
+            }),
             Protected::Redis(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_redis::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
@@ -199,6 +214,7 @@ impl SourceDocument {
             name: self.name.clone(),
             files: None,
             postgres: None,
+            postgres_dump: None,
             redis: None,
             limits: self.limits()?.cloned(),
             policy: self.policy.clone(),
@@ -207,6 +223,7 @@ impl SourceDocument {
         match self.protected()? {
             Protected::Files(files) => normal.files = Some(files.clone()),
             Protected::Postgres(postgres) => normal.postgres = Some(postgres.normal(&self.name)),
+            Protected::PostgresDump(settings) => normal.postgres_dump = Some(settings.clone()),
             Protected::Redis(settings) => normal.redis = Some(settings.clone()),
         }
         Ok(normal)

@@ -7,7 +7,7 @@
     reason = "tests and measurements tell what they saw"
 )]
 
-use holdfast_integration::bench::{copies, daily, load, postgres, redis, replay, run};
+use holdfast_integration::bench::{copies, daily, dump, load, postgres, redis, replay, run};
 use std::{path::PathBuf, time::Duration};
 
 fn number<T: std::str::FromStr>(name: &str, default: T) -> anyhow::Result<T> {
@@ -43,6 +43,9 @@ fn main() -> anyhow::Result<()> {
     }
     if plan.data.iter().any(|name| name == "daily") {
         return daily::run(&plan);
+    }
+    if plan.data.iter().any(|name| name == "dump") {
+        return dump::run(&plan);
     }
     if plan.data.iter().any(|name| name == "postgres") {
         return postgres::run(&plan);

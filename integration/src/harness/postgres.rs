@@ -26,6 +26,8 @@ pub struct Server {
     programs: PathBuf,
     /// Another process started it, and it must not outlive the test either.
     is_adopted: bool,
+    /// The port on 127.0.0.1, if it listens there.
+    tcp_port: Option<u16>,
 }
 
 impl Drop for Server {
@@ -109,7 +111,17 @@ impl Server {
             socket: socket.to_path_buf(),
             programs: PROGRAMS.into(),
             is_adopted: false,
+            tcp_port: None,
         }
+    }
+
+    /// Makes the server also listen on a free port of 127.0.0.1, and returns that port. Call it before the start.
+    pub fn listen(&mut self) -> u16 {
+        *self.tcp_port.insert(super::free_port())
+    }
+
+    fn port(&self) -> String {
+        self.tcp_port.map_or_else(|| PORT.into(), |port| port.to_string())
     }
 
     /// One that somebody else started, with [`Self::options`].
@@ -144,19 +156,21 @@ impl Server {
     #[must_use]
     pub fn connection(&self) -> String {
         format!(
-            "host={} port={PORT} user={USER} dbname=postgres",
-            self.socket.display()
+            "host={} port={} user={USER} dbname=postgres",
+            self.socket.display(),
+            self.port()
         )
     }
 
     /// Starts it, without waiting.
     pub fn launch(&mut self) {
         let mut command = program_in(&self.programs, "postgres");
-        command
-            .arg("-D")
-            .arg(&self.data)
-            .args(["-c", "listen_addresses="]);
-        command.arg("-c").arg(format!("port={PORT}"));
+        command.arg("-D").arg(&self.data).args([
+            "-c",
+            self.tcp_port
+                .map_or("listen_addresses=", |_| "listen_addresses=127.0.0.1"),
+        ]);
+        command.arg("-c").arg(format!("port={}", self.port()));
         command
             .arg("-c")
             .arg(format!("unix_socket_directories={}", self.socket.display()));
@@ -234,6 +248,38 @@ impl Server {
         let _ = self.try_query(statements).ok();
     }
 
+    /// Runs statements in another database, and returns their output without headers.
+    pub fn query_in(&self, database: &str, statements: &str) -> String {
+        let mut command = self.client("psql");
+        command
+            .env("PGDATABASE", database)
+            .args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-c", statements]);
+        Output::of(command).ok().text().trim().to_owned()
+    }
+
+    /// Starts a session that runs statements and then keeps their transaction open until [`Self::end_held_sessions`].
+    #[must_use]
+    pub fn hold(&self, database: &str, statements: &str) -> Process {
+        let mut command = self.client("psql");
+        command.env("PGDATABASE", database).env("PGAPPNAME", "held");
+        command.args(["-Xc", &format!("BEGIN; {statements}; SELECT pg_sleep(3600)")]);
+        Process::start("psql", command, None)
+    }
+
+    /// Terminates the sessions of [`Self::hold`].
+    pub fn end_held_sessions(&self) {
+        self.execute(
+            "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'held'",
+        );
+    }
+
+    /// Waits for a row of `pg_stat_activity` that meets the condition, and returns its process ID.
+    pub fn wait_for_session(&self, condition: &str) -> u32 {
+        let query =
+            format!("SELECT min(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND {condition}");
+        wait::until(condition, || self.query(&query).parse().ok())
+    }
+
     fn try_query(&self, statement: &str) -> Output {
         let mut command = self.client("psql");
         command.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-c", statement]);
@@ -246,7 +292,7 @@ impl Server {
         let mut command = program(name);
         command
             .env("PGHOST", &self.socket)
-            .env("PGPORT", PORT)
+            .env("PGPORT", self.port())
             .env("PGUSER", USER)
             .env("PGDATABASE", "postgres")
             .env("PGCONNECT_TIMEOUT", "10");

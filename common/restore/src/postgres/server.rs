@@ -174,7 +174,7 @@ pub fn programs(major: u32, owner: RunAs) -> Option<PathBuf> {
 }
 
 /// Where Debian, Red Hat, SUSE, Alpine and a build from source put the programs.
-pub(super) fn packaged(major: u32) -> [String; 5] {
+pub(crate) fn packaged(major: u32) -> [String; 5] {
     [
         format!("/usr/lib/postgresql/{major}/bin"),
         format!("/usr/pgsql-{major}/bin"),

@@ -68,6 +68,9 @@ examples! {
         "# PostgreSQL, to a point in time",
         "holdfastctl restore db1/main --at '2027-03-01 09:30 UTC' \\",
         "    --to /srv/pg/restored --start --server-options '-p 5433'",
+        "# One PostgreSQL table, into a running server",
+        "holdfastctl restore db1/main --table shop.orders --at '2027-03-01 09:30 UTC' \\",
+        "    --into postgresql://admin@db1.example.com/shop",
         "# Redis keys, into a running server",
         "holdfastctl restore cache1/main --keys 'user:*' --into redis://127.0.0.1:6379",
     ]

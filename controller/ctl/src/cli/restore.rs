@@ -22,6 +22,8 @@ pub(crate) struct RestoreArgs {
     pub(crate) target: TargetArgs,
     #[command(flatten)]
     pub(crate) redis: RedisArgs,
+    #[command(flatten)]
+    pub(crate) dump: super::DumpArgs,
     /// Restore on this agent's host instead of this machine. `restore_targets` in its agent.toml must allow the
     /// directory.
     #[arg(long)]
@@ -41,27 +43,27 @@ impl RestoreArgs {
     }
 }
 
-/// Options for Redis and Valkey snapshots.
+/// Options for restores into a running server, and for Redis and Valkey snapshots.
 #[derive(Debug, Args)]
 pub(crate) struct RedisArgs {
-    /// Restore keys into a running server instead of a directory. Takes a URL such as redis://HOST:PORT, or with --agent the
-    /// name of a Redis section in agent.toml.
-    #[arg(long, value_name = "SERVER", requires = "keys", conflicts_with_all = ["to", "start", "in_place"], help_heading = "Redis")]
+    /// Restore into a running server instead of a directory. Takes redis://HOST:PORT or postgresql://USER@HOST:PORT/DATABASE, or
+    /// with --agent the name of a section in agent.toml.
+    #[arg(long, value_name = "SERVER", conflicts_with_all = ["to", "start", "in_place"])]
     pub(crate) into: Option<String>,
     /// With --into: the keys to restore, as a SCAN pattern such as 'user:*'.
     #[arg(long, value_name = "PATTERN", conflicts_with = "to", help_heading = "Redis")]
     pub(crate) keys: Option<String>,
-    /// With --into: restore only this database.
-    #[arg(long, value_name = "NUMBER", conflicts_with = "to", help_heading = "Redis")]
-    pub(crate) database: Option<u32>,
-    /// With --into: overwrite keys that already exist.
-    #[arg(long, conflicts_with = "to", help_heading = "Redis")]
+    /// With --into: restore only this database (a name for PostgreSQL, a number for Redis).
+    #[arg(long, conflicts_with = "to")]
+    pub(crate) database: Option<String>,
+    /// With --into: overwrite keys or rows that already exist. An existing PostgreSQL database is renamed and kept.
+    #[arg(long, conflicts_with = "to")]
     pub(crate) replace: bool,
     /// With --into: a file that contains the server's password.
-    #[arg(long, value_name = "FILE", conflicts_with = "to", help_heading = "Redis")]
+    #[arg(long, value_name = "FILE", conflicts_with = "to")]
     pub(crate) password_file: Option<PathBuf>,
-    /// With --into: the CA certificates for a rediss:// URL [default: the system's].
-    #[arg(long, value_name = "FILE", conflicts_with = "to", help_heading = "Redis")]
+    /// With --into: the CA certificates for TLS [default: the system's].
+    #[arg(long, value_name = "FILE", conflicts_with = "to")]
     pub(crate) tls_ca_file: Option<PathBuf>,
     /// The redis-server or valkey-server executable that loads the snapshot [default: found in PATH].
     #[arg(long, value_name = "FILE", help_heading = "Redis")]
@@ -256,6 +258,8 @@ pub(crate) struct RecoverArgs {
     pub(crate) target: TargetArgs,
     #[command(flatten)]
     pub(crate) redis: RedisArgs,
+    #[command(flatten)]
+    pub(crate) dump: super::DumpArgs,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }

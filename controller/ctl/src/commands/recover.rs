@@ -123,10 +123,6 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
                 .await
                 .map_err(|error| findings::explain(&recovery, wanted, lift(error)))?;
             findings::warn_gaps(&recovery.missing_roots(), Some(&found.root().clear.source));
-            if let Some(restore) = restore::by_kind::Request::from(args).prepare(&found)? {
-                return restore.run_locally().await;
-            }
-            let to = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
             let asked = restore::recovery::asked(&args.target)?;
             let recover_to = match asked.or_else(|| restore::recovery::implied(&args.target)) {
                 Some(target) => Some(RecoverTo {
@@ -164,8 +160,12 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
                     short_time(since)
                 );
             }
+            let request = restore::by_kind::Request::from(args);
+            if let Some(restore) = request.prepare_with_recovery(&found, recover_to.as_ref()).await? {
+                return restore.run_locally().await;
+            }
             let plan = restore::Plan {
-                to,
+                to: args.to.as_deref().ok_or_else(|| invalid("--to is required"))?,
                 delete: false,
                 excludes: Vec::new(),
                 files: &args.files,

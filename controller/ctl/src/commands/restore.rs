@@ -3,6 +3,7 @@
 mod archive;
 pub(super) mod by_kind;
 mod confirm;
+mod dump;
 pub(super) mod on_agent;
 mod owners;
 mod postgres;
@@ -78,7 +79,10 @@ pub(super) async fn run(cluster: &Cluster, mut address: Address, mut args: Resto
         open_tail,
     } = recovery::choose(cluster, address, is_whole(args), args.delete, &args.target).await?;
     let request = by_kind::Request::from(args);
-    if let Some(restore) = request.prepare(&snapshot)? {
+    if let Some(restore) = request
+        .prepare_with_recovery(&snapshot, recover_to.as_ref())
+        .await?
+    {
         return restore.run_locally().await;
     }
     let plan = Plan {

@@ -2,10 +2,10 @@
 
 use super::{
     confirm::{self, Origin},
-    recovery, redis,
+    dump, recovery, redis,
 };
 use crate::{
-    cli::{FilesArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs},
+    cli::{Action, DumpArgs, FilesArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs},
     cluster::{Cluster, bytes_of, job_id, request_id, retry},
     commands::job,
     error::{Result, fault, invalid, io, lift},
@@ -16,6 +16,8 @@ use holdfast_core::{ErrorKind, Name, message};
 use holdfast_proto::v1;
 use holdfast_restore::{
     RestoreOptions, Snapshot,
+    dump::PhysicalTableRestorer,
+    postgres::{Backup, RecoverTo},
     restorer::{self, Report, Restorer},
 };
 use serde::Serialize;
@@ -34,7 +36,9 @@ pub(in super::super) struct Request<'a> {
     files: &'a FilesArgs,
     target: &'a TargetArgs,
     redis: &'a RedisArgs,
+    is_on_agent: bool,
     delete: bool,
+    dump: &'a DumpArgs,
     format: Format,
 }
 
@@ -45,7 +49,9 @@ impl<'a> From<&'a RestoreArgs> for Request<'a> {
             files: &args.files,
             target: &args.target,
             redis: &args.redis,
+            is_on_agent: args.agent.is_some(),
             delete: args.delete,
+            dump: &args.dump,
             format: args.output.output,
         }
     }
@@ -58,7 +64,9 @@ impl<'a> From<&'a RecoverArgs> for Request<'a> {
             files: &args.files,
             target: &args.target,
             redis: &args.redis,
+            is_on_agent: false,
             delete: false,
+            dump: &args.dump,
             format: args.output.output,
         }
     }
@@ -77,6 +85,18 @@ impl<'a> Request<'a> {
                 Box::new(redis::restorer(self.redis, self.target)?),
                 redis::agent_options(self.redis, self.target),
             ),
+            holdfast_dump::KIND if self.to.is_some() => {
+                return redis::reject_options(self.redis).map(|()| None);
+            }
+            holdfast_dump::KIND => (
+                Box::new(dump::restorer(
+                    self.dump,
+                    self.redis,
+                    self.target,
+                    self.is_on_agent,
+                )?),
+                dump::agent_options(self.dump, self.redis),
+            ),
             _ => {
                 return Err(fault(
                     ErrorKind::Unsupported,
@@ -93,6 +113,10 @@ impl<'a> Request<'a> {
             ("--numeric-owner", files.numeric_owner),
             ("--strip-prefix", files.strip_prefix.is_some()),
             ("--tablespace", !files.tablespaces.is_empty()),
+            (
+                "a PostgreSQL option",
+                kind.as_str() != holdfast_dump::KIND && *self.dump != DumpArgs::default(),
+            ),
             ("a recovery target", recovery::aims(self.target)?),
         ];
         if let Some((option, _)) = inapplicable.iter().find(|(_, is_given)| *is_given) {
@@ -101,9 +125,52 @@ impl<'a> Request<'a> {
         Ok(Some(KindRestore {
             request: self,
             snapshot,
-            kind,
+            kind: kind.as_str(),
             restorer,
             agent_options,
+        }))
+    }
+
+    /// Like [`Self::prepare`], but also accepts `--table` for a physical PostgreSQL backup.
+    pub(in super::super) async fn prepare_with_recovery(
+        self,
+        snapshot: &'a Snapshot,
+        recover_to: Option<&RecoverTo>,
+    ) -> Result<Option<KindRestore<'a>>> {
+        let backup = match self.dump.table {
+            Some(_) if self.files.layout == RestoreLayout::Auto => {
+                Backup::find(snapshot).await.map_err(lift)?
+            }
+            _ => None,
+        };
+        let Some(backup) = backup else {
+            return self.prepare(snapshot);
+        };
+        let (files, target) = (self.files, self.target);
+        if target.standby
+            || target.action != Action::Promote
+            || !files.tablespaces.is_empty()
+            || files.strip_prefix.is_some()
+        {
+            return Err(invalid(
+                "--standby, --action, --tablespace and --strip-prefix cannot be used with --table",
+            ));
+        }
+        Ok(Some(KindRestore {
+            restorer: Box::new(PhysicalTableRestorer {
+                restore: dump::restorer(self.dump, self.redis, target, self.is_on_agent)?,
+                backup,
+                recover_to: recover_to.cloned(),
+                accept_loss: target.accept_loss,
+            }),
+            agent_options: Err(fault(
+                ErrorKind::Unsupported,
+                "an agent cannot restore a table from a physical backup",
+            )
+            .with_hint("run holdfastctl without --agent on a host that has the PostgreSQL server programs")),
+            request: self,
+            snapshot,
+            kind: "postgres",
         }))
     }
 }
@@ -112,7 +179,7 @@ impl<'a> Request<'a> {
 pub(in super::super) struct KindRestore<'a> {
     request: Request<'a>,
     snapshot: &'a Snapshot,
-    kind: &'a Name,
+    kind: &'a str,
     restorer: Box<dyn Restorer>,
     /// The kind's options as JSON, or the reason why an agent cannot run this restore.
     agent_options: Result<String>,
@@ -122,7 +189,7 @@ pub(in super::super) struct KindRestore<'a> {
 struct Restored<'a> {
     #[serde(flatten)]
     origin: Origin,
-    source_kind: &'a Name,
+    source_kind: &'a str,
     dry_run: bool,
     #[serde(flatten)]
     report: &'a Report,
@@ -158,6 +225,7 @@ impl KindRestore<'_> {
         };
         let cancel = Arc::clone(&options.cancel);
         let mut terminate = signal(SignalKind::terminate()).map_err(io("handle SIGTERM"))?;
+        let mut hangup = signal(SignalKind::hangup()).map_err(io("handle SIGHUP"))?;
         let ticker = Ticker::start("restore", Arc::clone(&options.progress));
         let mut restoring = std::pin::pin!(restorer::restore(self.restorer, self.snapshot, dir, options));
         // After a signal, the restorer still has to stop its temporary server.
@@ -165,6 +233,7 @@ impl KindRestore<'_> {
             tokio::select! {
                 outcome = &mut restoring => break outcome,
                 _ = tokio::signal::ctrl_c() => cancel.store(true, Ordering::Relaxed),
+                _ = hangup.recv() => cancel.store(true, Ordering::Relaxed),
                 _ = terminate.recv() => cancel.store(true, Ordering::Relaxed),
             }
         };
@@ -192,6 +261,7 @@ impl KindRestore<'_> {
             format,
             ..
         } = self.request;
+        let options = self.agent_options?;
         let destination = match (to, redis.into.as_deref()) {
             (Some(to), _) => to
                 .to_str()
@@ -209,7 +279,7 @@ impl KindRestore<'_> {
             source_restore: Some(v1::SourceRestoreSpec {
                 snapshot: bytes_of(self.snapshot.root().clear.snapshot.as_bytes()),
                 target: destination.into(),
-                options: self.agent_options?,
+                options,
                 in_place: files.in_place,
                 dry_run: files.dry_run,
                 no_space_check: target.no_space_check,

@@ -26,7 +26,10 @@ pub(super) async fn run(
     refuse_local(args)?;
     if is_whole(args) {
         let chosen = recovery::choose(cluster, address, true, false, &args.target).await?;
-        if let Some(restore) = by_kind::Request::from(args).prepare(&chosen.snapshot)? {
+        if let Some(restore) = by_kind::Request::from(args)
+            .prepare_with_recovery(&chosen.snapshot, None)
+            .await?
+        {
             return restore.run_on_agent(cluster, agent).await;
         }
         if let Some(backup) =

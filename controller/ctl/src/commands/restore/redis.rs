@@ -10,6 +10,11 @@ use std::path::PathBuf;
 
 /// The restorer for this machine.
 pub(super) fn restorer(args: &RedisArgs, target: &TargetArgs) -> Result<RedisRestorer> {
+    if args.into.is_some() && args.keys.is_none() {
+        return Err(
+            invalid("--into requires --keys for a Redis snapshot").with_hint("--keys '*' restores all keys")
+        );
+    }
     let absolute = |path: &Option<PathBuf>| {
         path.as_ref()
             .map(std::path::absolute)
@@ -18,7 +23,7 @@ pub(super) fn restorer(args: &RedisArgs, target: &TargetArgs) -> Result<RedisRes
     };
     let (password_file, tls_ca_file) = (absolute(&args.password_file)?, absolute(&args.tls_ca_file)?);
     Ok(RedisRestorer {
-        options: options(args, target),
+        options: options(args, target)?,
         into: args.into.clone().map(|url| InstanceConfig {
             url,
             password_file,
@@ -43,26 +48,27 @@ pub(super) fn agent_options(args: &RedisArgs, target: &TargetArgs) -> Result<Str
         )
         .with_hint("set them in agent.toml on that host"));
     }
-    serde_json::to_string(&options(args, target)).map_err(lift_display)
+    serde_json::to_string(&options(args, target)?).map_err(lift_display)
 }
 
 /// Fails if Redis options were given for another type of restore.
 pub(super) fn reject_options(args: &RedisArgs) -> Result<()> {
     if args.into.is_some() || args.server_program.is_some() {
         return Err(invalid(
-            "--into and --server-program require a Redis snapshot, without --path or --layout files",
+            "--into and --server-program do not apply to files; for a physical PostgreSQL backup, --into requires --table",
         ));
     }
     Ok(())
 }
 
-fn options(args: &RedisArgs, target: &TargetArgs) -> Options {
-    Options {
+fn options(args: &RedisArgs, target: &TargetArgs) -> Result<Options> {
+    let database = args.database.as_deref().map(str::parse).transpose();
+    Ok(Options {
         start: target.start,
         keys: KeySelection {
             pattern: args.keys.clone().unwrap_or_default(),
-            database: args.database,
+            database: database.map_err(|_| invalid("--database must be a number for a Redis snapshot"))?,
             replace: args.replace,
         },
-    }
+    })
 }

@@ -4,7 +4,6 @@
 //! is, and that its working directory, which a server's is its data directory, lies in ours. It is asked again through a handle
 //! that cannot become another process, and only then is it signalled.
 
-use crate::error::{AgentError, Result};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::{
     collections::BTreeSet,
@@ -67,11 +66,11 @@ impl Seen {
 ///
 /// # Errors
 /// When something still runs.
-pub fn stop(dir: &Path) -> Result<()> {
+pub fn stop(dir: &Path) -> io::Result<()> {
     let dir = match dir.canonicalize() {
         Ok(dir) => dir,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(AgentError::io("resolve", dir)(error)),
+        Err(error) => return Err(error),
     };
     // A server takes this for an immediate stop.
     for signal in [Signal::QUIT, Signal::KILL] {
@@ -93,17 +92,12 @@ pub fn stop(dir: &Path) -> Result<()> {
             thread::park_timeout(PAUSE);
         }
     }
-    Err(AgentError::Io {
-        action: "stop the server running in",
-        path: dir,
-        source: io::ErrorKind::TimedOut.into(),
-    })
+    Err(io::ErrorKind::TimedOut.into())
 }
 
 /// Who runs from there.
-fn running(dir: &Path) -> Result<Vec<Pid>> {
-    let proc = Path::new("/proc");
-    let entries = fs::read_dir(proc).map_err(AgentError::io("list", proc))?;
+fn running(dir: &Path) -> io::Result<Vec<Pid>> {
+    let entries = fs::read_dir("/proc")?;
     let pids = entries.filter_map(|entry| {
         let name = entry.ok()?.file_name();
         Pid::from_raw(name.to_str()?.parse().ok()?)
@@ -119,11 +113,7 @@ fn tell(pid: Pid, dir: &Path, signal: Signal) {
         return;
     };
     if Seen::of(pid).is_some_and(|seen| seen.is_from(dir)) {
-        tracing::info!(
-            pid = pid.as_raw_nonzero(),
-            ?signal,
-            "stopping a test restore server"
-        );
+        tracing::info!(pid = pid.as_raw_nonzero(), ?signal, "stopping a scratch server");
         let _ = pidfd_send_signal(handle, signal);
     }
 }

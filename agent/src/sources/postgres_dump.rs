@@ -1,0 +1,131 @@
+//! The source kind `postgres-dump`: logical backups with `pg_dump`.
+//!
+//! The programs run as the agent's user and write no files, as the sandbox of its service requires.
+
+use super::{
+    interface::{Capture, SourceKind},
+    writer::{SnapshotWriter, blocking},
+};
+use crate::{
+    config::Config,
+    engine::{Outcome, StreamWriter},
+    error::{AgentError, Result},
+    jobs::JobContext,
+};
+use async_trait::async_trait;
+use holdfast_core::{Name, SourceRef};
+use holdfast_dump::{Client, DumpError, Server, ServerConfig, Settings, backup::Plan};
+use holdfast_proto::v1::CheckFinding;
+use holdfast_restore::dump::{DumpRestorer, Options, bin_dirs};
+use std::sync::{Arc, atomic::AtomicBool};
+
+pub(super) struct PostgresDump(pub Settings);
+
+impl PostgresDump {
+    fn backup(&self, context: &JobContext, source: &SourceRef) -> Result<Backup> {
+        if source.agent != context.state.membership.name {
+            return Err(AgentError::NotAllowed(format!(
+                "{source} belongs to another agent"
+            )));
+        }
+        let name = self.0.instance.as_ref().unwrap_or(&source.source);
+        Ok(Backup {
+            server: Server::new(section(&context.config, name.as_str())?)?,
+            settings: self.0.clone(),
+            cancel: Arc::clone(&context.cancel),
+            notes: Vec::new(),
+        })
+    }
+}
+
+#[async_trait]
+impl SourceKind for PostgresDump {
+    async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
+        Ok(Box::new(self.backup(context, source)?))
+    }
+
+    async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
+        let backup = self.backup(context, source)?;
+        let problems = blocking(move || backup.plan()).await?.problems.into_iter();
+        let findings = problems.map(|problem| CheckFinding {
+            what: problem.subject,
+            why: problem.description,
+            fix: problem.remedy.into(),
+        });
+        Ok(findings.collect())
+    }
+}
+
+#[derive(Clone)]
+struct Backup {
+    server: Server,
+    settings: Settings,
+    cancel: Arc<AtomicBool>,
+    notes: Vec<String>,
+}
+
+impl Backup {
+    fn plan(&self) -> Result<Plan> {
+        let client = Client::connect(&self.server, &bin_dirs(), Arc::clone(&self.cancel))?;
+        Ok(Plan::new(client, &self.settings)?)
+    }
+
+    fn write(&self, streams: &mut StreamWriter<'_>) -> Result<Vec<String>> {
+        // The engine's error determines whether the job is retried, so it is passed on unchanged.
+        let mut engine_error = None;
+        let notes = self.plan()?.run(|path, input| {
+            streams.stream(path, input).map_err(|error| {
+                engine_error = Some(error);
+                DumpError::cancelled()
+            })
+        });
+        engine_error.map_or_else(|| Ok(notes?), Err)
+    }
+}
+
+#[async_trait]
+impl Capture for Backup {
+    async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
+        let backup = self.clone();
+        let (outcome, notes) = writer.streams(move |streams| backup.write(streams)).await?;
+        self.notes = notes;
+        Ok(outcome)
+    }
+
+    fn notes(&self) -> Vec<String> {
+        self.notes.clone()
+    }
+}
+
+/// Addresses, credentials and programs come from `agent.toml`. A job cannot supply SQL.
+pub(super) fn restorer(config: &Config, server: Option<&str>, options: Options) -> Result<DumpRestorer> {
+    let into = server.map(|name| match section(config, name)? {
+        section if section.allow_restore => Ok(Server::new(section)?),
+        _ => Err(AgentError::NotAllowed(format!(
+            "restores into [postgres_dump.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"
+        ))),
+    });
+    let mut into = into.transpose()?;
+    // The section's database is only for the initial connection. A table returns to its own database.
+    if let (Some(server), Some(_)) = (&mut into, &options.table) {
+        server.database = None;
+    }
+    let configured = config
+        .postgres_dump
+        .values()
+        .filter_map(|section| section.bin_dir.clone());
+    Ok(DumpRestorer {
+        options,
+        condition: None,
+        into,
+        bin_dirs: bin_dirs().into_iter().chain(configured).collect(),
+    })
+}
+
+fn section<'c>(config: &'c Config, name: &str) -> Result<&'c ServerConfig> {
+    name.parse::<Name>().ok().and_then(|name| config.postgres_dump.get(&name)).ok_or_else(|| {
+        AgentError::NotAllowed(format!(
+            "agent.toml has no section [postgres_dump.{name}]; add it with connection = \"host=HOST user=ROLE\" and reload the agent"
+        ))
+    })
+}

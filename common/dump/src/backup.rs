@@ -1,0 +1,298 @@
+//! Plans and runs the dump of a server.
+
+use crate::{
+    Client, Content, DumpError, Result, Settings,
+    manifest::{self, Database, Manifest},
+    selection::{self, Relation},
+    watch,
+};
+use holdfast_core::{ErrorKind, HasKind as _};
+use serde::Deserialize;
+use std::{collections::BTreeSet, io::Read};
+
+/// A snapshot holds at most 1024 streams.
+const DATABASES_MAX: usize = 1000;
+/// How long `pg_dump` waits for a table that another session has locked exclusively.
+const LOCK_WAIT_TIMEOUT: &str = "--lock-wait-timeout=600000";
+
+/// `datconnlimit` is -2 in a database that was partly dropped.
+const SERVER: &str = "SELECT json_build_object(
+    'databases', ARRAY(SELECT json_build_array(datname, pg_encoding_to_char(encoding), datallowconn)
+        FROM pg_database WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY datname),
+    'roles', ARRAY(SELECT rolname FROM pg_roles ORDER BY 1),
+    'tablespaces', ARRAY(SELECT spcname FROM pg_tablespace ORDER BY 1),
+    'reads_passwords', has_table_privilege('pg_authid', 'SELECT'),
+    'cancels_queries', pg_is_in_recovery() AND NOT current_setting('hot_standby_feedback')::bool
+        AND current_setting('max_standby_streaming_delay') <> '-1')";
+/// User-defined objects have OIDs from 16384.
+const IS_EMPTY: &str = "SELECT to_json(NOT EXISTS (SELECT FROM pg_depend WHERE objid >= 16384) \
+    AND NOT EXISTS (SELECT FROM pg_namespace WHERE oid >= 16384 AND nspname !~ '^pg_') \
+    AND NOT EXISTS (SELECT FROM pg_largeobject_metadata))";
+/// Opens one large object for each combination of owner and privileges.
+const READ_LARGE_OBJECTS: &str = "SELECT count(lo_get(oid, 0, 0)) FROM \
+    (SELECT min(oid) AS oid FROM pg_largeobject_metadata GROUP BY lomowner, lomacl::text) t";
+
+#[derive(Deserialize)]
+struct ServerState {
+    /// The name, the encoding, and whether it accepts connections.
+    databases: Vec<(String, String, bool)>,
+    roles: Vec<String>,
+    tablespaces: Vec<String>,
+    reads_passwords: bool,
+    cancels_queries: bool,
+}
+
+/// Something that prevents or endangers a dump.
+#[derive(Debug)]
+pub struct Problem {
+    /// The setting or object.
+    pub subject: String,
+    /// What is wrong.
+    pub description: String,
+    /// What to do.
+    pub remedy: &'static str,
+    /// Whether a backup fails because of it.
+    pub is_fatal: bool,
+}
+
+/// What a backup would dump.
+pub struct Plan {
+    /// What `check` reports.
+    pub problems: Vec<Problem>,
+    client: Client,
+    manifest: Manifest,
+    reads_passwords: bool,
+    yields: bool,
+}
+
+impl Plan {
+    /// Inspects the server and the role's privileges. It changes nothing.
+    ///
+    /// # Errors
+    /// If the server is unreachable or the matching `pg_dump` is missing.
+    pub fn new(client: Client, settings: &Settings) -> Result<Self> {
+        let major = client.major;
+        let client = client.for_version(major)?;
+        let server: ServerState = client.query(SERVER)?;
+        let mut plan = Self {
+            problems: Vec::new(),
+            client,
+            manifest: Manifest {
+                format: manifest::FORMAT,
+                major,
+                content: settings.content,
+                has_globals: settings.globals,
+                roles: server.roles,
+                tablespaces: server.tablespaces,
+                databases: Vec::new(),
+                notes: Vec::new(),
+            },
+            reads_passwords: server.reads_passwords,
+            yields: settings.yield_to_locks,
+        };
+        for name in &settings.databases {
+            if !server
+                .databases
+                .iter()
+                .any(|database| database.0 == *name && database.2)
+            {
+                plan.fatal(
+                    "databases",
+                    format!("{name:?} does not exist or accepts no connections"),
+                    "correct the source",
+                );
+            }
+        }
+        let selected: Vec<_> = server
+            .databases
+            .into_iter()
+            .filter(|(name, ..)| {
+                (settings.databases.is_empty() || settings.databases.contains(name))
+                    && !settings.exclude_databases.contains(name)
+            })
+            .collect();
+        if !(1..=DATABASES_MAX).contains(&selected.iter().filter(|database| database.2).count()) {
+            plan.fatal(
+                "databases",
+                format!("a source must select 1 to {DATABASES_MAX} databases"),
+                "correct the source",
+            );
+            return Ok(plan);
+        }
+        let mut matched = BTreeSet::new();
+        for (name, encoding, accepts_connections) in selected {
+            if !accepts_connections {
+                plan.manifest.notes.push(format!(
+                    "database {name:?} accepts no connections and was not dumped"
+                ));
+                continue;
+            }
+            match plan.add_database(&name, encoding, settings) {
+                Ok(patterns) => matched.extend(patterns),
+                Err(error) if error.kind() == ErrorKind::Denied => {
+                    plan.fatal(
+                        &format!("database {name:?}"),
+                        error.to_string(),
+                        "grant the role access, or add the database to exclude_databases",
+                    );
+                }
+                Err(error) => return Err(error.context(format!("database {name:?}"))),
+            }
+        }
+        for (setting, patterns) in [
+            ("tables", &settings.tables),
+            ("exclude_tables", &settings.exclude_tables),
+        ] {
+            plan.problems
+                .extend(
+                    patterns
+                        .iter()
+                        .filter(|pattern| !matched.contains(*pattern))
+                        .map(|pattern| Problem {
+                            subject: setting.into(),
+                            description: format!("{pattern:?} matches no table"),
+                            remedy: "correct the source; patterns are case-sensitive and have no quotes",
+                            is_fatal: setting == "tables",
+                        }),
+                );
+        }
+        if server.cancels_queries {
+            plan.problems.push(Problem {
+                subject: "standby".into(),
+                description: "the server cancels long dumps that conflict with recovery".into(),
+                remedy: "set hot_standby_feedback = on, or max_standby_streaming_delay = -1",
+                is_fatal: false,
+            });
+        }
+        plan.note_limitations();
+        Ok(plan)
+    }
+
+    /// Returns the patterns that matched.
+    fn add_database(
+        &mut self,
+        name: &str,
+        encoding: String,
+        settings: &Settings,
+    ) -> Result<BTreeSet<String>> {
+        let client = self.client.in_database(name);
+        let selection = selection::select(&client.query::<Vec<Relation>>(selection::RELATIONS)?, settings);
+        for (description, remedy) in selection.problems {
+            self.fatal(&format!("database {name:?}"), description, remedy);
+        }
+        if settings.content != Content::Schema {
+            client.query::<u64>(READ_LARGE_OBJECTS)?;
+        }
+        self.manifest.databases.push(Database {
+            name: name.into(),
+            encoding,
+            is_empty: client.query(IS_EMPTY)?,
+            omitted_tables: selection.omitted,
+        });
+        Ok(selection.matched)
+    }
+
+    fn fatal(&mut self, subject: &str, description: String, remedy: &'static str) {
+        self.problems.push(Problem {
+            subject: subject.into(),
+            description,
+            remedy,
+            is_fatal: true,
+        });
+    }
+
+    fn note_limitations(&mut self) {
+        let manifest = &mut self.manifest;
+        let omitted: usize = manifest
+            .databases
+            .iter()
+            .map(|database| database.omitted_tables.len())
+            .sum();
+        match manifest.content {
+            Content::Schema => manifest.notes.push("the dump contains definitions only".into()),
+            Content::Data => manifest.notes.push("the dump contains rows only".into()),
+            Content::All => {}
+        }
+        if omitted > 0 {
+            manifest
+                .notes
+                .push(format!("the rows of {omitted} tables were not dumped"));
+        }
+        if manifest.has_globals && !self.reads_passwords {
+            manifest
+                .notes
+                .push("role passwords were not dumped, because the role cannot read pg_authid".into());
+        }
+    }
+
+    /// Dumps everything. `store` receives each file's path and content. Returns the dump's limitations.
+    ///
+    /// # Errors
+    /// A fatal problem, or the failure of a program or of `store`. The stored files must then be discarded.
+    pub fn run(mut self, mut store: impl FnMut(&str, &mut dyn Read) -> Result<()>) -> Result<Vec<String>> {
+        if let Some(Problem {
+            subject,
+            description,
+            remedy,
+            ..
+        }) = self.problems.iter().find(|problem| problem.is_fatal)
+        {
+            return Err(DumpError::new(
+                ErrorKind::Conflict,
+                format!("{subject}: {description}; {remedy}"),
+            ));
+        }
+        let mut warnings = Vec::new();
+        for database in &self.manifest.databases {
+            let (client, name) = (self.client.in_database(&database.name), &database.name);
+            let mut process = client.connected("pg_dump")?;
+            // Compressed archives would not be deduplicated.
+            process
+                .command
+                .args(["--format=custom", "--compress=0", LOCK_WAIT_TIMEOUT]);
+            process.command.arg(format!("--encoding={}", database.encoding));
+            process.command.args(match self.manifest.content {
+                Content::All => None,
+                Content::Schema => Some("--schema-only"),
+                Content::Data => Some("--data-only"),
+            });
+            process.command.args(
+                database
+                    .omitted_tables
+                    .iter()
+                    .map(|table| format!("--exclude-table-data={table}")),
+            );
+            let has_blocked = watch::stream(&client, process, self.yields, |output| {
+                store(&database.path(), output)
+            });
+            if has_blocked.map_err(|error| error.context(format!("database {name:?}")))? {
+                warnings.push(format!(
+                    "a session had to wait for the dump of database {name:?}; see yield_to_locks"
+                ));
+            }
+        }
+        // Roles are read last, so that they include the owners of objects created during the dump.
+        self.manifest.roles = self.client.query::<ServerState>(SERVER)?.roles;
+        if self.manifest.has_globals {
+            let mut process = self.client.connected("pg_dumpall")?;
+            process
+                .command
+                .args(["--globals-only", "--encoding=UTF8"])
+                .arg(format!("--database={}", self.client.database));
+            process
+                .command
+                .args((!self.reads_passwords).then_some("--no-role-passwords"));
+            let script = process.output(&[], Some(crate::client::QUERY_TIMEOUT))?;
+            store(manifest::GLOBALS_PATH, &mut &script[..])?;
+        }
+        let json = serde_json::to_vec_pretty(&self.manifest).map_err(std::io::Error::from)?;
+        if json.len() > manifest::LEN_MAX {
+            return Err(DumpError::new(
+                ErrorKind::TooLarge,
+                "too many tables are excluded; split the source by database",
+            ));
+        }
+        store(manifest::PATH, &mut &json[..])?;
+        Ok([self.manifest.notes, warnings].concat())
+    }
+}

@@ -1,0 +1,195 @@
+//! The client programs for one database of a server.
+
+use crate::{DumpError, Result, Server, process::Process};
+use holdfast_core::ErrorKind;
+use serde::de::DeserializeOwned;
+use std::{
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
+
+const DEFAULT_DATABASE: &str = "postgres";
+const OLDEST_MAJOR: u32 = 13;
+/// The limit for a catalog query, including the connection.
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(300);
+/// Detects a lost server within a few minutes.
+const NETWORK_TIMEOUTS: &str =
+    "connect_timeout=30 keepalives_idle=60 keepalives_interval=10 keepalives_count=6";
+/// Overrides settings of the role or database. Other users' functions must not shadow those of the catalog.
+const SESSION: &str = "SET search_path = pg_catalog; SET statement_timeout = 0; SET standard_conforming_strings = on; \
+    SET client_min_messages = error;\n";
+
+/// A reachable server, a database on it, and the programs to use.
+#[derive(Clone)]
+pub struct Client {
+    /// The server's major version.
+    pub major: u32,
+    /// The database.
+    pub database: String,
+    pub(crate) server: Server,
+    pub(crate) cancel: Arc<AtomicBool>,
+    bin_dir: PathBuf,
+    candidates: Vec<PathBuf>,
+}
+
+impl Client {
+    /// Connects with the first `psql` in the server's `bin_dir`, or else in `bin_dirs`.
+    ///
+    /// # Errors
+    /// If the programs are missing, or the server is unreachable or too old.
+    pub fn connect(server: &Server, bin_dirs: &[PathBuf], cancel: Arc<AtomicBool>) -> Result<Self> {
+        let mut candidates = server
+            .config
+            .bin_dir
+            .clone()
+            .map_or_else(|| bin_dirs.to_vec(), |dir| vec![dir]);
+        candidates.retain(|dir| {
+            ["psql", "pg_dump", "pg_restore"]
+                .iter()
+                .all(|name| dir.join(name).is_file())
+        });
+        let mut client = Self {
+            major: 0,
+            database: server.database.as_deref().unwrap_or(DEFAULT_DATABASE).into(),
+            server: server.clone(),
+            cancel,
+            bin_dir: candidates.first().cloned().ok_or_else(|| {
+                DumpError::new(
+                    ErrorKind::Unsupported,
+                    "psql, pg_dump and pg_restore were not found; install the PostgreSQL client package",
+                )
+            })?,
+            candidates,
+        };
+        client.major = client.query("SELECT current_setting('server_version_num')::int / 10000")?;
+        if client.major < OLDEST_MAJOR {
+            let message = format!(
+                "PostgreSQL {} is not supported; the oldest supported version is {OLDEST_MAJOR}",
+                client.major
+            );
+            return Err(DumpError::new(ErrorKind::Unsupported, message));
+        }
+        Ok(client)
+    }
+
+    /// Selects programs that can read data of version `source` and write SQL that this server accepts.
+    /// With the server's own version, it selects exactly that version.
+    ///
+    /// # Errors
+    /// `Unsupported` if the server is older than `source` or no such programs are installed.
+    pub fn for_version(mut self, source: u32) -> Result<Self> {
+        let major = self.major;
+        if source > major {
+            let message =
+                format!("a backup of PostgreSQL {source} cannot be restored into PostgreSQL {major}");
+            return Err(DumpError::new(ErrorKind::Unsupported, message));
+        }
+        let found = self
+            .candidates
+            .iter()
+            .find(|dir| self.has_version(dir, &(source..=major)));
+        self.bin_dir = found.cloned().ok_or_else(|| {
+            let message = format!(
+                "the client programs of PostgreSQL {major} were not found; install them (Debian: postgresql-client-{major}), \
+                 or set bin_dir in agent.toml"
+            );
+            DumpError::new(ErrorKind::Unsupported, message)
+        })?;
+        Ok(self)
+    }
+
+    fn has_version(&self, dir: &Path, versions: &RangeInclusive<u32>) -> bool {
+        let mut process = self.process(&dir.join("pg_dump"));
+        process.command.arg("--version");
+        let banner = process.output(&[], Some(QUERY_TIMEOUT)).unwrap_or_default();
+        let banner = String::from_utf8_lossy(&banner);
+        let major = banner
+            .split(|c: char| !c.is_ascii_digit())
+            .find_map(|digits| digits.parse().ok());
+        major.is_some_and(|major| versions.contains(&major))
+    }
+
+    /// The same server, another database.
+    #[must_use]
+    pub fn in_database(&self, database: &str) -> Self {
+        Self {
+            database: database.into(),
+            ..self.clone()
+        }
+    }
+
+    /// Runs a query that returns one JSON value.
+    ///
+    /// # Errors
+    /// Those of the server.
+    pub fn query<T: DeserializeOwned>(&self, sql: &str) -> Result<T> {
+        let output = self
+            .psql()?
+            .output(format!("{SESSION}{sql};").as_bytes(), Some(QUERY_TIMEOUT))?;
+        serde_json::from_slice(&output).map_err(|error| {
+            let message = format!(
+                "the server's answer is not understood ({:?} error)",
+                error.classify()
+            );
+            DumpError::new(ErrorKind::Unsupported, message)
+        })
+    }
+
+    /// Runs a script without a time limit, stops at its first error, and returns its output.
+    pub(crate) fn execute(&self, script: &str) -> Result<String> {
+        let output = self
+            .psql()?
+            .output(format!("{SESSION}{script}\n").as_bytes(), None)?;
+        Ok(String::from_utf8_lossy(&output).into_owned())
+    }
+
+    pub(crate) fn psql(&self) -> Result<Process<'_>> {
+        let mut process = self.connected("psql")?;
+        process.command.env("PGCLIENTENCODING", "UTF8");
+        process.command.args([
+            "--no-psqlrc",
+            "--quiet",
+            "--no-align",
+            "--tuples-only",
+            "--set=ON_ERROR_STOP=1",
+            "--file=-",
+        ]);
+        Ok(process)
+    }
+
+    /// A program that connects to the database.
+    pub(crate) fn connected(&self, program: &str) -> Result<Process<'_>> {
+        let mut process = self.offline(program);
+        self.server.configure(&mut process.command)?;
+        // Quoted, because libpq would read a name that contains `=` as a connection string.
+        let database = self.database.replace('\\', r"\\").replace('\'', r"\'");
+        process
+            .command
+            .arg("--no-password")
+            .arg(format!("--dbname=dbname='{database}' {NETWORK_TIMEOUTS}"));
+        Ok(process)
+    }
+
+    /// A program that does not connect.
+    pub(crate) fn offline(&self, program: &str) -> Process<'_> {
+        self.process(&self.bin_dir.join(program))
+    }
+
+    fn process(&self, program: &Path) -> Process<'_> {
+        let mut command = Command::new(program);
+        // Inherited variables and files in the home directory could redirect the connection or translate messages.
+        command.env_clear().current_dir("/").envs([
+            ("PATH", "/usr/bin:/bin"),
+            ("HOME", "/nonexistent"),
+            ("PGAPPNAME", "holdfast"),
+        ]);
+        Process {
+            command,
+            cancel: &self.cancel,
+            hidden: self.server.hidden_phrases(),
+        }
+    }
+}

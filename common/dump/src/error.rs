@@ -1,0 +1,219 @@
+//! Errors. Their text reaches the controllers, so it contains no rows, addresses or passwords.
+
+use holdfast_core::{ErrorKind, HasKind};
+use std::io;
+
+/// Result with [`DumpError`].
+pub type Result<T, E = DumpError> = std::result::Result<T, E>;
+
+/// Error lines of a program that are reported.
+const LINES_MAX: usize = 3;
+/// Characters that are reported of each line.
+const LINE_LEN_MAX: usize = 300;
+
+/// Known causes in a program's message, which the programs report only as text. The first match applies.
+const CAUSES: &[(&str, ErrorKind, &str)] = &[
+    (
+        "conflict with recovery",
+        ErrorKind::Unavailable,
+        "on the standby, set hot_standby_feedback = on and raise max_standby_streaming_delay, or dump the primary",
+    ),
+    (
+        "Peer authentication failed",
+        ErrorKind::Denied,
+        "map this operating system user to the role in pg_ident.conf, or use a password file",
+    ),
+    (
+        "authentication failed",
+        ErrorKind::Denied,
+        "check the user and the password file",
+    ),
+    (
+        "no password supplied",
+        ErrorKind::Denied,
+        "specify a password file",
+    ),
+    (
+        "certificate",
+        ErrorKind::Denied,
+        "check the host name and the CA file",
+    ),
+    (
+        "does not support SSL",
+        ErrorKind::Denied,
+        "enable TLS on the server, or add sslmode=disable to the connection",
+    ),
+    ("pg_hba.conf", ErrorKind::Denied, ""),
+    ("permission denied", ErrorKind::Denied, ""),
+    (
+        "ERROR:  role \"",
+        ErrorKind::Conflict,
+        "create the role on the target, or use --no-owner",
+    ),
+    ("No space left", ErrorKind::NoSpace, ""),
+    ("quota exceeded", ErrorKind::NoSpace, ""),
+    ("out of memory", ErrorKind::Unavailable, ""),
+    ("shared memory", ErrorKind::Unavailable, ""),
+    ("Input/output error", ErrorKind::Unavailable, ""),
+    (
+        "extension",
+        ErrorKind::Unsupported,
+        "install the extension for the server that loads the dump",
+    ),
+    ("could not access file", ErrorKind::Unsupported, ""),
+    ("shared_preload_libraries", ErrorKind::Unsupported, ""),
+    ("security label provider", ErrorKind::Unsupported, ""),
+    (
+        "locale",
+        ErrorKind::Unsupported,
+        "install the locale for the server that loads the dump",
+    ),
+    ("timeout", ErrorKind::Timeout, ""),
+    ("connection", ErrorKind::Unavailable, ""),
+    ("FATAL:", ErrorKind::Unavailable, ""),
+];
+
+/// A failed operation.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{message}")]
+pub struct DumpError {
+    kind: ErrorKind,
+    message: String,
+    /// A program reported an error that no known property of the host or connection explains.
+    is_unexplained: bool,
+}
+
+impl DumpError {
+    /// An error of the given kind.
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self {
+            kind,
+            message: message.into(),
+            is_unexplained: false,
+        }
+    }
+
+    /// An error in a request or in settings.
+    pub fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Invalid, message)
+    }
+
+    /// The error of a cancelled operation.
+    #[must_use]
+    pub fn cancelled() -> Self {
+        Self::new(ErrorKind::Interrupted, "the operation was cancelled")
+    }
+
+    /// Prefixes the message with what was being done.
+    #[must_use]
+    pub fn context(self, context: impl std::fmt::Display) -> Self {
+        let message = format!("{context}: {}", self.message);
+        Self { message, ..self }
+    }
+
+    /// For test restores: an error that the host does not explain means that the dump is unusable.
+    #[must_use]
+    pub fn blaming_dump(self) -> Self {
+        let kind = if self.is_unexplained {
+            ErrorKind::Corrupt
+        } else {
+            self.kind
+        };
+        Self { kind, ..self }
+    }
+
+    /// The error in a program's standard error output, without details, statements and the `hidden` phrases.
+    pub(crate) fn from_stderr(program: &str, stderr: &str, hidden: &[String]) -> Option<Self> {
+        let lines: Vec<String> = stderr.lines().filter_map(error_text).take(LINES_MAX).collect();
+        if lines.is_empty() {
+            return None;
+        }
+        let text = hidden.iter().fold(lines.join("; "), |text, phrase| {
+            text.replace(phrase, "(as configured)")
+        });
+        // Quoted names, such as a table "certificates", must not select a cause.
+        let unquoted = text.split('"').step_by(2).collect::<Vec<_>>().join("\"\"");
+        let cause = CAUSES.iter().find(|(phrase, ..)| unquoted.contains(phrase));
+        let advice = cause.map(|cause| cause.2).filter(|advice| !advice.is_empty());
+        Some(Self {
+            kind: cause.map_or(ErrorKind::Io, |cause| cause.1),
+            message: format!(
+                "{program} failed: {text}{}",
+                advice.map_or_else(String::new, |advice| format!("; {advice}"))
+            ),
+            is_unexplained: cause.is_none(),
+        })
+    }
+}
+
+fn error_text(line: &str) -> Option<String> {
+    // Other lines continue a statement or a row.
+    if !line.starts_with("pg_") && !line.starts_with("psql:") {
+        return None;
+    }
+    let start = ["ERROR:", "FATAL:"].iter().find_map(|level| line.find(level));
+    let text = match (start, line.split_once(": error: ")) {
+        (Some(start), _) => line.get(start..)?.to_owned(),
+        (None, Some((_, text))) => match text.split_once(" failed: ") {
+            Some((address, reason)) if address.starts_with("connection to") => {
+                format!("connection failed: {reason}")
+            }
+            _ => text.to_owned(),
+        },
+        (None, None) => return None,
+    };
+    // A value follows in messages such as `invalid input syntax for type integer: "x"`.
+    Some(text.split(": \"").next()?.chars().take(LINE_LEN_MAX).collect())
+}
+
+impl HasKind for DumpError {
+    fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+}
+
+impl From<io::Error> for DumpError {
+    fn from(error: io::Error) -> Self {
+        Self::new(ErrorKind::of_io(&error), error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_omit_rows_and_addresses_and_name_the_remedy() {
+        for (stderr, kind, expected) in [
+            (
+                "pg_restore: error: COPY failed for table \"certificates\": ERROR:  invalid input syntax for type integer: \"secret\"\n\
+                 CONTEXT:  COPY t, line 1: ERROR: secret",
+                ErrorKind::Corrupt,
+                "invalid input syntax",
+            ),
+            (
+                "psql: error: connection to server at \"secret\", port 1 failed: Connection refused",
+                ErrorKind::Unavailable,
+                "refused",
+            ),
+            (
+                "psql: error: connection to server at \"secret\" failed: FATAL:  password authentication failed for user \"secret\"",
+                ErrorKind::Denied,
+                "password file",
+            ),
+            (
+                "pg_dump: error: Dumping the contents of table \"t\" failed: PQgetResult() failed.\n\
+                 pg_dump: detail: Error message from server: ERROR:  canceling statement due to conflict with recovery",
+                ErrorKind::Unavailable,
+                "hot_standby_feedback",
+            ),
+        ] {
+            let error = DumpError::from_stderr("program", stderr, &["\"secret\"".into()]).unwrap();
+            assert!(
+                error.message.contains(expected) && !error.message.contains("secret"),
+                "{error}"
+            );
+            assert_eq!(error.blaming_dump().kind, kind);
+        }
+    }
+}

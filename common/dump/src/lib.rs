@@ -1,0 +1,34 @@
+//! Logical backups and restores of PostgreSQL, through `pg_dump`, `pg_restore` and `psql`.
+//!
+//! Queries also use `psql`, so that every connection has the same TLS and authentication behaviour.
+//! All functions block.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(
+    test,
+    allow(
+        clippy::unwrap_used,
+        clippy::expect_used,
+        clippy::panic,
+        reason = "tests fail by panicking"
+    )
+)]
+
+pub mod backup;
+mod client;
+pub mod database;
+mod error;
+pub mod manifest;
+mod process;
+pub mod roles;
+mod selection;
+mod server;
+mod settings;
+mod sql;
+pub mod table;
+mod watch;
+
+pub use client::Client;
+pub use error::{DumpError, Result};
+pub use server::{Server, ServerConfig};
+pub use settings::{Content, KIND, Settings};

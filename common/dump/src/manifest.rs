@@ -1,0 +1,90 @@
+//! The layout of a dump snapshot, and the manifest that describes it.
+
+use crate::{Content, DumpError, Result};
+use holdfast_core::ErrorKind;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::{Deserialize, Serialize};
+
+/// The path of the manifest.
+pub const PATH: &str = "/postgres-dump/manifest.json";
+/// The path of the output of `pg_dumpall --globals-only`.
+pub const GLOBALS_PATH: &str = "/postgres-dump/globals.sql";
+/// The largest manifest or globals script that a restore reads.
+pub const LEN_MAX: usize = 64 << 20;
+pub(crate) const FORMAT: u32 = 1;
+/// The characters of a database name that are percent-encoded in its file name.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-');
+
+/// What a snapshot contains.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The version of this layout.
+    pub format: u32,
+    /// The major version of the server and of `pg_dump`.
+    pub major: u32,
+    /// Whether definitions, rows or both were dumped.
+    pub content: Content,
+    /// Whether the snapshot contains [`GLOBALS_PATH`].
+    pub has_globals: bool,
+    /// The names of all roles.
+    pub roles: Vec<String>,
+    /// The names of all tablespaces.
+    pub tablespaces: Vec<String>,
+    /// The dumped databases.
+    pub databases: Vec<Database>,
+    /// Limitations of the dump.
+    pub notes: Vec<String>,
+}
+
+/// A dumped database.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Database {
+    /// Its name.
+    pub name: String,
+    /// Its encoding, which is also that of the archive.
+    pub encoding: String,
+    /// Whether it had no user-defined objects.
+    pub is_empty: bool,
+    /// The quoted names of the tables whose rows were not dumped.
+    pub omitted_tables: Vec<String>,
+}
+
+impl Database {
+    /// The path of its archive, which is in the custom format of `pg_dump`.
+    #[must_use]
+    pub fn path(&self) -> String {
+        format!("/postgres-dump/{}.dump", utf8_percent_encode(&self.name, ENCODED))
+    }
+}
+
+impl Manifest {
+    /// Parses a manifest.
+    ///
+    /// # Errors
+    /// `Unsupported` for a newer layout, `Corrupt` otherwise.
+    pub fn parse(bytes: &[u8]) -> Result<Self> {
+        #[derive(Deserialize)]
+        struct Version {
+            format: u32,
+        }
+        let corrupt = |_| DumpError::new(ErrorKind::Corrupt, "the dump's manifest is missing or invalid");
+        if serde_json::from_slice::<Version>(bytes).map_err(corrupt)?.format != FORMAT {
+            return Err(DumpError::new(
+                ErrorKind::Unsupported,
+                "a newer version of Holdfast wrote this dump; upgrade this program",
+            ));
+        }
+        serde_json::from_slice(bytes).map_err(corrupt)
+    }
+
+    /// The database of that name.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub fn database(&self, name: &str) -> Result<&Database> {
+        self.databases.iter().find(|database| database.name == name).ok_or_else(|| {
+            let message = format!("the snapshot has no database {name:?}; list them with `holdfastctl ls` and select one with --database");
+            DumpError::new(ErrorKind::NotFound, message)
+        })
+    }
+}

@@ -1,0 +1,159 @@
+//! Decides which tables' rows are dumped, and finds what would make the dump fail or be unusable.
+//!
+//! `pg_dump --table` omits partitions, types and functions, so its result often cannot be restored.
+//! Holdfast dumps all definitions and excludes only the rows of the other tables.
+
+use crate::{Content, Settings, sql::identifier};
+use serde::Deserialize;
+use std::collections::{BTreeSet, HashMap};
+
+/// The deepest nesting of partitions that is followed.
+const DEPTH_MAX: usize = 64;
+/// Each omitted table is an argument of `pg_dump`.
+const OMITTED_MAX: usize = 10_000;
+
+/// The tables and sequences of a database, except those of extensions.
+pub(crate) const RELATIONS: &str = "SELECT coalesce(json_agg(t ORDER BY schema, name), '[]') FROM (
+    SELECT c.oid::int8 AS oid, n.nspname AS schema, c.relname AS name, c.relkind AS kind,
+        (SELECT min(inhparent::int8) FROM pg_inherits WHERE inhrelid = c.oid) AS parent,
+        ARRAY(SELECT confrelid::int8 FROM pg_constraint WHERE conrelid = c.oid AND contype = 'f' AND convalidated) AS referenced,
+        has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT') AS is_readable,
+        row_security_active(c.oid) AS is_filtered
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.relkind IN ('r', 'p', 'S') AND c.relpersistence <> 't' AND n.nspname NOT IN ('pg_catalog', 'information_schema')
+        AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')) t";
+
+/// A row of [`RELATIONS`].
+#[derive(Debug, Deserialize)]
+pub(crate) struct Relation {
+    oid: u32,
+    schema: String,
+    name: String,
+    kind: char,
+    parent: Option<u32>,
+    referenced: Vec<u32>,
+    is_readable: bool,
+    is_filtered: bool,
+}
+
+impl Relation {
+    fn quoted(&self) -> String {
+        format!("{}.{}", identifier(&self.schema), identifier(&self.name))
+    }
+
+    /// A pattern without a schema matches in every schema.
+    fn matches(&self, pattern: &str) -> bool {
+        let (schema, name) = pattern.split_once('.').unwrap_or(("*", pattern));
+        matches(schema, &self.schema) && matches(name, &self.name)
+    }
+}
+
+/// The outcome for one database.
+#[derive(Debug, Default)]
+pub(crate) struct Selection {
+    /// The quoted names of the tables whose rows are omitted.
+    pub omitted: Vec<String>,
+    /// The patterns that matched a table.
+    pub matched: BTreeSet<String>,
+    /// Each problem and its remedy.
+    pub problems: Vec<(String, &'static str)>,
+}
+
+pub(crate) fn select(relations: &[Relation], settings: &Settings) -> Selection {
+    let by_oid: HashMap<u32, &Relation> = relations
+        .iter()
+        .map(|relation| (relation.oid, relation))
+        .collect();
+    let (mut selection, mut omitted) = (Selection::default(), BTreeSet::new());
+    for table in relations.iter().filter(|relation| relation.kind != 'S') {
+        let ancestors =
+            std::iter::successors(Some(table), |table| by_oid.get(&table.parent?).copied()).take(DEPTH_MAX);
+        let mut matches_any = |patterns: &[String]| {
+            let matching = patterns
+                .iter()
+                .filter(|pattern| ancestors.clone().any(|table| table.matches(pattern)));
+            let matching: Vec<String> = matching.cloned().collect();
+            selection.matched.extend(matching.iter().cloned());
+            !matching.is_empty()
+        };
+        let is_included = settings.tables.is_empty() || matches_any(&settings.tables);
+        if matches_any(&settings.exclude_tables) || !is_included {
+            omitted.insert(table.oid);
+            selection.omitted.push(table.quoted());
+        }
+    }
+    let mut report = |problem: Option<String>, remedy| {
+        selection
+            .problems
+            .extend(problem.map(|problem| (problem, remedy)))
+    };
+    let has_rows = settings.content != Content::Schema;
+    let dumped = || {
+        relations
+            .iter()
+            .filter(|table| has_rows && table.kind == 'r' && !omitted.contains(&table.oid))
+    };
+    let unreadable = relations.iter().find(|relation| !relation.is_readable);
+    report(
+        unreadable.map(|table| format!("the role cannot read {}", table.quoted())),
+        "GRANT pg_read_all_data TO the role",
+    );
+    let filtered = dumped().find(|table| table.is_filtered);
+    report(
+        filtered.map(|table| format!("row security hides rows of {} from the role", table.quoted())),
+        "ALTER ROLE the role BYPASSRLS, or exclude the table",
+    );
+    let dangling = dumped()
+        .filter(|_| settings.content == Content::All)
+        .find_map(|table| {
+            let referenced = by_oid.get(table.referenced.iter().find(|oid| omitted.contains(*oid))?)?;
+            Some(format!(
+                "{} has a foreign key to {}, whose rows are not dumped, so the dump could not be restored",
+                table.quoted(),
+                referenced.quoted()
+            ))
+        });
+    report(dangling, "dump both tables or neither");
+    report(
+        (omitted.len() > OMITTED_MAX).then(|| format!("more than {OMITTED_MAX} tables are excluded")),
+        "exclude fewer tables",
+    );
+    selection
+}
+
+/// `*` matches any text.
+fn matches(pattern: &str, text: &str) -> bool {
+    let Some((prefix, pattern)) = pattern.split_once('*') else {
+        return pattern == text;
+    };
+    let (middle, suffix) = pattern.rsplit_once('*').unwrap_or(("", pattern));
+    let rest = text
+        .strip_prefix(prefix)
+        .and_then(|rest| rest.strip_suffix(suffix));
+    rest.and_then(|rest| {
+        middle
+            .split('*')
+            .try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))
+    })
+    .is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_asterisk_is_special() {
+        for (pattern, text, expected) in [
+            ("log", "log", true),
+            ("log", "logs", false),
+            ("l?g", "log", false),
+            ("log_*", "log_", true),
+            ("a*a", "a", false),
+            ("*b*d*", "abcde", true),
+            ("*d*b*", "abcde", false),
+        ] {
+            assert_eq!(matches(pattern, text), expected, "{pattern} {text}");
+        }
+    }
+}

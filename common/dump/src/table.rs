@@ -1,0 +1,439 @@
+//! Copies a table, or some of its rows, from a scratch server to another server in one transaction.
+
+use crate::{
+    Client, DumpError, Result,
+    sql::{identifier, literal, verbatim},
+};
+use holdfast_core::ErrorKind;
+use serde::Deserialize;
+use std::io::{BufRead as _, BufReader, BufWriter, Read as _, Write};
+
+/// Longer rows are processed in several parts.
+pub(crate) const LINE_PART_MAX: u64 = 1 << 20;
+/// Makes the text form of every value exact, and a row filter an error.
+const COPY_SETTINGS: &str = "SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 3; \
+    SET xmloption = content; SET array_nulls = on; SET lc_monetary = 'C'; SET row_security = off; SET statement_timeout = 0; \
+    SET idle_in_transaction_session_timeout = 0;\n";
+/// While the restore waits for a lock, the application's sessions queue behind it.
+const LOCK_TIMEOUT: &str = "SET lock_timeout = '30s';";
+
+/// Which rows to copy, and how.
+#[derive(Debug, Clone, Default)]
+pub struct Request {
+    /// The table's name in SQL syntax. The default schema is `public`.
+    pub table: String,
+    /// An SQL condition. It must come from the local user, because a superuser evaluates it.
+    pub condition: Option<String>,
+    /// Another name for the table on the target.
+    pub rename: Option<String>,
+    /// Overwrite rows that have the same primary key.
+    pub replace: bool,
+    /// Omit ownership and privileges.
+    pub no_owner: bool,
+}
+
+/// What was copied.
+#[derive(Debug)]
+pub struct Outcome {
+    /// The table on the target.
+    pub table: String,
+    /// Whether the table was missing on the target.
+    pub is_created: bool,
+    /// The rows that match in the backup.
+    pub selected: u64,
+    /// The rows that were inserted or overwritten.
+    pub written: u64,
+    /// What was not restored.
+    pub notes: Vec<String>,
+}
+
+/// A table's name, and its description if it exists.
+#[derive(Deserialize)]
+struct Lookup {
+    schema: String,
+    name: String,
+    has_schema: bool,
+    table: Option<Table>,
+}
+
+/// A table's description.
+#[derive(Deserialize)]
+pub struct Table {
+    /// Whether it or a partition is unlogged. Physical backups contain no rows of such tables.
+    pub is_unlogged: bool,
+    /// The schema and name of the table and all its partitions.
+    tree: Vec<(String, String)>,
+    kind: char,
+    is_partition: bool,
+    encoding: String,
+    columns: Vec<Column>,
+    key: Vec<String>,
+    sequences: Vec<Sequence>,
+    /// The number of views, foreign keys and child tables that depend on it.
+    dependents: u64,
+}
+
+#[derive(Deserialize)]
+struct Column {
+    name: String,
+    r#type: String,
+    is_generated: bool,
+    is_always_identity: bool,
+}
+
+#[derive(Deserialize)]
+struct Sequence {
+    schema: String,
+    name: String,
+    column: String,
+    value: Option<i64>,
+    is_ascending: bool,
+}
+
+impl Lookup {
+    fn find(client: &Client, name: &str) -> Result<Self> {
+        let found: Option<Self> = client.query(&format!(include_str!("table.sql"), name = literal(name)))?;
+        found.ok_or_else(|| {
+            DumpError::invalid(format!("{name:?} is not a valid table name; use SCHEMA.TABLE"))
+        })
+    }
+
+    fn quoted(&self) -> String {
+        quoted(&self.schema, &self.name)
+    }
+}
+
+impl Table {
+    /// Describes a table of a scratch server.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no such table.
+    pub fn require(client: &Client, name: &str) -> Result<Self> {
+        let table = Lookup::find(client, name)?
+            .table
+            .filter(|table| matches!(table.kind, 'r' | 'p'));
+        table.ok_or_else(|| {
+            let message = format!("the backup has no table {name:?} at that time; check --database, or select an earlier time with --at");
+            DumpError::new(ErrorKind::NotFound, message)
+        })
+    }
+
+    /// The quoted names of the table and its partitions.
+    pub fn quoted_names(&self) -> impl Iterator<Item = String> {
+        self.tree.iter().map(|(schema, name)| quoted(schema, name))
+    }
+
+    /// The schema and name of the table, its partitions and its sequences.
+    pub(crate) fn relations(&self) -> impl Iterator<Item = (&String, &String)> {
+        let tables = self.tree.iter().map(|(schema, name)| (schema, name));
+        tables.chain(
+            self.sequences
+                .iter()
+                .map(|sequence| (&sequence.schema, &sequence.name)),
+        )
+    }
+}
+
+/// Copies the rows. A dry run only counts them.
+///
+/// # Errors
+/// If the request is refused or either server fails. The target's transaction is then rolled back.
+pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) -> Result<Outcome> {
+    let table = Table::require(source, &request.table)?;
+    let destination = Lookup::find(target, request.rename.as_ref().unwrap_or(&request.table))?;
+    // A generated column that is missing on the target, or ordinary there, needs the stored value.
+    let is_computed = |column: &Column| match &destination.table {
+        Some(existing) => existing
+            .columns
+            .iter()
+            .any(|other| other.name == column.name && other.is_generated),
+        None => column.is_generated && request.rename.is_none(),
+    };
+    let copy = TableCopy {
+        source,
+        request,
+        columns: table
+            .columns
+            .iter()
+            .filter(|column| !is_computed(column))
+            .collect(),
+        table: &table,
+        destination: &destination,
+    };
+    copy.check(target)?;
+    let count = verbatim(copy.select("count(*)").as_bytes(), "UTF8");
+    let count = source.execute(&format!("RESET search_path; BEGIN READ ONLY;\n{count}"))?;
+    let selected = count
+        .trim()
+        .parse()
+        .map_err(|_| DumpError::invalid("--where must be a single condition"))?;
+    if selected == 0 && (request.condition.is_some() || destination.table.is_some()) {
+        return Err(DumpError::new(
+            ErrorKind::NotFound,
+            "no row in the backup matches; nothing was changed",
+        ));
+    }
+    let mut outcome = Outcome {
+        table: destination.quoted(),
+        is_created: destination.table.is_none(),
+        selected,
+        written: 0,
+        notes: Vec::new(),
+    };
+    if outcome.is_created && request.rename.is_none() && table.dependents > 0 {
+        outcome.notes.push(format!(
+            "{} views, foreign keys or child tables depended on the table and are not restored with it",
+            table.dependents
+        ));
+    }
+    if !dry_run {
+        outcome.written = copy.run(target, selected)?;
+    }
+    Ok(outcome)
+}
+
+struct TableCopy<'c> {
+    source: &'c Client,
+    request: &'c Request,
+    table: &'c Table,
+    destination: &'c Lookup,
+    columns: Vec<&'c Column>,
+}
+
+impl TableCopy<'_> {
+    fn check(&self, target: &Client) -> Result<()> {
+        let name = self.destination.quoted();
+        let problem = match &self.destination.table {
+            None if self.table.is_partition && self.request.rename.is_none() => {
+                "is a partition; create it first"
+            }
+            Some(table) if !matches!(table.kind, 'r' | 'p') => "is not a table on the target",
+            Some(table)
+                if table.key.is_empty()
+                    && target.query::<bool>(&format!("SELECT to_json(EXISTS (SELECT FROM {name}))"))? =>
+            {
+                "has rows but no primary key, so existing rows cannot be recognised"
+            }
+            Some(table)
+                if !table
+                    .key
+                    .iter()
+                    .all(|key| self.table.columns.iter().any(|column| column.name == *key)) =>
+            {
+                "has a primary key that the backup lacks, so existing rows cannot be recognised"
+            }
+            _ => return Ok(()),
+        };
+        Err(DumpError::new(
+            ErrorKind::Conflict,
+            format!("{name} {problem}; --as NAME restores into a new table"),
+        ))
+    }
+
+    fn select(&self, what: &str) -> String {
+        let only = if self.table.kind == 'p' { "" } else { "ONLY" };
+        let name = self.table.quoted_names().next().unwrap_or_default();
+        // The line break ends a comment in the condition.
+        format!(
+            "SELECT {what} FROM {only} {name} WHERE ({}\n)",
+            self.request.condition.as_deref().unwrap_or("true")
+        )
+    }
+
+    fn column_list(&self) -> String {
+        list(self.columns.iter().map(|column| identifier(&column.name)))
+    }
+
+    /// Returns the number of rows written. `COMMIT` is sent only after the last row, so any failure rolls back.
+    fn run(&self, target: &Client, selected: u64) -> Result<u64> {
+        let (name, columns) = (self.destination.quoted(), self.column_list());
+        let count = "\\set written :ROW_COUNT\n";
+        let (before, into, after) = match &self.destination.table {
+            None => (
+                self.create()?,
+                name.as_str(),
+                format!(
+                    "{count}{}ANALYZE {name};\n{}",
+                    self.advance_sequences(),
+                    self.definition("post-data")?
+                ),
+            ),
+            Some(existing) => (
+                format!(
+                    "CREATE TEMPORARY TABLE holdfast_rows ON COMMIT DROP AS SELECT {columns} FROM {name} WITH NO DATA;\n"
+                ),
+                "pg_temp.holdfast_rows",
+                format!("{};\n{count}{}", self.insert(existing), self.advance_sequences()),
+            ),
+        };
+        let encoding = literal(&self.table.encoding);
+        let output = target.psql()?.exchange(|| Ok(()), |stdin| {
+            let mut script = BufWriter::with_capacity(LINE_PART_MAX as usize, stdin);
+            write!(
+                script,
+                "SET client_min_messages = error; {LOCK_TIMEOUT} BEGIN READ WRITE;\n{before}RESET search_path; {COPY_SETTINGS}\
+                 COPY {into} ({columns}) FROM STDIN (ENCODING {encoding});\n"
+            )?;
+            if self.send_rows(&mut script)? != selected {
+                return Err(DumpError::invalid("the number of matching rows changed; --where must not be volatile"));
+            }
+            write!(script, "\\.\n{after}COMMIT;\n\\echo :written\n")?;
+            Ok(script.flush()?)
+        })?;
+        let written = String::from_utf8_lossy(&output)
+            .lines()
+            .next_back()
+            .and_then(|line| line.parse().ok());
+        written.ok_or_else(|| {
+            DumpError::new(
+                ErrorKind::Internal,
+                "psql did not confirm the commit; check the table",
+            )
+        })
+    }
+
+    fn send_rows(&self, output: &mut impl Write) -> Result<u64> {
+        let query = format!(
+            "COPY ({}) TO STDOUT (ENCODING {})",
+            self.select(&self.column_list()),
+            literal(&self.table.encoding)
+        );
+        let script = format!(
+            "{COPY_SETTINGS}BEGIN READ ONLY;\n{}",
+            verbatim(query.as_bytes(), "UTF8")
+        );
+        self.source.psql()?.run(
+            || Ok(()),
+            |mut stdin, stdout| {
+                stdin.write_all(script.as_bytes())?;
+                drop(stdin);
+                let (mut input, mut part) = (
+                    BufReader::with_capacity(LINE_PART_MAX as usize, stdout),
+                    Vec::new(),
+                );
+                let (mut rows, mut is_line_start) = (0, true);
+                while input.by_ref().take(LINE_PART_MAX).read_until(b'\n', &mut part)? > 0 {
+                    // Valid rows contain neither. `psql` would run the following lines as commands.
+                    if (is_line_start && part.starts_with(b"\\.")) || part.contains(&0) {
+                        return Err(DumpError::new(
+                            ErrorKind::Corrupt,
+                            "the scratch server sent an invalid row",
+                        ));
+                    }
+                    output.write_all(&part)?;
+                    is_line_start = part.ends_with(b"\n");
+                    rows += u64::from(is_line_start);
+                    part.clear();
+                }
+                Ok(rows)
+            },
+        )
+    }
+
+    /// A renamed table gets only the columns, because the names of indexes and sequences may be in use.
+    fn create(&self) -> Result<String> {
+        let mut script = String::new();
+        if !self.destination.has_schema {
+            script += &format!("CREATE SCHEMA {};\n", identifier(&self.destination.schema));
+        }
+        if self.request.rename.is_some() {
+            let columns = list(
+                self.columns
+                    .iter()
+                    .map(|column| format!("{} {}", identifier(&column.name), column.r#type)),
+            );
+            script += &verbatim(
+                format!("CREATE TABLE {} ({columns})", self.destination.quoted()).as_bytes(),
+                "UTF8",
+            );
+        }
+        Ok(script + &self.definition("pre-data")?)
+    }
+
+    fn definition(&self, section: &str) -> Result<String> {
+        if self.request.rename.is_some() {
+            return Ok(String::new());
+        }
+        let mut process = self.source.connected("pg_dump")?;
+        process
+            .command
+            .args(["--encoding=UTF8", "--strict-names", "--section", section]);
+        process.command.args(
+            self.request
+                .no_owner
+                .then_some(["--no-owner", "--no-privileges"])
+                .into_iter()
+                .flatten(),
+        );
+        process
+            .command
+            .args(self.table.quoted_names().map(|name| format!("--table={name}")));
+        let script = String::from_utf8_lossy(&process.output(&[], None)?).into_owned();
+        // Recent versions enclose the script in two `psql` commands with a random key.
+        let key = script
+            .lines()
+            .find_map(|line| line.strip_prefix("\\restrict "))
+            .unwrap_or("\n");
+        let sql = script
+            .replace(&format!("\\restrict {key}"), "")
+            .replace(&format!("\\unrestrict {key}"), "");
+        Ok(verbatim(
+            sql.replacen("SET lock_timeout = 0;", LOCK_TIMEOUT, 1).as_bytes(),
+            "UTF8",
+        ))
+    }
+
+    fn insert(&self, existing: &Table) -> String {
+        let columns = self.column_list();
+        let insert = format!(
+            "INSERT INTO {} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM pg_temp.holdfast_rows",
+            self.destination.quoted()
+        );
+        if existing.key.is_empty() {
+            return insert;
+        }
+        let is_fixed = |name: &String| {
+            existing.key.contains(name)
+                || existing
+                    .columns
+                    .iter()
+                    .any(|column| column.name == *name && column.is_always_identity)
+        };
+        let updated = self
+            .columns
+            .iter()
+            .filter(|column| self.request.replace && !is_fixed(&column.name));
+        let updates = list(updated.map(|column| format!("{0} = excluded.{0}", identifier(&column.name))));
+        let action = if updates.is_empty() {
+            "NOTHING".into()
+        } else {
+            format!("UPDATE SET {updates}")
+        };
+        format!(
+            "{insert} ON CONFLICT ({}) DO {action}",
+            list(existing.key.iter().map(|name| identifier(name)))
+        )
+    }
+
+    /// Moves the table's sequences to their values in the backup, unless they are already beyond them.
+    fn advance_sequences(&self) -> String {
+        let table = literal(&self.destination.quoted());
+        let statements = self.table.sequences.iter().filter_map(|sequence| {
+            let (value, behind) = (sequence.value?, if sequence.is_ascending { "<" } else { ">" });
+            Some(format!(
+                "SELECT pg_catalog.setval(s::regclass, ({value})::int8) FROM pg_catalog.pg_get_serial_sequence({table}, {}) s \
+                 WHERE coalesce(pg_catalog.pg_sequence_last_value(s::regclass) {behind} {value}, true);\n",
+                literal(&sequence.column)
+            ))
+        });
+        statements.collect()
+    }
+}
+
+fn quoted(schema: &str, name: &str) -> String {
+    format!("{}.{}", identifier(schema), identifier(name))
+}
+
+fn list(items: impl Iterator<Item = String>) -> String {
+    items.collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,41 @@
+-- Describes the table with a given name, as `Lookup` in table.rs.
+WITH wanted AS (
+    SELECT CASE cardinality(parts) WHEN 1 THEN 'public' ELSE parts[1] END::name AS schema, parts[cardinality(parts)]::name AS name
+    FROM parse_ident({name}) parts WHERE cardinality(parts) <= 2
+), root AS (
+    SELECT c.* FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace JOIN wanted w ON (n.nspname, c.relname) = (w.schema, w.name)
+), tree AS (
+    SELECT c.oid, n.nspname, c.relname, c.relpersistence, t.level
+    FROM (SELECT oid, 0 AS level FROM root UNION SELECT p.relid::oid, p.level FROM root, pg_partition_tree(root.oid) p) t
+    JOIN pg_class c ON c.oid = t.oid JOIN pg_namespace n ON n.oid = c.relnamespace
+)
+SELECT coalesce((SELECT json_build_object(
+    'schema', schema,
+    'name', name,
+    'has_schema', EXISTS (SELECT FROM pg_namespace WHERE nspname = schema),
+    'table', (SELECT json_build_object(
+        'kind', r.relkind,
+        'is_partition', r.relispartition,
+        'is_unlogged', EXISTS (SELECT FROM tree WHERE relpersistence = 'u'),
+        'encoding', current_setting('server_encoding'),
+        'tree', ARRAY(SELECT json_build_array(nspname, relname) FROM tree ORDER BY level),
+        'columns', ARRAY(
+            SELECT json_build_object('name', attname, 'type', format_type(atttypid, atttypmod),
+                'is_generated', attgenerated <> '', 'is_always_identity', attidentity = 'a')
+            FROM pg_attribute WHERE attrelid = r.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
+        'key', ARRAY(
+            SELECT attname FROM pg_constraint k JOIN pg_attribute ON attrelid = r.oid AND attnum = ANY (k.conkey)
+            WHERE k.conrelid = r.oid AND k.contype = 'p'),
+        'sequences', ARRAY(
+            SELECT json_build_object('schema', n.nspname, 'name', s.relname, 'column', attname, 'is_ascending', seqincrement > 0,
+                'value', CASE WHEN has_sequence_privilege(s.oid, 'SELECT, USAGE') THEN pg_sequence_last_value(s.oid) END)
+            FROM pg_depend d JOIN pg_sequence ON seqrelid = d.objid JOIN pg_class s ON s.oid = seqrelid
+            JOIN pg_namespace n ON n.oid = s.relnamespace JOIN pg_attribute ON attrelid = r.oid AND attnum = d.refobjsubid
+            WHERE d.classid = 'pg_class'::regclass AND d.refclassid = 'pg_class'::regclass AND d.refobjid = r.oid),
+        'dependents',
+            (SELECT count(*) FROM pg_constraint WHERE confrelid = r.oid AND conrelid NOT IN (SELECT oid FROM tree))
+            + (SELECT count(*) FROM pg_inherits WHERE inhparent = r.oid AND r.relkind = 'r')
+            + (SELECT count(DISTINCT objid) FROM pg_depend
+                WHERE classid = 'pg_rewrite'::regclass AND refclassid = 'pg_class'::regclass AND refobjid = r.oid)
+    ) FROM root r)
+) FROM wanted), 'null')

@@ -1,0 +1,113 @@
+//! Streams the output of `pg_dump`, and limits how long its locks can affect other sessions.
+
+use crate::{Client, DumpError, Result, process::Process, sql::literal};
+use holdfast_core::{ErrorKind, JobId};
+use std::{
+    io::{self, Cursor, Read},
+    sync::{
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        mpsc::{Receiver, sync_channel},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+/// `pg_dump` continues while the backup engine processes up to `BLOCKS_AHEAD` blocks of `BLOCK_LEN` bytes.
+const BLOCKS_AHEAD: usize = 32;
+const BLOCK_LEN: usize = 256 << 10;
+/// How long `pg_dump` may hold its locks while the upload accepts no block.
+const UPLOAD_STALL_MAX: Duration = Duration::from_secs(600);
+/// How long `pg_dump` may produce no block. It is silent while it reads a large schema.
+const SILENCE_MAX: Duration = Duration::from_secs(3600);
+/// The interval between checks for sessions that wait for the dump.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Passes the output of `process` to `store`. Returns whether another session had to wait for the dump.
+pub(crate) fn stream(
+    client: &Client,
+    mut process: Process<'_>,
+    yields: bool,
+    store: impl FnOnce(&mut dyn Read) -> Result<()>,
+) -> Result<bool> {
+    let application = format!("holdfast-{}", JobId::generate());
+    process.command.env("PGAPPNAME", &application);
+    let waiting = format!(
+        "SELECT count(*) FROM pg_locks l JOIN pg_stat_activity a ON a.application_name = {} \
+         WHERE NOT l.granted AND a.pid = ANY (pg_blocking_pids(l.pid))",
+        literal(&application)
+    );
+    let (blocks, is_queue_full) = (&AtomicU64::new(0), &AtomicBool::new(false));
+    let (mut progress, mut polled, mut has_blocked) = ((0, Instant::now()), Instant::now(), false);
+    let watch = || {
+        if blocks.load(Relaxed) != progress.0 {
+            progress = (blocks.load(Relaxed), Instant::now());
+        }
+        let (limit, what) = if is_queue_full.load(Relaxed) {
+            (UPLOAD_STALL_MAX, "the upload")
+        } else {
+            (SILENCE_MAX, "the dump")
+        };
+        if progress.1.elapsed() > limit {
+            let message = format!(
+                "{what} made no progress for {} minutes; the dump was aborted to release its locks",
+                limit.as_secs() / 60
+            );
+            return Err(DumpError::new(ErrorKind::Timeout, message));
+        }
+        if !has_blocked && polled.elapsed() > LOCK_POLL_INTERVAL {
+            has_blocked = client
+                .query::<u64>(&waiting)
+                .inspect_err(|error| tracing::debug!(%error, "cannot check for waiting sessions"))
+                .is_ok_and(|count| count > 0);
+            polled = Instant::now();
+            if has_blocked {
+                tracing::warn!("another session is waiting for a lock that the dump holds");
+            }
+        }
+        if has_blocked && yields {
+            let message =
+                "the dump was aborted because another session waited for one of its locks (yield_to_locks)";
+            return Err(DumpError::new(ErrorKind::Unavailable, message));
+        }
+        Ok(())
+    };
+    thread::scope(|scope| {
+        process.run(watch, |_, mut stdout| {
+            let (sender, receiver) = sync_channel(BLOCKS_AHEAD);
+            scope.spawn(move || {
+                loop {
+                    let mut block = Vec::with_capacity(BLOCK_LEN);
+                    let read = stdout.by_ref().take(BLOCK_LEN as u64).read_to_end(&mut block);
+                    let is_last = !matches!(read, Ok(BLOCK_LEN));
+                    blocks.fetch_add(1, Relaxed);
+                    is_queue_full.store(true, Relaxed);
+                    if sender.send(read.map(|_| block)).is_err() || is_last {
+                        break;
+                    }
+                    is_queue_full.store(false, Relaxed);
+                }
+            });
+            store(&mut Blocks {
+                receiver,
+                current: Cursor::default(),
+            })
+        })
+    })?;
+    Ok(has_blocked)
+}
+
+struct Blocks {
+    receiver: Receiver<io::Result<Vec<u8>>>,
+    current: Cursor<Vec<u8>>,
+}
+
+impl Read for Blocks {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.current.position() == self.current.get_ref().len() as u64
+            && let Ok(block) = self.receiver.recv()
+        {
+            self.current = Cursor::new(block?);
+        }
+        self.current.read(buffer)
+    }
+}

@@ -1,0 +1,125 @@
+//! Restores one or all databases of a dump.
+
+use super::{Dump, DumpRestorer, Options};
+use crate::{
+    Result,
+    restorer::{Report, RestoreJob},
+};
+use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_dump::{Client, Content, DumpError, database, manifest::Database, roles};
+
+/// PostgreSQL truncates longer names, which could then denote another database.
+const NAME_LEN_MAX: usize = 63;
+
+/// A database to restore.
+struct Step<'s> {
+    source: &'s Database,
+    name: &'s str,
+    exists: bool,
+}
+
+pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &Dump) -> Result<Report> {
+    let (options, manifest) = (&restorer.options, &dump.manifest);
+    let client = restorer.connect(job, restorer.target()?, manifest.major)?;
+    let steps = plan(&client, dump, options)?;
+    let has_definitions = manifest.content != Content::Data;
+    let wants_roles = options.globals || (options.database.is_none() && !options.no_owner && has_definitions);
+    let roles = if wants_roles {
+        roles::missing(&client, &manifest.roles)?.len()
+    } else {
+        0
+    };
+    let mut report = Report {
+        summary: format!(
+            "{} {} databases and {roles} roles",
+            if job.options.dry_run {
+                "would restore"
+            } else {
+                "restored"
+            },
+            steps.len()
+        ),
+        notes: Vec::new(),
+        counts: [("databases", steps.len() as u64), ("roles", roles as u64)].into(),
+    };
+    if has_definitions && !dump.has_tablespaces(&client)? {
+        report.notes.push(
+            "the target lacks a tablespace of the source, so all objects use the default tablespace".into(),
+        );
+    }
+    if roles > 0 && !manifest.has_globals {
+        report.notes.push(
+            "the dump has no globals, so the new roles have no attributes or memberships and cannot log in"
+                .into(),
+        );
+    }
+    if job.options.dry_run {
+        return Ok(report);
+    }
+    if roles > 0 {
+        dump.create_roles(job, &client)?;
+    }
+    for (index, Step { source, name, exists }) in steps.into_iter().enumerate() {
+        let restored = dump.with_archive(job, &client, source, options, |archive| {
+            if has_definitions {
+                archive.restore(name, exists)
+            } else {
+                archive.load_rows(name).map(|()| None)
+            }
+        });
+        let replaced = match restored {
+            Err(error) if index > 0 => {
+                let notes: String = report.notes.iter().flat_map(|note| ["; ", note]).collect();
+                let message =
+                    format!("{error}; {index} databases were restored before, in alphabetical order{notes}");
+                return Err(DumpError::new(error.kind(), message).into());
+            }
+            restored => restored?,
+        };
+        report.notes.extend(replaced.map(|replaced| format!("the previous database {name:?} was renamed to {replaced}; drop it when it is no longer needed")));
+    }
+    Ok(report)
+}
+
+/// Checks every database before the first one is changed.
+fn plan<'s>(client: &Client, dump: &'s Dump, options: &'s Options) -> Result<Vec<Step<'s>>> {
+    let sources = match &options.database {
+        Some(name) => std::slice::from_ref(dump.manifest.database(name)?),
+        None if options.rename.is_some() => {
+            return Err(DumpError::invalid("--as requires --database or --table").into());
+        }
+        None => &dump.manifest.databases[..],
+    };
+    let is_rows_only = dump.manifest.content == Content::Data;
+    let mut steps = Vec::new();
+    for source in sources {
+        let name = options.rename.as_ref().unwrap_or(&source.name);
+        if !(1..=NAME_LEN_MAX).contains(&name.len()) {
+            return Err(DumpError::invalid(format!("a database name has 1 to {NAME_LEN_MAX} bytes")).into());
+        }
+        let sessions = database::sessions(client, name)?;
+        let problem = match sessions {
+            // Usually `postgres` and `template1`.
+            Some(_) if source.is_empty && options.database.is_none() => continue,
+            None if is_rows_only => {
+                Some("does not exist, and the dump contains rows only; create its tables first")
+            }
+            Some(_) if is_rows_only => (database::count_rows(&client.in_database(name), false)? > 0)
+                .then_some("already has rows; a dump of rows is loaded only into empty tables"),
+            Some(_) if !options.replace => {
+                Some("already exists; use --database with --as for another name, or --replace")
+            }
+            Some(1..) => Some("is in use; disconnect its sessions, or use --as"),
+            _ => None,
+        };
+        if let Some(problem) = problem {
+            return Err(DumpError::new(ErrorKind::Conflict, format!("database {name:?} {problem}")).into());
+        }
+        steps.push(Step {
+            source,
+            name,
+            exists: sessions.is_some(),
+        });
+    }
+    Ok(steps)
+}

@@ -1,0 +1,37 @@
+//! Arguments of `restore` and `recover` for restores into a running PostgreSQL server.
+
+use clap::Args;
+
+/// Options for PostgreSQL dumps, and for one table of a physical backup.
+#[derive(Debug, Default, PartialEq, Eq, Args)]
+pub(crate) struct DumpArgs {
+    /// With --into: restore only this table, from a dump or a physical backup. A missing table is created, and existing rows are kept.
+    #[arg(long, value_name = "SCHEMA.TABLE", conflicts_with_all = ["to", "paths"], help_heading = "PostgreSQL")]
+    pub(crate) table: Option<String>,
+    /// With --table: restore only the rows that match this SQL condition.
+    #[arg(
+        long = "where",
+        value_name = "CONDITION",
+        requires = "table",
+        conflicts_with = "to",
+        help_heading = "PostgreSQL"
+    )]
+    pub(crate) condition: Option<String>,
+    /// With --into: restore the table or database under this name.
+    #[arg(
+        long = "as",
+        value_name = "NAME",
+        conflicts_with = "to",
+        help_heading = "PostgreSQL"
+    )]
+    pub(crate) rename: Option<String>,
+    /// With --database: also create the roles that the server lacks. A restore of all databases does so by default.
+    #[arg(long, conflicts_with_all = ["to", "table"], help_heading = "PostgreSQL")]
+    pub(crate) globals: bool,
+    /// With --into: do not restore ownership and privileges.
+    #[arg(long, conflicts_with = "to", help_heading = "PostgreSQL")]
+    pub(crate) no_owner: bool,
+    /// With --into: the number of connections that load a database [default: the number of cores, up to 4].
+    #[arg(long, value_name = "NUMBER", conflicts_with = "to", value_parser = clap::value_parser!(u8).range(1..=64), help_heading = "PostgreSQL")]
+    pub(crate) jobs: Option<u8>,
+}
