@@ -7,7 +7,7 @@ mod presence;
 mod records;
 
 pub(crate) use keys::{key_objects_in, repair_keys};
-pub(crate) use partial::PartialCopies;
+pub(crate) use partial::{PartialCopies, Prepared};
 pub use records::CatalogCopy;
 
 use crate::{
@@ -127,7 +127,7 @@ impl Copies {
             .update_from(&mut *self.written.lock().await, reads_back)
             .await;
         if let Err(error) = &outcome {
-            tracing::warn!(%error, "the keys and the catalog's copy could not be written to the store");
+            tracing::warn!(%error, "cannot write the keys and the catalog copy to the store");
         }
         *self.error.lock() = outcome.as_ref().err().map(ToString::to_string);
         outcome
@@ -141,7 +141,7 @@ impl Copies {
         if reads_back {
             for name in &written.names {
                 if !self.is_whole(name).await {
-                    tracing::warn!(%name, "a copy of the catalog is lost or damaged; writing a new one");
+                    tracing::warn!(%name, "a catalog copy is missing or corrupt; writing a new one");
                     repaired.push(name.clone());
                 }
             }
@@ -224,7 +224,7 @@ impl Copies {
                 self.store.delete(&name).await?;
                 return Err(Error::corrupt(
                     name.as_str(),
-                    "it does not read back as it was written",
+                    "the data read back differs from the data written",
                 ));
             }
             names.push(name);

@@ -8,6 +8,7 @@
 
 mod condemn;
 mod execute;
+mod import;
 mod mark;
 mod pages;
 mod plan;
@@ -15,6 +16,7 @@ mod take_back;
 mod takeover;
 mod tidy;
 mod unknown;
+mod unreadable;
 
 pub use plan::{PackPlan, Plan};
 pub use take_back::UnknownRoots;
@@ -90,6 +92,8 @@ pub struct Gc {
     index: Arc<ChunkIndex>,
     /// A run of this process; one that the catalog knows without it is an interrupted one.
     running: Arc<Mutex<()>>,
+    /// Held by an operator's run, also while it waits for the automatic one to end.
+    manual: Arc<Mutex<()>>,
     /// Snapshots and pages that only the store knows, when it was last looked.
     unknown: Arc<parking_lot::Mutex<UnknownRoots>>,
 }
@@ -103,6 +107,7 @@ impl Gc {
             store,
             index,
             running: Arc::default(),
+            manual: Arc::default(),
             unknown: Arc::default(),
         }
     }
@@ -110,8 +115,8 @@ impl Gc {
     /// Runs to the end, in a task of its own: a caller that goes away does not leave half a run.
     ///
     /// # Errors
-    /// `Conflict` while sessions are open or another run goes on; `Corrupt` when something that a snapshot reaches is
-    /// missing (nothing of that vault is deleted then).
+    /// `Conflict` while sessions are open or another run goes on, except that an operator's run waits for the automatic one.
+    /// `Corrupt` when something that a snapshot reaches is missing; only packs that it cannot need are deleted from that vault.
     pub async fn run(&self, actor: Actor, options: GcOptions) -> Result<GcReport> {
         let this = self.clone();
         tokio::spawn(async move {
@@ -122,7 +127,7 @@ impl Gc {
             }
         })
         .await
-        .map_err(|_| Error::Internal("a garbage collection ended abnormally".into()))?
+        .map_err(|_| Error::Internal("garbage collection terminated abnormally".into()))?
     }
 
     /// Whether a run now would forget deleted snapshots.
@@ -141,10 +146,7 @@ impl Gc {
     pub async fn resume(&self) -> Result<()> {
         let running = self.running.clone().lock_owned().await;
         if let Some(run) = self.catalog.view().gc_run()? {
-            tracing::info!(
-                fence = run.fence,
-                "ending a garbage collection that was interrupted"
-            );
+            tracing::info!(fence = run.fence, "finishing an interrupted garbage collection");
             self.end(run.fence).await?;
         }
         drop(running);
@@ -152,11 +154,17 @@ impl Gc {
     }
 
     async fn collect(&self, actor: Actor, options: GcOptions) -> Result<GcReport> {
-        let Ok(running) = self.running.clone().try_lock_owned() else {
-            return Err(Error::refused(
+        let busy = |_| {
+            Error::refused(
                 ErrorKind::Conflict,
-                "a garbage collection runs already; wait for its end",
-            ));
+                "a garbage collection is already running; wait for it to finish",
+            )
+        };
+        let (running, _manual) = if options.beside {
+            (self.running.clone().try_lock_owned().map_err(busy)?, None)
+        } else {
+            let manual = self.manual.try_lock().map_err(busy)?;
+            (self.running.clone().lock_owned().await, Some(manual))
         };
         if let Some(run) = self.catalog.read().await?.gc_run()? {
             self.end(run.fence).await?;
@@ -165,7 +173,7 @@ impl Gc {
         let collected = self.collect_under(fence, options).await;
         let ended = self.end(fence).await;
         if let Err(error) = &ended {
-            tracing::error!(%error, "a garbage collection could not be ended; no backup can begin until it is");
+            tracing::error!(%error, "cannot finish garbage collection; backups are blocked until it finishes");
             tokio::spawn(self.clone().end_later(fence, running));
         }
         let report = collected?;
@@ -186,7 +194,7 @@ impl Gc {
                 Ok(Reply::Gc { fence }) => return Ok((fence, GcOptions { beside, ..options })),
                 Ok(other) => {
                     return Err(Error::Internal(format!(
-                        "beginning a collection was answered by {other:?}"
+                        "unexpected reply when starting garbage collection: {other:?}"
                     )));
                 }
                 Err(Error::Refused(refusal))
@@ -213,12 +221,14 @@ impl Gc {
                 Ok(false) => break,
                 Ok(true) => match self.end(fence).await {
                     Ok(()) => {
-                        tracing::info!("the garbage collection has ended");
+                        tracing::info!("garbage collection has finished");
                         break;
                     }
-                    Err(error) => tracing::warn!(%error, "the garbage collection still cannot be ended"),
+                    Err(error) => tracing::warn!(%error, "cannot finish garbage collection; will retry"),
                 },
-                Err(error) => tracing::warn!(%error, "whether a garbage collection runs cannot be known yet"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read the state of garbage collection; will retry")
+                }
             }
         }
         drop(running);
@@ -251,7 +261,7 @@ impl Gc {
                 .collect_vault(fence, &vault, (&unknown.kept, options), &mut report)
                 .await
             {
-                tracing::error!(vault = %vault.name, %error, "garbage of a vault cannot be collected");
+                tracing::error!(vault = %vault.name, %error, "garbage collection failed for a vault");
                 left_alone.insert(vault.id);
                 failed.get_or_insert(error);
             }
@@ -288,7 +298,8 @@ impl Gc {
         // Before the marking: what comes later may be reached by what is not marked.
         let as_of = view.applied_index();
         let mut live = Live::default();
-        self.mark(&view, vault.id, &HashSet::new(), &mut live).await?;
+        self.mark_readable(&view, vault.id, &HashSet::new(), &mut live)
+            .await?;
         self.mark_unknown(vault, unknown, &mut live).await?;
         let when = (as_of, self.catalog.now());
         let plan = self
@@ -296,13 +307,15 @@ impl Gc {
             .await?;
         tracing::info!(%plan, "garbage collection");
         report.add(&plan);
-        report.bytes_freed += if options.beside {
+        let freed = if options.beside {
             self.execute_beside(fence, &plan, &mut live).await?
         } else {
             self.execute(fence, &plan, &live).await?
         };
+        report.bytes_freed += freed;
         report.plans.push(plan);
-        Ok(())
+        live.unreadable
+            .map_or(Ok(()), |unreadable| Err(unreadable.error("freed", freed)))
     }
 
     async fn dry_run(&self, options: GcOptions) -> Result<GcReport> {
@@ -317,12 +330,15 @@ impl Gc {
         for vault in view.vaults()? {
             let as_of = view.applied_index();
             let mut live = Live::default();
-            self.mark(&view, vault.id, &forget, &mut live).await?;
+            self.mark_readable(&view, vault.id, &forget, &mut live).await?;
             self.mark_unknown(&vault, &unknown.kept, &mut live).await?;
             let when = (as_of, self.catalog.now());
             let plan = self
                 .plan(&view, vault.id, &live, when, options.ignore_undo)
                 .await?;
+            if let Some(unreadable) = live.unreadable {
+                return Err(unreadable.error("would free", plan.bytes_to_free()));
+            }
             report.add(&plan);
             report.bytes_freed += plan.bytes_to_free();
             report.plans.push(plan);

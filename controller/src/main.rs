@@ -6,6 +6,7 @@ use holdfast_controller::{
     check::check as would_start,
     cluster::join::{Join, join},
     config::Config,
+    open_store::replace_store,
     serve,
 };
 use holdfast_core::{HasKind as _, message, report};
@@ -34,6 +35,17 @@ enum Command {
     /// Join an existing cluster as an additional controller.
     #[command(after_help = JOIN_EXAMPLES)]
     Join(Join),
+    /// Replace a permanently lost primary store with an empty directory.
+    ///
+    /// At its next start, the controller creates the store there and refills it from the secondary stores. In a cluster of several
+    /// controllers, replace the member instead.
+    #[command(
+        after_help = "Example:\n  holdfast-controller replace-store /var/lib/holdfast-controller/store"
+    )]
+    ReplaceStore {
+        /// The `path` of the store in controller.toml.
+        directory: PathBuf,
+    },
 }
 
 const RUN_EXAMPLES: &str = "Examples:
@@ -71,6 +83,10 @@ fn execute(command: Command) -> Result<()> {
         }
         Command::Run { config, check: false } => {
             runtime()?.block_on(serve::run(Config::load(&config)?, &config))?
+        }
+        Command::ReplaceStore { directory } => {
+            replace_store(&directory)?;
+            message!("Next, restart the controller, which refills the store. Then run: holdfastctl verify");
         }
         Command::Join(args) => {
             let name = runtime()?.block_on(join(&args))?;

@@ -2,14 +2,63 @@
 
 use crate::{
     catalog::{Actor, CatalogView, Command, Queries as _, model},
+    check::lift,
     config::Store as StoreConfig,
     copies::repair_keys,
     error::{Error, Result},
     raft::Catalog,
 };
 use holdfast_core::{ErrorKind, StoreId};
+use holdfast_net::durable;
 use holdfast_store::{Area, DirStore, MARKER, Store};
 use std::{path::Path, sync::Arc};
+
+/// An empty file by which an operator confirms that a directory replaces the lost store. It is in that directory, so that it cannot
+/// apply to the mount point of a disk that is only unmounted.
+const REPLACE_FILE: &str = "holdfast-store.replace";
+
+/// Confirms that the primary store is lost, and that an empty directory replaces it. The next start creates the store there.
+///
+/// # Errors
+/// When the directory is missing or not empty.
+pub fn replace_store(path: &Path) -> Result<()> {
+    std::fs::read_dir(path).map_err(|error| Error::io("open", path, error))?;
+    if path.join(REPLACE_FILE).exists() {
+        return Ok(());
+    }
+    if !DirStore::is_unused(path)? && !(path.join(MARKER).exists() && has_no_packs(path)) {
+        let text = format!(
+            "{} is not empty; mount an empty disk at the path of the lost store",
+            path.display()
+        );
+        return Err(Error::refused(ErrorKind::Conflict, text));
+    }
+    durable::write(&path.join(REPLACE_FILE), b"", durable::PRIVATE_FILE).map_err(lift)
+}
+
+fn has_no_packs(path: &Path) -> bool {
+    std::fs::read_dir(path.join(Area::Packs.dir())).map_or_else(
+        |error| error.kind() == std::io::ErrorKind::NotFound,
+        |mut entries| entries.next().is_none(),
+    )
+}
+
+/// Creates the store that [`replace_store`] asked for. After a crash in between, the controller asks for that command again.
+fn create_replacement(path: &Path, id: Option<StoreId>) -> Result<()> {
+    let request = path.join(REPLACE_FILE);
+    std::fs::remove_file(&request).map_err(|error| Error::io("remove", &request, error))?;
+    let Some(id) = id else { return Ok(()) };
+    if DirStore::is_unused(path)? {
+        DirStore::create(path, id)?;
+    }
+    // A store without this directory may be empty. It is created again with the first pack.
+    let packs = path.join(Area::Packs.dir());
+    if packs.is_dir() && has_no_packs(path) {
+        std::fs::remove_dir(&packs).map_err(|error| Error::io("remove", &packs, error))?;
+    }
+    tracing::warn!(path = %path.display(), "replaced the primary store; refilling it from secondary stores");
+    Ok(())
+}
 
 /// Opens the configured store. It is made where nothing lies yet, unless the catalog counts on packs: then an empty directory is a disk
 /// that is not mounted, or lost, or the wrong one.
@@ -26,6 +75,9 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
     let stores = view.stores()?;
     let recorded = stores.iter().find(|record| record.path == path);
     let has_packs = has_packs(&view)?;
+    if config.path.join(REPLACE_FILE).exists() {
+        create_replacement(&config.path, recorded.or(stores.first()).map(|record| record.id))?;
+    }
     // Who may not look there is told so by the attempt to open it.
     let store = match (DirStore::is_unused(&config.path).unwrap_or(false), has_packs) {
         (true, false) => {
@@ -41,7 +93,7 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
         && !recorded.map_or_else(|| stores.iter().any(is_expected), is_expected)
     {
         return Err(Error::Config(format!(
-            "{path} holds store {}, but the catalog expects {} there; mount the right one",
+            "{path} contains store {}, but the catalog expects store {}; mount the correct disk",
             store.id(),
             expected.id
         )));
@@ -61,7 +113,7 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
     catalog.propose(Actor::System, None, command).await?;
     // A store that takes nothing still serves restores; `status` tells of it.
     if let Err(error) = repair_keys(&view, &store).await {
-        tracing::warn!(%error, "key objects could not be put back");
+        tracing::warn!(%error, "cannot restore key objects");
     }
     Ok(Arc::new(store))
 }
@@ -78,15 +130,11 @@ fn has_packs(view: &CatalogView) -> Result<bool> {
 /// Only people can know that a disk will not come back.
 fn offline(path: &Path, stores: &[model::Store]) -> Error {
     let places: Vec<&str> = stores.iter().map(|store| store.path.as_str()).collect();
-    let recorded = stores.iter().find(|store| Path::new(&store.path) == path);
-    let id = recorded.or(stores.first()).map(|store| store.id.to_string());
     let text = format!(
-        "the store at {path} is offline: it holds no packs, but the backups of this cluster need those of its store (last at {}). \
-         Mount the right disk, or correct `path`; to move a store, copy all of it first (cp -a). If it is lost for good, leave nothing in \
-         {path} but a file {MARKER} with the two lines `version = 1` and `id = \"{}\"`, start again, and run `holdfastctl verify`: copies \
-         at other sites fill it again, and the next backups send anew what none of them has",
+        "the store at {path} is offline: it contains no packs, but this cluster has backups (last stored at {}). \
+         Mount the correct disk or correct `path`; to move a store, copy all of it first (cp -a). If the store is permanently lost, \
+         mount an empty disk there, run `holdfast-controller replace-store {path}`, and start the controller again",
         places.join(" or "),
-        id.unwrap_or_default(),
         path = path.display(),
     );
     Error::refused(ErrorKind::Unavailable, text)
@@ -152,12 +200,23 @@ mod tests {
             assert!(error.to_string().contains("/first)"), "{error}");
         }
         // What that error says to do when the disk is lost.
-        let marker = disk("mounted").join(MARKER);
-        std::fs::write(marker, format!("version = 1\nid = \"{id}\"\n")).unwrap();
-        for _ in 0..2 {
-            let store = open_store(&world.catalog, &config(&disk("mounted")))
-                .await
-                .unwrap();
+        replace_store(&disk("missing")).unwrap_err();
+        assert_eq!(
+            replace_store(&disk("store")).unwrap_err().kind(),
+            ErrorKind::Conflict
+        );
+        for place in ["mounted", "mounted", "unused"] {
+            replace_store(&disk(place)).unwrap();
+        }
+        // Earlier releases asked for this file.
+        std::fs::create_dir(disk("marked")).unwrap();
+        std::fs::write(
+            disk("marked").join(MARKER),
+            format!("version = 1\nid = \"{id}\"\n"),
+        )
+        .unwrap();
+        for place in ["mounted", "mounted", "unused", "marked"] {
+            let store = open_store(&world.catalog, &config(&disk(place))).await.unwrap();
             assert_eq!(store.id(), id);
             assert_eq!(store.list(Area::Keys, None, 10).await.unwrap().len(), 2);
         }

@@ -5,6 +5,7 @@
 //! is deleted only where the catalog has a tombstone for it or an operator says so. A damaged object is replaced, never removed.
 
 mod acknowledge;
+mod backlog;
 mod check;
 mod heal;
 mod location;
@@ -18,6 +19,7 @@ mod reconcile;
 mod replica;
 mod report;
 pub(crate) mod rule;
+mod scrub;
 mod transfer;
 
 pub(crate) use acknowledge::Pending;
@@ -148,7 +150,7 @@ impl Sites {
             .replicas()
             .into_iter()
             .find(|replica| replica.document.name == *name);
-        found.ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no store {name}")))
+        found.ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("store {name} does not exist")))
     }
 
     fn has_replicas(&self) -> bool {

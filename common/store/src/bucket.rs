@@ -88,7 +88,11 @@ impl BucketStore {
     /// # Errors
     /// [`StoreError::Remote`] when the service does not answer or refuses.
     pub async fn set_owner(&self, cluster: ClusterId) -> Result<(), StoreError> {
-        let request = Request::put(OWNER, format!("{cluster}\n").into());
+        self.write_owner(format!("{cluster}\n")).await
+    }
+
+    async fn write_owner(&self, text: String) -> Result<(), StoreError> {
+        let request = Request::put(OWNER, text.into());
         self.client.accept(self.client.send(request).await?).map(drop)
     }
 
@@ -165,6 +169,10 @@ async fn put_new(client: &Client, name: &str, body: Bytes) -> Result<Finished, S
 impl Store for BucketStore {
     fn id(&self) -> StoreId {
         self.id
+    }
+
+    async fn stamp_owner(&self, cluster: ClusterId, stamp: crate::OwnerStamp) -> Result<(), StoreError> {
+        self.write_owner(stamp.file(cluster)).await
     }
 
     async fn owner(&self) -> Result<Owner, StoreError> {

@@ -95,11 +95,14 @@ impl DirStore {
     /// # Errors
     /// When the store takes no data.
     pub async fn set_owner(&self, cluster: ClusterId) -> Result<(), StoreError> {
+        self.write_owner(format!("{cluster}\n")).await
+    }
+
+    async fn write_owner(&self, text: String) -> Result<(), StoreError> {
         const DOING: &str = "writing the owner file";
         self.blocking(DOING, move |paths| {
             paths.check_writable()?;
-            marker::write_file(&paths.root, OWNER, &format!("{cluster}\n"))
-                .map_err(|e| StoreError::io(DOING, &paths.root, e))
+            marker::write_file(&paths.root, OWNER, &text).map_err(|e| StoreError::io(DOING, &paths.root, e))
         })
         .await
     }
@@ -124,6 +127,10 @@ impl Store for DirStore {
 
     fn directory(&self) -> Option<&Path> {
         Some(&self.paths.root)
+    }
+
+    async fn stamp_owner(&self, cluster: ClusterId, stamp: crate::OwnerStamp) -> Result<(), StoreError> {
+        self.write_owner(stamp.file(cluster)).await
     }
 
     async fn owner(&self) -> Result<Owner, StoreError> {

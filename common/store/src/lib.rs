@@ -31,6 +31,6 @@ pub use dir::{DirStore, MARKER, is_foreign, marker_hint};
 pub use error::StoreError;
 pub use mem::MemStore;
 pub use name::{Area, ObjectKind, ObjectName};
-pub use owner::Owner;
+pub use owner::{Owner, OwnerStamp};
 pub use read::{Location, read_places};
 pub use store::{Finished, Listed, Space, Store, Upload};

@@ -1,6 +1,7 @@
-//! The owner file of a further store. It names the one cluster that may write and delete there.
+//! The owner file of a secondary store. It names the one cluster that may write and delete there, and its last writer.
 
 use holdfast_core::ClusterId;
+use serde::{Deserialize, Serialize};
 
 /// Name of the file, beside the marker.
 pub(crate) const OWNER: &str = "holdfast-store.owner";
@@ -10,10 +11,30 @@ pub(crate) const OWNER: &str = "holdfast-store.owner";
 pub enum Owner {
     /// There is no such file.
     Nobody,
-    /// It names this cluster.
+    /// It names only a cluster.
     Cluster(ClusterId),
+    /// It names a cluster, and the controller instance that wrote it.
+    Stamped(ClusterId, OwnerStamp),
     /// It names no cluster.
     Damaged,
+}
+
+/// Identifies one write of an owner file. It tells a controller from its clones, which have the same cluster ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnerStamp {
+    /// Chosen at random for each write, so that it also differs between clones of a running process.
+    pub instance: u64,
+    /// Increases with each write.
+    pub generation: u64,
+}
+
+impl OwnerStamp {
+    pub(crate) fn file(self, cluster: ClusterId) -> String {
+        format!(
+            "{cluster}\ninstance {:016x}\ngeneration {}\n",
+            self.instance, self.generation
+        )
+    }
 }
 
 impl Owner {
@@ -21,15 +42,62 @@ impl Owner {
     pub(crate) const FILE_MAX: usize = 256;
 
     pub(crate) fn parse(bytes: &[u8]) -> Self {
-        String::from_utf8_lossy(bytes)
-            .trim()
-            .parse()
-            .map_or(Self::Damaged, Self::Cluster)
+        let text = String::from_utf8_lossy(bytes);
+        let parsed = || match text.split_whitespace().collect::<Vec<_>>()[..] {
+            [cluster] => Some(Self::Cluster(cluster.parse().ok()?)),
+            [cluster, "instance", instance, "generation", generation] => {
+                let stamp = OwnerStamp {
+                    instance: u64::from_str_radix(instance, 16).ok()?,
+                    generation: generation.parse().ok()?,
+                };
+                Some(Self::Stamped(cluster.parse().ok()?, stamp))
+            }
+            _ => None,
+        };
+        parsed().unwrap_or(Self::Damaged)
     }
 
     /// Whether that cluster may write and delete.
     #[must_use]
     pub fn admits(self, cluster: ClusterId) -> bool {
-        self == Self::Nobody || self == Self::Cluster(cluster)
+        match self {
+            Self::Nobody => true,
+            Self::Cluster(owner) | Self::Stamped(owner, _) => owner == cluster,
+            Self::Damaged => false,
+        }
+    }
+
+    /// The stamp, if the file has one.
+    #[must_use]
+    pub fn stamp(self) -> Option<OwnerStamp> {
+        match self {
+            Self::Stamped(_, stamp) => Some(stamp),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_and_stamped_files_are_read() {
+        let cluster = ClusterId([7; 16]);
+        let stamp = OwnerStamp {
+            instance: 0xabc,
+            generation: u64::MAX,
+        };
+        let parse = |text: &str| Owner::parse(text.as_bytes());
+        assert_eq!(parse(&format!("{cluster}\n")), Owner::Cluster(cluster));
+        assert_eq!(parse(&stamp.file(cluster)), Owner::Stamped(cluster, stamp));
+        assert!(!Owner::Stamped(cluster, stamp).admits(ClusterId([8; 16])));
+        for damaged in [
+            String::new(),
+            "garbage".into(),
+            format!("{cluster}\ninstance 1\n"),
+        ] {
+            assert_eq!(parse(&damaged), Owner::Damaged);
+        }
     }
 }

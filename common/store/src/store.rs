@@ -48,6 +48,11 @@ pub trait Store: Send + Sync {
         Ok(Owner::Nobody)
     }
 
+    /// Replaces the owner file durably. Stores that have no owner ignore this.
+    async fn stamp_owner(&self, _: holdfast_core::ClusterId, _: crate::OwnerStamp) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Writes an object whose bytes are known. Durable when it returns; an object that exists stays as it is.
     async fn put(&self, name: &ObjectName, body: Bytes) -> Result<Finished, StoreError> {
         let mut upload = self.begin_upload().await?;

@@ -420,7 +420,14 @@ fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
     match (&proposal.actor, &proposal.command) {
         (Actor::Admin(_), _) | (_, Command::Init { .. } | Command::PauseRetention) => true,
         (_, Command::Roster(RosterChange::Activate { .. } | RosterChange::Fail { .. })) => true,
-        (_, Command::Replica(ReplicaChange::Degrade { .. } | ReplicaChange::CaughtUp { .. })) => true,
+        (
+            _,
+            Command::Replica(
+                ReplicaChange::Degrade { .. }
+                | ReplicaChange::CaughtUp { .. }
+                | ReplicaChange::Contested { .. },
+            ),
+        ) => true,
         (_, Command::UseToken { .. } | Command::DeleteByPolicy { .. } | Command::PruneJournal { .. }) => {
             !matches!(reply, Reply::Refused(_))
         }

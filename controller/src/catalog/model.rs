@@ -95,6 +95,9 @@ pub struct VaultUse {
     /// Index of the last entry that deleted packs of this vault or noted that some are damaged; 0 = never.
     #[serde(rename = "last_deletion_index")]
     pub last_loss_index: u64,
+    /// Index of the last entry that deleted a damaged pack. Older snapshots may rely on any pack registered before it.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub last_repair_index: u64,
 }
 
 /// A host that has joined.

@@ -131,7 +131,7 @@ impl CatalogCopy {
 
     pub(super) fn seal(self) -> Result<Vec<u8>> {
         let Some(meta) = &self.meta else {
-            return Err(Error::Unavailable("the cluster is not founded".into()));
+            return Err(Error::Unavailable("the cluster is not initialised".into()));
         };
         let recipient = meta.recovery_recipient.parse().map_err(lift)?;
         let records = rmp_serde::to_vec_named(&self).map_err(|error| Error::Internal(error.to_string()))?;
@@ -164,16 +164,9 @@ impl Fingerprint {
         audited.hash(&mut urgent);
         audit.first().map(|record| record.sequence).hash(&mut routine);
         for vault in view.vaults()? {
-            vault.key_objects.hash(&mut urgent);
             view.vault_use(vault.id)?.bytes.hash(&mut routine);
         }
-        for replica in view.replicas()? {
-            replica.document.hash(&mut urgent);
-        }
-        for policy in view.policies()? {
-            policy.changed_at.hash(&mut urgent);
-        }
-        collect(|after| view.agents(after, LIST_PAGE), |agent| agent.signing_key)?.hash(&mut urgent);
+        hash_settings(view, &mut urgent)?;
         for source in collect(|after| view.sources(after, LIST_PAGE), identity)? {
             let policy = view.source_plan(&source.source)?.map(|plan| plan.policy);
             (source.changed_at, source.latest, source.snapshots, policy).hash(&mut urgent);
@@ -188,6 +181,76 @@ impl Fingerprint {
             audited,
         })
     }
+}
+
+/// Differs when the copy for a store with only some vaults would. Backups to other vaults do not change it.
+#[derive(PartialEq, Eq)]
+pub(super) struct PartialFingerprint {
+    /// Keys, settings and holds.
+    pub settings: u64,
+    /// Which snapshots exist, and which are deleted.
+    pub snapshots: u64,
+    /// Packs and WAL.
+    routine: u64,
+}
+
+impl PartialFingerprint {
+    pub(super) fn of(view: &CatalogView, vaults: &BTreeSet<VaultId>) -> Result<Self> {
+        let [mut settings, mut snapshots, mut routine] = [(); 3].map(|()| DefaultHasher::new());
+        vaults.hash(&mut settings);
+        hash_settings(view, &mut settings)?;
+        for vault in vaults {
+            let used = view.vault_use(*vault)?;
+            (used.packs, used.bytes, used.last_loss_index).hash(&mut routine);
+        }
+        let placed = |snapshot: Snapshot| {
+            let hold = (!snapshot.hold.is_empty()).then_some((snapshot.hold, snapshot.hold_until));
+            vaults
+                .contains(&snapshot.vault)
+                .then_some((snapshot.id, snapshot.deleted_at, hold))
+        };
+        for (id, deleted_at, hold) in collect(|after| view.snapshots(after, LIST_PAGE), placed)?
+            .into_iter()
+            .flatten()
+        {
+            (id, deleted_at).hash(&mut snapshots);
+            if let Some(hold) = hold {
+                (id, hold).hash(&mut settings);
+            }
+        }
+        for source in collect(|after| view.sources(after, LIST_PAGE), identity)? {
+            let policy = view.source_plan(&source.source)?.map(|plan| plan.policy);
+            (source.changed_at, policy).hash(&mut settings);
+            let host = &source.source.agent;
+            let agent = view.agent(host)?.or(view.deleted_agent(host)?);
+            if let Some(journal) = source.journal
+                && agent.is_none_or(|agent| vaults.contains(&agent.vault))
+            {
+                (journal.system_id, journal.tails.len()).hash(&mut settings);
+                (journal.next_page, journal.files).hash(&mut routine);
+            }
+        }
+        Ok(Self {
+            settings: settings.finish(),
+            snapshots: snapshots.finish(),
+            routine: routine.finish(),
+        })
+    }
+}
+
+/// Hashes the keys, stores, policies and hosts, which every copy has.
+fn hash_settings(view: &CatalogView, hasher: &mut DefaultHasher) -> Result<()> {
+    for vault in view.vaults()? {
+        vault.key_objects.hash(hasher);
+    }
+    for replica in view.replicas()? {
+        replica.document.hash(hasher);
+    }
+    for policy in view.policies()? {
+        policy.changed_at.hash(hasher);
+    }
+    collect(|after| view.agents(after, LIST_PAGE), |agent| agent.signing_key)?.hash(hasher);
+    Ok(())
 }
 
 /// A part of each record of a list.

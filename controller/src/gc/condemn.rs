@@ -77,10 +77,7 @@ impl Gc {
         live.condemned.clear();
         let needed: Vec<PackId> = std::mem::take(&mut live.needed).into_iter().collect();
         if !needed.is_empty() {
-            tracing::info!(
-                packs = needed.len(),
-                "new snapshots need packs that nothing reached"
-            );
+            tracing::info!(packs = needed.len(), "keeping packs that new snapshots use");
             self.spare(fence, &needed).await?;
             packs.retain(|pack| !needed.contains(&pack.id));
         }

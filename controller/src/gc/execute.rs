@@ -89,7 +89,7 @@ impl Gc {
                     ErrorKind::NoSpace | ErrorKind::Corrupt | ErrorKind::Conflict
                 ) =>
             {
-                tracing::warn!(%error, packs = group.len(), "mostly dead packs are kept as they are");
+                tracing::warn!(%error, packs = group.len(), "cannot rewrite sparse packs; keeping them");
                 Ok(Copied::default())
             }
             other => other,
@@ -156,7 +156,7 @@ impl Gc {
                 self.index.suspect(pack);
                 Error::corrupt(
                     format!("pack {pack}"),
-                    format!("its blob {} is not what its directory lists", entry.id),
+                    format!("its blob {} does not match the pack directory", entry.id),
                 )
             })?;
             let nodes = entry.kind.is_node();
@@ -195,7 +195,7 @@ impl Gc {
         });
         let (id, bytes, directory) = finished
             .await
-            .map_err(|_| Error::Internal("writing a pack ended abnormally".into()))??;
+            .map_err(|_| Error::Internal("the pack writer terminated abnormally".into()))??;
         let name = ObjectName::pack(&id);
         let len = bytes.len() as u64;
         if self.store.put(&name, bytes.clone()).await? == Finished::AlreadyThere
@@ -216,7 +216,11 @@ impl Gc {
                 )));
             }
             Reply::Packs(_) => {}
-            other => return Err(Error::Internal(format!("registering was answered by {other:?}"))),
+            other => {
+                return Err(Error::Internal(format!(
+                    "unexpected reply when registering a pack: {other:?}"
+                )));
+            }
         }
         let indexed = sync::indexed(id, vault, &directory);
         self.index.blocking(move |index| index.add(&[indexed])).await?;

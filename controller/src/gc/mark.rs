@@ -3,6 +3,7 @@
 use super::{
     Gc,
     unknown::{RootId, name},
+    unreadable::{Unreadable, stop},
 };
 use crate::{
     catalog::{
@@ -56,6 +57,9 @@ pub(super) struct Live {
     roots: HashSet<SnapshotId>,
     /// Packs that were there by then stay: a page whose root is gone may need any of them.
     pub kept_until: UnixMillis,
+    pub unreadable: Option<Unreadable>,
+    /// Marking continues after an unreadable object. Set only before the plan is made, which allows for it.
+    skips_unreadable: bool,
     /// Packs that are condemned, and those among them that alone hold something which was reached since.
     pub condemned: HashSet<PackId>,
     pub needed: BTreeSet<PackId>,
@@ -77,6 +81,26 @@ impl Live {
     /// Packs that hold all that is live in a damaged one, if there are any.
     pub fn instead_of(&self, pack: PackId) -> Option<&BTreeSet<PackId>> {
         self.damaged.get(&pack)?.as_ref()
+    }
+
+    /// Notes an unreadable object below a root, or fails if the root's commit time is unknown.
+    fn note_unreadable(&mut self, whose: &str, why: String, committed_at: Option<UnixMillis>) -> Result<()> {
+        let Some(committed_at) = committed_at.filter(|_| self.skips_unreadable) else {
+            return Err(stop(whose, &why));
+        };
+        if self
+            .unreadable
+            .as_ref()
+            .is_none_or(|known| known.committed_at < committed_at)
+        {
+            let whose = whose.to_owned();
+            self.unreadable = Some(Unreadable {
+                whose,
+                why,
+                committed_at,
+            });
+        }
+        Ok(())
     }
 
     /// Takes note of where a live chunk lies.
@@ -123,6 +147,20 @@ impl Copies {
 }
 
 impl Gc {
+    /// As [`Self::mark`], but continues after unreadable roots and nodes, and notes them in `live`.
+    pub(super) async fn mark_readable(
+        &self,
+        view: &CatalogView,
+        vault: VaultId,
+        without: &HashSet<SnapshotId>,
+        live: &mut Live,
+    ) -> Result<()> {
+        live.skips_unreadable = true;
+        let marked = self.mark(view, vault, without, live).await;
+        live.skips_unreadable = false;
+        marked
+    }
+
     /// Marks from all snapshots and pages of a vault but `without`, and those that were marked from before.
     pub(super) async fn mark(
         &self,
@@ -173,9 +211,12 @@ impl Gc {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 other => other?,
             };
-            match self.mark_root(&reader, name.as_str(), Ok(bytes), live).await {
+            match self
+                .mark_root(&reader, name.as_str(), Ok(bytes), None, live)
+                .await
+            {
                 Err(error) if error.kind() == ErrorKind::Corrupt => {
-                    tracing::warn!(%name, %error, "a root that the catalog does not know cannot be followed");
+                    tracing::warn!(%name, %error, "a root that is not in the catalog refers to missing data");
                     return Err(older_than_its_store(vault, &name));
                 }
                 other => other?,
@@ -195,7 +236,9 @@ impl Gc {
     async fn mark_snapshot(&self, reader: &LinkReader, snapshot: &Snapshot, live: &mut Live) -> Result<()> {
         let whose = format!("snapshot {} of {}", snapshot.id, snapshot.source);
         let root = root_object(&*self.store, snapshot).await;
-        self.mark_root(reader, &whose, root, live).await
+        // An imported snapshot has the time of another catalog.
+        let committed_at = (snapshot.finished_counted > 0).then_some(snapshot.finished_at);
+        self.mark_root(reader, &whose, root, committed_at, live).await
     }
 
     /// Every page of a journal is kept, whatever became of its files.
@@ -208,15 +251,18 @@ impl Gc {
                 if live.roots.contains(id) {
                     continue;
                 }
-                let whose = format!("page {id} of the journal of {source}");
+                let whose = format!("journal page {id} of {source}");
                 if self.store.head(&name(&(page.vault, *id))).await?.is_none() {
-                    tracing::warn!(whose, "its root is not in the store; packs from before it stay");
+                    tracing::warn!(
+                        whose,
+                        "the root is missing from the store; earlier packs are retained"
+                    );
                     live.kept_until = live.kept_until.max(page.at);
                     live.roots.insert(*id);
                     continue;
                 }
                 let root = page_object(&*self.store, page).await;
-                self.mark_root(reader, &whose, root, live).await?;
+                self.mark_root(reader, &whose, root, Some(page.at), live).await?;
                 live.roots.insert(*id);
             }
             after = pages.next;
@@ -231,17 +277,31 @@ impl Gc {
         reader: &LinkReader,
         whose: &str,
         root: Result<bytes::Bytes>,
+        committed_at: Option<UnixMillis>,
         live: &mut Live,
     ) -> Result<()> {
-        let root = root.and_then(|bytes| Ok(RootClear::decode(&bytes)?));
-        let root = root.map_err(|error| stop(whose, &format!("its root cannot be read ({error})")))?;
+        let root = match root.and_then(|bytes| Ok(RootClear::decode(&bytes)?)) {
+            Ok(root) => root,
+            Err(error) => {
+                return live.note_unreadable(
+                    whose,
+                    format!("its root cannot be read ({error})"),
+                    committed_at,
+                );
+            }
+        };
         let mut nodes = self.mark_links(reader, whose, &root.links.0, live).await?;
         while !nodes.is_empty() {
             let batch = nodes.split_off(nodes.len().saturating_sub(NODES_MARKED));
             // Together: sorted look-ups find their neighbours in the cache.
             let mut below = Vec::new();
             for (id, links) in batch.iter().zip(reader.links(&batch).await?) {
-                below.extend(links.ok_or_else(|| stop(whose, &format!("its node {id} cannot be read")))?);
+                match links {
+                    Some(links) => below.extend(links),
+                    None => {
+                        live.note_unreadable(whose, format!("its node {id} cannot be read"), committed_at)?
+                    }
+                }
             }
             nodes.extend(self.mark_links(reader, whose, &below, live).await?);
         }
@@ -286,7 +346,7 @@ impl Gc {
             for (link, places) in part.iter().zip(places) {
                 live.note_places(&places);
                 match places.len() {
-                    0 => return Err(stop(whose, &format!("its chunk {} is in no pack", link.id))),
+                    0 => return Err(stop(whose, &format!("its chunk {} is not in any pack", link.id))),
                     1 => {}
                     _ if live.repeated.len() >= REPEATED_MAX => {}
                     _ => {
@@ -302,26 +362,14 @@ impl Gc {
     }
 }
 
-/// Nothing is deleted from a vault that is not whole: what seems dead may be what a repair needs.
-fn stop(whose: &str, why: &str) -> Error {
-    Error::corrupt(
-        whose,
-        format!(
-            "{why}; nothing of its vault is collected. See `holdfastctl verify`; back its source up again, which sends what its \
-             host still has, restore the object from another copy, or delete the snapshot"
-        ),
-    )
-}
-
 /// What is told when the store is ahead of the catalog: only an operator knows what of it is still needed.
 fn older_than_its_store(vault: &Vault, name: &ObjectName) -> Error {
     Error::refused(
         ErrorKind::Conflict,
         format!(
-            "the store holds {name} of vault {}, which the catalog does not know, nor all of its content: the controller was \
-             probably brought back in an older state, or took over an incomplete store. Nothing of that vault is removed, so that \
-             `holdfastctl recover` still restores from it. \
-             When nothing that the catalog lacks is needed any more: holdfastctl gc --discard-unknown",
+            "the store has {name} of vault {}, but the catalog lacks it and some of its content. The controller was probably \
+             restored from an older state, or took over an incomplete store. Nothing is deleted from that vault, so \
+             `holdfastctl recover` can still restore from it. If that data is no longer needed, run `holdfastctl gc --discard-unknown`",
             vault.name
         ),
     )

@@ -115,11 +115,21 @@ impl Gc {
         let mut packs: Vec<PackPlan> = Vec::new();
         let mut waiting = Waiting::new(view, now, needs_room);
         let mut read_whole = HashSet::new();
+        let protected_until = match &live.unreadable {
+            Some(unreadable) => Some(self.protected_until(view, vault, unreadable).await?),
+            None => None,
+        };
         let mut after = None;
         loop {
             let page = view.packs_of(vault, after.as_deref(), limits::LIST_PAGE)?;
             for pack in &page.items {
                 if pack.registered_index > as_of || pack.registered_at <= live.kept_until {
+                    plan.kept += 1;
+                    continue;
+                }
+                if let Some(until) = protected_until
+                    && self.may_be_needed(pack, live, until).await?
+                {
                     plan.kept += 1;
                     continue;
                 }
@@ -215,7 +225,7 @@ impl Gc {
         if !self.index.blocking(move |index| index.has_pack(id)).await? {
             return Err(Error::corrupt(
                 format!("pack {id}"),
-                "it is registered but not in the index, so nothing can be said of its vault; see `holdfastctl verify`, \
+                "it is registered but not indexed, so garbage collection skips its vault; run `holdfastctl verify`, \
                  then restart the controller",
             ));
         }
@@ -228,7 +238,10 @@ impl Gc {
             }
             plan.chunks_live += 1;
             judged.live += u64::from(entry.len);
-            if !live.is_repeated(&entry.id) {
+            // Only a collection's own copy replaces an earlier one; `gc/unreadable.rs` relies on that.
+            if !live.is_repeated(&entry.id)
+                || (pack.session.is_some() && !copies.is_kept(&entry.id, entry.check, judged.number))
+            {
                 continue;
             }
             // The older of two equal blobs does not count any more.

@@ -144,7 +144,7 @@ impl Gc {
         }
         tracing::warn!(
             count = gone.len(),
-            "registered packs are not in the store any more; looking for what it has instead"
+            "registered packs are missing from the store; searching for replacements"
         );
         for damaged in gone.chunks(super::BATCH) {
             let command = Command::RegisterPacks {
@@ -189,7 +189,7 @@ impl Gc {
                 Ok(bytes) => bytes,
                 Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
                 Err(error) => {
-                    tracing::warn!(%name, %error, "a root that the catalog does not know cannot be read");
+                    tracing::warn!(%name, %error, "cannot read a root that is not in the catalog");
                     continue;
                 }
             };
@@ -200,10 +200,10 @@ impl Gc {
                     len: bytes.len() as u64,
                 }),
                 Ok(root) => {
-                    tracing::warn!(%name, source = %root.source, "a root is left alone: no agent of its source has signed it");
+                    tracing::warn!(%name, source = %root.source, "skipping a root that no agent of its source has signed");
                 }
                 Err(error) => {
-                    tracing::warn!(%name, %error, "a root that the catalog does not know is damaged")
+                    tracing::warn!(%name, %error, "a root that is not in the catalog is corrupt")
                 }
             }
         }
@@ -264,7 +264,7 @@ impl Gc {
         for packs in packs.chunks(super::BATCH) {
             tracing::info!(
                 count = packs.len(),
-                "packs that only the store knew are in the catalog again"
+                "importing packs from the store into the catalog"
             );
             let command = Command::TakeBackPacks {
                 packs: packs.to_vec(),
@@ -319,11 +319,11 @@ impl Gc {
         };
         match self.catalog.propose(Actor::System, None, command).await {
             Ok(_) => {
-                tracing::warn!(snapshot = %root.snapshot, source = %root.source, "a snapshot that only the store knew is in the catalog again");
+                tracing::warn!(snapshot = %root.snapshot, source = %root.source, "imported a snapshot from the store into the catalog");
                 Ok(true)
             }
             Err(Error::Refused(refusal)) => {
-                tracing::warn!(snapshot = %root.snapshot, source = %root.source, why = refusal.text, "a snapshot that only the store knows stays there");
+                tracing::warn!(snapshot = %root.snapshot, source = %root.source, why = refusal.text, "cannot import a snapshot from the store");
                 Ok(false)
             }
             Err(error) => Err(error),

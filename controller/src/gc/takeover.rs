@@ -16,12 +16,15 @@ use crate::{
 use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, VaultId, limits};
 use holdfast_proto::v1::TakeOverResponse;
 use holdfast_repo::{Links, Root, RootClear};
-use holdfast_store::ObjectName;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use holdfast_store::{ObjectName, Store};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
 
 /// What helps where a store holds vaults that the catalog does not know.
 pub const TAKEOVER: &str =
-    "take them over with the old recovery kit: `holdfastctl takeover --from STORE --kit OLD_KIT`";
+    "import them with the old recovery kit: `holdfastctl takeover --from STORE --kit OLD_KIT`";
 /// Most reasons that an answer names.
 const REASONS_MAX: usize = 20;
 
@@ -34,6 +37,8 @@ pub struct Takeover {
     pub vaults: Vec<OldVault>,
     /// Their snapshots and pages.
     pub roots: Vec<GenuineRoot>,
+    /// The secondary store in which they were found; none for the primary store.
+    pub from: Option<Arc<dyn Store>>,
 }
 
 /// A vault of the earlier controller.
@@ -78,7 +83,7 @@ impl Gc {
                 .propose(Actor::System, None, Command::GcBegin)
                 .await?
             else {
-                return Err(Error::Internal("a takeover could not keep sessions out".into()));
+                return Err(Error::Internal("cannot block sessions for the takeover".into()));
             };
             let snapshots = takeover
                 .copy
@@ -100,7 +105,7 @@ impl Gc {
             report
         });
         task.await
-            .map_err(|_| Error::Internal("a takeover ended abnormally".into()))?
+            .map_err(|_| Error::Internal("the takeover terminated abnormally".into()))?
     }
 }
 
@@ -120,6 +125,10 @@ impl<'t> Run<'t> {
     async fn all(mut self) -> Result<TakeOverResponse> {
         let (gc, takeover) = (self.gc, self.takeover);
         let view = gc.catalog.read().await?;
+        let imported = match &takeover.from {
+            Some(from) => gc.import(&**from, &takeover.roots).await?,
+            None => Vec::new(),
+        };
         let mut histories = self.histories().await?;
         for vault in &takeover.vaults {
             for key_object in vault.key_objects.iter().cloned() {
@@ -162,7 +171,7 @@ impl<'t> Run<'t> {
         for (source, history) in &histories {
             let Some(vault) = vaults.get(&source.agent) else {
                 self.note(format!(
-                    "{source} has no backup here: let its host join, and apply its document again"
+                    "{source} has no backups in this store; join its host and apply its document again"
                 ));
                 continue;
             };
@@ -180,6 +189,7 @@ impl<'t> Run<'t> {
                 self.report.left += 1;
             }
         }
+        gc.remove_refused(&imported).await?;
         let unknown = gc.roots_to_take_back(&view).await?;
         gc.note_unknown(&view, &unknown, BTreeSet::new()).await?;
         Ok(self.report)
@@ -187,12 +197,15 @@ impl<'t> Run<'t> {
 
     async fn histories(&mut self) -> Result<BTreeMap<SourceRef, History<'t>>> {
         let mut histories: BTreeMap<_, History<'t>> = BTreeMap::new();
-        let forgotten: BTreeSet<_> = self.gc.catalog.view().roots_gone()?.into_iter().collect();
+        let view = self.gc.catalog.view();
+        let forgotten: BTreeSet<_> = view.roots_gone()?.into_iter().collect();
         for genuine in &self.takeover.roots {
             let name = ObjectName::root(&genuine.vault, &genuine.id);
             match self.gc.store.get(&name, limits::ROOT_MAX).await {
-                _ if forgotten.contains(&(genuine.vault, genuine.id)) => {
-                    self.note(format!("{name} was deleted here"))
+                _ if forgotten.contains(&(genuine.vault, genuine.id))
+                    || view.root_forgotten_at(genuine.id)?.is_some() =>
+                {
+                    self.note(format!("{name} was deleted in this cluster"))
                 }
                 Ok(bytes) if Root::hash(&bytes) == genuine.hash => {
                     let found = Found {
@@ -207,7 +220,7 @@ impl<'t> Run<'t> {
                 }
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
                 _ => self.note(format!(
-                    "{name} is not in the controller's store as it is in --from"
+                    "{name} is missing from the primary store or differs from the one in --from"
                 )),
             }
         }
@@ -256,7 +269,7 @@ impl<'t> Run<'t> {
             && view.source(name)?.is_none()
         {
             self.note(format!(
-                "{name} has no policy, since {} says something else here than it did: give it one",
+                "{name} has no policy, because policy {} has different settings in this cluster; assign one",
                 old.name
             ));
             policy = None;
@@ -372,7 +385,7 @@ impl<'t> Run<'t> {
     }
 
     fn note(&mut self, reason: String) {
-        tracing::warn!(reason, "something is not taken over");
+        tracing::warn!(reason, "the takeover skipped an item");
         if self.report.reasons.len() < REASONS_MAX && !self.report.reasons.contains(&reason) {
             self.report.reasons.push(reason);
         }

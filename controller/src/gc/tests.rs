@@ -3,6 +3,7 @@
 mod beside;
 mod small;
 mod unknown;
+mod unreadable;
 
 use super::*;
 use crate::data::fixture::{Packer, VAULT, World, tree};
@@ -314,6 +315,29 @@ async fn a_failure_of_any_step_loses_nothing_and_the_next_run_does_the_rest() {
         }
     }
     assert!(struck > 20, "only {struck} faults struck");
+}
+
+#[tokio::test]
+async fn a_manual_run_waits_for_the_automatic_one() {
+    let Garbage { world, .. } = garbage().await;
+    let automatic = world.gc.running.clone().lock_owned().await;
+    let others = async {
+        crate::data::fixture::until(|| world.gc.manual.try_lock().is_err()).await;
+        for beside in [false, true] {
+            let refused = gc(
+                &world,
+                GcOptions {
+                    beside,
+                    ..GcOptions::default()
+                },
+            )
+            .await;
+            assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+        }
+        drop(automatic);
+    };
+    let (report, ()) = tokio::join!(gc(&world, ALL), others);
+    assert_eq!(report.unwrap().packs_rewritten, 1);
 }
 
 #[tokio::test]

@@ -19,11 +19,11 @@ impl Gc {
         let view = self.catalog.view();
         for root in dead {
             if has_record(&view, root.1)? {
-                tracing::error!(root = %root.1, "a root that counted as dead has a record; it stays");
+                tracing::error!(root = %root.1, "keeping a root that was considered unused but is in the catalog");
                 continue;
             }
             let name = name(root);
-            tracing::info!(%name, "removing a root that nobody needs");
+            tracing::info!(%name, "removing an unused root");
             self.store.delete(&name).await?;
         }
         Ok(())
@@ -54,7 +54,7 @@ impl Gc {
                         self.is_refuse(view, id, left_alone).await?
                     }
                 {
-                    tracing::info!(name = %listed.name, "removing a pack that nothing can refer to");
+                    tracing::info!(name = %listed.name, "removing an unreferenced pack");
                     self.store.delete(&listed.name).await?;
                 }
             }

@@ -99,7 +99,7 @@ impl Gc {
         if count > 0 {
             tracing::warn!(
                 count,
-                "the store holds snapshots or journal pages that the catalog does not know; they stay, with all that they need"
+                "the store has snapshots or journal pages that are not in the catalog; they and their data are retained"
             );
         }
         Ok(count)

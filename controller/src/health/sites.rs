@@ -33,7 +33,7 @@ impl Storage {
             return Ok(Copies::Awaited("there is no snapshot to copy".into()));
         };
         if !view.damaged_packs(Some(newest.vault))?.is_empty() {
-            return Ok(Copies::Failing("its vault has damaged or missing packs".into()));
+            return Ok(Copies::Failing("its vault has corrupt or missing packs".into()));
         }
         let mut copies = Copies::Complete;
         let Some(policy) = policy else {
@@ -90,7 +90,7 @@ impl Health {
             let (site, source) = (&degraded.site, &degraded.source);
             if placement.vaults(site).contains(&degraded.vault) {
                 let text = format!(
-                    "degraded: its backups are acknowledged without site {site}, until that has caught up"
+                    "degraded: backups are acknowledged without site {site} until the site has caught up"
                 );
                 concerns.push(Concern {
                     since: degraded.since,
@@ -102,15 +102,18 @@ impl Health {
         let (lacks, healed) = (self.sites.primary_lacks(), self.sites.healed());
         if lacks > 0 {
             let text = format!(
-                "the primary store lacks {lacks} objects; those that other stores have are read there and put back"
+                "the primary store lacks {lacks} objects; they are being restored from secondary stores where possible"
             );
             concerns.push(Concern::new("refill", "", text).broken());
         }
         if healed > 0 {
             let text = format!(
-                "{healed} damaged or missing objects were healed from other stores since the controller started"
+                "{healed} corrupt or missing objects were repaired from other stores since the controller started"
             );
-            concerns.push(Concern::new("healed", "", text).helps("its log names them: check that disk"));
+            concerns.push(
+                Concern::new("healed", "", text)
+                    .helps("the controller log lists them; check the affected disk"),
+            );
         }
         let is_sound = lacks == 0
             && view.damaged_packs(None)?.is_empty()
@@ -140,20 +143,22 @@ fn of_site(site: &Name, demand: &Demand, stores: &[ReplicaReport]) -> Option<Con
         .collect();
     if stores.is_empty() {
         return Some(
-            concern("policies name it, and it has no store".into())
-                .helps("apply a Store, or take the site out of them"),
+            concern("a policy requires this site, but it has no store".into())
+                .helps("apply a Store document, or remove the site from the policy"),
         );
     }
     if let Some(source) = demand.waiting.first()
         && stores.iter().all(|store| !store.status.error.is_empty())
     {
-        let text = format!("it takes no copies, and backups and WAL wait for it, such as those of {source}");
-        return Some(concern(text).helps("bring it back, or set `on_unavailable: degrade`"));
+        let text = format!(
+            "the site is unavailable, and backups and WAL are waiting for it, including those of {source}"
+        );
+        return Some(concern(text).helps("restore access to the site, or set `on_unavailable: degrade`"));
     }
     demand.vaults.iter().find_map(|(vault, tolerated)| {
         let lag = stores.iter().filter_map(|store| store.lags.get(vault)).min()?;
         let text = format!(
-            "it is {} behind, and policies tolerate {}",
+            "the site is {} behind, but the policy's `max_lag` is {}",
             words(*lag),
             words(*tolerated)
         );
@@ -177,7 +182,7 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
     if let Some(error) = store.last_failure.as_ref().filter(|_| is_carried_away) {
         concerns.push(concern(
             "copy",
-            &format!("when it was last here, copying failed: {error}"),
+            &format!("copying failed when the store was last connected: {error}"),
         ));
     }
     if let Some(tolerated) = store
@@ -186,32 +191,50 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
         .filter(|tolerated| status.lag_ms > *tolerated)
     {
         let text = format!(
-            "it is {} behind, and its `max_lag` is {}",
+            "the store is {} behind, but its `max_lag` is {}",
             words(status.lag_ms),
             words(tolerated)
         );
         concerns.push(concern("lag", &text).broken());
     }
+    if store.contested_at > 0 {
+        let text = "another controller with this cluster's identity has used the store, so deletion is disabled there";
+        let remedy = format!(
+            "stop any clone of this controller, then run `holdfastctl store claim {name}`; this is also needed after restoring an older controller state"
+        );
+        concerns.push(Concern {
+            since: store.contested_at,
+            ..concern("contested", text).broken().helps(remedy)
+        });
+    }
+    if let Some(error) = store.delete_error.as_ref().filter(|_| !store.is_away) {
+        let text = format!("expired data cannot be deleted, so the store keeps growing: {error}");
+        concerns.push(
+            concern("delete", &text).helps("copying is not affected; allow deletion to reclaim the space"),
+        );
+    }
     if let Some(error) = &store.lock_error {
-        concerns.push(concern("locks", &format!("its locks are not as promised: {error}")).broken());
+        concerns.push(concern("locks", &format!("object locks could not be confirmed: {error}")).broken());
     }
     if store.lags.is_empty() {
         let remedy = format!("add `sites: [{}]` to the policy of a source", status.site);
-        concerns.push(quiet(concern("unused", "nothing is copied to it").helps(remedy)));
+        concerns.push(quiet(
+            concern("unused", "no source is copied to this store").helps(remedy),
+        ));
     }
     if store.shares_disk {
         concerns.push(quiet(concern(
             "disk",
-            "it is on the file system of the primary store, and would be lost with it",
+            "the store shares a file system with the primary store and would be lost with it",
         )));
     }
     if status.deletions_waiting > 0 && !store.is_away {
         let text = format!(
-            "it keeps {} snapshots or pages of WAL that the cluster does not have",
+            "the store has {} snapshots or WAL pages that are not in the catalog",
             status.deletions_waiting
         );
         concerns.push(concern("prune", &text).helps(format!(
-            "`holdfastctl recover --from` restores them; nothing is deleted there before `holdfastctl store prune {name}`"
+            "restore them with `holdfastctl recover`, or import those of an earlier controller with `holdfastctl takeover`; deletion is paused until `holdfastctl store prune {name}`"
         )));
     }
     concerns

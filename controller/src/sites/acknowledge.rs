@@ -23,6 +23,8 @@ use std::{sync::Arc, time::Duration};
 
 /// How long one attempt waits for a site: for a snapshot, and for WAL, which piles up on its server meanwhile.
 const TIMEOUT: (Duration, Duration) = (Duration::from_secs(1800), Duration::from_secs(120));
+/// How often a copy is repeated at once because the store may have lost objects meanwhile.
+const ATTEMPTS: usize = 3;
 
 /// A root whose acknowledgement is due.
 pub(crate) struct Pending<'a> {
@@ -51,7 +53,7 @@ impl Sites {
             };
             if !replicas.iter().any(is_there) && !primary_sites(&view)?.contains(site) {
                 let text = format!(
-                    "policy {} waits for site {site}, which is away; see `holdfastctl status`",
+                    "policy {} requires site {site}, which is unavailable; see `holdfastctl status`",
                     policy.name
                 );
                 return Err(Error::refused(ErrorKind::Unavailable, text));
@@ -87,7 +89,7 @@ impl Sites {
         for (site, copied) in sites.into_iter().zip(join_all(copies).await) {
             let Err(why) = copied else { continue };
             if waits {
-                let text = format!("policy {} waits for site {site}: {why}", policy.name);
+                let text = format!("policy {} is waiting for site {site}: {why}", policy.name);
                 // The agent then opens the journal anew, and is refused before it sends anything.
                 let reopens = pending.session.is_journal && self.check_reachable(source).is_err();
                 let kind = if reopens {
@@ -97,7 +99,7 @@ impl Sites {
                 };
                 return Err(Error::refused(kind, text));
             }
-            tracing::warn!(%source, %site, why, "acknowledged without a site");
+            tracing::warn!(%source, %site, why, "acknowledged without a copy at a required site");
             self.note(ReplicaChange::Degrade {
                 site: site.clone(),
                 source: source.clone(),
@@ -122,7 +124,7 @@ impl Sites {
             }
         }
         if copies.is_empty() {
-            return Err("it has no store".into());
+            return Err("the site has no store".into());
         }
         let timeout = if pending.session.is_journal {
             TIMEOUT.1
@@ -131,7 +133,7 @@ impl Sites {
         };
         match tokio::time::timeout(timeout, select_ok(copies)).await {
             Ok(copied) => copied.map(drop).map_err(|error| error.to_string()),
-            Err(_) => Err("it has not caught up yet".into()),
+            Err(_) => Err("the site has not caught up yet".into()),
         }
     }
 
@@ -141,8 +143,34 @@ impl Sites {
         in_step_at: Option<u64>,
         pending: &Pending<'_>,
     ) -> Result<()> {
+        for _ in 0..ATTEMPTS {
+            if self.try_copy(replica, in_step_at, pending).await? {
+                return Ok(());
+            }
+        }
+        let text = format!(
+            "store {} keeps changing; see `holdfastctl status`",
+            replica.document.name
+        );
+        Err(Error::refused(ErrorKind::Unavailable, text))
+    }
+
+    /// False if the listing that the copy relied on is no longer valid.
+    async fn try_copy(
+        &self,
+        replica: &Arc<Replica>,
+        in_step_at: Option<u64>,
+        pending: &Pending<'_>,
+    ) -> Result<bool> {
         let transfer = Transfer::begin(self, replica).await?;
-        let (vault, epoch) = (pending.session.vault, replica.state.lock().epoch);
+        let vault = pending.session.vault;
+        let epoch = {
+            let state = replica.state.lock();
+            if state.listed_at.is_none() {
+                return Ok(false);
+            }
+            state.epoch
+        };
         let kind = ObjectKind::Root(vault, pending.id);
         let mut earlier = Vec::new();
         if in_step_at != Some(epoch) {
@@ -160,10 +188,12 @@ impl Sites {
         } else {
             transfer.write(kind, vault, pending.root.clone()).await?;
         }
+        // A clone may have deleted packs during the copy.
+        self.check_owner(replica, &*transfer.store).await?;
         let mut state = replica.state.lock();
         if state.epoch == epoch {
             state.in_step.insert(pending.session.source.clone());
         }
-        Ok(())
+        Ok(state.epoch == epoch)
     }
 }

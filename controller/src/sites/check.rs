@@ -57,21 +57,21 @@ impl Sites {
                 Ok((checked, 0)) => notes.push(format!("{store}: {checked} objects checked")),
                 Ok((_, lost)) => findings.push(finding(
                     store,
-                    format!("{lost} objects are damaged or missing, and whole in no other store"),
+                    format!("{lost} objects are corrupt or missing, and no other store has an intact copy"),
                 )),
                 Err(_) if replica.document.removable && replica.state.lock().is_absent() => {
-                    notes.push(format!("{store}: away, not checked"));
+                    notes.push(format!("{store}: offline, not checked"));
                 }
                 Err(error) => findings.push(finding(
                     store,
-                    format!("it could not be checked or healed: {error}"),
+                    format!("cannot check or repair the store: {error}"),
                 )),
             }
         }
         let bypassed = self.bypassed.lock().len();
         if bypassed > 0 {
             let problem = format!(
-                "{bypassed} objects are damaged or missing and could not be put back; they are read from copies"
+                "{bypassed} objects are corrupt or missing and could not be repaired; they are read from secondary stores"
             );
             findings.push(finding("the primary store".into(), problem));
         }

@@ -50,12 +50,12 @@ impl Sites {
             // A collection came between.
             Ok(()) if !is_wanted()? => self.primary.delete(&name).await?,
             Ok(()) => {
-                tracing::warn!(object = %name, from = %store, "an object of the primary store was damaged or missing, and was healed");
+                tracing::warn!(object = %name, from = %store, "repaired a corrupt or missing object in the primary store");
                 self.bypassed.lock().remove(&object.kind);
                 self.healed.fetch_add(1, Ordering::Relaxed);
             }
             Err(error) => {
-                tracing::warn!(object = %name, from = %store, %error, "an object is read from a copy");
+                tracing::warn!(object = %name, from = %store, %error, "cannot repair an object; reading it from a secondary store");
                 self.bypassed.lock().insert(object.kind, Arc::clone(&from));
             }
         }
@@ -73,7 +73,7 @@ impl Sites {
                 Ok(Content::Damaged(bytes)) if bytes.len() as u64 == object.len => bytes,
                 Ok(Content::Damaged(_)) => continue,
                 Err(error) => {
-                    tracing::warn!(store = %replica.document.name, %error, "a copy cannot be read");
+                    tracing::warn!(store = %replica.document.name, %error, "cannot read from a secondary store");
                     continue;
                 }
             };
@@ -95,7 +95,7 @@ impl Sites {
             if (is_listed || self.primary_lacks() > 0)
                 && let Err(error) = self.refill(verify).await
             {
-                tracing::warn!(%error, "the primary store cannot be filled from copies");
+                tracing::warn!(%error, "cannot refill the primary store from secondary stores");
             }
         }
     }

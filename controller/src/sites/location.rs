@@ -10,14 +10,14 @@ use crate::{
 };
 use holdfast_core::{ClusterId, ErrorKind, StoreId};
 use holdfast_policy::StoreDocument;
-use holdfast_store::{Area, BucketStore, DirStore, MARKER, Owner, Store, StoreError, marker_hint};
+use holdfast_store::{Area, BucketStore, DirStore, MARKER, Store, StoreError, marker_hint};
 use std::{
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-/// Opens the store of that id, and claims it if it has no owner. Another store at its location is not touched, and the directory of
+/// Opens the store of that id. Another store at its location is not touched, and the directory of
 /// another cluster is not locked.
 pub(super) async fn open(
     document: &StoreDocument,
@@ -25,14 +25,7 @@ pub(super) async fn open(
     cluster: ClusterId,
 ) -> Result<Arc<dyn Store>> {
     let store = find(document, id).await?;
-    let owner = store.owner().await?;
-    // A store that is full can still be read and pruned.
-    if owner == Owner::Nobody
-        && let Err(error) = claim(document, id, cluster).await
-    {
-        tracing::warn!(store = %document.name, %error, "the owner file could not be written");
-    }
-    if document.is_directory() && owner.admits(cluster) {
+    if document.is_directory() && store.owner().await?.admits(cluster) {
         return Ok(Arc::new(lock_directory(document, id).await?));
     }
     Ok(store)
@@ -87,7 +80,7 @@ fn expect<S: Store>(store: S, id: StoreId, path: &Path) -> Result<S> {
     if store.id() == id {
         return Ok(store);
     }
-    let reason = format!("another store is there ({})", store.id());
+    let reason = format!("a different store ({}) is at this location", store.id());
     Err(StoreError::Offline {
         path: path.to_owned(),
         reason,
@@ -106,7 +99,7 @@ impl Sites {
         let (view, name) = (self.catalog.view(), &document.name);
         if primary_sites(&view)?.contains(&document.site) {
             return Err(invalid(format!(
-                "store {name}: site {} is that of the primary store; name another, such as standby",
+                "store {name}: site {} belongs to the primary store; choose another name, such as standby",
                 document.site
             )));
         }
@@ -120,7 +113,7 @@ impl Sites {
             {
                 find(document, known.id).await.map_err(|error| {
                     invalid(format!(
-                        "{error}. To begin anew there, first: holdfastctl delete store {name}"
+                        "{error}. To create a new store there, first run: holdfastctl delete store {name}"
                     ))
                 })?;
             }
@@ -173,7 +166,7 @@ async fn create_or_open(document: &StoreDocument) -> Result<Arc<dyn Store>> {
 fn directory(path: &Path, is_removable: bool) -> Result<DirStore> {
     let refused = |why: &str| invalid(format!("{}: {why}", path.display()));
     let real = path.canonicalize().map_err(|error| {
-        refused(&format!("{error}; mount the disk on the controller's host, and make this directory for the controller's user"))
+        refused(&format!("{error}; mount the disk on the controller's host, and create this directory with the controller's user as its owner"))
     })?;
     if real.ancestors().skip(1).any(|above| above.join(MARKER).exists()) {
         return Err(refused("it is inside another store"));

@@ -77,7 +77,7 @@ impl Sites {
                 && !locker.is_locked(root, *until).await?
             {
                 let text = format!(
-                    "snapshot {id} is not locked there until its date: run `holdfastctl snapshot protect` again"
+                    "snapshot {id} is not locked until its protection date; run `holdfastctl snapshot protect` again"
                 );
                 return Err(Error::refused(ErrorKind::Findings, text));
             }

@@ -1,5 +1,11 @@
-//! One cluster at a time writes to a further store. A rebuilt cluster shares its vaults with the old one, which may still run: each
-//! would delete packs that the other counts on. So a store changes hands only when an operator claims it.
+//! One controller at a time deletes from a secondary store. Two that share vaults would each delete packs that the other needs.
+//!
+//! A rebuilt cluster has another ID, and leaves the store alone until an operator claims it. A clone has the same ID, and is
+//! detected by the stamp in the owner file. Each stamp is recorded in the catalog first, so a new leader recognises the stamps of its
+//! predecessors. A controller writes a stamp before it first uses a store and before it deletes there.
+//!
+//! **Architecture invariant.** After any change of the owner file by another writer, the file is stamped and then the store is
+//! listed, before anything counts as copied. The stamp stops the other writer, which checks the file before each deletion.
 
 use super::{Sites, location, placement::primary_sites, replica::Replica};
 use crate::{
@@ -9,41 +15,151 @@ use crate::{
     },
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::{ErrorKind, Name, RequestId, StoreId};
 use holdfast_policy::StoreDocument;
-use holdfast_store::{Owner, Store};
+use holdfast_proto::v1;
+use holdfast_store::{Owner, OwnerStamp, Store};
+use std::sync::Arc;
 
-impl Replica {
-    /// An error unless this cluster may write and delete there now.
-    pub(super) async fn check_owner(&self, store: &dyn Store) -> Result<()> {
-        let owner = store.owner().await?;
-        self.state.lock().is_foreign = !owner.admits(self.cluster);
-        let why = match owner {
-            _ if owner.admits(self.cluster) => return Ok(()),
-            Owner::Cluster(other) => format!("it belongs to cluster {other}"),
-            Owner::Nobody | Owner::Damaged => "its owner file is damaged".into(),
-        };
-        let text = format!(
-            "{why}, so nothing is copied or deleted there; if no other cluster should use it: holdfastctl store claim {}",
-            self.document.name
-        );
-        Err(Error::refused(ErrorKind::Conflict, text))
-    }
+/// Whether another catalog issued the stamp that was found. An earlier generation is no evidence of that: a write may have failed, or
+/// arrived late from a former leader.
+fn is_from_clone(found: Option<OwnerStamp>, recorded: Option<OwnerStamp>) -> bool {
+    found
+        .zip(recorded)
+        .is_some_and(|(found, recorded)| found != recorded && found.generation >= recorded.generation)
 }
 
 impl Sites {
+    /// Fails unless this cluster owns the store. If the owner file has changed, the store's epoch ends and it must be listed again.
+    pub(super) async fn check_owner(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
+        let _alone = replica.maintenance.lock().await;
+        self.check_owner_locked(replica, store).await
+    }
+
+    /// The same for a caller that holds [`Replica::maintenance`].
+    pub(super) async fn check_owner_locked(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
+        let asked_at = self.catalog.now();
+        let (owner, name) = (store.owner().await?, &replica.document.name);
+        {
+            let mut state = replica.state.lock();
+            state.is_foreign = !owner.admits(replica.cluster);
+            state.note_contact(asked_at);
+            if state.owner == Some(owner) {
+                return Ok(());
+            }
+            state.owner = None;
+            state.invalidate();
+        }
+        if !owner.admits(replica.cluster) {
+            let why = match owner {
+                Owner::Cluster(other) | Owner::Stamped(other, _) => {
+                    format!("the store belongs to cluster {other}")
+                }
+                Owner::Nobody | Owner::Damaged => "the owner file is corrupt".into(),
+            };
+            let text = format!(
+                "{why}, so copying and deletion are disabled; if no other cluster should use the store, run `holdfastctl store claim {name}`"
+            );
+            return Err(Error::refused(ErrorKind::Conflict, text));
+        }
+        let recorded = replica
+            .record(&self.catalog.view())?
+            .and_then(|record| record.stamp);
+        if is_from_clone(owner.stamp(), recorded) && !self.is_contested(replica)? {
+            tracing::error!(store = %name, "another controller with this cluster's identity has used the store; deletion is disabled");
+            self.note(ReplicaChange::Contested { id: replica.id }).await?;
+        }
+        match self.write_stamp(replica, store, owner).await {
+            // A full or immutable store can still be read and pruned.
+            Err(Error::Store(error)) if !self.is_contested(replica)? => {
+                tracing::warn!(store = %name, %error, "cannot write the owner file");
+                replica.state.lock().owner = Some(owner);
+                Ok(())
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Writes a new stamp, by which every clone of this controller notices that the store is in use.
+    pub(super) async fn stamp(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
+        let _alone = replica.maintenance.lock().await;
+        self.check_owner_locked(replica, store).await?;
+        let owner = replica.state.lock().owner.unwrap_or(Owner::Nobody);
+        self.write_stamp(replica, store, owner).await
+    }
+
+    async fn write_stamp(&self, replica: &Replica, store: &dyn Store, found: Owner) -> Result<()> {
+        let recorded = replica
+            .record(&self.catalog.view())?
+            .and_then(|record| record.stamp);
+        let generations = [found.stamp(), recorded]
+            .into_iter()
+            .flatten()
+            .map(|stamp| stamp.generation);
+        let stamp = OwnerStamp {
+            // The low bits of an ID are random.
+            instance: u128::from_be_bytes(RequestId::generate().0) as u64,
+            generation: generations.max().unwrap_or(0).saturating_add(1),
+        };
+        self.note(ReplicaChange::Stamp {
+            id: replica.id,
+            stamp,
+        })
+        .await?;
+        store.stamp_owner(replica.cluster, stamp).await?;
+        replica.state.lock().owner = Some(Owner::Stamped(replica.cluster, stamp));
+        Ok(())
+    }
+
+    /// Whether a clone has used the store since it was last claimed. Nothing is deleted there until the next claim.
+    pub(super) fn is_contested(&self, replica: &Replica) -> Result<bool> {
+        let record = replica.record(&self.catalog.view())?;
+        Ok(record.is_some_and(|record| record.contested_at > 0))
+    }
+
     /// Makes this cluster the owner of a store.
-    pub(crate) async fn claim(&self, actor: Actor, name: &Name) -> Result<()> {
+    pub(crate) async fn claim(&self, actor: Actor, name: &Name) -> Result<v1::ClaimStoreResponse> {
         let replica = self.replica(name)?;
-        if !replica.open().await?.owner().await?.admits(replica.cluster) {
+        let store = replica.open().await?;
+        if !store.owner().await?.admits(replica.cluster) {
             location::claim(&replica.document, replica.id, replica.cluster).await?;
+            replica.close().await;
+        } else if let Err(error) = self.check_owner(&replica, &*store).await {
+            // Called so that the claim also covers a clone that has not been noticed yet.
+            tracing::warn!(store = %name, %error, "cannot check the owner file before claiming the store");
         }
         let command = Command::Replica(ReplicaChange::Claim { name: name.clone() });
         self.catalog.propose(actor, None, command).await?;
-        replica.close().await;
+        replica.state.lock().owner = None;
         self.attach(&replica).await?;
         self.reloaded.notify_one();
-        Ok(())
+        let has_unknown_roots = !replica.state.lock().newest_unknown.is_empty();
+        Ok(v1::ClaimStoreResponse {
+            has_unknown_roots,
+            location: replica.document.location.clone(),
+            credentials: replica.document.credentials.clone().unwrap_or_default(),
+        })
+    }
+
+    /// Opens the secondary store with that ID for reading, whoever owns it. None for the primary store.
+    pub(crate) async fn open_for_import(&self, id: StoreId) -> Result<Option<Arc<dyn Store>>> {
+        if id == self.primary.id() {
+            return Ok(None);
+        }
+        match self.replicas().iter().find(|replica| replica.id == id) {
+            Some(replica) => replica.open().await.map(Some),
+            None => Err(Error::refused(
+                ErrorKind::NotFound,
+                format!("the controller has no store with ID {id}"),
+            )),
+        }
+    }
+
+    /// Has a store listed again, because the catalog now knows more of its contents.
+    pub(crate) fn relist(&self, id: StoreId) {
+        for replica in self.replicas().iter().filter(|replica| replica.id == id) {
+            replica.state.lock().invalidate();
+        }
     }
 
     /// Adds the stores of an earlier catalog without claiming them, and returns their names.
@@ -70,5 +186,25 @@ impl Sites {
             }
         }
         Ok(added)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_stamp_that_is_not_older_than_the_catalog_reveals_a_clone() {
+        let stamp = |instance, generation| Some(OwnerStamp { instance, generation });
+        for (found, recorded, is_clone) in [
+            (stamp(1, 5), stamp(1, 5), false),
+            (stamp(2, 5), stamp(1, 5), true),
+            (stamp(2, 6), stamp(1, 5), true),
+            (stamp(2, 4), stamp(1, 5), false),
+            (None, stamp(1, 5), false),
+            (stamp(2, 6), None, false),
+        ] {
+            assert_eq!(is_from_clone(found, recorded), is_clone, "{found:?} {recorded:?}");
+        }
     }
 }

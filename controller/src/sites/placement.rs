@@ -111,7 +111,7 @@ impl Sites {
         };
         let known: Vec<&str> = known.iter().map(Name::as_str).collect();
         Err(invalid(format!(
-            "policy {}: no store is at site {unknown}; apply a document of kind Store first, or name one of: {}",
+            "policy {}: site {unknown} has no store; apply a Store document first, or use one of: {}",
             policy.name,
             known.join(", ")
         )))

@@ -44,7 +44,7 @@ impl Sites {
         });
         if replicas.is_empty() {
             return Err(invalid(format!(
-                "no store with `object_lock: true` holds {source}: apply one, and name its site in the source's policy"
+                "no store with `object_lock: true` holds {source}; apply one and add its site to the source's policy"
             )));
         }
         let objects = blocking(move || object::all(&view, |object| object.vault == vault)).await?;
@@ -96,7 +96,7 @@ impl Sites {
         snapshot.ok_or_else(|| {
             Error::refused(
                 ErrorKind::NotFound,
-                format!("there is no snapshot {id}, or it is deleted"),
+                format!("snapshot {id} does not exist or is deleted"),
             )
         })
     }

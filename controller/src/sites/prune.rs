@@ -25,9 +25,10 @@ use std::{collections::BTreeSet, sync::Arc};
 
 /// Snapshots and pages that are named to the operator.
 const LISTED_MAX: usize = 200;
-const BEHIND: &str = "it lacks snapshots or packs that replace deleted ones; let it catch up first. If it is too full for that, add \
-    --make-room: it may then restore nothing until it has caught up";
+const BEHIND: &str = "the store lacks snapshots or packs that replace the deleted ones; let it catch up first. If it is too full for that, \
+    add --make-room; it may then be unable to restore anything until it has caught up";
 const UNSOUND: &str = "the primary store lacks data; see `holdfastctl verify`";
+const CONTESTED: &str = "another controller has used the store; see `holdfastctl status`";
 
 /// What a store holds of its vaults, and the catalog does not.
 #[derive(Default)]
@@ -70,21 +71,54 @@ impl Surplus {
             .iter()
             .any(|(_, at)| at.is_none_or(|at| now.abs_diff(at) > DAY_MS))
     }
-
-    async fn delete(self, replica: &Replica, store: &dyn Store) -> Result<()> {
-        let mut kinds: Vec<ObjectKind> = self.roots.iter().map(|(kind, _)| *kind).collect();
-        kinds.extend(self.packs.iter().map(|(kind, _)| *kind));
-        for kind in kinds {
-            replica.check_owner(store).await?;
-            store.delete(&kind.into()).await?;
-            replica.state.lock().remove(kind);
-        }
-        replica.state.lock().deletions_waiting = 0;
-        Ok(())
-    }
 }
 
 impl Sites {
+    /// Stamps the owner file before a deletion, so that a clone lists the store again. Returns the epoch in which deleting is safe.
+    async fn announce_deletion(
+        &self,
+        replica: &Replica,
+        store: &dyn Store,
+        is_confirmed: bool,
+    ) -> Result<u64> {
+        let epoch = replica.state.lock().epoch;
+        match self.stamp(replica, store).await {
+            // An operator must be able to prune a store that is too full for the file.
+            Err(Error::Store(error)) if is_confirmed && !error.is_outage() => Ok(epoch),
+            outcome => outcome.map(|()| epoch),
+        }
+    }
+
+    async fn delete_surplus(
+        &self,
+        replica: &Replica,
+        store: &dyn Store,
+        surplus: Surplus,
+        is_confirmed: bool,
+    ) -> Result<()> {
+        let mut kinds: Vec<ObjectKind> = surplus.roots.iter().map(|(kind, _)| *kind).collect();
+        kinds.extend(surplus.packs.iter().map(|(kind, _)| *kind));
+        if !kinds.is_empty() {
+            let epoch = self.announce_deletion(replica, store, is_confirmed).await?;
+            for kind in kinds {
+                self.check_owner(replica, store).await?;
+                if replica.state.lock().epoch != epoch || self.is_contested(replica)? {
+                    return Err(Error::refused(
+                        ErrorKind::Interrupted,
+                        "the store changed during the deletion; try again",
+                    ));
+                }
+                store.delete(&kind.into()).await?;
+                replica.state.lock().remove(kind);
+            }
+            // Again for a store that was too full, and for a clone that listed the store meanwhile.
+            self.announce_deletion(replica, store, is_confirmed).await?;
+        }
+        let mut state = replica.state.lock();
+        (state.deletions_waiting, state.prune_error) = (0, None);
+        Ok(())
+    }
+
     /// Deletes what needs no confirmation; false when that has to be tried again.
     pub(super) async fn follow_deletions(
         &self,
@@ -101,7 +135,7 @@ impl Sites {
         if !is_empty && self.obstacle(replica, store, vaults, &surplus).await?.is_some() {
             return Ok(false);
         }
-        surplus.delete(replica, store).await?;
+        self.delete_surplus(replica, store, surplus, false).await?;
         Ok(true)
     }
 
@@ -127,12 +161,14 @@ impl Sites {
             let note = if forgotten_at.is_some() {
                 ""
             } else {
-                " (unknown to the catalog: this may be its only copy)"
+                " (not in the catalog; this may be the only copy)"
             };
             answer.listed.push(describe(&*store, *kind).await + note);
         }
         if let Some(actor) = confirmed_by {
-            let obstacle = if makes_room {
+            let obstacle = if self.is_contested(&replica)? {
+                Some(CONTESTED)
+            } else if makes_room {
                 (!self.is_primary_sound().await?).then_some(UNSOUND)
             } else {
                 self.obstacle(&replica, &*store, &vaults, &surplus).await?
@@ -140,12 +176,12 @@ impl Sites {
             if let Some(why) = obstacle {
                 return Err(Error::refused(
                     ErrorKind::Conflict,
-                    format!("nothing is deleted in store {name}: {why}"),
+                    format!("cannot prune store {name}: {why}"),
                 ));
             }
             let command = Command::Replica(ReplicaChange::Prune { name: name.clone() });
             self.catalog.propose(actor, None, command).await?;
-            surplus.delete(&replica, &*store).await?;
+            self.delete_surplus(&replica, &*store, surplus, true).await?;
         }
         Ok(answer)
     }
@@ -234,7 +270,7 @@ async fn describe(store: &dyn Store, kind: ObjectKind) -> String {
     let name = kind.into();
     let bytes = store.get(&name, limits::ROOT_MAX).await.unwrap_or_default();
     match RootClear::decode(&bytes) {
-        Ok(root) if root.is_journal => format!("page {} of the WAL of {}", root.sequence, root.source),
+        Ok(root) if root.is_journal => format!("WAL page {} of {}", root.sequence, root.source),
         Ok(root) => format!("snapshot {}@{}", root.source, root.snapshot),
         Err(_) => name.to_string(),
     }

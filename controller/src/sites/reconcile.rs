@@ -2,10 +2,12 @@
 //! goes on anywhere after a crash.
 
 use super::{
-    DAY_MS, Placement, Sites, TRANSFERS, blocking,
-    object::{self, Object},
+    DAY_MS, Placement, Sites,
+    backlog::Backlog,
+    object::Object,
     replica::Replica,
-    transfer::Transfer,
+    scrub::Scrub,
+    transfer::{Transfer, key_count},
 };
 use crate::{
     catalog::{
@@ -13,25 +15,33 @@ use crate::{
         kv::Read as _,
         model::{ReplicaChange, Watermark},
     },
-    copies::PartialCopies,
+    copies::{PartialCopies, Prepared},
     error::{Error, Result},
     verify::Verify,
 };
-use holdfast_core::{ErrorKind, HasKind as _, VaultId};
+use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, VaultId};
 use holdfast_store::Store;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::Instant;
 
-/// How often a directory is looked at while nothing happens, and a store whose requests cost money.
-const POLL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// Time between rounds while the catalog does not change. A bucket gets no request in a round that has no work for it.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How often an idle bucket is checked, with one request.
+pub(super) const PROBE_INTERVAL_MS: u64 = 10 * 60 * 1000;
+/// How often that check also looks for the newest object.
+const ATTACH_INTERVAL_MS: u64 = 3600 * 1000;
 /// First and longest backoff after a failure.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// First and longest wait after a failed deletion. Keys may lack that permission on purpose.
+const PRUNE_BACKOFF_MS: (u64, u64) = (2000, DAY_MS);
 /// Shortest pause between rounds, and how much longer it is than reading the catalog took.
 const REST: (Duration, u32) = (Duration::from_millis(200), 10);
-/// Days within which everything is read again.
-const SCRUB_DAYS: u64 = 30;
-/// The shares of several days are taken together while they have no more objects than this.
-const SCRUB_AT_ONCE: usize = 64;
+/// How long one vault copies before the next one does, unless the pause between rounds would be longer.
+const TURN: Duration = Duration::from_secs(5);
 
 struct Reconciler<'a> {
     sites: &'a Sites,
@@ -39,30 +49,44 @@ struct Reconciler<'a> {
     catalog_copies: PartialCopies,
     /// Epoch and applied index of the last round that left nothing to do.
     done: Option<(u64, u64)>,
+    /// When a postponed catalog copy is due.
+    copy_due_at: Option<UnixMillis>,
+    progress: Progress,
     /// Epoch and last deletion for which surplus objects were looked for.
     pruned: Option<(u64, u64)>,
-    /// The day whose share is read again, and what is left of it.
-    scrub: Option<(u64, Vec<Object>)>,
+    /// After a failed deletion: when to try again, and the backoff.
+    prune_retry: Option<(UnixMillis, u64)>,
+    scrub: Scrub,
     scan_time: Duration,
-    /// Keeps the connections of a store that is no directory.
-    connected: Option<Arc<dyn Store>>,
+    /// Keeps the connections of a store that is no directory. With the time at which it was last attached.
+    connected: Option<(Arc<dyn Store>, UnixMillis)>,
+}
+
+/// Copying that spans several rounds of one epoch.
+#[derive(Default)]
+struct Progress {
+    epoch: u64,
+    backlogs: HashMap<VaultId, Backlog>,
+    /// A catalog copy, the index after it was made, and the vaults that have not finished a later backlog.
+    catalog_copy: Option<(Prepared, u64, BTreeSet<VaultId>)>,
+    /// See [`Transfer::throttled`].
+    idle_since: Option<Instant>,
 }
 
 pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify) {
+    let is_directory = replica.document.is_directory();
     let mut reconciler = Reconciler {
         sites: &sites,
         replica: &replica,
-        catalog_copies: PartialCopies::default(),
+        catalog_copies: PartialCopies::new(!is_directory),
         done: None,
+        copy_due_at: None,
+        progress: Progress::default(),
         pruned: None,
-        scrub: None,
+        prune_retry: None,
+        scrub: Scrub::default(),
         scan_time: Duration::ZERO,
         connected: None,
-    };
-    let poll = if replica.document.is_directory() {
-        POLL.0
-    } else {
-        POLL.1
     };
     let (mut applied, mut backoff) = (sites.catalog.subscribe(), BACKOFF.0);
     loop {
@@ -71,7 +95,10 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
         let outcome = outcome.and(sites.record_damage(&replica).await);
         let suspects = std::mem::take(&mut *sites.suspects.lock());
         suspects.into_iter().for_each(|pack| verify.index.suspect(pack));
-        let is_away = replica.state.lock().away.is_some();
+        let (is_away, is_unreachable) = {
+            let state = replica.state.lock();
+            (state.away.is_some(), state.is_unreachable())
+        };
         let error = outcome
             .as_ref()
             .err()
@@ -80,18 +107,44 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
             replica.state.lock().error = error.map(ToString::to_string);
         }
         if let Some(error) = error {
-            tracing::warn!(store = %replica.document.name, %error, "copying failed; trying again");
+            tracing::warn!(store = %replica.document.name, %error, "copying failed; will retry");
         }
-        tokio::time::sleep(REST.0.max(std::mem::take(&mut reconciler.scan_time) * REST.1)).await;
+        let scan_time = std::mem::take(&mut reconciler.scan_time);
+        // Corrupt data in one vault does not slow down the others.
+        if outcome
+            .as_ref()
+            .err()
+            .is_some_and(|error| error.kind() != ErrorKind::Corrupt)
+        {
+            reconciler.progress = Progress::default();
+        }
+        if !reconciler.progress.backlogs.is_empty() {
+            if outcome.is_err() {
+                tokio::time::sleep(BACKOFF.0).await;
+            }
+            continue;
+        }
+        reconciler.progress = Progress::default();
+        tokio::time::sleep(REST.0.max(scan_time * REST.1)).await;
         if outcome.is_err() {
             reconciler.connected = None;
-            tokio::time::sleep(if is_away { backoff.min(poll) } else { backoff }).await;
-            backoff = BACKOFF.1.min(backoff * 2);
+            let longest = match (is_directory, is_away) {
+                (true, true) => POLL_INTERVAL,
+                // Backups may be waiting for an unreachable bucket. One that responds charges for each attempt.
+                (false, _) if !is_unreachable => Duration::from_millis(PROBE_INTERVAL_MS),
+                _ => BACKOFF.1,
+            };
+            backoff = backoff.min(longest);
+            tokio::time::sleep(backoff).await;
+            backoff *= 2;
             continue;
         }
         backoff = BACKOFF.0;
-        if reconciler.scrub.is_none()
-            && matches!(tokio::time::timeout(poll, applied.changed()).await, Ok(Err(_)))
+        if !reconciler.scrub.is_running()
+            && matches!(
+                tokio::time::timeout(POLL_INTERVAL, applied.changed()).await,
+                Ok(Err(_))
+            )
         {
             return;
         }
@@ -100,81 +153,278 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
 
 impl Reconciler<'_> {
     async fn round(&mut self) -> Result<()> {
-        let transfer = Transfer::begin(self.sites, self.replica).await?.throttled();
-        self.connected = (!self.replica.document.is_directory()).then(|| Arc::clone(&transfer.store));
-        let epoch = self.replica.state.lock().epoch;
-        let now = (epoch, self.sites.catalog.view().applied_index());
-        if self.done != Some(now) {
-            self.catch_up(&transfer, epoch).await?;
-            self.done = Some(now);
-        }
-        self.replica.state.lock().is_settled = true;
-        self.scrub(&transfer).await
-    }
-
-    async fn catch_up(&mut self, transfer: &Transfer<'_>, epoch: u64) -> Result<()> {
-        let (view, began) = (self.sites.catalog.view(), Instant::now());
-        let mark = Watermark {
-            time: view.catalog_time()?,
-            index: view.applied_index(),
-        };
-        let vaults = Placement::read(&view)?.vaults(&self.replica.document.site);
-        if vaults.is_empty() {
+        if self.is_idle_bucket().await? {
             return Ok(());
         }
-        let last_deletion = self.last_deletion(&vaults)?;
-        // Before the copying, so that it names nothing that the store lacks afterwards.
-        let catalog_copy = self
-            .catalog_copies
-            .prepare(&self.sites.catalog, &vaults, (epoch, last_deletion))
-            .await?;
-        let missing = self.sites.missing(self.replica, &vaults).await?;
-        self.scan_time = began.elapsed();
-        self.withdraw_marks(&missing).await?;
+        // Not continued if the store cannot be attached.
+        let mut progress = std::mem::take(&mut self.progress);
+        let transfer = Transfer::begin(self.sites, self.replica).await?;
+        let transfer = transfer.throttled(progress.idle_since.unwrap_or_else(Instant::now));
+        self.connected = (!self.replica.document.is_directory())
+            .then(|| (Arc::clone(&transfer.store), self.sites.catalog.now()));
+        let position = self.position();
+        if progress.epoch != position.0 {
+            progress = Progress {
+                epoch: position.0,
+                ..Progress::default()
+            };
+        }
+        self.progress = progress;
+        if self.done != Some(position) || self.is_retry_due() {
+            self.done = None;
+            let outcome = self.catch_up(&transfer).await;
+            if !matches!(outcome, Ok(true)) {
+                self.progress.idle_since = transfer.idle_since();
+                return outcome.map(drop);
+            }
+            self.done = Some(position);
+        }
+        self.replica.state.lock().is_settled = true;
+        self.scrub.step(self.sites, self.replica, &transfer).await
+    }
 
-        // The vault with the youngest data first.
-        let mut order: Vec<VaultId> = vaults.iter().copied().collect();
-        let of = |vault: VaultId| missing.iter().filter(move |object| object.vault == vault);
-        order.sort_by_cached_key(|vault| of(*vault).map(|object| object.at).max());
-        let (mut lost, mut damage) = (0, None);
-        while let Some(vault) = order.pop() {
-            let roots = of(vault)
-                .filter(|object| object.index.is_none())
-                .copied()
-                .collect();
-            match transfer.vault(vault, roots, u64::MAX).await {
-                Ok(0) if self.replica.state.lock().epoch == epoch => self.record(vault, mark).await?,
-                Ok(count) => lost += count,
-                // One vault's damage holds no other back.
-                Err(error) if error.kind() == ErrorKind::Corrupt => damage = Some(error),
-                Err(error) => return Err(error),
+    /// The store's epoch and the catalog's index.
+    fn position(&self) -> (u64, u64) {
+        let epoch = self.replica.state.lock().epoch;
+        (epoch, self.sites.catalog.view().applied_index())
+    }
+
+    fn is_retry_due(&self) -> bool {
+        let times = [self.copy_due_at, self.prune_retry.map(|(at, _)| at)];
+        times
+            .into_iter()
+            .flatten()
+            .any(|at| at <= self.sites.catalog.now())
+    }
+
+    /// Whether this round needs nothing of a bucket but the periodic probe, which is made here.
+    async fn is_idle_bucket(&mut self) -> Result<bool> {
+        let (Some((store, attached_at)), true) = (self.connected.clone(), self.done.is_some()) else {
+            return Ok(false);
+        };
+        let (now, position) = (self.sites.catalog.now(), self.position());
+        let (is_current, contact) = {
+            let state = self.replica.state.lock();
+            (state.is_settled && !state.needs_listing(now), state.contact)
+        };
+        if !is_current
+            || now.abs_diff(attached_at) >= ATTACH_INTERVAL_MS
+            || self.is_retry_due()
+            || self.scrub.is_due(self.sites, self.replica)?
+            || (self.done != Some(position) && self.has_work(position.0).await?)
+        {
+            return Ok(false);
+        }
+        self.done = Some(position);
+        if contact.is_none_or(|(at, _)| now.abs_diff(at) >= PROBE_INTERVAL_MS) {
+            let checked = self.sites.check_owner(self.replica, &*store).await;
+            checked.inspect_err(|error| self.replica.note_away(error))?;
+        }
+        Ok(self.position().0 == position.0)
+    }
+
+    /// Whether [`Self::catch_up`] would do anything. Decided without a request to the store.
+    async fn has_work(&mut self, epoch: u64) -> Result<bool> {
+        let (view, began, site) = (
+            self.sites.catalog.view(),
+            Instant::now(),
+            &self.replica.document.site,
+        );
+        let vaults = Placement::read(&view)?.vaults(site);
+        if vaults.is_empty() {
+            return Ok(false);
+        }
+        let (last_deletion, keys) = (self.last_deletion(&vaults)?, self.replica.state.lock().keys);
+        self.copy_due_at = self
+            .catalog_copies
+            .due_at(&self.sites.catalog, &vaults, (epoch, last_deletion))
+            .await?;
+        let is_degraded = view
+            .degraded()?
+            .iter()
+            .any(|degraded| degraded.site == *site && vaults.contains(&degraded.vault));
+        let has_work = is_degraded
+            || self.is_retry_due()
+            || keys != key_count(&view)?
+            || self.prune_target(epoch, last_deletion)?.is_some()
+            || !self.sites.missing(self.replica, &vaults).await?.is_empty();
+        self.scan_time = began.elapsed();
+        Ok(has_work)
+    }
+
+    /// Gives each vault one turn. Returns whether the store now has everything that the catalog had when this call began.
+    async fn catch_up(&mut self, transfer: &Transfer<'_>) -> Result<bool> {
+        let (view, began, epoch) = (self.sites.catalog.view(), Instant::now(), self.progress.epoch);
+        let vaults = Placement::read(&view)?.vaults(&self.replica.document.site);
+        let is_resumed = !self.progress.backlogs.is_empty();
+        self.progress.backlogs.retain(|vault, _| vaults.contains(vault));
+        if vaults.is_empty() {
+            (self.copy_due_at, self.prune_retry) = (None, None);
+            return Ok(true);
+        }
+        let last_deletion = self.last_deletion(&vaults)?;
+        // Before the backlogs, so that it names nothing that the store lacks after them.
+        if self.progress.catalog_copy.is_none() {
+            let (catalog, copies, occasion) = (
+                &self.sites.catalog,
+                &mut self.catalog_copies,
+                (epoch, last_deletion),
+            );
+            copies.check(&transfer.store, epoch).await;
+            self.copy_due_at = copies.due_at(catalog, &vaults, occasion).await?;
+            if self.copy_due_at.take_if(|at| *at <= catalog.now()).is_some() {
+                let copy = PartialCopies::prepare(catalog, &vaults, occasion).await?;
+                self.progress.catalog_copy = Some((copy, view.applied_index(), vaults.clone()));
             }
         }
-        damage.map_or(Ok(()), Err)?;
-        if let Some(copy) = catalog_copy {
-            self.catalog_copies
-                .write(&self.sites.catalog, &transfer.store, copy)
-                .await?;
+        self.plan(&vaults).await?;
+        self.scan_time = began.elapsed();
+        let lost = self.take_turns(transfer).await?;
+        let is_ready =
+            |(_, _, waiting): &mut (Prepared, u64, BTreeSet<VaultId>)| waiting.is_disjoint(&vaults);
+        if let Some((copy, ..)) = self.progress.catalog_copy.take_if(is_ready) {
+            self.write_catalog_copy(transfer, copy).await?;
         }
         self.replica
             .state
             .lock()
             .early
             .retain(|kind| !matches!(Object::find(&view, *kind), Ok(Some(_))));
-        if lost > 0 {
-            let text = format!(
-                "{lost} objects are whole in no store and cannot be copied; see `holdfastctl verify`"
-            );
+        if lost {
+            let text = "some objects have no intact copy in any store and cannot be copied; see `holdfastctl verify`";
             return Err(Error::refused(ErrorKind::Corrupt, text));
         }
-        if let Some(last) = last_deletion
-            && self.pruned != Some((epoch, last))
-            && self
-                .sites
-                .follow_deletions(self.replica, &*transfer.store, &vaults)
-                .await?
+        if is_resumed || !self.progress.backlogs.is_empty() {
+            return Ok(false);
+        }
+        self.prune(transfer, &vaults, last_deletion).await?;
+        Ok(true)
+    }
+
+    /// Starts a backlog for each vault that has none.
+    async fn plan(&mut self, vaults: &BTreeSet<VaultId>) -> Result<()> {
+        let (view, mut fresh) = (self.sites.catalog.view(), BTreeSet::new());
+        for vault in vaults {
+            // A collection may have replaced the packs of an earlier backlog.
+            let loss = view.vault_use(*vault)?.last_loss_index;
+            if self
+                .progress
+                .backlogs
+                .get(vault)
+                .is_none_or(|backlog| backlog.as_of < loss)
+            {
+                fresh.insert(*vault);
+            }
+        }
+        let mark = Watermark {
+            time: view.catalog_time()?,
+            index: view.applied_index(),
+        };
+        let missing = self.sites.missing(self.replica, &fresh).await?;
+        let as_of = view.applied_index();
+        self.withdraw_marks(&missing).await?;
+        let mut by_vault: HashMap<VaultId, Vec<Object>> = HashMap::new();
+        for object in missing {
+            by_vault.entry(object.vault).or_default().push(object);
+        }
+        for vault in fresh {
+            let backlog = Backlog::new(by_vault.remove(&vault).unwrap_or_default(), mark, as_of);
+            self.progress.backlogs.insert(vault, backlog);
+        }
+        Ok(())
+    }
+
+    /// The smallest backlog goes first. Returns whether one ended with objects that are intact in no store.
+    async fn take_turns(&mut self, transfer: &Transfer<'_>) -> Result<bool> {
+        let mut backlogs: Vec<_> = self.progress.backlogs.drain().collect();
+        backlogs.sort_by_cached_key(|(_, backlog)| backlog.bytes());
+        let (duration, mut lost, mut damage) = (TURN.max(self.scan_time * REST.1), false, None);
+        for (vault, mut backlog) in backlogs {
+            match backlog.take_turn(transfer, vault, duration).await {
+                Ok(false) => {
+                    self.progress.backlogs.insert(vault, backlog);
+                }
+                Ok(true) if self.position().0 == self.progress.epoch => {
+                    if let Some((_, index, waiting)) = &mut self.progress.catalog_copy
+                        && backlog.mark.index >= *index
+                    {
+                        waiting.remove(&vault);
+                    }
+                    lost |= backlog.has_lost_objects;
+                    if !backlog.has_lost_objects {
+                        self.record(vault, backlog.mark).await?;
+                    }
+                }
+                // The store may have lost objects, so the next round starts again.
+                Ok(true) => {}
+                // One vault's damage holds no other back.
+                Err(error) if error.kind() == ErrorKind::Corrupt => damage = Some(error),
+                Err(error) => return Err(error),
+            }
+        }
+        damage.map_or(Ok(lost), Err)
+    }
+
+    async fn write_catalog_copy(&mut self, transfer: &Transfer<'_>, copy: Prepared) -> Result<()> {
+        let (sites, store) = (self.sites, &transfer.store);
+        self.catalog_copies.write(&sites.catalog, store, copy).await?;
+        // A clone that was made before this copy must not delete the packs of its snapshots.
+        match sites.stamp(self.replica, &**store).await {
+            Err(Error::Store(error)) => {
+                tracing::warn!(store = %self.replica.document.name, %error, "cannot write the owner file");
+            }
+            outcome => outcome?,
+        }
+        if !sites.is_contested(self.replica)? {
+            let error = self.catalog_copies.remove_old(&sites.catalog, store).await.err();
+            if let Some(error) = &error {
+                tracing::warn!(store = %self.replica.document.name, %error, "cannot delete old catalog copies");
+            }
+            self.replica.state.lock().cleanup_error = error.map(|error| error.to_string());
+        }
+        Ok(())
+    }
+
+    /// The next value of `pruned`, if deletions should be followed now.
+    fn prune_target(&self, epoch: u64, last_deletion: Option<u64>) -> Result<Option<(u64, u64)>> {
+        let is_postponed = self
+            .prune_retry
+            .is_some_and(|(at, _)| at > self.sites.catalog.now());
+        if is_postponed || self.sites.is_contested(self.replica)? {
+            return Ok(None);
+        }
+        Ok(last_deletion
+            .map(|last| (epoch, last))
+            .filter(|target| self.pruned != Some(*target)))
+    }
+
+    /// Follows the catalog's deletions. A store that refuses them still receives copies.
+    async fn prune(
+        &mut self,
+        transfer: &Transfer<'_>,
+        vaults: &BTreeSet<VaultId>,
+        last_deletion: Option<u64>,
+    ) -> Result<()> {
+        let target = self.prune_target(self.progress.epoch, last_deletion)?;
+        let now = self.sites.catalog.now();
+        let failed = self.prune_retry.take_if(|(at, _)| *at <= now);
+        if target.is_none() || self.position().0 != self.progress.epoch {
+            return Ok(());
+        }
+        match self
+            .sites
+            .follow_deletions(self.replica, &*transfer.store, vaults)
+            .await
         {
-            self.pruned = Some((epoch, last));
+            Ok(true) => self.pruned = target,
+            Ok(false) => {}
+            Err(Error::Store(error)) => {
+                tracing::warn!(store = %self.replica.document.name, %error, "cannot delete expired data; will retry");
+                let backoff = failed.map_or(PRUNE_BACKOFF_MS.0, |(_, last)| PRUNE_BACKOFF_MS.1.min(last * 4));
+                self.prune_retry = Some((self.sites.catalog.now() + backoff, backoff));
+                self.replica.state.lock().prune_error = Some(error.to_string());
+            }
+            Err(error) => return Err(error),
         }
         Ok(())
     }
@@ -239,48 +489,6 @@ impl Reconciler<'_> {
                     })
                     .await?;
             }
-        }
-        Ok(())
-    }
-
-    /// Reads a few objects of the days' shares that are due.
-    async fn scrub(&mut self, transfer: &Transfer<'_>) -> Result<()> {
-        let (view, today) = (self.sites.catalog.view(), self.sites.catalog.now() / DAY_MS);
-        let last = self
-            .replica
-            .record(&view)?
-            .map_or(today, |record| record.scrubbed_day);
-        if self.scrub.is_none() && last != today && self.replica.document.is_scrubbed() {
-            let day = (last + 1).clamp((today + 1).saturating_sub(SCRUB_DAYS), today);
-            let replica = Arc::clone(self.replica);
-            // The first day from `day` on whose share has the object.
-            let day_of = move |object: &Object| {
-                day + (u64::from(object.hash[1]) + SCRUB_DAYS - day % SCRUB_DAYS) % SCRUB_DAYS
-            };
-            let mut due =
-                blocking(move || object::all(&view, |object| day_of(object) <= today && replica.has(object)))
-                    .await?;
-            let through = if due.len() <= SCRUB_AT_ONCE { today } else { day };
-            due.retain(|object| day_of(object) <= through);
-            self.scrub = Some((through, due));
-        }
-        let Some((day, left)) = &mut self.scrub else {
-            return Ok(());
-        };
-        for _ in 0..TRANSFERS {
-            let Some(object) = left.last().copied() else { break };
-            transfer.pace(object.len).await?;
-            self.replica.examine(&*transfer.store, object).await?;
-            left.pop();
-        }
-        if left.is_empty() {
-            self.sites
-                .note(ReplicaChange::Scrubbed {
-                    id: self.replica.id,
-                    day: *day,
-                })
-                .await?;
-            self.scrub = None;
         }
         Ok(())
     }

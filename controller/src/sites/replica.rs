@@ -15,7 +15,7 @@ use holdfast_core::{
     ClusterId, ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId,
 };
 use holdfast_policy::StoreDocument;
-use holdfast_store::{ObjectKind, ObjectName, Store};
+use holdfast_store::{ObjectKind, ObjectName, Owner, Store};
 use parking_lot::Mutex;
 use std::{
     collections::{HashMap, HashSet},
@@ -23,7 +23,7 @@ use std::{
     sync::{Arc, Weak},
     time::Duration,
 };
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::Instant};
 
 /// A store that does not open within this time is away.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -40,8 +40,10 @@ pub(super) struct Replica {
     pub state: Mutex<State>,
     pub locks: Locks,
     pub transfers: Semaphore,
-    /// Held while the store is listed or gets keys.
-    pub maintenance: tokio::sync::Mutex<()>,
+    /// Held while the store is listed, gets keys, or has its owner file checked or written.
+    pub maintenance: Arc<tokio::sync::Mutex<()>>,
+    /// When these settings took effect in this tenure.
+    pub loaded_at: Instant,
     /// Weak, so that a disk can be unmounted whenever nothing is copied.
     store: Arc<tokio::sync::Mutex<Option<Weak<dyn Store>>>>,
 }
@@ -54,6 +56,10 @@ pub(super) struct State {
     pub bytes: u64,
     /// None when it has to be listed before it is used.
     pub listed_at: Option<UnixMillis>,
+    /// The owner file under which the inventory is valid.
+    pub owner: Option<Owner>,
+    /// When it last responded, by catalog time and by the monotonic clock.
+    pub contact: Option<(UnixMillis, Instant)>,
     /// The newest object. A store without it was emptied, or set back to an older state.
     sentinel: Option<ObjectKind>,
     /// Listed, but not whole.
@@ -87,6 +93,10 @@ pub(super) struct State {
     /// Why the reconciler's last round failed, of those in which it was there.
     pub error: Option<String>,
     pub deletions_waiting: u64,
+    /// Why deleted data could not be removed there.
+    pub prune_error: Option<String>,
+    /// Why old copies of the catalog could not be removed there.
+    pub cleanup_error: Option<String>,
     /// Its file system is that of the primary store.
     pub shares_disk: bool,
 }
@@ -107,6 +117,21 @@ impl State {
         self.damaged.remove(&kind);
         self.written_at.insert(vault, now);
         self.is_settled = false;
+        self.note_contact(now);
+    }
+
+    pub fn note_contact(&mut self, now: UnixMillis) {
+        self.contact = Some((now, Instant::now()));
+    }
+
+    /// Requires a new listing, and voids the transfers that relied on the last one.
+    pub fn invalidate(&mut self) {
+        self.listed_at = None;
+        self.next_epoch();
+    }
+
+    pub fn needs_listing(&self, now: UnixMillis) -> bool {
+        self.listed_at.is_none_or(|at| now.abs_diff(at) >= DAY_MS)
     }
 
     pub fn remove(&mut self, kind: ObjectKind) {
@@ -137,7 +162,7 @@ impl Replica {
     pub fn load(view: &CatalogView, id: StoreId, document: StoreDocument) -> Result<Self> {
         let meta = view
             .meta()?
-            .ok_or_else(|| Error::Unavailable("the cluster is not founded".into()))?;
+            .ok_or_else(|| Error::Unavailable("the cluster is not initialised".into()))?;
         Ok(Self::new(id, meta.cluster, document, recorded_damage(view, id)?))
     }
 
@@ -152,14 +177,19 @@ impl Replica {
             }),
             locks: Locks::default(),
             transfers: Semaphore::new(TRANSFERS),
-            maintenance: tokio::sync::Mutex::default(),
+            maintenance: Arc::default(),
+            loaded_at: Instant::now(),
             store: Arc::default(),
         }
     }
 
     /// The same store with other settings. Its damage stays known: no listing would show it again.
     pub fn with_document(&self, document: StoreDocument) -> Self {
-        Self::new(self.id, self.cluster, document, self.state.lock().damaged.clone())
+        Self {
+            // Transfers under the old settings may still write the owner file.
+            maintenance: Arc::clone(&self.maintenance),
+            ..Self::new(self.id, self.cluster, document, self.state.lock().damaged.clone())
+        }
     }
 
     pub fn has(&self, object: &Object) -> bool {
@@ -188,7 +218,7 @@ impl Replica {
         let mut state = self.state.lock();
         state.listed_at = None;
         if state.away.replace(error.to_string()).is_none() {
-            tracing::warn!(store = %self.document.name, %error, "a store is away");
+            tracing::warn!(store = %self.document.name, %error, "the store is unavailable");
         }
     }
 
@@ -223,7 +253,7 @@ impl Replica {
             .unwrap_or_else(|_| {
                 Err(Error::refused(
                     ErrorKind::Unavailable,
-                    format!("{} does not answer", self.document.location),
+                    format!("{} is not responding", self.document.location),
                 ))
             })
             .inspect_err(|error| {
@@ -282,7 +312,7 @@ impl Sites {
 
     async fn refresh(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
         let _alone = replica.maintenance.lock().await;
-        let owned = replica.check_owner(store).await;
+        let owned = self.check_owner_locked(replica, store).await;
         // That of another cluster is listed once: it may have later backups than the catalog.
         let is_wanted = {
             let state = replica.state.lock();
@@ -293,15 +323,15 @@ impl Sites {
         }
 
         let now = self.catalog.now();
-        let (listed_at, sentinel) = {
+        let (needs_listing, sentinel) = {
             let state = replica.state.lock();
-            (state.listed_at, state.sentinel)
+            (state.needs_listing(now), state.sentinel)
         };
         let is_intact = match sentinel {
             Some(kind) => store.head(&kind.into()).await?.is_some(),
             None => store.space().await.is_ok(),
         };
-        if is_intact && listed_at.is_some_and(|at| now.abs_diff(at) < DAY_MS) {
+        if is_intact && !needs_listing {
             return Ok(());
         }
         let (inventory, view) = (object::list(store).await?, self.catalog.view());

@@ -3,17 +3,22 @@
 use super::{
     DAY_MS, Placement, Sites, blocking,
     object::{self, Object},
+    reconcile::PROBE_INTERVAL_MS,
     replica::Replica,
 };
 use crate::error::Result;
-use holdfast_core::{SnapshotId, VaultId};
+use holdfast_core::{SnapshotId, UnixMillis, VaultId};
 use holdfast_policy::StoreDocument;
 use holdfast_proto::v1;
 use holdfast_store::ObjectKind;
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     sync::Arc,
+    time::Duration,
 };
+
+/// A store that has not responded for this long is reported as offline, even if no request has failed yet.
+const SILENCE_MAX: Duration = Duration::from_secs(3600);
 
 /// The state of one further store.
 pub(crate) struct ReplicaReport {
@@ -32,6 +37,10 @@ pub(crate) struct ReplicaReport {
     pub lock_error: Option<String>,
     /// Its file system is that of the primary store.
     pub shares_disk: bool,
+    /// Since when a clone of this controller is known to have used it; 0 if none has.
+    pub contested_at: UnixMillis,
+    /// Why the last deletion there failed.
+    pub delete_error: Option<String>,
 }
 
 impl Sites {
@@ -100,18 +109,27 @@ impl Sites {
                 *lag = now.saturating_sub(object.at).max(*lag).max(1);
             }
             let state = replica.state.lock();
+            let is_silent = state.contact.map_or(replica.loaded_at, |(_, at)| at).elapsed() > SILENCE_MAX;
+            let is_overdue = state
+                .contact
+                .is_none_or(|(at, _)| now.abs_diff(at) > 2 * PROBE_INTERVAL_MS);
             let (word, error) = match (&state.away, &state.error) {
                 (Some(why), _) if state.is_foreign => ("foreign", why.as_str()),
                 (Some(why), _) if state.is_unusable => ("failing", why.as_str()),
                 (Some(why), _) => ("away", why.as_str()),
                 (None, Some(why)) => ("failing", why.as_str()),
-                _ if state.listed_at.is_none() => ("checking", ""),
+                // A throttled copy can be silent for long; its lag is reported instead.
+                _ if is_silent && missing.is_empty() => {
+                    ("away", "the store has not responded for over an hour")
+                }
+                _ if state.listed_at.is_none() || (is_overdue && missing.is_empty()) => ("checking", ""),
                 _ if vaults.is_empty() => ("unused", ""),
                 _ if !missing.is_empty() || !state.is_settled => ("copying", ""),
                 _ if document.is_scrubbed() && record.scrubbed_day + 1 < now / DAY_MS => ("scrubbing", ""),
                 _ => ("ok", ""),
             };
             let status = v1::CopyStatus {
+                id: replica.id.as_bytes().to_vec().into(),
                 name: document.name.to_string(),
                 site: document.site.to_string(),
                 location: document.location.clone(),
@@ -143,6 +161,8 @@ impl Sites {
                 last_failure: state.error.clone(),
                 lock_error: state.lock_error.clone().filter(|_| !state.is_foreign),
                 shares_disk: state.shares_disk,
+                contested_at: record.contested_at,
+                delete_error: state.prune_error.clone().or(state.cleanup_error.clone()),
             });
         }
         Ok(reports)

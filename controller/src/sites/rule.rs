@@ -19,15 +19,15 @@ const TEST_AGE_MAX_MS: u64 = 90 * super::DAY_MS;
 const PARTS: [(&str, &str); 5] = [
     (
         "0 errors",
-        "let `holdfastctl verify` and a test restore pass: holdfastctl verify SOURCE --test-restore",
+        "verify the data and test a restore: holdfastctl verify SOURCE --test-restore",
     ),
     (
         "3 copies",
-        "keep SOURCE in a store on another disk: apply a Store, and name its site in the policy's `sites`",
+        "copy SOURCE to another disk: apply a Store document and add its site to the policy's `sites`",
     ),
     (
         "2 media",
-        "keep SOURCE on another medium too, such as a removable disk or a bucket",
+        "copy SOURCE to another type of medium, such as a removable disk or a bucket",
     ),
     (
         "1 offline",
@@ -35,7 +35,7 @@ const PARTS: [(&str, &str); 5] = [
     ),
     (
         "1 offsite",
-        "keep SOURCE in another building, in a store with `offsite: true`",
+        "copy SOURCE to another location, using a store with `offsite: true`",
     ),
 ];
 
@@ -54,7 +54,7 @@ pub(crate) fn judge(
     let mut parts = PARTS.map(|(part, _)| v1::RulePart {
         part: part.into(),
         is_met: true,
-        next_step: String::new(),
+        ..v1::RulePart::default()
     });
     for source in sources {
         let mut copies = Vec::new();
@@ -66,10 +66,23 @@ pub(crate) fn judge(
         let is_tested = source.last_test.as_ref().is_some_and(|test| {
             test.verdict == Verdict::Ok && now.saturating_sub(test.at) <= TEST_AGE_MAX_MS
         });
+        // The data on its host is the first.
+        let count = 1 + usize::from(is_primary_sound) + copies.len();
+        let shortfalls = [
+            if is_primary_sound {
+                "recent test restore"
+            } else {
+                "intact primary store"
+            }
+            .into(),
+            format!("copies ({count} of 3)"),
+            "media types (1 of 2)".into(),
+            "offline copy".into(),
+            "offsite copy".into(),
+        ];
         let met = [
             is_tested && is_primary_sound,
-            // The data on its host is the first.
-            copies.len() + usize::from(is_primary_sound) >= 2,
+            count >= 3,
             copies.iter().any(|store| store.document.is_other_medium()),
             copies
                 .iter()
@@ -79,9 +92,10 @@ pub(crate) fn judge(
                 .iter()
                 .any(|store| store.document.offsite && store.is_away == store.document.removable),
         ];
-        for ((part, (_, step)), is_met) in parts.iter_mut().zip(PARTS).zip(met) {
+        for (((part, (_, step)), is_met), shortfall) in parts.iter_mut().zip(PARTS).zip(met).zip(shortfalls) {
             if part.is_met && !is_met {
                 part.is_met = false;
+                part.shortfall = shortfall;
                 part.next_step = step.replace("SOURCE", &source.source.to_string());
             }
         }

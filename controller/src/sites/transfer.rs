@@ -6,7 +6,7 @@ use super::{
     replica::Replica,
 };
 use crate::{
-    catalog::Queries as _,
+    catalog::{CatalogView, Queries as _},
     copies::repair_keys,
     error::{Error, Result},
     plans::default_zone,
@@ -42,6 +42,15 @@ struct Skipped {
     lost: Vec<Object>,
 }
 
+/// The number of key objects that every store should have.
+pub(super) fn key_count(view: &CatalogView) -> Result<u64> {
+    Ok(view
+        .vaults()?
+        .iter()
+        .map(|vault| u64::from(vault.key_objects))
+        .sum())
+}
+
 impl<'a> Transfer<'a> {
     pub async fn begin(sites: &'a Sites, replica: &'a Arc<Replica>) -> Result<Self> {
         Ok(Self {
@@ -53,18 +62,48 @@ impl<'a> Transfer<'a> {
     }
 
     /// Keeps to the store's bandwidth and window; `Interrupted` says that the window has closed.
-    pub fn throttled(self) -> Self {
+    /// The bandwidth is unused since `idle_since`.
+    pub fn throttled(self, idle_since: Instant) -> Self {
         Self {
-            throttle: Some(Mutex::new(Instant::now())),
+            throttle: Some(Mutex::new(idle_since)),
             ..self
         }
+    }
+
+    /// The value of `idle_since` for a transfer that continues this one.
+    pub fn idle_since(self) -> Option<Instant> {
+        self.throttle.map(Mutex::into_inner)
+    }
+
+    /// Copies packs from the end of the list for about that long, and at least one. [`Self::vault_as_of`] reports those that failed.
+    pub async fn some_packs(&self, packs: &mut Vec<Object>, duration: Duration) -> Result<()> {
+        let rate = self.replica.document.bandwidth();
+        let mut budget = rate.map_or(u64::MAX, |rate| rate.saturating_mul(duration.as_secs()).max(1));
+        let deadline = Instant::now() + duration;
+        let turn = std::iter::from_fn(move || {
+            let pack = packs.pop_if(|_| budget > 0 && Instant::now() < deadline)?;
+            budget = budget.saturating_sub(pack.len);
+            Some(pack)
+        });
+        self.copy_all(turn).await.map(drop)
     }
 
     /// Copies all packs that the vault has now, then these roots, and counts what is whole nowhere. A pack that was known to be
     /// damaged before `checked_at` holds no root back: nothing checked since then relies on it.
     pub async fn vault(&self, vault: VaultId, roots: Vec<Object>, checked_at: UnixMillis) -> Result<usize> {
+        self.vault_as_of(vault, roots, checked_at, u64::MAX).await
+    }
+
+    /// The same for roots that need only the packs registered up to the entry `as_of`.
+    pub async fn vault_as_of(
+        &self,
+        vault: VaultId,
+        roots: Vec<Object>,
+        checked_at: UnixMillis,
+        as_of: u64,
+    ) -> Result<usize> {
         self.keys().await?;
-        let lost = self.packs(vault).await?;
+        let lost = self.packs(vault, as_of).await?;
         let view = self.sites.catalog.view();
         let mut unexpected = Vec::new();
         for pack in &lost {
@@ -83,19 +122,15 @@ impl<'a> Transfer<'a> {
                 .extend(unexpected.iter().take(limits::SUSPECTED_PACKS_MAX));
             return Err(Error::corrupt(
                 format!("pack {first}"),
-                "no store has it whole; see `holdfastctl verify`",
+                "no store has an intact copy; see `holdfastctl verify`",
             ));
         }
-        Ok(lost.len() + self.copy_all(roots).await?.lost.len())
+        Ok(lost.len() + self.copy_all(roots.into_iter()).await?.lost.len())
     }
 
-    async fn keys(&self) -> Result<()> {
+    pub async fn keys(&self) -> Result<()> {
         let view = self.sites.catalog.view();
-        let count: u64 = view
-            .vaults()?
-            .iter()
-            .map(|vault| u64::from(vault.key_objects))
-            .sum();
+        let count = key_count(&view)?;
         if self.replica.state.lock().keys != count {
             let _alone = self.replica.maintenance.lock().await;
             repair_keys(&view, &*self.store).await?;
@@ -105,20 +140,29 @@ impl<'a> Transfer<'a> {
     }
 
     /// Returns the packs that are whole nowhere.
-    async fn packs(&self, vault: VaultId) -> Result<Vec<Object>> {
+    async fn packs(&self, vault: VaultId, as_of: u64) -> Result<Vec<Object>> {
         for _ in 0..ATTEMPTS {
             let (view, replica) = (self.sites.catalog.view(), Arc::clone(self.replica));
-            let index = view.applied_index();
+            let (applied, loss) = (view.applied_index(), view.vault_use(vault)?.last_loss_index);
+            // After a collection, later packs may hold the data of earlier roots.
+            let index = if loss <= as_of {
+                as_of.min(applied)
+            } else {
+                applied
+            };
             let (epoch, cursor) = {
                 let state = replica.state.lock();
                 (state.epoch, state.cursors.get(&vault).copied().unwrap_or(0))
             };
-            let missing =
-                blocking(move || object::packs(&view, vault, cursor, |pack| !replica.has(pack))).await?;
-            let skipped = self.copy_all(missing).await?;
+            let is_wanted =
+                move |pack: &Object| (loss > as_of || pack.index <= Some(as_of)) && !replica.has(pack);
+            let missing = blocking(move || object::packs(&view, vault, cursor, is_wanted)).await?;
+            let skipped = self.copy_all(missing.into_iter()).await?;
+            let is_outdated =
+                loss <= as_of && self.sites.catalog.view().vault_use(vault)?.last_loss_index > as_of;
             let mut state = self.replica.state.lock();
             // What was live in a deleted pack is in a newer one now.
-            if skipped.has_deleted || state.epoch != epoch {
+            if skipped.has_deleted || is_outdated || state.epoch != epoch {
                 continue;
             }
             let first_lost = skipped.lost.iter().filter_map(|pack| pack.index).min();
@@ -130,11 +174,11 @@ impl<'a> Transfer<'a> {
         }
         Err(Error::refused(
             ErrorKind::Unavailable,
-            "the packs keep changing while they are copied",
+            "packs were repeatedly replaced during the copy",
         ))
     }
 
-    async fn copy_all(&self, objects: Vec<Object>) -> Result<Skipped> {
+    async fn copy_all(&self, objects: impl Iterator<Item = Object> + Send) -> Result<Skipped> {
         let mut copies = stream::iter(objects)
             .map(|object| async move { (object, self.copy(object).await) })
             .buffer_unordered(TRANSFERS);
@@ -167,7 +211,7 @@ impl<'a> Transfer<'a> {
         let was_damaged = self.replica.state.lock().damaged.contains(&object.kind);
         self.write(object.kind, object.vault, bytes).await?;
         if was_damaged {
-            tracing::warn!(store = %self.replica.document.name, object = %object.name(), "a damaged copy was healed");
+            tracing::warn!(store = %self.replica.document.name, object = %object.name(), "repaired a corrupt copy");
             self.sites.healed.fetch_add(1, Ordering::Relaxed);
         }
         Ok(true)
@@ -184,7 +228,7 @@ impl<'a> Transfer<'a> {
         {
             return Err(Error::refused(
                 ErrorKind::NoSpace,
-                "its `capacity` is used up: raise it, or see `holdfastctl store prune`",
+                "the store has reached its `capacity`; raise it, or see `holdfastctl store prune`",
             ));
         }
         object::write(&*self.store, kind, bytes)
@@ -193,7 +237,7 @@ impl<'a> Transfer<'a> {
                 // Deleting snapshots, which helps the primary store, frees nothing in a store that is behind.
                 ErrorKind::NoSpace => Error::refused(
                     ErrorKind::NoSpace,
-                    "it is full: give it room, or see `holdfastctl store prune`",
+                    "the store is full; add space, or see `holdfastctl store prune`",
                 ),
                 _ => error,
             })?;
@@ -207,7 +251,12 @@ impl<'a> Transfer<'a> {
     /// Writes a root that the catalog has not accepted yet, and so in the place of no other.
     pub async fn write_early(&self, kind: ObjectKind, vault: VaultId, root: &Bytes) -> Result<()> {
         let (name, catalog) = (kind.into(), &self.sites.catalog);
-        let conflict = || Error::refused(ErrorKind::Conflict, "another root was handed in under this id");
+        let conflict = || {
+            Error::refused(
+                ErrorKind::Conflict,
+                "a different root with this ID already exists",
+            )
+        };
         if Object::find(&catalog.view(), kind)?.is_some_and(|known| !known.is_whole(root)) {
             return Err(conflict());
         }
@@ -234,7 +283,10 @@ impl<'a> Transfer<'a> {
             self.sites.catalog.now(),
             &default_zone(&self.sites.catalog.view())?,
         ) {
-            return Err(Error::refused(ErrorKind::Interrupted, "the window is closed"));
+            return Err(Error::refused(
+                ErrorKind::Interrupted,
+                "the copy window is closed",
+            ));
         }
         if let Some(rate) = document.bandwidth() {
             let mut next = throttle.lock().await;

@@ -12,6 +12,7 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
+        mpsc::SyncSender,
     },
     thread,
 };
@@ -153,6 +154,29 @@ impl ObjectServer {
                         .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
                         .is_ok();
                 let fault = strikes.then(|| FAULTS[rng.index(FAULTS.len())]);
+                thread::spawn(move || relay(&client, port, fault));
+            }
+        });
+        own
+    }
+
+    /// The port of a proxy that sends the first line of each request to `log`, and responds with 403 where `refuses` accepts it.
+    #[must_use]
+    pub fn logging_proxy(
+        &self,
+        log: SyncSender<String>,
+        refuses: impl Fn(&str) -> bool + Send + 'static,
+    ) -> u16 {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (own, port) = (listener.local_addr().unwrap().port(), self.port);
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let mut head = [0; 512];
+                let len = client.peek(&mut head).unwrap_or(0);
+                let head = String::from_utf8_lossy(&head[..len]);
+                let Some(line) = head.lines().next() else { continue };
+                let fault = refuses(line).then_some(Fault::Status(403));
+                let _ = log.send(line.to_owned());
                 thread::spawn(move || relay(&client, port, fault));
             }
         });

@@ -228,7 +228,7 @@ fn a_new_controller_takes_the_old_store_over() {
         with_kit(&scenario.cluster, &old_kit, &["takeover", "--accept-loss"])
             .expect_code(4)
             .text()
-            .contains("apply")
+            .contains("Apply these sources")
     );
     scenario.assert_all_restore();
 }

@@ -2,6 +2,8 @@
 
 mod after;
 mod buckets;
+mod clones;
+mod cost;
 mod deletion;
 mod healing;
 mod locks;
@@ -190,7 +192,7 @@ fn a_copy_restores_alone_and_its_lag_is_never_understated() {
             .ctl(["status", "--check"])
             .expect_code(4)
             .text()
-            .contains("policies tolerate 24 h")
+            .contains("policy's `max_lag` is 24 h")
     );
     let gauge = format!(
         "holdfast_copy_missing_bytes{{site=\"standby\",store=\"copy\"}} {}",
@@ -269,6 +271,7 @@ fn disks_take_turns_and_meet_the_rule() {
     scenario.backup();
     wait_for(&scenario.cluster, "copy", "ok");
     assert!(not_met(&scenario.cluster).contains("3 copies"));
+    assert!(status(&scenario.cluster).contains("copies (2 of 3)"));
     let mut disks = Vec::new();
     for (name, lacks) in [
         ("odd", r#"["0 errors","1 offline","1 offsite"]"#),
@@ -295,7 +298,7 @@ fn disks_take_turns_and_meet_the_rule() {
             .ctl(["verify"])
             .ok()
             .text()
-            .contains("away, not checked")
+            .contains("offline, not checked")
     );
     symlink(disks[0].path(), &mount).unwrap();
     wait_for(&scenario.cluster, "odd", "ok");

@@ -15,9 +15,12 @@ pub(crate) struct DoctorArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct TakeoverArgs {
-    /// This controller's primary store: a directory or file:// URL.
+    /// The controller's primary store, or a secondary store with later backups: a directory or URL.
     #[arg(long)]
     pub(crate) from: String,
+    /// Credentials file, if --from is a bucket.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) credentials: Option<PathBuf>,
     /// Recovery kit of the cluster that created the backups.
     #[arg(long)]
     pub(crate) kit: PathBuf,

@@ -6,21 +6,21 @@ use holdfast_core::Name;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
-    /// Take a store from the cluster that owns it, which then stops copying and deleting there.
+    /// Take ownership of a secondary store from another cluster or a cloned controller.
     Claim {
-        /// The store.
+        /// Name of the store.
         name: Name,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// List the snapshots that were deleted while a store was away, and with --yes delete them there too.
+    /// List the snapshots that were deleted while a store was offline; with --yes, delete them from the store.
     Prune {
-        /// The store.
+        /// Name of the store.
         name: Name,
         /// Delete them; this cannot be undone.
         #[arg(long)]
         yes: bool,
-        /// Delete them before the store has caught up. It may restore nothing until it has.
+        /// Delete them before the store has caught up. It may be unable to restore anything until then.
         #[arg(long, requires = "yes")]
         make_room: bool,
         #[command(flatten)]
@@ -30,12 +30,12 @@ pub(crate) enum StoreCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct ProtectArgs {
-    /// The snapshot's id.
+    /// ID of the snapshot.
     pub(crate) snapshot: String,
-    /// When the lock ends, such as 2027-12-31T00:00:00Z.
+    /// Expiry time of the lock, such as 2027-12-31T00:00:00Z.
     #[arg(long, value_name = "TIME")]
     pub(crate) until: String,
-    /// Lock it; this cannot be undone.
+    /// Lock the snapshot; this cannot be undone.
     #[arg(long)]
     pub(crate) yes: bool,
     #[command(flatten)]

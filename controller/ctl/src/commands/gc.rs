@@ -15,12 +15,11 @@ pub(crate) struct GcArgs {
     /// Show what would be freed.
     #[arg(long)]
     dry_run: bool,
-    /// Deleted snapshots are gone for good now, save those that were deleted within the last day; and so is what failed backups left for the
-    /// next ones.
+    /// Permanently remove deleted snapshots, except those deleted within the last day, and data left by failed backups.
     #[arg(long)]
     ignore_undo_period: bool,
-    /// Snapshots and archived WAL that lie in the store and are not in the catalog are gone for good now. There are some after
-    /// a controller was brought back in an older state; until then `recover` restores from them.
+    /// Permanently remove snapshots and archived WAL that are in the store but not in the catalog. They can exist after a controller
+    /// was restored from an older state, and `recover` can restore them until they are removed.
     #[arg(long)]
     discard_unknown: bool,
     #[command(flatten)]
@@ -88,19 +87,19 @@ fn text(freed: &Freed) -> String {
     let unknown = match freed.unknown_roots {
         0 => String::new(),
         count => format!(
-            "{count} snapshots or pages of archived WAL in the store are not in the catalog; they stay, with all that they need, \
-             and `holdfastctl recover` restores from them. When none of them is needed any more: holdfastctl gc --discard-unknown\n"
+            "{count} snapshots or WAL pages in the store are not in the catalog. They are retained, and `holdfastctl recover` can \
+             restore them. To remove them, run: holdfastctl gc --discard-unknown\n"
         ),
     };
     let too_new = match (freed.snapshots_too_new, &freed.too_new_until) {
         (count @ 1.., Some(until)) => format!(
-            "{count} snapshots that were deleted within the last day stay, in case that was a mistake; all of them can go from {until} on\n"
+            "{count} snapshots deleted within the last day are retained; all can be removed after {until}\n"
         ),
         _ => String::new(),
     };
     format!(
-        "{verb} {}: {} packs deleted, {} rewritten, {} kept; {} deleted snapshots forgotten; \
-         {} chunks in use, {} not\n{too_new}{unknown}",
+        "{verb} {}: {} packs deleted, {} rewritten, {} kept; {} deleted snapshots removed; \
+         {} chunks in use, {} unused\n{too_new}{unknown}",
         bytes(freed.bytes_freed),
         freed.packs_deleted,
         freed.packs_rewritten,

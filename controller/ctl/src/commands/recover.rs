@@ -181,8 +181,20 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
 }
 
 /// Opens a store with a kit, and warns of what cannot be used.
-pub(super) async fn open(from: &str, kit: &RecoveryKit) -> Result<(Recovery, StoreId)> {
-    let store = open_directory(from)?;
+pub(super) async fn open(
+    from: &str,
+    credentials: Option<&Path>,
+    kit: &RecoveryKit,
+) -> Result<(Recovery, StoreId)> {
+    let store: Arc<dyn Store> = match credentials {
+        Some(file) => Arc::new(
+            BucketStore::open(from, file)
+                .await
+                .map_err(no_bucket_store)?
+                .patient(),
+        ),
+        None => open_directory(from)?,
+    };
     let id = store.id();
     Ok((read(store, kit).await?, id))
 }

@@ -1,5 +1,6 @@
 //! `store`, `snapshot protect`, and what `apply`, `get` and `delete` do with stores.
 
+use super::recover::rebuild::quoted;
 use crate::{
     cli::{ProtectArgs, StoreCommand},
     cluster::{Cluster, bytes_of, request_id, retry},
@@ -36,14 +37,25 @@ pub(super) async fn run(cluster: &Cluster, command: StoreCommand) -> Result<()> 
 }
 
 async fn claim(cluster: &Cluster, name: &Name, format: Format) -> Result<()> {
-    cluster
-        .control()
-        .claim_store(v1::ClaimStoreRequest {
-            name: name.to_string(),
-        })
-        .await?;
-    output::report_as(&serde_json::json!({ "store": name }), format, || {
-        format!("store {name}: this cluster owns it\n")
+    let request = v1::ClaimStoreRequest {
+        name: name.to_string(),
+    };
+    let claimed = cluster.control().claim_store(request).await?.into_inner();
+    let report = serde_json::json!({ "store": name, "has_unknown_snapshots": claimed.has_unknown_roots });
+    output::report_as(&report, format, || {
+        let mut text = format!("store {name}: claimed by this cluster\n");
+        if claimed.has_unknown_roots {
+            let credentials = match claimed.credentials.as_str() {
+                "" => String::new(),
+                file => format!(" --credentials {}", quoted(file.as_ref())),
+            };
+            text.push_str(&format!(
+                "The store has backups that are not in the catalog. To import them, before any new backup runs:\n  \
+                 holdfastctl takeover --from {}{credentials} --kit OLD_KIT\n",
+                quoted(claimed.location.as_ref())
+            ));
+        }
+        text
     })
 }
 
@@ -65,7 +77,7 @@ async fn prune(cluster: &Cluster, name: &Name, yes: bool, make_room: bool, forma
     output::report_as(&pruned, format, || {
         let listed: String = found.listed.iter().map(|line| format!("{line}\n")).collect();
         let what = format!(
-            "{} snapshots or pages of WAL and {} ({})",
+            "{} snapshots or WAL pages and {} ({})",
             found.roots,
             count_of(found.packs, "pack"),
             bytes(found.bytes)
@@ -74,7 +86,7 @@ async fn prune(cluster: &Cluster, name: &Name, yes: bool, make_room: bool, forma
             (0, _) => format!("store {name}: nothing to delete\n"),
             (_, true) => format!("{listed}store {name}: deleted {what}\n"),
             (_, false) => format!(
-                "{listed}store {name}: would delete {what}\nTo do so: holdfastctl store prune {name} --yes\n"
+                "{listed}store {name}: would delete {what}\nTo delete them, run: holdfastctl store prune {name} --yes\n"
             ),
         }
     })
@@ -106,8 +118,8 @@ pub(super) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()>
         output::short_time(until)
     );
     if !args.yes {
-        return Err(invalid(format!("this would lock {what}, and nobody can undo it"))
-            .with_hint("to do so, add --yes"));
+        return Err(invalid(format!("this would lock {what}, which cannot be undone"))
+            .with_hint("add --yes to confirm"));
     }
     let protected = Protected {
         snapshot,

@@ -34,7 +34,7 @@ struct Report<'a> {
 
 pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    let (recovery, store) = recover::open(&args.from, &kit).await?;
+    let (recovery, store) = recover::open(&args.from, args.credentials.as_deref(), &kit).await?;
     check_store(cluster, store).await?;
     let gaps = recovery.missing_roots();
     if recovery.vaults().next().is_none()
@@ -46,13 +46,17 @@ pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         findings::verdict(recovery.refused(), &gaps)?;
         return Err(fault(
             ErrorKind::NotFound,
-            "the store holds no keys, so that there is nothing to take over",
+            "the store has no keys, so there is nothing to import",
         ));
     }
     if !args.accept_loss {
-        findings::verdict(&[], &gaps).map_err(|fault| fault.with_hint("nothing was taken over: complete the store from another copy; --accept-loss gives up what is missing, holds included"))?;
+        findings::verdict(&[], &gaps).map_err(|fault| fault.with_hint("nothing was imported; complete the store from another copy, or use --accept-loss to discard the missing snapshots and their holds"))?;
     }
-    let (parts, skipped) = parts(cluster, &recovery, &kit).await?;
+    let (mut parts, skipped) = parts(cluster, &recovery, &kit).await?;
+    parts.push(v1::TakeOverRequest {
+        store: bytes_of(store.as_bytes()),
+        ..v1::TakeOverRequest::default()
+    });
     let taken = cluster
         .control()
         .take_over(tonic::codegen::tokio_stream::iter(parts))
@@ -91,22 +95,24 @@ pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     findings::verdict(&refused, &gaps)?;
     match report.left {
         0 => Ok(()),
-        left => Err(fault(ErrorKind::Findings, format!("{left} snapshots or pages of archived WAL were not taken over"))
-            .with_hint("they stay in the store: keep the old kit, with which `holdfastctl recover` restores what is there of them")),
+        left => Err(fault(
+            ErrorKind::Findings,
+            format!("{left} snapshots or WAL pages were not imported"),
+        )
+        .with_hint("they remain in the store; keep the old kit to restore them with `holdfastctl recover`")),
     }
 }
 
 async fn check_store(cluster: &Cluster, id: StoreId) -> Result<()> {
-    let stores = cluster
-        .control()
-        .status(v1::StatusRequest {})
-        .await?
-        .into_inner()
-        .stores;
-    if stores.iter().any(|store| store.id == id.as_bytes()[..]) {
+    let status = cluster.control().status(v1::StatusRequest {}).await?.into_inner();
+    let mut ids =
+        (status.stores.iter().map(|store| &store.id)).chain(status.copies.iter().map(|store| &store.id));
+    if ids.any(|known| *known == id.as_bytes()[..]) {
         return Ok(());
     }
-    Err(invalid("the controller serves another store than this one").with_hint("write the old store's directory as `path` of [[store]] in controller.toml, and restart the controller"))
+    Err(invalid("this is not one of the controller's stores").with_hint(
+        "set `path` of [[store]] in controller.toml to the old store and restart the controller; for a secondary store, run takeover on the primary store first",
+    ))
 }
 
 /// The messages for the controller, and how many roots are left out of them.
@@ -135,7 +141,7 @@ async fn parts(
             .any(|known| known.id != id && known.name == name.as_str())
         {
             message!(
-                "warning: the old vault {name} is left out: this cluster has made another one of that name"
+                "warning: skipping the old vault {name}, because this cluster has another vault with that name"
             );
             skipped += roots.len() as u64;
             continue;
@@ -184,12 +190,12 @@ fn name_of(vault: &RecoveredVault) -> Result<Name> {
 impl Report<'_> {
     fn text(&self) -> String {
         let mut text = format!(
-            "took over {} and {} of archived WAL; this cluster's recovery kit opens them\n",
+            "imported {} and {} of archived WAL; this cluster's recovery kit opens them\n",
             count_of(self.snapshots, "snapshot"),
             count_of(self.journal_pages, "page")
         );
         if !self.agents_to_join.is_empty() {
-            text.push_str("Next: let each host join again, after moving its agent's state directory away:\n");
+            text.push_str("Next, move each agent's state directory aside and join its host again:\n");
         }
         for agent in self.agents_to_join {
             text.push_str(&format!(
@@ -197,13 +203,13 @@ impl Report<'_> {
             ));
         }
         if !self.stores.is_empty() {
-            text.push_str("Then: check `holdfastctl get stores`. Unless this is a drill, claim those that are `foreign`:\n");
+            text.push_str("Before any backup runs, check `holdfastctl get stores`. Unless this is a drill, claim the `foreign` stores:\n");
         }
         for store in self.stores {
             text.push_str(&format!("  holdfastctl store claim {store}\n"));
         }
         if !self.sources_to_apply.is_empty() {
-            text.push_str(&format!("Then: apply the documents of these sources again, with their policies; the store has no copy of them: {}\n", self.sources_to_apply.join(", ")));
+            text.push_str(&format!("Apply these sources and their policies again, because the store has no copy of their documents: {}\n", self.sources_to_apply.join(", ")));
         }
         text
     }

@@ -91,6 +91,8 @@ pub(crate) struct Rule {
     met: Vec<String>,
     not_met: Vec<String>,
     next_step: Option<String>,
+    #[serde(skip)]
+    shortfalls: Vec<String>,
 }
 
 impl From<Vec<v1::RulePart>> for Rule {
@@ -105,6 +107,19 @@ impl From<Vec<v1::RulePart>> for Rule {
         Self {
             met: named(true),
             not_met: named(false),
+            shortfalls: parts
+                .iter()
+                .filter(|part| !part.is_met)
+                // Older controllers send only the name of the goal.
+                .map(|part| {
+                    if part.shortfall.is_empty() {
+                        &part.part
+                    } else {
+                        &part.shortfall
+                    }
+                    .clone()
+                })
+                .collect(),
             next_step: parts
                 .iter()
                 .find(|part| !part.is_met)
@@ -118,11 +133,11 @@ impl Rule {
     pub(crate) fn lines(&self) -> String {
         match &self.next_step {
             Some(step) => format!(
-                "3-2-1-1-0  not met: {}\nnext step  {step}\n",
-                self.not_met.join(", ")
+                "3-2-1-1-0  rule not met; missing: {}\nnext step  {step}\n",
+                self.shortfalls.join(", ")
             ),
             None if self.met.is_empty() => String::new(),
-            None => "3-2-1-1-0  met\n".into(),
+            None => "3-2-1-1-0  rule met\n".into(),
         }
     }
 }

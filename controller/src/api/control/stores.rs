@@ -63,8 +63,7 @@ impl Control {
         actor: Actor,
         request: v1::ClaimStoreRequest,
     ) -> Result<v1::ClaimStoreResponse> {
-        self.health.sites.claim(actor, &name_of(&request.name)?).await?;
-        Ok(v1::ClaimStoreResponse {})
+        self.health.sites.claim(actor, &name_of(&request.name)?).await
     }
 
     pub(super) async fn prune_store(

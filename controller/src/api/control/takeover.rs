@@ -30,6 +30,7 @@ impl Control {
     ) -> Result<v1::TakeOverResponse> {
         let view = self.catalog.read().await?;
         let (mut takeover, mut records, mut len) = (Takeover::default(), Vec::new(), 0);
+        let mut store = None;
         let broken = |status: tonic::Status| Error::Unavailable(status.message().into());
         while let Some(part) = parts.message().await.map_err(broken)? {
             len += part.encoded_len();
@@ -38,6 +39,9 @@ impl Control {
                     ErrorKind::TooLarge,
                     format!("a takeover request must not exceed {TAKEOVER_MAX} bytes"),
                 ));
+            }
+            if !part.store.is_empty() {
+                store = Some(id(&part.store)?);
             }
             records.extend_from_slice(&part.catalog_part);
             for vault in part.vaults {
@@ -63,8 +67,14 @@ impl Control {
             takeover.copy = rmp_serde::from_slice(&records)
                 .map_err(|error| invalid(format!("the copy of the old catalog cannot be read: {error}")))?;
         }
+        if let Some(store) = store {
+            takeover.from = self.health.sites.open_for_import(store).await?;
+        }
         let stores = std::mem::take(&mut takeover.copy.replicas);
         let mut answer = self.maintenance.take_over(actor.clone(), takeover).await?;
+        if let Some(store) = store {
+            self.health.sites.relist(store);
+        }
         answer.stores = self.health.sites.take_over(&actor, stores).await?;
         Ok(answer)
     }

@@ -194,6 +194,7 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[
         let Some(pack) = cx.txn.pack(*id)? else { continue };
         cx.txn.delete(keys::pack(place.vault, place.index, place.ordinal));
         cx.txn.delete(keys::pack_place(*id));
+        let was_damaged = cx.txn.pack_damage(pack.vault, *id)?.is_some();
         cx.txn.delete(keys::pack_damage(pack.vault, *id));
         cx.txn.put(keys::pack_deleted(*id), &cx.index)?;
         let used = cx.txn.vault_use(pack.vault)?;
@@ -202,6 +203,11 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[
             bytes: used.bytes.saturating_sub(pack.len),
             // Whoever was checked since it was condemned does not rely on it.
             last_loss_index: if is_beside { used.last_loss_index } else { cx.index },
+            last_repair_index: if was_damaged {
+                cx.index
+            } else {
+                used.last_repair_index
+            },
         };
         cx.txn.put(keys::vault_use(pack.vault), &left)?;
         count += 1;

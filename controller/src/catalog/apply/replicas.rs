@@ -48,7 +48,17 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
                 }
             }
         }
-        ReplicaChange::Claim { .. } | ReplicaChange::Prune { .. } => {}
+        ReplicaChange::Stamp { id, stamp } => update(cx, *id, |record| record.stamp = Some(*stamp))?,
+        ReplicaChange::Contested { id } => {
+            let now = cx.now;
+            update(cx, *id, |record| record.contested_at = now)?;
+        }
+        ReplicaChange::Claim { name } => {
+            if let Some(record) = cx.txn.record::<ReplicaRecord>(&keys::replica(name))? {
+                update(cx, record.id, |record| record.contested_at = 0)?;
+            }
+        }
+        ReplicaChange::Prune { .. } => {}
         ReplicaChange::Protected { snapshot, until } => {
             let key = keys::protection(*snapshot);
             if cx
@@ -98,6 +108,8 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document:
         locked_until: before
             .filter(|before| lock_of(&before.document) == lock_of(document))
             .map_or(0, |before| before.locked_until),
+        stamp: before.and_then(|before| before.stamp),
+        contested_at: before.map_or(0, |before| before.contested_at),
     };
     cx.txn.put(keys::replica(name), &record)?;
     Ok(Reply::Put {
@@ -181,7 +193,9 @@ pub(super) fn describe(change: &ReplicaChange) -> (&'static str, String) {
         }
         ReplicaChange::Prune { name } => ("store.prune", name.to_string()),
         ReplicaChange::Claim { name } => ("store.claim", name.to_string()),
+        ReplicaChange::Contested { id } => ("store.contested", id.to_string()),
         ReplicaChange::Mark { id, .. }
+        | ReplicaChange::Stamp { id, .. }
         | ReplicaChange::Locked { id, .. }
         | ReplicaChange::Damage { id, .. }
         | ReplicaChange::Scrubbed { id, .. } => ("store.note", id.to_string()),

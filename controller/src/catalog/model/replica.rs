@@ -1,6 +1,7 @@
 //! Stores that hold copies, and how far they are known to be filled.
 
 use holdfast_core::{Name, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId};
+use holdfast_store::OwnerStamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -20,6 +21,12 @@ pub struct ReplicaRecord {
     /// All of it is locked at least until then; 0 where that is not known.
     #[serde(default, skip_serializing_if = "super::is_zero")]
     pub locked_until: UnixMillis,
+    /// The last stamp for its owner file. It is recorded before the file is written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stamp: Option<OwnerStamp>,
+    /// When another controller with this cluster's identity was found to use it; 0 if never, or claimed since.
+    #[serde(default, skip_serializing_if = "super::is_zero")]
+    pub contested_at: UnixMillis,
 }
 
 /// A moment up to which a store has all of a vault.
@@ -76,7 +83,7 @@ pub enum ReplicaChange {
     },
     /// That site has caught up.
     CaughtUp { site: Name, source: SourceRef },
-    /// For the audit trail: an operator made this cluster the store's owner.
+    /// An operator made this cluster the store's only owner.
     Claim { name: Name },
     /// All locks were renewed under this document, and read back.
     Locked {
@@ -90,4 +97,8 @@ pub enum ReplicaChange {
         objects: Vec<String>,
         is_damaged: bool,
     },
+    /// This stamp is about to be written to the owner file.
+    Stamp { id: StoreId, stamp: OwnerStamp },
+    /// The owner file has a stamp that this catalog did not issue.
+    Contested { id: StoreId },
 }

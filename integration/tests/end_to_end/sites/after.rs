@@ -51,7 +51,7 @@ fn a_site_that_is_away_is_waited_for_or_done_without() {
         scenario.assert_restores(&id);
         let cluster = &scenario.cluster;
         assert_eq!(cluster.job(&job)["state"], "running");
-        assert!(status(cluster).contains("wait for it"));
+        assert!(status(cluster).contains("waiting for it"));
         match end {
             "cancelled" => drop(cluster.ctl(["job", "cancel", &job])),
             _ => rename(&drawer, &copy),
@@ -96,7 +96,7 @@ fn archived_wal_outlives_the_primary_store() {
         world
             .cluster
             .agent_process(archiving::AGENT)
-            .wait_for_line(0, wait::PATIENCE, |line| line.contains("which is away"))
+            .wait_for_line(0, wait::PATIENCE, |line| line.contains("which is unavailable"))
             .unwrap();
         assert!(!world.kept().contains(&waiting));
         rename(&copy.with_file_name("drawer"), &copy);

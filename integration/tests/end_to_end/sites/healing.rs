@@ -16,7 +16,7 @@ fn restores_verify_and_the_scrub_heal() {
     let (names, whole) = (objects(&primary), contents(&primary));
     names.iter().for_each(|name| flip(&primary.join(name), 50));
     scenario.assert_restores(&id);
-    assert!(status(cluster).contains("were healed"));
+    assert!(status(cluster).contains("were repaired"));
     let _ = cluster.ctl(["verify", "--read-data"]).ok();
 
     let mut rng = seed::Rng::new(seed::of_run("damage"));
@@ -59,8 +59,7 @@ fn restores_verify_and_the_scrub_heal() {
 fn a_lost_primary_store_takes_nothing_with_it_and_is_filled_again() {
     let (mut scenario, copy, id) = copied("refill");
     let (primary, drawer) = (scenario.cluster.store_dir(), copy.with_file_name("drawer"));
-    let (marker, whole) = (primary.join("holdfast-store.toml"), contents(&copy));
-    let text = fs::read(&marker).unwrap();
+    let whole = contents(&copy);
     restart(&mut scenario.cluster);
     rename(&primary, &copy.with_file_name("lost"));
     scenario.assert_restores(&id);
@@ -70,7 +69,21 @@ fn a_lost_primary_store_takes_nothing_with_it_and_is_filled_again() {
     cluster.kill_controller();
     rename(&copy, &drawer);
     fs::create_dir(&primary).unwrap();
-    fs::write(marker, text).unwrap();
+    cluster.start_controller(None);
+    let refusal = wait::until("the refusal", || {
+        cluster
+            .controller()
+            .lines()
+            .into_iter()
+            .find(|line| line.contains("replace-store"))
+    });
+    wait::until("the exit", || cluster.controller().exited());
+    let named = refusal
+        .split('`')
+        .find_map(|part| part.strip_prefix("holdfast-controller "));
+    let mut replace = cluster.command(&cluster.binaries().controller());
+    replace.args(named.unwrap().split(' '));
+    let _ = Output::of(replace).ok();
     cluster.start_controller(None);
     cluster.wait_ready();
     assert_ne!(cluster.ctl(["verify"]).code, 0);

@@ -141,7 +141,7 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
     };
     let first = wait::until("the locks", recorded);
     let first_at_service = at_service();
-    assert!(!status(cluster).contains("1 offline"));
+    assert!(!status(cluster).contains("offline copy"));
 
     set_clock(cluster, 16 * DAY);
     let renewed = wait::until("the renewal", || recorded().filter(|until| *until > first));
@@ -206,7 +206,7 @@ fn locks_that_stayed_behind_at_another_service_are_not_counted() {
     wait::until("new locks", || {
         request(&new, "GET", &lock).contains("COMPLIANCE").then_some(())
     });
-    let warns = || status(cluster).contains("is not locked there");
+    let warns = || status(cluster).contains("is not locked until");
     wait::until("the warning", || warns().then_some(()));
     let _ = cluster.ctl(protect).ok();
     wait::until("its end", || (!warns()).then_some(()));

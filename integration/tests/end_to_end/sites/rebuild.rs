@@ -2,7 +2,7 @@
 
 use super::{buckets::bucket_document, *};
 use holdfast_integration::harness::{
-    ObjectServer, Server,
+    Members, ObjectServer, Server,
     archiving::{self, Archiving},
 };
 
@@ -68,6 +68,9 @@ fn a_bucket_and_the_kit_found_a_controller() {
     let _ = cluster.ctl(next.split(' ')).ok();
     wait_for(cluster, "cloud", "foreign");
     let _ = cluster.ctl(["store", "claim", "cloud"]).ok();
+    let _ = cluster
+        .ctl([&["takeover", "--kit", "kit.txt", "--from"], &from[..]].concat())
+        .ok();
     wait_for(cluster, "cloud", "ok");
     let _ = cluster
         .ctl([
@@ -153,6 +156,27 @@ fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
     assert_eq!(wait_for(&new, "copy", "ok")["deletions_waiting"], 1);
     let restored = new.restore(SOURCE, &new.dir().join("older")).ok();
     assert!(restored.stderr.contains("later backups"), "{restored:?}");
+
+    // The later backup is imported from the claimed store, and repeating that changes nothing.
+    let claimed = new.ctl(["store", "claim", "copy"]).ok().text();
+    let import = claimed
+        .split_once("  holdfastctl ")
+        .unwrap()
+        .1
+        .trim()
+        .replace("OLD_KIT", kit.to_str().unwrap());
+    let members = Members::three(&mut new);
+    for _ in 0..2 {
+        let _ = new.ctl(import.split(' ')).ok();
+        assert_eq!(new.snapshots(SOURCE), [second.clone(), first.clone()]);
+    }
+    new.assert_restores(SOURCE, old.root(), old.expected(&second));
+    assert_eq!(wait_for(&new, "copy", "ok")["deletions_waiting"], 0);
+    let _ = new.ctl(["verify", "--read-data"]).ok();
+    // Every member has it, so that it survives a failover.
+    for member in members.all.values() {
+        assert_recovers(&old, &[member.store_dir.to_str().unwrap()], &second);
+    }
     let before = objects(&copy);
     deletion::replace(&mut old, &first, 20);
     wait_for(&old.cluster, "copy", "foreign");

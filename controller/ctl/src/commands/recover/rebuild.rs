@@ -171,11 +171,11 @@ async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Resu
 }
 
 /// As one word of a shell.
-fn quoted(path: &Path) -> String {
+pub(in crate::commands) fn quoted(path: &Path) -> String {
     let text = path.display().to_string();
     if text
         .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte))
+        .all(|byte| byte.is_ascii_alphanumeric() || b"/._-:".contains(&byte))
     {
         return text;
     }

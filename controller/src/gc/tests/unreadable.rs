@@ -1,0 +1,73 @@
+//! A snapshot with a lost tree keeps every pack that it may need, and no other.
+
+use super::*;
+
+fn data_pack(seeds: &[&str]) -> ((PackId, Vec<u8>), Vec<Link>) {
+    let mut packer = Packer::new(VAULT);
+    let links = seeds.iter().map(|seed| packer.data(seed, 3000)).collect();
+    (packer.finish(), links)
+}
+
+/// Uploads a pack that no snapshot uses.
+async fn upload(world: &World, seeds: &[&str]) -> PackId {
+    world.clock.advance(Duration::from_secs(1));
+    let ((_, session), (pack, _)) = (world.open("web1").await, data_pack(seeds));
+    world.send(&session, &pack).await.unwrap();
+    world.finish(&session).await;
+    pack.0
+}
+
+#[tokio::test]
+async fn only_packs_that_a_lost_tree_cannot_need_are_collected() {
+    // Where the chunk below the lost node is when that returns.
+    for (place, lost) in [
+        ("original", "node"),
+        ("original", "root"),
+        ("rewritten", "node"),
+        ("resent", "node"),
+        ("repaired", "node"),
+    ] {
+        let (world, what) = (World::new().await, format!("{place} {lost}"));
+        world.clock.advance(Duration::from_secs(1));
+        let (data, links) = data_pack(&["needed", "a", "b", "c"]);
+        let mut packer = Packer::new(VAULT);
+        let top = packer.node(if place == "rewritten" { &links[..1] } else { &links });
+        let (nodes, data_id) = (packer.finish(), data.0);
+        let node_id = nodes.0;
+        let snapshot = world.back_up(&[data, nodes], &[top.id]).await;
+        if matches!(place, "resent" | "repaired") {
+            std::fs::remove_file(world.pack_file(&data_id)).unwrap();
+            world.findings(false).await;
+            upload(&world, &["needed", "a", "b", "c"]).await;
+        }
+        if matches!(place, "rewritten" | "repaired") {
+            gc(&world, ALL).await.unwrap();
+            assert!(!world.pack_ids().contains(&data_id), "{what}");
+        }
+        let name = match lost {
+            "root" => ObjectName::root(&VAULT, &snapshot),
+            _ => ObjectName::pack(&node_id),
+        };
+        let bytes = world.store.get(&name, limits::PACK_MAX).await.unwrap();
+        world.store.delete(&name).await.unwrap();
+        world.clock.advance(Duration::from_secs(1));
+        let (pack, later, _) = tree("later", 2, 1000);
+        world.back_up(&[pack], &[later.id]).await;
+        let kept = world.pack_ids();
+
+        for beside in [false, true] {
+            upload(&world, &["garbage"]).await;
+            let error = gc(&world, GcOptions { beside, ..ALL }).await.unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Corrupt, "{what}: {error}");
+            assert!(
+                error.to_string().contains(&snapshot.to_string()),
+                "{what}: {error}"
+            );
+            assert_eq!(world.pack_ids(), kept, "{what}: {error}");
+        }
+        world.store.put(&name, bytes).await.unwrap();
+        world.findings(true).await;
+        gc(&world, ALL).await.unwrap();
+        assert_whole(&world, &[links[0], top, later]).await;
+    }
+}

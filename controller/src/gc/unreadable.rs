@@ -1,0 +1,101 @@
+//! Collection in a vault where a root or tree node is unreadable, so that marking cannot tell which chunks lie below it.
+//!
+//! The object may return from an offline store, and its snapshot must then restore. All chunks below it were stored when the snapshot
+//! was committed. A later pack can therefore hold the only usable copy of one of them only in these cases, and is then kept whole:
+//!
+//! - A collection moved the chunk there. Such packs belong to no session.
+//! - The chunk was uploaded again and its damaged pack was deleted. That deletion is `VaultUse::last_repair_index` or earlier.
+//! - The chunk was uploaded again and its first pack, which may be damaged, still exists. The index then has several places for it.
+
+use super::{Gc, mark::Live};
+use crate::{
+    catalog::{CatalogView, Queries as _, model::Pack},
+    error::{Error, Result},
+    index::sync,
+};
+use holdfast_core::{UnixMillis, VaultId, limits};
+
+/// The newest snapshot or WAL page in which marking met an unreadable object.
+pub(super) struct Unreadable {
+    pub whose: String,
+    pub why: String,
+    pub committed_at: UnixMillis,
+}
+
+impl Unreadable {
+    /// Reported after the rest of the vault was collected.
+    pub fn error(self, verb: &str, bytes: u64) -> Error {
+        let text = format!(
+            "{}. Garbage collection {verb} {} MiB of newer data in its vault, and keeps all packs that it may need. {REMEDY}",
+            self.why,
+            bytes >> 20
+        );
+        Error::corrupt(self.whose, text)
+    }
+}
+
+const REMEDY: &str = "Run `holdfastctl verify`, then back up the source again, restore the object from another store, or delete the snapshot";
+
+/// For damage that gives no bound on the packs that a repair needs.
+pub(super) fn stop(whose: &str, why: &str) -> Error {
+    Error::corrupt(
+        whose,
+        format!("{why}, so garbage collection skips its vault. {REMEDY}"),
+    )
+}
+
+impl Gc {
+    /// The entry up to which all packs must be kept whole.
+    pub(super) async fn protected_until(
+        &self,
+        view: &CatalogView,
+        vault: VaultId,
+        unreadable: &Unreadable,
+    ) -> Result<u64> {
+        let (mut last, mut after) = (view.vault_use(vault)?.last_repair_index, None);
+        loop {
+            let page = view.packs_of(vault, after.as_deref(), limits::LIST_PAGE)?;
+            let now = self.catalog.now();
+            for pack in &page.items {
+                let id = pack.id;
+                // Without its contents, later copies of them cannot be recognised.
+                if !self.index.blocking(move |index| index.has_pack(id)).await? {
+                    return Err(stop(&unreadable.whose, &unreadable.why));
+                }
+                // A date in the future is from a clock that was wrong.
+                if pack.registered_at <= unreadable.committed_at || pack.registered_at > now {
+                    last = last.max(pack.registered_index);
+                }
+            }
+            after = page.next;
+            if after.is_none() {
+                return Ok(last);
+            }
+        }
+    }
+
+    /// Whether a pack may hold a chunk below an unreadable object.
+    pub(super) async fn may_be_needed(&self, pack: &Pack, live: &Live, protected_until: u64) -> Result<bool> {
+        if pack.registered_index <= protected_until || pack.session.is_none() || live.is_damaged(pack.id) {
+            return Ok(true);
+        }
+        let directory = sync::read_directory(&*self.store, pack.id, pack.vault, pack.len).await?;
+        let unmarked: Vec<_> = directory
+            .entries
+            .iter()
+            .map(|entry| entry.id)
+            .filter(|id| !live.has(id))
+            .collect();
+        for ids in unmarked.chunks(limits::IDS_PER_QUERY) {
+            let (vault, ids) = (pack.vault, ids.to_vec());
+            let places = self
+                .index
+                .blocking(move |index| index.locate(vault, &ids))
+                .await?;
+            if places.iter().flatten().any(|place| place.pack != pack.id) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

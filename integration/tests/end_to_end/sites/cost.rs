@@ -1,0 +1,150 @@
+//! How copies share a line, and how many requests they cost.
+
+use super::{buckets::bucket_document, *};
+use holdfast_integration::harness::ObjectServer;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+    mpsc,
+};
+
+const PROBE_INTERVAL: u64 = 600;
+
+/// A second host, whose source has no policy.
+fn add_host(cluster: &mut Cluster) -> PathBuf {
+    let root = cluster.dir().join("other");
+    fs::create_dir(&root).unwrap();
+    cluster.add_agent("web2", &[&root]);
+    cluster.apply_source("web2/data", &root);
+    root
+}
+
+#[test]
+fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
+    let (server, mut scenario) = (ObjectServer::s3(), scenario("cost"));
+    let (sender, log) = mpsc::sync_channel(100_000);
+    let [is_down, keeps_all] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
+    let rules = (Arc::clone(&is_down), Arc::clone(&keeps_all));
+    let proxy = server.logging_proxy(sender, move |line| {
+        rules.0.load(Ordering::SeqCst) || (rules.1.load(Ordering::SeqCst) && line.starts_with("DELETE"))
+    });
+    let (location, credentials) = (
+        server.location("copy"),
+        server.credentials(proxy, ObjectServer::SECRET),
+    );
+    let other = add_host(&mut scenario.cluster);
+    scenario.cluster.apply(&bucket_document(&location, &credentials));
+    set_policy(&scenario, "sites: [standby]");
+    let first = scenario.backup();
+    // Each call advances the clock to the next probe, and returns the requests up to its end.
+    let mut ahead = 0;
+    let mut idle = |cluster: &Cluster, seconds: u64| {
+        ahead += seconds;
+        set_clock(cluster, ahead);
+        let mut lines = Vec::new();
+        wait::until("a probe", || {
+            lines.extend(log.try_iter());
+            lines
+                .iter()
+                .any(|line: &String| line.contains(".owner"))
+                .then_some(())
+        });
+        wait_for(cluster, "cloud", "ok");
+        lines.extend(log.try_iter());
+        lines
+    };
+    let catalog_uploads = |lines: &[String]| {
+        let is_upload = |line: &&String| line.starts_with("PUT") && line.contains("/catalog/");
+        lines.iter().filter(is_upload).count()
+    };
+    let cluster = &scenario.cluster;
+    wait_for(cluster, "cloud", "ok");
+    // After an hour, the store is `ok` only once it has responded again. By then, the round before has ended.
+    idle(cluster, 3600);
+    idle(cluster, 3600);
+
+    // Backups that are not copied there cost nothing, and an idle day stays within 500 requests.
+    for n in 0..3 {
+        fs::write(other.join("file"), n.to_string()).unwrap();
+        let _ = cluster.backup("web2/data").ok();
+    }
+    let probes = seed::count(3, 144);
+    let lines: Vec<_> = (0..probes).flat_map(|_| idle(cluster, PROBE_INTERVAL)).collect();
+    let daily = [DAY, 3600].map(|seconds| idle(cluster, seconds)).concat();
+    let total = lines.len() * 144 / probes + daily.len();
+    eprintln!(
+        "{} requests in {probes} probe intervals, {} for the daily listing",
+        lines.len(),
+        daily.len()
+    );
+    assert!(total <= 500, "{total} requests a day: {lines:#?} {daily:#?}");
+    assert_eq!(catalog_uploads(&lines) + catalog_uploads(&daily), 0);
+
+    // Refused deletions do not stop copying, and a series of backups causes a limited number of catalog copies.
+    keeps_all.store(true, Ordering::SeqCst);
+    let mut last = first.clone();
+    for _ in 0..6 {
+        last = scenario.backup();
+        wait_for(&scenario.cluster, "cloud", "ok");
+    }
+    let uploads = catalog_uploads(&log.try_iter().collect::<Vec<_>>());
+    assert!((2..=8).contains(&uploads), "{uploads} uploads");
+    let cluster = &scenario.cluster;
+    assert!(status(cluster).contains("cannot be deleted"));
+    let postponed = [3600, 3600].map(|seconds| idle(cluster, seconds)).concat();
+    assert_eq!(catalog_uploads(&postponed), 2);
+    let _ = cluster.ctl(["snapshot", "delete", &first]).ok();
+    idle(cluster, 20 * DAY);
+    let _ = cluster.ctl(["gc"]).ok();
+    cluster
+        .controller()
+        .wait_for_line(0, wait::PATIENCE, |line| {
+            line.contains("cannot delete expired data")
+        })
+        .unwrap();
+    wait_for(cluster, "cloud", "ok");
+    idle(cluster, 3600);
+    idle(cluster, 3600);
+    let refused = [DAY, 3600].map(|seconds| idle(cluster, seconds)).concat();
+    assert_eq!(catalog_uploads(&refused), 0);
+    assert_recovers(
+        &scenario,
+        &[&location, "--credentials", credentials.to_str().unwrap()],
+        &last,
+    );
+
+    // An outage is noticed by the probe alone.
+    is_down.store(true, Ordering::SeqCst);
+    set_clock(cluster, ahead + PROBE_INTERVAL);
+    wait_for(cluster, "cloud", "away");
+}
+
+#[test]
+fn a_large_backlog_does_not_hold_back_another_host() {
+    let mut scenario = scenario("turns of vaults");
+    let (copy, other) = (add_store(&scenario.cluster), add_host(&mut scenario.cluster));
+    // Small packs for the first turns, then one that takes longer than the rest of the test.
+    for _ in 0..6 {
+        scenario.rewrite_blob(350_000);
+        scenario.backup();
+    }
+    scenario.rewrite_blob(12_000_000);
+    let large = scenario.backup();
+    let cluster = &scenario.cluster;
+    cluster.apply(&(store_document("copy", &copy) + "bandwidth: 64KiB/s\n"));
+    set_policy(&scenario, "sites: [standby]");
+    wait::until("the first pack", || objects(&copy).pop());
+
+    fs::write(other.join("file"), "small").unwrap();
+    cluster.apply(&(source_document("web2/data", &other, &[]) + "policy: ours\n"));
+    let _ = cluster.backup("web2/data").ok();
+    let small = cluster.snapshots("web2/data").remove(0);
+    let has = |id: &str| objects(&copy).iter().any(|name| name.ends_with(id));
+    wait::until("the small backup", || has(&small).then_some(()));
+    assert!(!has(&large));
+    assert_eq!(row(cluster, "copy")["state"], "copying");
+
+    cluster.apply(&store_document("copy", &copy));
+    wait_for(cluster, "copy", "ok");
+    assert_eq!(objects(&copy), objects(&cluster.store_dir()));
+}
