@@ -8,7 +8,7 @@ usage() {
 usage: integration/run.sh [--long | --bench | --fuzz] [--no-install]
 
   (nothing)     format, lints, documentation and tests with short counts
-  --long        the same with the long counts (HOLDFAST_LONG=1), cargo-deny, PostgreSQL 13 to 19, Redis 8 and Valkey 9 (needs micromamba and npm)
+  --long        the same with the long counts (HOLDFAST_LONG=1), cargo-deny, PostgreSQL 13 to 19, Redis 8, Valkey 9 and Gitea (needs micromamba and npm)
   --bench       the bench against restic, borg, rustic, rsync, cp and tar|zstd; nothing else
   --fuzz        each fuzz target from its committed corpus, one after the other; needs a nightly Rust
   --no-install  fail instead of installing what is missing
@@ -17,7 +17,7 @@ Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED repeats a seeded test r
              HOLDFAST_BENCH_ROUNDS (3), HOLDFAST_BENCH_SCALE (1.0), HOLDFAST_BENCH_DIR, HOLDFAST_BENCH_JSON,
              HOLDFAST_BENCH_MINUTES (60: no round is begun that would end later), HOLDFAST_BENCH_TOOLS,
              HOLDFAST_BENCH_PIPELINE (as in level=1,workers=3: the agent's settings) and HOLDFAST_BENCH_DATA
-             (tree,image,text; also many; or copies, daily, dump, postgres, redis, replay or load alone) change the bench.
+             (tree,image,text; also many; or copies, daily, dump, git, postgres, redis, replay or load alone) change the bench.
              The tool holdfast-cluster has three controllers; holdfast-baseline runs the programs in HOLDFAST_BENCH_BASELINE.
              HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all) change the fuzzing.
 TEXT
@@ -219,6 +219,20 @@ test_redis_versions() (
     done
 )
 
+# Repeats the Git tests with a current Git, and adds the one that needs Gitea and git-lfs.
+test_gitea() (
+    prefix=$(mktemp -d)
+    trap 'rm -rf "$prefix"' EXIT
+    chmod 755 "$prefix"
+    if [ "$install" = yes ] && command -v micromamba >/dev/null &&
+        micromamba create -q -y -p "$prefix/env" --override-channels -c conda-forge gitea git-lfs; then
+        need ssh-keygen openssh-client
+        PATH=$prefix/env/bin:$PATH step "Gitea" cargo test --workspace --locked --test end_to_end -- --include-ignored git:: git_remotes::
+    else
+        printf '\n=== Gitea: NOT TESTED, it could not be installed with micromamba\n'
+    fi
+)
+
 # Servers of S3 and Azure, beside the build. MinIO checks signatures, which moto does not; Debian has no package of it.
 need_object_servers() {
     local tools=$CARGO_TARGET_DIR/tools
@@ -380,6 +394,7 @@ run_tests() {
     fi
     if [ "$mode" = long ]; then test_postgres_versions; fi
     if [ "$mode" = long ]; then test_redis_versions; fi
+    if [ "$mode" = long ]; then test_gitea; fi
 }
 
 printf 'integration/run.sh: mode %s, %s, %s cores, target directory %s\n' \

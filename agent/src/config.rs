@@ -46,6 +46,9 @@ pub struct Config {
     pub restore_foreign_privileges: bool,
     /// Where test restores of PostgreSQL clusters are made, and removed; nowhere unless named.
     pub scratch: Option<PathBuf>,
+    /// Remote Git repositories that may be backed up, by name.
+    #[serde(default)]
+    pub git: BTreeMap<Name, crate::git::RemoteConfig>,
     /// PostgreSQL clusters that may be backed up, by name; none unless named.
     #[serde(default)]
     pub postgres: BTreeMap<Name, ClusterConfig>,
@@ -148,6 +151,9 @@ impl Config {
         }
         for address in &self.controllers {
             with_port(address).map_err(|error| format!("`controllers`: {error}"))?;
+        }
+        for (name, remote) in &self.git {
+            remote.check().map_err(|why| format!("[git.{name}]: {why}"))?;
         }
         let dirs = self
             .allow

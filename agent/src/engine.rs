@@ -24,6 +24,7 @@ mod reader;
 mod record_cache;
 mod section;
 mod settled;
+mod staged;
 mod stats;
 mod store_chunk;
 mod stream;

@@ -6,13 +6,14 @@ mod mounts;
 mod rules;
 
 pub use excludes::Excludes;
+pub(crate) use mounts::is_pseudo;
 pub use rules::{Fate, Rules};
 
 use crate::error::{AgentError, Result};
 use excludes::Patterns;
 use holdfast_fs::place_of;
 use holdfast_proto::v1::FilesSpec;
-use mounts::{MountPoints, MountTable, is_pseudo};
+use mounts::{MountPoints, MountTable};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};
 use std::{
     ffi::OsStr,

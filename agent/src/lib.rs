@@ -20,6 +20,7 @@ pub mod daemon;
 pub mod engine;
 mod error;
 pub mod files;
+pub mod git;
 pub mod install_unit;
 pub mod jobs;
 pub mod join;

@@ -2,6 +2,7 @@
 
 pub(crate) mod above;
 mod files;
+mod git;
 mod interface;
 mod postgres;
 mod postgres_dump;
@@ -63,6 +64,7 @@ pub(crate) fn open(work: Work) -> Result<Box<dyn SourceKind>> {
         Work::Files(spec) => Box::new(files::Files(spec)),
         Work::Postgres(spec) => Box::new(postgres::Postgres(spec)),
         Work::Other(spec) => match spec.kind.as_str() {
+            holdfast_restore::git::KIND => Box::new(git::Git(parse(&spec.settings)?)),
             holdfast_redis::KIND => Box::new(redis::Redis(parse(&spec.settings)?)),
             holdfast_dump::KIND => Box::new(postgres_dump::PostgresDump(parse(&spec.settings)?)),
             kind => return Err(unsupported(kind)),
@@ -81,6 +83,7 @@ pub(crate) fn restorer(
 ) -> Result<Option<Box<dyn Restorer>>> {
     Ok(match snapshot.root().sealed.source_kind().map(Name::as_str) {
         None => None,
+        Some(holdfast_restore::git::KIND) => Some(git::restorer(config, server, parse(options)?)?),
         Some(holdfast_redis::KIND) => Some(Box::new(redis::restorer(config, server, parse(options)?)?)),
         Some(holdfast_dump::KIND) => Some(Box::new(postgres_dump::restorer(
             config,

@@ -3,6 +3,7 @@
 pub mod copies;
 pub mod daily;
 pub mod dump;
+pub mod git;
 pub mod limits;
 pub mod load;
 pub mod measure;

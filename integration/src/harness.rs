@@ -6,6 +6,7 @@ mod binaries;
 mod cluster;
 mod ctl;
 mod dump;
+pub mod git;
 mod jobs;
 mod kills;
 mod line;

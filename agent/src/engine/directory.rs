@@ -10,6 +10,7 @@ use super::{
     queue::Task,
     report,
     section::{Section, Tasks},
+    staged::{Staged, next_stage},
     stats::add,
     store_chunk::Sink,
 };
@@ -60,6 +61,8 @@ pub(super) struct Directory {
     /// Files that were in it when a disk was mounted there, as it seems.
     pub had: u64,
     build: Mutex<Build>,
+    /// Set if its entries are read in stages.
+    pub staged: Mutex<Option<Box<Staged>>>,
 }
 
 impl Directory {
@@ -75,6 +78,7 @@ impl Directory {
             depth: 0,
             had: 0,
             build: Mutex::default(),
+            staged: Mutex::default(),
         });
         let roots = &shared.settings.selection.roots;
         let mut slots = Vec::with_capacity(roots.len());
@@ -132,6 +136,7 @@ impl Directory {
             depth: above.depth + 1,
             had,
             build: Mutex::default(),
+            staged: Mutex::default(),
         })
     }
 
@@ -154,6 +159,11 @@ impl Directory {
         let entry = entry.ok_or_else(|| AgentError::Internal("a directory has no entry".into()))?;
         let directory = Self::below(above, index, dev, &entry);
         tracing::debug!(target: "holdfast::phase", phase = "walk", path = %directory.path().display());
+        let rules = &shared.settings.selection.roots[directory.root].rules;
+        if let Some(read) = rules.staged_read(|| directory.path()) {
+            directory.build.lock().begin_only();
+            return next_stage(shared, sink, &directory, Staged::new(read));
+        }
         let mut names = std::mem::take(&mut sink.names);
         let dir = directory.open(shared).and_then(|dir| {
             read_names(shared, &directory, &dir, None, &mut names)?;
@@ -186,8 +196,12 @@ impl Directory {
         Ok(())
     }
 
-    /// The next section of a wide directory. There is one task for this at a time.
+    /// The next section of a wide directory, or the next stage. There is one task for this at a time.
     pub fn next(self: &Arc<Self>, shared: &Shared, sink: &mut Sink) -> Result<()> {
+        let staged = self.staged.lock().take();
+        if let Some(staged) = staged {
+            return next_stage(shared, sink, self, *staged);
+        }
         let read_up_to = self.build.lock().read_up_to();
         if let Some(after) = read_up_to {
             let mut names = Names::default();
@@ -226,7 +240,7 @@ impl Directory {
     }
 
     /// Classifies some names, if the directory could be opened, and hands out what they need.
-    fn section(
+    pub fn section(
         self: &Arc<Self>,
         shared: &Shared,
         sink: &mut Sink,
@@ -249,9 +263,22 @@ impl Directory {
         shared: &Shared,
         sink: &mut Sink,
         number: usize,
-        slots: Vec<Slot>,
+        mut slots: Vec<Slot>,
     ) -> Result<Option<EntryKind>> {
+        let mut staged = self.staged.lock().take();
+        if let Some(progress) = &mut staged {
+            progress.entries.extend(slots.into_iter().flatten());
+            if !progress.is_last {
+                *self.staged.lock() = staged;
+                shared.queue.push_tasks(vec![Task::Next(Arc::clone(self))]);
+                return Ok(None);
+            }
+            slots = progress.take_slots();
+        }
         let ended = self.build.lock().end(shared, number, slots)?;
+        if let (Some(staged), Some(EntryKind::Dir { node, .. })) = (staged, &ended.kind) {
+            staged.read.finish(self.previous == Some(*node));
+        }
         // Stored without the lock: a full pack may wait for the network.
         for node in ended.nodes {
             sink.store_node(shared, node)?;

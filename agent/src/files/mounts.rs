@@ -40,7 +40,7 @@ const PSEUDO: &[(u64, &[u8])] = &[
 const AUTOFS: &[u8] = b"autofs";
 
 /// Whether an open directory is on a file system whose files are not data.
-pub(super) fn is_pseudo(dir: &OwnedFd) -> bool {
+pub(crate) fn is_pseudo(dir: &OwnedFd) -> bool {
     fstatfs(dir).is_ok_and(|fs| PSEUDO.iter().any(|(magic, _)| *magic == fs.f_type as u64))
 }
 

@@ -1,12 +1,16 @@
 //! Rules of a root: what of it is read, and how.
 
 use super::Excludes;
-use crate::postgres::{ClusterRules, RelationPages};
+use crate::{
+    git::{GitRules, StagedRead},
+    postgres::{ClusterRules, RelationPages},
+};
 use rustix::fs::FileType;
 use std::{
     collections::BTreeSet,
     os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 /// What of a root is read.
@@ -18,6 +22,8 @@ pub enum Rules {
     Cluster(ClusterRules),
     /// Regular files of these names in the root itself, nothing else.
     Only(BTreeSet<Vec<u8>>),
+    /// The Git repositories below the root.
+    Git(Arc<GitRules>),
 }
 
 /// What becomes of a name.
@@ -45,6 +51,7 @@ impl Rules {
             Self::Ignore(rules) => rules.leave_out(path, kind.is_dir()),
             Self::Cluster(rules) => return rules.fate(path, kind, dir),
             Self::Only(names) => !kind.is_file() || !names.contains(path.as_os_str().as_bytes()),
+            Self::Git(rules) => !rules.includes(path.as_os_str().as_bytes()),
         };
         if is_left_out { Fate::Leave } else { Fate::Take }
     }
@@ -52,11 +59,12 @@ impl Rules {
     /// What becomes of a path of which only the name is known, and perhaps whether it is a directory; none when more has to be.
     #[must_use]
     pub fn fate_by_name(&self, path: impl FnOnce() -> PathBuf, is_dir: bool) -> Option<Fate> {
-        match self {
-            Self::Ignore(rules) if rules.leave_out(&path(), is_dir) => Some(Fate::Leave),
-            Self::Ignore(_) => Some(Fate::Take),
-            Self::Cluster(_) | Self::Only(_) => None,
-        }
+        let is_left_out = match self {
+            Self::Ignore(rules) => rules.leave_out(&path(), is_dir),
+            Self::Git(rules) => !rules.includes(path().as_os_str().as_bytes()),
+            Self::Cluster(_) | Self::Only(_) => return None,
+        };
+        Some(if is_left_out { Fate::Leave } else { Fate::Take })
     }
 
     /// The exclude rules as the snapshot records them, in what is left of `room`.
@@ -64,15 +72,23 @@ impl Rules {
     pub fn recorded(&self, room: &mut usize) -> Vec<String> {
         match self {
             Self::Ignore(rules) => rules.recorded(room),
-            Self::Cluster(_) | Self::Only(_) => Vec::new(),
+            Self::Cluster(_) | Self::Only(_) | Self::Git(_) => Vec::new(),
         }
     }
 
     /// Whether files change under the reader as a matter of course, and their owner has a log that repairs what was
-    /// read of them: they are read once.
+    /// read of them, or replaces them atomically: they are read once.
     #[must_use]
     pub fn is_live(&self) -> bool {
-        matches!(self, Self::Cluster(_))
+        matches!(self, Self::Cluster(_) | Self::Git(_))
+    }
+
+    /// The plan for a directory whose entries must be read in a particular order.
+    pub(crate) fn staged_read(&self, path: impl FnOnce() -> PathBuf) -> Option<StagedRead> {
+        match self {
+            Self::Git(rules) => rules.staged_read(path().as_os_str().as_bytes()),
+            Self::Ignore(_) | Self::Cluster(_) | Self::Only(_) => None,
+        }
     }
 
     /// Whether a symbolic link at that path stands for data that belongs to the root, and was moved elsewhere.
@@ -80,7 +96,7 @@ impl Rules {
     pub fn is_moved_part(&self, path: &Path) -> bool {
         match self {
             Self::Cluster(rules) => rules.is_moved_part(path),
-            Self::Ignore(_) | Self::Only(_) => false,
+            Self::Ignore(_) | Self::Only(_) | Self::Git(_) => false,
         }
     }
 
@@ -89,7 +105,7 @@ impl Rules {
     pub fn relation(&self, path: &Path) -> Option<RelationPages<'_>> {
         match self {
             Self::Cluster(rules) => rules.relation(path),
-            Self::Ignore(_) | Self::Only(_) => None,
+            Self::Ignore(_) | Self::Only(_) | Self::Git(_) => None,
         }
     }
 }

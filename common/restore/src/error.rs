@@ -101,6 +101,14 @@ pub enum RestoreError {
     /// A Redis snapshot cannot be restored.
     #[error(transparent)]
     Redis(#[from] holdfast_redis::RedisError),
+    /// A Git snapshot cannot be restored, or the `git` program failed.
+    #[error("{message}")]
+    Git {
+        /// The kind of failure.
+        kind: ErrorKind,
+        /// What failed, and why.
+        message: String,
+    },
     /// Several things asked for exclude each other.
     #[error("{0}")]
     Invalid(&'static str),
@@ -224,7 +232,7 @@ impl HasKind for RestoreError {
             Self::NotAllowed { .. } | Self::Exposed(_) => ErrorKind::Denied,
             Self::NoRoom(_) => ErrorKind::NoSpace,
             Self::Io { source, .. } => ErrorKind::of_io(source),
-            Self::Refused { kind, .. } => *kind,
+            Self::Refused { kind, .. } | Self::Git { kind, .. } => *kind,
             Self::Interrupted | Self::Declined => ErrorKind::Interrupted,
             Self::Protocol(_) | Self::Worker => ErrorKind::Internal,
         }

@@ -24,6 +24,7 @@ mod error;
 mod excludes;
 mod file_segments;
 pub mod find;
+pub mod git;
 mod journal;
 pub mod latest;
 mod path;

@@ -2,7 +2,7 @@
 
 mod backup;
 mod data_dir;
-mod dir;
+pub(crate) mod dir;
 mod keys;
 mod program;
 mod server;

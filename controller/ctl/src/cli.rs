@@ -18,7 +18,8 @@ pub(crate) use first_steps::{CreateBackupArgs, SetupArgs};
 pub(crate) use fleet::{AddressCommand, DeleteKind};
 pub(crate) use members::{AddMembersArgs, ClusterCommand};
 pub(crate) use restore::{
-    Action, FilesArgs, FindArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline,
+    Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs,
+    Timeline,
 };
 pub(crate) use snapshots::{RetentionCommand, SnapshotCommand};
 pub(crate) use stores::{ProtectArgs, StoreCommand};

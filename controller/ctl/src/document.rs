@@ -44,6 +44,9 @@ pub struct SourceDocument {
     /// A PostgreSQL dump source's settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     postgres_dump: Option<holdfast_dump::Settings>,
+    /// A Git source's settings; likewise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    git: Option<holdfast_restore::git::Settings>,
     /// Resource limits for its jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
@@ -70,6 +73,8 @@ struct Spec {
     redis: Option<holdfast_redis::Settings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     postgres_dump: Option<holdfast_dump::Settings>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    git: Option<holdfast_restore::git::Settings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
 }
@@ -104,6 +109,7 @@ enum Protected<'d> {
     Postgres(&'d Postgres),
     PostgresDump(&'d holdfast_dump::Settings),
     Redis(&'d holdfast_redis::Settings),
+    Git(&'d holdfast_restore::git::Settings),
 }
 
 impl SourceDocument {
@@ -122,17 +128,19 @@ impl SourceDocument {
                 .map(Protected::PostgresDump),
             self.redis.as_ref().map(Protected::Redis),
             below.and_then(|spec| spec.redis.as_ref()).map(Protected::Redis),
+            self.git.as_ref().map(Protected::Git),
+            below.and_then(|spec| spec.git.as_ref()).map(Protected::Git),
         ];
         let mut found = all.into_iter().flatten();
         match (found.next(), found.next()) {
             (Some(protected), None) => Ok(protected),
             (None, _) => Err(
-                invalid(format!("source {}: one of `files`, `postgres` and `redis` is required", self.name)).with_hint(
+                invalid(format!("source {}: one of `files`, `postgres`, `redis` and `git` is required", self.name)).with_hint(
                     "add, for example, `files: {roots: [/srv/uploads]}`, `postgres: {}` or `redis: {}`",
                 ),
             ),
             (Some(_), Some(_)) => Err(invalid(format!(
-                "source {}: only one of `files`, `postgres` and `redis` may be set, and only once, alone or below `spec`",
+                "source {}: only one of `files`, `postgres`, `redis` and `git` may be set, and only once, alone or below `spec`",
                 self.name
             ))
             .with_hint("a host may have several sources: write a document for each")),
@@ -165,6 +173,11 @@ impl SourceDocument {
             }),
             Protected::Redis(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_redis::KIND.into(),
+                settings: serde_json::to_string(settings).map_err(lift_display)?,
+                members: Vec::new(),
+            }),
+            Protected::Git(settings) => SourceSpec::Other(v1::SourceSpec {
+                kind: holdfast_restore::git::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
             }),
@@ -216,6 +229,7 @@ impl SourceDocument {
             postgres: None,
             postgres_dump: None,
             redis: None,
+            git: None,
             limits: self.limits()?.cloned(),
             policy: self.policy.clone(),
             spec: None,
@@ -225,6 +239,7 @@ impl SourceDocument {
             Protected::Postgres(postgres) => normal.postgres = Some(postgres.normal(&self.name)),
             Protected::PostgresDump(settings) => normal.postgres_dump = Some(settings.clone()),
             Protected::Redis(settings) => normal.redis = Some(settings.clone()),
+            Protected::Git(settings) => normal.git = Some(settings.clone()),
         }
         Ok(normal)
     }
@@ -256,6 +271,11 @@ impl SourceDocument {
     fn check(&self) -> Result<()> {
         if let Protected::Files(files) = self.protected()? {
             self.check_files(files)?;
+        }
+        if let Protected::Git(settings) = self.protected()? {
+            settings
+                .check()
+                .map_err(|why| invalid(format!("source {}: {why}", self.name)))?;
         }
         self.wire_limits().map(|_| ())
     }

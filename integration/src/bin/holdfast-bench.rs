@@ -7,7 +7,7 @@
     reason = "tests and measurements tell what they saw"
 )]
 
-use holdfast_integration::bench::{copies, daily, dump, load, postgres, redis, replay, run};
+use holdfast_integration::bench::{copies, daily, dump, git, load, postgres, redis, replay, run};
 use std::{path::PathBuf, time::Duration};
 
 fn number<T: std::str::FromStr>(name: &str, default: T) -> anyhow::Result<T> {
@@ -52,6 +52,9 @@ fn main() -> anyhow::Result<()> {
     }
     if plan.data.iter().any(|name| name == "redis") {
         return redis::run(&plan);
+    }
+    if plan.data.iter().any(|name| name == "git") {
+        return git::run(&plan);
     }
     if plan.data.iter().any(|name| name == "load") {
         return load::run(&plan);

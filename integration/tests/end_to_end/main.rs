@@ -19,6 +19,8 @@ mod controllers;
 mod damage_is_not_inherited;
 mod ended_session_changes_nothing;
 mod flipped_bits;
+mod git;
+mod git_remotes;
 mod hosts_change;
 mod interruptions_cost_time;
 mod job_cancel;

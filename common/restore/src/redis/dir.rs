@@ -12,7 +12,7 @@ use std::{
     path::PathBuf,
 };
 
-pub(super) struct Dir {
+pub(crate) struct Dir {
     pub fd: OwnedFd,
     /// For messages only.
     pub path: PathBuf,

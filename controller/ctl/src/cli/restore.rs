@@ -24,6 +24,8 @@ pub(crate) struct RestoreArgs {
     pub(crate) redis: RedisArgs,
     #[command(flatten)]
     pub(crate) dump: super::DumpArgs,
+    #[command(flatten)]
+    pub(crate) git: GitArgs,
     /// Restore on this agent's host instead of this machine. `restore_targets` in its agent.toml must allow the
     /// directory.
     #[arg(long)]
@@ -68,6 +70,25 @@ pub(crate) struct RedisArgs {
     /// The redis-server or valkey-server executable that loads the snapshot [default: found in PATH].
     #[arg(long, value_name = "FILE", help_heading = "Redis")]
     pub(crate) server_program: Option<PathBuf>,
+}
+
+/// Options for Git snapshots.
+#[derive(Debug, Args)]
+pub(crate) struct GitArgs {
+    /// Restore only this repository, such as team/app.git. The directory of --to becomes the repository.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["paths", "layout"], help_heading = "Git")]
+    pub(crate) repository: Option<String>,
+    /// Restore only this branch, tag or ref. With --in-place, add it to the existing repository at --to.
+    #[arg(
+        long = "ref",
+        value_name = "REF",
+        requires = "repository",
+        help_heading = "Git"
+    )]
+    pub(crate) reference: Option<String>,
+    /// Write the repository, or only --ref, as the file NAME.bundle in --to.
+    #[arg(long, requires = "repository", help_heading = "Git")]
+    pub(crate) bundle: bool,
 }
 
 /// Which files are restored, where they go, and what becomes of those that are there.
@@ -260,6 +281,8 @@ pub(crate) struct RecoverArgs {
     pub(crate) redis: RedisArgs,
     #[command(flatten)]
     pub(crate) dump: super::DumpArgs,
+    #[command(flatten)]
+    pub(crate) git: GitArgs,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }

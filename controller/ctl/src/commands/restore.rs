@@ -4,6 +4,7 @@ mod archive;
 pub(super) mod by_kind;
 mod confirm;
 mod dump;
+mod git;
 pub(super) mod on_agent;
 mod owners;
 mod postgres;

@@ -2,10 +2,12 @@
 
 use super::{
     confirm::{self, Origin},
-    dump, recovery, redis,
+    dump, git, recovery, redis,
 };
 use crate::{
-    cli::{Action, DumpArgs, FilesArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs},
+    cli::{
+        Action, DumpArgs, FilesArgs, GitArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs,
+    },
     cluster::{Cluster, bytes_of, job_id, request_id, retry},
     commands::job,
     error::{Result, fault, invalid, io, lift},
@@ -37,6 +39,7 @@ pub(in super::super) struct Request<'a> {
     target: &'a TargetArgs,
     redis: &'a RedisArgs,
     is_on_agent: bool,
+    git: &'a GitArgs,
     delete: bool,
     dump: &'a DumpArgs,
     format: Format,
@@ -50,6 +53,7 @@ impl<'a> From<&'a RestoreArgs> for Request<'a> {
             target: &args.target,
             redis: &args.redis,
             is_on_agent: args.agent.is_some(),
+            git: &args.git,
             delete: args.delete,
             dump: &args.dump,
             format: args.output.output,
@@ -65,6 +69,7 @@ impl<'a> From<&'a RecoverArgs> for Request<'a> {
             target: &args.target,
             redis: &args.redis,
             is_on_agent: false,
+            git: &args.git,
             delete: false,
             dump: &args.dump,
             format: args.output.output,
@@ -75,6 +80,7 @@ impl<'a> From<&'a RecoverArgs> for Request<'a> {
 impl<'a> Request<'a> {
     /// Returns `None` if the snapshot is restored as files or as a PostgreSQL cluster.
     pub(in super::super) fn prepare(self, snapshot: &'a Snapshot) -> Result<Option<KindRestore<'a>>> {
+        git::check_kind(self.git, snapshot.root().sealed.source_kind())?;
         let files = self.files;
         let is_whole = files.paths.is_empty() && files.layout == RestoreLayout::Auto;
         let Some(kind) = snapshot.root().sealed.source_kind().filter(|_| is_whole) else {
@@ -97,6 +103,11 @@ impl<'a> Request<'a> {
                 )?),
                 dump::agent_options(self.dump, self.redis),
             ),
+            holdfast_restore::git::KIND => {
+                redis::reject_options(self.redis)?;
+                let temporary = std::env::var_os("TMPDIR").unwrap_or_else(|| TEMPORARY_DIR.into());
+                git::restorer(self.git, self.target, temporary.into())?
+            }
             _ => {
                 return Err(fault(
                     ErrorKind::Unsupported,

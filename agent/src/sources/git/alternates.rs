@@ -1,0 +1,66 @@
+//! Resolves the object directories that a repository borrows from.
+
+use crate::{files::open_allowed, git::read_small};
+use holdfast_restore::git::manifest::ALTERNATES_DIR;
+use std::{
+    os::{fd::OwnedFd, unix::fs::MetadataExt as _},
+    path::{Path, PathBuf},
+};
+
+/// The most object directories of one repository, including those that its alternates borrow from.
+const ALTERNATES_MAX: usize = 16;
+
+/// The snapshot paths of the alternates of the repository `dir` at `place`. `listed` is its alternates file.
+pub(super) fn resolve(
+    dir: &OwnedFd,
+    place: &Path,
+    listed: &[u8],
+    allow: &[PathBuf],
+) -> Result<Vec<String>, String> {
+    let (mut trees, own) = (Vec::new(), place.join("objects"));
+    let mut pending = vec![(own.clone(), listed.to_vec())];
+    while let Some((objects, listed)) = pending.pop() {
+        let listed = String::from_utf8(listed).map_err(|_| "the path of an alternate is not valid UTF-8")?;
+        for line in listed
+            .lines()
+            .filter(|line| !line.is_empty() && !line.starts_with('#'))
+        {
+            let unusable = |why: String| format!("cannot back up the objects that it borrows: {why}");
+            let (opened, real) =
+                open_allowed(&objects.join(line), allow).map_err(|error| unusable(error.to_string()))?;
+            let tree = format!("{ALTERNATES_DIR}{}", real.display());
+            if real == own || trees.contains(&tree) {
+                continue;
+            }
+            if trees.len() == ALTERNATES_MAX {
+                return Err(unusable(format!("it has more than {ALTERNATES_MAX} alternates")));
+            }
+            if !is_shared_with(dir, &real) {
+                return Err(unusable(format!(
+                    "{real:?} belongs to another user and is not world-readable"
+                )));
+            }
+            let nested =
+                read_small(&opened, "info/alternates").map_err(|error| unusable(error.to_string()))?;
+            trees.push(tree);
+            pending.push((real, nested));
+        }
+    }
+    Ok(trees)
+}
+
+/// The directory on this host that a tree was resolved from.
+pub(super) fn place_of_tree(tree: &str) -> &Path {
+    Path::new(tree.strip_prefix(ALTERNATES_DIR).unwrap_or(tree))
+}
+
+/// A restore copies borrowed objects into the repository. Without this check, its owner could obtain
+/// another user's private objects by listing their directory as an alternate.
+fn is_shared_with(repository: &OwnedFd, objects: &Path) -> bool {
+    let (Ok(repository), Ok(found)) = (rustix::fs::fstat(repository), objects.metadata()) else {
+        return false;
+    };
+    let is_passable = |dir: &Path| dir.metadata().is_ok_and(|found| found.mode() & 0o001 != 0);
+    [0, found.uid()].contains(&repository.st_uid)
+        || found.mode() & 0o004 != 0 && objects.ancestors().all(is_passable)
+}

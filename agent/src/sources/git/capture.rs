@@ -1,0 +1,214 @@
+//! Stores the repositories, then the objects that they borrow, and the manifest.
+
+use super::{
+    alternates::place_of_tree,
+    discover::{Inventory, snapshot_path},
+};
+use crate::{
+    engine::{self, Outcome, StreamProducer},
+    error::{AgentError, Result},
+    files::{ROOTS_MAX, Root, Rules, Selection, open_allowed},
+    git::{GitRules, ReadResult},
+    sources::writer::{Pass, SnapshotWriter, blocking},
+};
+use holdfast_proto::v1::FileCount;
+use holdfast_repo::EntryKind;
+use holdfast_restore::git::manifest::{self, Manifest};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::Ordering},
+};
+
+/// The rules of each tree, in which the engine records its results.
+type Trees = Vec<(String, Arc<GitRules>)>;
+
+pub(super) async fn store(writer: &SnapshotWriter<'_>, mut inventory: Inventory) -> Result<Outcome> {
+    let (mut roots, mut trees) = (Vec::new(), Trees::new());
+    for root in inventory.roots.drain(..) {
+        let rules = Arc::new(root.rules);
+        roots.push(Root::of(
+            &root.name,
+            &root.dir,
+            root.name.as_ref(),
+            Rules::Git(Arc::clone(&rules)),
+        )?);
+        trees.push((root.name, rules));
+    }
+    let mut outcome = writer.files(Arc::new(Selection::of_roots(roots, &[]))).await?;
+    let mut results = results(&trees);
+    let mut unchanged = 0;
+    for repository in &mut inventory.manifest.repositories {
+        let result = results.remove(Path::new(&repository.path));
+        unchanged += u64::from(result.as_ref().is_some_and(|result| result.is_unchanged));
+        let unreadable = || unreadable_below(&outcome, &repository.path);
+        repository.problem = repository
+            .problem
+            .take()
+            .or(problem_of(result))
+            .or_else(unreadable);
+    }
+    store_alternates_and_manifest(writer, &mut inventory.manifest, &mut outcome).await?;
+
+    let stats = &writer.context.stats;
+    for (path, why) in inventory.all_problems() {
+        engine::report(stats, &mut outcome.problems, path.into(), &why);
+    }
+    count_repositories(writer, &trees, &inventory, &mut outcome);
+    // Controllers treat a large drop in the number of files as data loss, and `git gc` causes such drops.
+    stats
+        .files
+        .store(inventory.manifest.repositories.len() as u64, Ordering::Relaxed);
+    stats.files_unchanged.store(unchanged, Ordering::Relaxed);
+    stats.files_vanished.store(0, Ordering::Relaxed);
+    // Restarted reads were counted twice.
+    let bytes = outcome.trees.iter().map(|tree| match tree.entry.kind {
+        EntryKind::Dir { bytes, .. } => bytes,
+        _ => tree.entry.size(),
+    });
+    stats.bytes.store(bytes.sum(), Ordering::Relaxed);
+    Ok(outcome)
+}
+
+/// Alternates are read after all refs, so they contain every object that those refs need.
+async fn store_alternates_and_manifest(
+    writer: &SnapshotWriter<'_>,
+    manifest: &mut Manifest,
+    outcome: &mut Outcome,
+) -> Result<()> {
+    let names: BTreeSet<String> = (manifest.repositories.iter())
+        .flat_map(|repository| repository.alternates.iter().cloned())
+        .collect();
+    let (allow, free_trees) = (
+        writer.context.config.allow.clone(),
+        ROOTS_MAX - 1 - outcome.trees.len(),
+    );
+    let (roots, trees) = blocking(move || Ok(open_alternates(names, &allow, free_trees))).await?;
+    let selection = Arc::new(Selection::of_roots(roots, &[]));
+    let mut added = writer
+        .run(Pass::Additional, selection, Some(producer(manifest)?))
+        .await?;
+
+    let problems: BTreeMap<_, _> = (results(&trees).into_iter())
+        .map(|(tree, result)| (tree, result.problem))
+        .collect();
+    let mut is_outdated = false;
+    for repository in &mut manifest.repositories {
+        let problem = repository
+            .alternates
+            .iter()
+            .find_map(|tree| match problems.get(Path::new(tree)) {
+                Some(problem) => problem.clone().or_else(|| unreadable_below(&added, tree)),
+                None => Some("it is missing, or the source has too many alternates".into()),
+            });
+        if let Some(problem) = problem {
+            repository
+                .alternates
+                .retain(|tree| problems.contains_key(Path::new(tree)));
+            (repository.problem).get_or_insert(format!(
+                "cannot back up an object directory that it borrows from: {problem}"
+            ));
+            is_outdated = true;
+        }
+    }
+    if is_outdated {
+        let nothing = Arc::new(Selection::of_roots(Vec::new(), &[]));
+        let rewritten = writer
+            .run(Pass::Additional, nothing, Some(producer(manifest)?))
+            .await?;
+        added.trees.retain(|tree| tree.path != manifest::PATH.as_bytes());
+        added.trees.extend(rewritten.trees);
+    }
+    outcome.trees.extend(added.trees);
+    outcome.problems.extend(added.problems);
+    outcome
+        .problems
+        .truncate(holdfast_core::limits::LISTED_PROBLEMS_MAX);
+    outcome.uids.extend(added.uids);
+    outcome.gids.extend(added.gids);
+    Ok(())
+}
+
+/// Skips those that cannot be opened. They have no result, which fails the repositories that need them.
+fn open_alternates(names: BTreeSet<String>, allow: &[PathBuf], count: usize) -> (Vec<Root>, Trees) {
+    let open = |name: String| {
+        let expected = place_of_tree(&name);
+        let (dir, _) = open_allowed(expected, allow)
+            .ok()
+            .filter(|(_, place)| place == expected)?;
+        let rules = Arc::new(GitRules {
+            is_alternate: true,
+            ..GitRules::default()
+        });
+        let root = Root::of(&name, &dir, expected, Rules::Git(Arc::clone(&rules))).ok()?;
+        Some((root, (name, rules)))
+    };
+    names.into_iter().filter_map(open).take(count).unzip()
+}
+
+fn producer(manifest: &Manifest) -> Result<StreamProducer> {
+    let json =
+        serde_json::to_vec_pretty(manifest).map_err(|error| AgentError::Internal(error.to_string()))?;
+    if json.len() > manifest::LEN_MAX {
+        return Err(AgentError::Invalid(
+            "the list of repositories is too long; use several sources".into(),
+        ));
+    }
+    Ok(Box::new(move |streams| streams.stream(manifest::PATH, &json[..])))
+}
+
+/// Takes the results, by path in the snapshot.
+fn results(trees: &Trees) -> BTreeMap<PathBuf, ReadResult> {
+    let mut all = BTreeMap::new();
+    for (name, rules) in trees {
+        for (path, result) in std::mem::take(&mut *rules.results.lock()) {
+            all.insert(
+                snapshot_path(name.as_ref(), OsStr::from_bytes(&path).as_ref()),
+                result,
+            );
+        }
+    }
+    all
+}
+
+fn problem_of(result: Option<ReadResult>) -> Option<String> {
+    result.map_or_else(
+        || Some("it was moved or deleted during the backup".into()),
+        |result| result.problem,
+    )
+}
+
+fn unreadable_below(outcome: &Outcome, dir: &str) -> Option<String> {
+    let mut problems = outcome.problems.iter();
+    let found = problems.find(|problem| Path::new(OsStr::from_bytes(&problem.path)).starts_with(dir))?;
+    Some(format!("some of its files could not be read: {}", found.reason))
+}
+
+/// Reports a root that lost all its repositories, so that retention keeps the last snapshot that has them.
+fn count_repositories(
+    writer: &SnapshotWriter<'_>,
+    trees: &Trees,
+    inventory: &Inventory,
+    outcome: &mut Outcome,
+) {
+    let count = |path: &[u8], files, is_lost| FileCount {
+        path: path.to_vec().into(),
+        files,
+        is_lost,
+    };
+    let has_failed = |root: &[u8]| inventory.problems.iter().any(|(path, _)| path.as_bytes() == root);
+    for before in writer.parent_trees() {
+        if has_failed(&before.path) && trees.iter().all(|(name, _)| name.as_bytes() != before.path) {
+            outcome.file_counts.push(count(&before.path, 1, true));
+        }
+    }
+    for (name, rules) in trees {
+        (outcome.file_counts).push(count(name.as_bytes(), rules.repositories.len() as u64, false));
+    }
+    outcome.file_counts.sort_by_key(|count| !count.is_lost);
+    outcome
+        .file_counts
+        .truncate(holdfast_core::limits::FILE_COUNTS_MAX);
+}

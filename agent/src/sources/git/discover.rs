@@ -1,0 +1,405 @@
+//! Finds the repositories below the roots, and the reasons why any of them cannot be backed up.
+
+use super::alternates;
+use crate::{
+    error::{AgentError, Result},
+    files::{is_pseudo, open_allowed},
+    git::{ALTERNATES_FILE, GitRules, read_small},
+};
+use holdfast_core::escape;
+use holdfast_fs::open_below;
+use holdfast_restore::git::{
+    Settings,
+    manifest::{Manifest, Repository, base_of},
+};
+use rustix::{
+    fs::{self, AtFlags, Dir, FileType, Mode, OFlags},
+    io::Errno,
+};
+use std::{
+    collections::BTreeMap,
+    ffi::OsStr,
+    os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+/// The most repositories, problems or stored outside paths of one source. All are held in memory.
+const PATHS_MAX: usize = 100_000;
+/// The most subdirectories and links that are examined in one directory.
+const ENTRIES_MAX: usize = 500_000;
+/// The search keeps one directory open per level.
+const DEPTH_MAX: usize = 100;
+/// The number of warnings that a backup reports.
+const NOTES_MAX: usize = 10;
+/// The entries that make a directory a repository.
+const REQUIRED: [&str; 3] = ["HEAD", "objects", "refs"];
+/// If one of these is a symbolic link, the backup would lack its content.
+const DATA: [&str; 6] = ["config", "lfs", "objects", "packed-refs", "refs", "reftable"];
+/// The other subdirectories of a repository that never contain another repository.
+const INTERNAL: [&str; 7] = [
+    "annex",
+    "branches",
+    "hooks",
+    "info",
+    "logs",
+    "rr-cache",
+    "worktrees",
+];
+
+/// A root that was searched.
+pub(super) struct SearchedRoot {
+    /// The path of its tree in the snapshot.
+    pub name: String,
+    pub dir: OwnedFd,
+    pub rules: GitRules,
+}
+
+/// Everything that a backup will read.
+#[derive(Default)]
+pub(super) struct Inventory {
+    pub roots: Vec<SearchedRoot>,
+    pub manifest: Manifest,
+    /// Paths and reasons that make the snapshot partial, besides those in the manifest.
+    pub problems: Vec<(String, String)>,
+    /// Paths and reasons that do not.
+    pub warnings: Vec<(String, String)>,
+}
+
+/// The parameters of a search.
+pub(super) struct Scope<'s> {
+    pub allow: &'s [PathBuf],
+    pub exclude: &'s [String],
+    /// The real paths of all roots.
+    pub places: Vec<PathBuf>,
+    pub state_dir: Option<PathBuf>,
+    pub cancel: &'s AtomicBool,
+}
+
+impl Inventory {
+    /// Fails if a root is not allowed, or if no root contains a repository.
+    pub fn of_roots(
+        settings: &Settings,
+        allow: &[PathBuf],
+        state_dir: &Path,
+        cancel: &AtomicBool,
+    ) -> Result<Self> {
+        let (mut inventory, mut opened) = (Self::default(), Vec::new());
+        inventory.manifest.base = base_of(&settings.roots);
+        for root in &settings.roots {
+            let name = Path::new(root)
+                .components()
+                .collect::<PathBuf>()
+                .display()
+                .to_string();
+            match open_allowed(root.as_ref(), allow) {
+                Ok((dir, place)) => opened.push((name, dir, place)),
+                Err(AgentError::Io { source, .. }) => inventory
+                    .problems
+                    .push((name, format!("cannot open it: {source}"))),
+                Err(error) => return Err(error),
+            }
+        }
+        let scope = Scope {
+            allow,
+            exclude: &settings.exclude,
+            places: opened.iter().map(|(_, _, place)| place.clone()).collect(),
+            state_dir: state_dir.canonicalize().ok(),
+            cancel,
+        };
+        for (name, dir, place) in opened {
+            inventory.search(&scope, name, dir, &place)?;
+        }
+        match inventory
+            .problems
+            .first()
+            .filter(|_| inventory.manifest.repositories.is_empty())
+        {
+            Some((path, why)) => Err(AgentError::Invalid(format!(
+                "no repository was found; {}: {why}",
+                escape(path)
+            ))),
+            None => Ok(inventory),
+        }
+    }
+
+    /// Adds the repositories below an open root, whose real path is `place`.
+    pub fn search(&mut self, scope: &Scope<'_>, name: String, dir: OwnedFd, place: &Path) -> Result<()> {
+        let mut search = Search {
+            scope,
+            name: name.as_ref(),
+            place,
+            rules: GitRules::default(),
+            inventory: self,
+        };
+        search.visit(&dir, Path::new(""), false)?;
+        let rules = search.rules;
+        if rules.repositories.is_empty() {
+            let why = "it contains no Git repository; check that its file system is mounted";
+            self.problems.push((name, why.into()));
+        } else {
+            self.manifest.roots.push(name.clone());
+            self.roots.push(SearchedRoot { name, dir, rules });
+        }
+        Ok(())
+    }
+
+    /// The problems of repositories and of other paths.
+    pub fn all_problems(&self) -> impl Iterator<Item = (String, String)> {
+        let repositories = self.manifest.repositories.iter();
+        let failed = repositories
+            .filter_map(|repository| Some((repository.path.clone(), repository.problem.clone()?)));
+        self.problems.iter().cloned().chain(failed)
+    }
+
+    pub fn notes(&self) -> Vec<String> {
+        let warnings = self.warnings.iter().take(NOTES_MAX);
+        warnings
+            .map(|(path, why)| format!("{}: {why}", escape(path)))
+            .collect()
+    }
+}
+
+type Entries = BTreeMap<PathBuf, FileType>;
+
+struct Search<'s> {
+    scope: &'s Scope<'s>,
+    name: &'s Path,
+    place: &'s Path,
+    rules: GitRules,
+    inventory: &'s mut Inventory,
+}
+
+impl Search<'_> {
+    /// `path` is relative to the root. `is_inside` is set within a working tree or a repository.
+    fn visit(&mut self, dir: &OwnedFd, path: &Path, is_inside: bool) -> Result<()> {
+        self.check_limits()?;
+        let entries = match list(dir) {
+            Ok(entries) => entries,
+            Err(error) => {
+                self.report(path, format!("cannot list it: {error}"));
+                return Ok(());
+            }
+        };
+        let has = |name: &str| entries.contains_key(Path::new(name));
+        let present = REQUIRED.iter().filter(|name| has(name)).count();
+        let is_named_git = self
+            .name
+            .join(path)
+            .components()
+            .as_path()
+            .as_os_str()
+            .as_bytes()
+            .ends_with(b".git");
+        let is_repository = match present {
+            3 => true,
+            2 => is_named_git || has("config"),
+            _ => is_named_git && (present == 1 || has("config") || entries.is_empty()),
+        };
+        if is_repository {
+            self.add_repository(dir, path, &entries);
+        } else if entries.is_empty() && !is_inside {
+            // The engine reports an empty directory that was the mount point of a disk in the previous backup.
+            self.keep(path);
+        }
+        let is_inside = is_inside || is_repository || has(".git");
+        for (name, kind) in &entries {
+            let child = path.join(name);
+            let is_internal =
+                is_repository && DATA.iter().chain(&INTERNAL).any(|known| name == Path::new(known));
+            if is_internal || self.is_excluded(&child) {
+                continue;
+            }
+            let is_dot_git = name == Path::new(".git");
+            match kind {
+                FileType::Directory => self.enter(dir, &child, is_inside)?,
+                FileType::Symlink if is_dot_git || !is_inside => self.check_link(&child),
+                FileType::RegularFile if is_dot_git => self.check_git_file(dir, path),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn enter(&mut self, parent: &OwnedFd, path: &Path, is_inside: bool) -> Result<()> {
+        let name = path.file_name().unwrap_or_default().as_bytes();
+        match open_below(parent, name, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()) {
+            Ok(_) if path.components().count() > DEPTH_MAX => {
+                self.report(path, "it is nested too deeply to search".into())
+            }
+            Ok(dir) if is_pseudo(&dir) => {}
+            Ok(dir) => return self.visit(&dir, path, is_inside),
+            Err(Errno::NOENT) => {}
+            Err(error) => self.report(path, format!("cannot open it: {error}")),
+        }
+        Ok(())
+    }
+
+    fn add_repository(&mut self, dir: &OwnedFd, path: &Path, entries: &Entries) {
+        let Some(name) = snapshot_path(self.name, path).to_str().map(String::from) else {
+            return self.report(path, "its path is not valid UTF-8; rename it".into());
+        };
+        let mut repository = Repository {
+            path: name,
+            ..Repository::default()
+        };
+        let listed = read_small(dir, ALTERNATES_FILE).unwrap_or_default();
+        repository.problem = check_structure(dir, entries).err();
+        match alternates::resolve(dir, &self.place.join(path), &listed, self.scope.allow) {
+            Ok(trees) => repository.alternates = trees,
+            Err(problem) => repository.problem = repository.problem.or(Some(problem)),
+        }
+        if has_external_lfs(&read_small(dir, "config").unwrap_or_default()) {
+            let why = "lfs.storage is outside the repository; back up that directory with a files source";
+            self.inventory
+                .warnings
+                .push((repository.path.clone(), why.into()));
+        }
+        self.inventory.manifest.repositories.push(repository);
+        self.rules
+            .repositories
+            .insert(path.as_os_str().as_bytes().into(), listed);
+        self.keep(path);
+    }
+
+    /// Links are stored but not followed, so one that leads out of the roots may hide repositories.
+    fn check_link(&mut self, path: &Path) {
+        self.keep(path);
+        let link = self.place.join(path);
+        if link.is_dir() || path.as_os_str().as_bytes().ends_with(b".git") {
+            self.check_destination(path, &link);
+        }
+    }
+
+    /// A submodule or linked working tree has a file `.git` that points to its Git directory.
+    fn check_git_file(&mut self, dir: &OwnedFd, path: &Path) {
+        let content = read_small(dir, ".git").unwrap_or_default();
+        if let Some(target) = content.strip_prefix(b"gitdir: ") {
+            let target = self.place.join(path).join(OsStr::from_bytes(target.trim_ascii()));
+            if target.exists() {
+                self.check_destination(&path.join(".git"), &target);
+            }
+        }
+    }
+
+    fn check_destination(&mut self, path: &Path, destination: &Path) {
+        let is_covered = |real: PathBuf| self.scope.places.iter().any(|root| real.starts_with(root));
+        if !destination.canonicalize().is_ok_and(is_covered) {
+            let why = "it links to a directory that is missing or outside the roots; add that to `roots`, or this path to `exclude`";
+            self.report(path, why.into());
+        }
+    }
+
+    fn is_excluded(&self, path: &Path) -> bool {
+        let named = self.name.join(path);
+        self.scope
+            .exclude
+            .iter()
+            .any(|excluded| named == Path::new(excluded))
+            || self.scope.state_dir.as_ref() == Some(&self.place.join(path))
+    }
+
+    fn keep(&mut self, path: &Path) {
+        for path in path.ancestors() {
+            self.rules.outside.insert(path.as_os_str().as_bytes().into());
+        }
+    }
+
+    fn report(&mut self, path: &Path, why: String) {
+        let path = snapshot_path(self.name, path).display().to_string();
+        self.inventory.problems.push((path, why));
+    }
+
+    fn check_limits(&self) -> Result<()> {
+        if self.scope.cancel.load(Ordering::Relaxed) {
+            return Err(AgentError::Interrupted("the job was cancelled".into()));
+        }
+        let Inventory {
+            manifest, problems, ..
+        } = &*self.inventory;
+        if manifest
+            .repositories
+            .len()
+            .max(problems.len())
+            .max(self.rules.outside.len())
+            > PATHS_MAX
+        {
+            return Err(AgentError::Invalid(format!(
+                "the roots contain more than {PATHS_MAX} repositories, links or empty directories; use several sources"
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// The path in the snapshot of a path relative to the root `name`.
+pub(super) fn snapshot_path(name: &Path, path: &Path) -> PathBuf {
+    name.join(path).components().collect()
+}
+
+/// Subdirectories, links, and the files that identify a repository.
+fn list(dir: &OwnedFd) -> std::io::Result<Entries> {
+    let mut entries = Entries::new();
+    for entry in Dir::read_from(dir)? {
+        let entry = entry?;
+        let name = entry.file_name().to_bytes();
+        let kind = match entry.file_type() {
+            _ if matches!(name, b"." | b"..") => continue,
+            FileType::Unknown => match fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+                Err(Errno::NOENT) => continue,
+                stat => FileType::from_raw_mode(stat?.st_mode),
+            },
+            kind => kind,
+        };
+        if kind != FileType::RegularFile || matches!(name, b"HEAD" | b"config" | b".git") {
+            entries.insert(OsStr::from_bytes(name).into(), kind);
+        }
+        if entries.len() > ENTRIES_MAX {
+            return Err(std::io::Error::other("too many subdirectories"));
+        }
+    }
+    Ok(entries)
+}
+
+fn check_structure(dir: &OwnedFd, entries: &Entries) -> Result<(), String> {
+    if let Some(name) = REQUIRED
+        .iter()
+        .find(|name| !entries.contains_key(Path::new(name)))
+    {
+        return Err(format!("it is not a valid repository: {name} is missing"));
+    }
+    let is_link = |path: &&str| {
+        let stat = fs::statat(dir, *path, AtFlags::SYMLINK_NOFOLLOW);
+        stat.is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_symlink())
+    };
+    if let Some(name) = DATA.into_iter().chain(["lfs/objects"]).find(is_link) {
+        return Err(format!(
+            "{name} is a symbolic link, so its content is not backed up; use a bind mount"
+        ));
+    }
+    let head = read_small(dir, "HEAD").unwrap_or_default();
+    let is_detached = head
+        .get(..40)
+        .is_some_and(|id| id.iter().all(u8::is_ascii_hexdigit));
+    if head.starts_with(b"ref:") || is_detached || is_link(&"HEAD") {
+        Ok(())
+    } else {
+        Err("it is not a valid repository: HEAD is corrupt or unreadable".into())
+    }
+}
+
+/// Recognises `lfs.storage` as `git config` writes it.
+fn has_external_lfs(config: &[u8]) -> bool {
+    let config = String::from_utf8_lossy(config);
+    let section = config
+        .lines()
+        .map(str::trim)
+        .skip_while(|line| *line != "[lfs]")
+        .skip(1);
+    let mut settings = section
+        .take_while(|line| !line.starts_with('['))
+        .filter_map(|line| line.split_once('='));
+    settings.any(|(key, value)| {
+        key.trim() == "storage" && value.trim_start_matches([' ', '"']).starts_with(['/', '.', '~'])
+    })
+}

@@ -1,0 +1,331 @@
+//! Mirrors of remote repositories, in the agent's cache directory.
+//!
+//! The agent creates and owns each mirror, and a fetch transfers neither configuration nor hooks.
+
+use super::discover::{Inventory, Scope};
+use crate::{
+    error::{AgentError, Result},
+    git::RemoteConfig,
+    jobs::JobContext,
+};
+use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef};
+use holdfast_net::durable;
+use holdfast_repo::VaultKeys;
+use holdfast_restore::{
+    RestoreError,
+    git::{Git, manifest::REMOTES_DIR},
+};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
+
+const LIST_TIMEOUT: Duration = Duration::from_secs(300);
+/// Git aborts an HTTP transfer that stalls for this many seconds.
+const STALL_SECONDS: &str = "300";
+/// The length of a SHA-256 object ID in hexadecimal.
+const SHA256_LEN: usize = 64;
+const PROXY_VARIABLES: [&str; 6] = [
+    "http_proxy",
+    "https_proxy",
+    "HTTPS_PROXY",
+    "all_proxy",
+    "no_proxy",
+    "NO_PROXY",
+];
+/// Reads the password when Git asks for it, so that it appears in no argument or environment variable.
+const CREDENTIAL_HELPER: &str = r#"!f() { test "$1" != get || printf 'username=%s\npassword=%s\n' "$HOLDFAST_USER" "$(tr -d '\r\n' <"$HOLDFAST_PASSWORD_FILE")"; }; f"#;
+const SSH_COMMAND: &str = "ssh -o BatchMode=yes -o StrictHostKeyChecking=yes -o ControlMaster=no -o ConnectTimeout=60 \
+    -o ServerAliveInterval=60 ${HOLDFAST_SSH_KEY:+-o IdentitiesOnly=yes -i \"$HOLDFAST_SSH_KEY\"} \
+    ${HOLDFAST_KNOWN_HOSTS:+-o \"UserKnownHostsFile=$HOLDFAST_KNOWN_HOSTS\"}";
+
+type Failures = Vec<(Name, String)>;
+
+/// The mirrors of one source.
+pub(super) struct Mirrors {
+    dir: PathBuf,
+    keys: Arc<VaultKeys>,
+    cancel: Arc<AtomicBool>,
+}
+
+impl Mirrors {
+    pub fn new(context: &JobContext, source: &SourceRef) -> Self {
+        Self {
+            dir: context.state.caches(source).with_extension("git-mirrors"),
+            keys: Arc::clone(&context.state.keys),
+            cancel: Arc::clone(&context.cancel),
+        }
+    }
+
+    /// Lists the refs of each remote, without changing its mirror.
+    pub fn probe(&self, remotes: &[(Name, RemoteConfig)]) -> Result<Failures> {
+        for_each(remotes, |_, remote| {
+            list_refs(&mut self.git(Path::new("/"), remote), remote).map(drop)
+        })
+    }
+
+    /// Fetches every remote. One that fails keeps its previous mirror, and is reported as a problem.
+    pub fn update(&self, remotes: &[(Name, RemoteConfig)]) -> Result<Inventory> {
+        durable::create_private_dir(&self.dir)?;
+        self.remove_others(remotes)
+            .map_err(AgentError::io("clean", &self.dir))?;
+        let failures = for_each(remotes, |name, remote| self.fetch(name, remote))?;
+        if let Some((name, why)) = failures.first().filter(|_| failures.len() == remotes.len()) {
+            return Err(AgentError::Server {
+                action: "fetch the remote repositories",
+                message: format!("all of them failed; [git.{name}]: {why}"),
+                kind: ErrorKind::Io,
+            });
+        }
+        let scope = Scope {
+            allow: &[],
+            exclude: &[],
+            places: Vec::new(),
+            state_dir: None,
+            cancel: &self.cancel,
+        };
+        let dir = fs::File::open(&self.dir).map_err(AgentError::io("open", &self.dir))?;
+        let mut inventory = Inventory::default();
+        inventory.manifest.base = REMOTES_DIR.into();
+        inventory.search(&scope, REMOTES_DIR.into(), dir.into(), &self.dir)?;
+        for (name, why) in failures {
+            let (path, why) = (
+                format!("{REMOTES_DIR}/{name}.git"),
+                format!("cannot fetch it: {why}"),
+            );
+            match (inventory.manifest.repositories.iter_mut()).find(|repository| repository.path == path) {
+                Some(repository) => repository.problem = Some(why),
+                None => inventory.problems.push((path, why)),
+            }
+        }
+        Ok(inventory)
+    }
+
+    fn fetch(&self, name: &Name, remote: &RemoteConfig) -> Result<(), RestoreError> {
+        let (dir, stamp_file) = (
+            self.dir.join(format!("{name}.git")),
+            self.dir.join(format!("{name}.fetched")),
+        );
+        let failed = |source| RestoreError::Io {
+            doing: "write",
+            what: dir.display().to_string(),
+            source,
+        };
+        let refs = list_refs(&mut self.git(Path::new("/"), remote), remote)?;
+        // The stamp identifies the refs of the last complete fetch.
+        let stamp = format!("{} {:?} {}", self.keys.data_id(&refs), remote.lfs, remote.url);
+        if dir.join("HEAD").exists()
+            && fs::read(&stamp_file).is_ok_and(|previous| previous == stamp.as_bytes())
+        {
+            return Ok(());
+        }
+        let Advertised {
+            branch,
+            head,
+            is_sha256,
+        } = Advertised::parse(&refs);
+        drop(refs);
+        durable::write(&stamp_file, b"", 0o600)?;
+        fs::create_dir_all(&dir)
+            .and_then(|()| remove_locks(&dir))
+            .map_err(failed)?;
+        let git = self.git(&dir, remote);
+        if !dir.join("HEAD").exists() {
+            let format = if is_sha256 {
+                "--object-format=sha256"
+            } else {
+                "--object-format=sha1"
+            };
+            git.run(&["init", "--quiet", "--bare", "--template=", format])?;
+        }
+        let mut fetch = vec![
+            "fetch",
+            "--quiet",
+            "--prune",
+            "--no-write-fetch-head",
+            "origin",
+            "+refs/*:refs/*",
+        ];
+        // A detached HEAD may point to a commit that no ref contains.
+        fetch.extend((branch.is_none() && head.is_some()).then_some("HEAD"));
+        git.run(&fetch)?;
+        match (branch, head) {
+            (Some(branch), _) => git.run(&["symbolic-ref", "HEAD", &branch])?,
+            (None, Some(head)) => git.run(&["update-ref", "--no-deref", "HEAD", &head])?,
+            (None, None) => Vec::new(),
+        };
+        if remote.lfs != Some(false) {
+            fetch_lfs(&git)?;
+        }
+        Ok(durable::write(&stamp_file, stamp.as_bytes(), 0o600)?)
+    }
+
+    fn git(&self, dir: &Path, remote: &RemoteConfig) -> Git {
+        let mut git = Git::new(dir, &self.cancel);
+        let (protocol, authority) = remote.endpoint().unwrap_or_default();
+        let url = remote.url.trim_end_matches('/');
+        // Without `lfs.url`, a file `.lfsconfig` in the repository could redirect the agent.
+        let lfs_url = match protocol {
+            "ssh" => url.into(),
+            "git" => format!(
+                "https{}.git/info/lfs",
+                url.trim_start_matches("git").trim_end_matches(".git")
+            ),
+            _ => format!("{}.git/info/lfs", url.trim_end_matches(".git")),
+        };
+        let mut set = |key: &str, value: &str| git.config.push((key.into(), value.into()));
+        set("remote.origin.url", &remote.url);
+        set("lfs.url", &lfs_url);
+        set("lfs.skipdownloaderrors", "false");
+        set("http.lowSpeedLimit", "1");
+        set("http.lowSpeedTime", STALL_SECONDS);
+        // Packs take less space than loose objects and are faster to check for changes.
+        set("fetch.unpackLimit", "1");
+        if remote.user.is_some() {
+            set(
+                &format!("credential.{protocol}://{authority}.helper"),
+                CREDENTIAL_HELPER,
+            );
+        }
+        let files = [
+            ("HOLDFAST_PASSWORD_FILE", &remote.password_file),
+            ("HOLDFAST_SSH_KEY", &remote.ssh_key_file),
+            ("HOLDFAST_KNOWN_HOSTS", &remote.ssh_known_hosts_file),
+            ("GIT_SSL_CAINFO", &remote.tls_ca_file),
+        ];
+        git.env = vec![
+            ("GIT_ALLOW_PROTOCOL", protocol.into()),
+            ("GIT_SSH_COMMAND", SSH_COMMAND.into()),
+            ("TMPDIR", self.dir.clone().into()),
+        ];
+        git.env
+            .extend(remote.user.as_ref().map(|user| ("HOLDFAST_USER", user.into())));
+        git.env.extend(
+            files
+                .into_iter()
+                .filter_map(|(name, path)| Some((name, path.clone()?.into()))),
+        );
+        git.env.extend(
+            PROXY_VARIABLES
+                .into_iter()
+                .filter_map(|name| Some((name, std::env::var_os(name)?))),
+        );
+        git
+    }
+
+    /// Deletes the mirrors of remotes that the source no longer lists, and temporary files.
+    fn remove_others(&self, remotes: &[(Name, RemoteConfig)]) -> io::Result<()> {
+        for entry in fs::read_dir(&self.dir)? {
+            let path = entry?.path();
+            if remotes
+                .iter()
+                .all(|(name, _)| path.file_stem() != Some(name.as_str().as_ref()))
+            {
+                fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Only cancellation stops the remaining remotes.
+fn for_each(
+    remotes: &[(Name, RemoteConfig)],
+    work: impl Fn(&Name, &RemoteConfig) -> Result<(), RestoreError>,
+) -> Result<Failures> {
+    let mut failures = Vec::new();
+    for (name, remote) in remotes {
+        match work(name, remote) {
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::Interrupted => {
+                return Err(AgentError::Interrupted("the job was cancelled".into()));
+            }
+            Err(error) => failures.push((name.clone(), error.to_string())),
+        }
+    }
+    Ok(failures)
+}
+
+fn list_refs(git: &mut Git, remote: &RemoteConfig) -> Result<Vec<u8>, RestoreError> {
+    if let Some(path) = &remote.password_file {
+        fs::File::open(path).map_err(|source| RestoreError::Io {
+            doing: "open",
+            what: path.display().to_string(),
+            source,
+        })?;
+    }
+    git.timeout = LIST_TIMEOUT;
+    git.run(&["ls-remote", "--symref", "origin"])
+}
+
+/// Fetches the LFS objects of all commits, if any commit ever used LFS.
+fn fetch_lfs(git: &Git) -> Result<(), RestoreError> {
+    let search = [
+        "log",
+        "--all",
+        "--full-history",
+        "-1",
+        "--format=%H",
+        "-Gfilter=lfs",
+        "--",
+        "*.gitattributes",
+    ];
+    if git.run(&search)?.is_empty() {
+        return Ok(());
+    }
+    git.run(&["lfs", "fetch", "--all", "origin"])
+        .map(drop)
+        .map_err(|error| RestoreError::Git {
+            kind: error.kind(),
+            message: format!("it uses LFS, which requires git-lfs or `lfs = false` in agent.toml: {error}"),
+        })
+}
+
+/// Removes the lock files that a killed Git left behind. They would make every later fetch fail.
+fn remove_locks(mirror: &Path) -> io::Result<()> {
+    let mut pending = vec![mirror.to_owned()];
+    while let Some(dir) = pending.pop() {
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if !entry.file_type()?.is_dir() && name.ends_with(".lock") {
+                fs::remove_file(entry.path())?;
+            } else if entry.file_type()?.is_dir() && entry.path() != mirror.join("lfs") {
+                pending.push(entry.path());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The facts that `git ls-remote --symref` reports about a repository.
+struct Advertised {
+    /// The branch that HEAD points to.
+    branch: Option<String>,
+    /// The object that HEAD points to.
+    head: Option<String>,
+    is_sha256: bool,
+}
+
+impl Advertised {
+    fn parse(refs: &[u8]) -> Self {
+        let refs = String::from_utf8_lossy(refs);
+        let pairs = || refs.lines().filter_map(|line| line.split_once('\t'));
+        let of_head = || {
+            pairs()
+                .filter(|(_, name)| *name == "HEAD")
+                .map(|(value, _)| value)
+        };
+        let is_id = |value: &&str| value.bytes().all(|byte| byte.is_ascii_hexdigit());
+        Self {
+            branch: of_head().find_map(|value| Some(format!("refs/{}", value.strip_prefix("ref: refs/")?))),
+            head: of_head().find(is_id).map(String::from),
+            is_sha256: pairs()
+                .map(|(value, _)| value)
+                .find(is_id)
+                .is_some_and(|id| id.len() == SHA256_LEN),
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Writes the files of repositories. It does not need the `git` program.
+
+use super::{describe, error, manifest::Repository};
+use crate::{
+    Layout, RestoreOptions, RestoreReport, Result,
+    place::{self, Destination},
+    plan::IfExists,
+    redis::dir::Dir,
+    restorer::RestoreJob,
+    shown,
+};
+use holdfast_core::ErrorKind;
+use holdfast_fs::open_below;
+use rustix::fs::{self, Mode, OFlags};
+use std::{
+    os::unix::{ffi::OsStrExt as _, fs::fchown},
+    path::Path,
+};
+
+/// Restores `paths`, which contain `repositories`, so that the empty `target` corresponds to `base`.
+/// Returns notes for the user.
+pub(super) fn restore(
+    job: &mut RestoreJob<'_>,
+    base: &str,
+    paths: &[String],
+    repositories: &[&Repository],
+    target: &Dir,
+) -> Result<Vec<String>> {
+    let mut report = write(job, base, paths, target, false)?;
+    for repository in repositories
+        .iter()
+        .filter(|repository| !repository.alternates.is_empty())
+    {
+        match dissociate(job, repository, base, target) {
+            Ok(added) => report.add(added),
+            // The problem is reported for the repository, and must not stop the others.
+            Err(cause) if cause.is_local() && repository.problem.is_some() => {}
+            Err(cause) if cause.is_local() => report.problems.add(problem(repository, &cause)),
+            Err(cause) => return Err(cause),
+        }
+    }
+    if let Some(first) = report.problems.listed.first() {
+        let message = format!(
+            "{} files could not be restored, so the repositories that contain them are incomplete; the first is {}: {}",
+            report.problems.count,
+            shown(&first.path),
+            first.reason
+        );
+        return Err(error(first.kind, message));
+    }
+    Ok(report.owners_in_doubt.iter().map(ToString::to_string).collect())
+}
+
+fn problem(repository: &Repository, cause: &crate::RestoreError) -> crate::Problems {
+    let problems = crate::report::ProblemList::default();
+    problems.add_text(
+        repository.path.clone().into(),
+        ErrorKind::Io,
+        describe(repository, cause),
+    );
+    problems.take()
+}
+
+/// Copies the borrowed objects into the repository and removes its alternates.
+fn dissociate(
+    job: &mut RestoreJob<'_>,
+    repository: &Repository,
+    base: &str,
+    target: &Dir,
+) -> Result<RestoreReport> {
+    let relative = Path::new(&repository.path).strip_prefix(base);
+    let relative =
+        relative.map_err(|_| error(ErrorKind::Corrupt, "a repository is outside the snapshot's roots"))?;
+    let path = relative.join("objects");
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY;
+    let objects = Dir {
+        fd: open_below(&target.fd, path.as_os_str().as_bytes(), flags, Mode::empty())
+            .map_err(target.error("open", &path.to_string_lossy()))?,
+        path: target.path.join(path),
+    };
+    let existing = objects.names()?;
+    let mut report = RestoreReport::default();
+    for alternate in &repository.alternates {
+        report.add(write(job, alternate, &[], &objects, true)?);
+    }
+    // New directories have the owner of the origin, but this repository's owner must be able to write to them.
+    let stat = fs::fstat(&objects.fd).map_err(objects.error("read", ""))?;
+    for name in objects.names()?.iter().filter(|name| !existing.contains(name)) {
+        let dir = objects.open_dir(name)?;
+        fchown(&dir.fd, Some(stat.st_uid), Some(stat.st_gid))
+            .map_err(dir.error("change the owner of", ""))?;
+        fs::fchmod(&dir.fd, Mode::from_raw_mode(stat.st_mode))
+            .map_err(dir.error("change the mode of", ""))?;
+    }
+    let info = objects.open_dir("info")?;
+    info.remove("alternates")?;
+    info.finish(None)?;
+    Ok(report)
+}
+
+fn write(
+    job: &mut RestoreJob<'_>,
+    base: &str,
+    paths: &[String],
+    target: &Dir,
+    merges: bool,
+) -> Result<RestoreReport> {
+    let options = RestoreOptions {
+        paths: paths.iter().map(|path| path.clone().into()).collect(),
+        layout: Layout::Below(base.into()),
+        in_place: merges,
+        if_exists: if merges { IfExists::Keep } else { IfExists::Replace },
+        allowed: None,
+        dry_run: false,
+        ..job.options.clone()
+    };
+    let handle = target.fd.try_clone().map_err(target.error("open", ""))?;
+    place::run(
+        job.opener,
+        &job.snapshot,
+        &Destination::handle(&target.path, handle),
+        &options,
+    )
+}
