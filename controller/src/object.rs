@@ -12,7 +12,7 @@ use bytes::Bytes;
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, UnixMillis, VaultId, limits};
 use holdfast_repo::Root;
 use holdfast_store::{Area, ObjectKind, ObjectName, Store};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use tokio::sync::{Mutex, MutexGuard};
 
 /// The packs and roots of a store, with their lengths.
@@ -111,10 +111,12 @@ impl Object {
         }
     }
 
-    /// An error says that the store as a whole does not answer.
+    /// Fails if the store is unavailable or refuses the object. An archived object counts as damaged, since a new upload repairs it.
     pub async fn read(self, store: &dyn Store) -> Result<Content> {
         let bytes = match store.get(&self.name(), limits::PACK_MAX).await {
-            Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
+            Err(error) if error.kind() == ErrorKind::Unavailable && !error.is_archived() => {
+                return Err(error.into());
+            }
             bytes => bytes.unwrap_or_default(),
         };
         blocking(move || {
@@ -136,20 +138,30 @@ pub(crate) async fn write(store: &dyn Store, kind: ObjectKind, bytes: Bytes) -> 
 }
 
 pub(crate) async fn list(store: &dyn Store) -> Result<Inventory> {
-    let mut inventory = Inventory::new();
+    Ok(list_with_archived(store).await?.0)
+}
+
+/// Also returns the objects that are in an archive tier.
+pub(crate) async fn list_with_archived(store: &dyn Store) -> Result<(Inventory, HashSet<ObjectKind>)> {
+    let (mut inventory, mut archived) = (Inventory::new(), HashSet::new());
     for area in [Area::Roots, Area::Packs] {
         let mut after = None;
         loop {
             let page = store.list(area, after.as_ref(), limits::LIST_PAGE).await?;
             let Some(last) = page.last() else { break };
             after = Some(last.name.clone());
+            archived.extend(
+                page.iter()
+                    .filter(|listed| listed.is_archived)
+                    .filter_map(|listed| listed.name.kind()),
+            );
             inventory.extend(
                 page.iter()
                     .filter_map(|listed| Some((listed.name.kind()?, listed.len))),
             );
         }
     }
-    Ok(inventory)
+    Ok((inventory, archived))
 }
 
 /// The newest root of each vault of which the catalog has neither record nor tombstone.

@@ -1,38 +1,45 @@
 //! A store in a bucket of S3 or a container of Azure Blob Storage, laid out like a directory store. Every object fits one request.
 
 mod access;
+mod answer;
 mod azure;
 mod client;
+mod credentials;
+mod http;
 mod listing;
 mod lock;
+mod probe;
+mod progress;
+mod request;
+mod retry;
 mod s3;
 mod versions;
 mod xml;
+
+pub use client::is_world_accessible;
 
 use crate::{
     Area, Finished, Listed, MARKER, ObjectName, Owner, Space, Store, StoreError, Upload, dir::marker,
     owner::OWNER,
 };
+use answer::Answer;
 use async_trait::async_trait;
 use bytes::Bytes;
-use client::{Answer, Client, Request};
+use client::Client;
 use holdfast_core::{ClusterId, StoreId};
-use parking_lot::Mutex;
+use listing::Listings;
+use request::Request;
 use reqwest::Method;
 use std::{
     path::Path,
     sync::{Arc, atomic::Ordering},
 };
 
-/// Most pages that one listing reads.
-const PAGES_MAX: usize = 100_000;
-
 /// A store in a bucket.
 pub struct BucketStore {
     client: Arc<Client>,
     id: StoreId,
-    /// The last name that was listed, and the token of its page: Azure cannot begin a listing at a name.
-    cursor: Mutex<Option<(ObjectName, String)>>,
+    listings: Listings,
 }
 
 impl BucketStore {
@@ -61,11 +68,16 @@ impl BucketStore {
                 client.create_bucket(object_lock).await?;
             }
             // Consoles make an empty object for each folder.
-            let page = listing::page(&client, "", None, None).await?;
-            if let Some((name, _)) = page.objects.iter().find(|(name, _)| !name.is_empty()) {
+            let page = listing::page(&client, "", None).await?;
+            if let Some(name) = page
+                .objects
+                .iter()
+                .map(|object| &object.name)
+                .find(|name| !name.is_empty())
+            {
                 return Err(StoreError::Conflict {
                     path: location.into(),
-                    reason: format!("{name:?} lies there already; a new store needs an empty prefix"),
+                    reason: format!("it already contains {name:?}; a new store needs an empty prefix"),
                 });
             }
             put_new(&client, MARKER, marker::text(id).into()).await?;
@@ -74,6 +86,25 @@ impl BucketStore {
             lock::check_enabled(&client).await?;
         }
         Self::over(client).await
+    }
+
+    /// Opens a store for disaster recovery. It waits out outages, and accepts a credentials file with any mode, because that may be
+    /// on a medium without permissions. `reads_versions` has the effect of [`Self::open_versions`].
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub async fn open_for_recovery(
+        location: &str,
+        credentials: &Path,
+        reads_versions: bool,
+    ) -> Result<Self, StoreError> {
+        let client = Client::load(location, credentials, false).await?;
+        let store = if reads_versions {
+            Self::over_versions(client).await?
+        } else {
+            Self::over(client).await?
+        };
+        Ok(store.patient())
     }
 
     /// From now on it waits some minutes for a service that is away, for callers that would have to begin anew.
@@ -100,33 +131,71 @@ impl BucketStore {
         Ok(Self {
             id: read_marker(&client).await?,
             client: Arc::new(client),
-            cursor: Mutex::default(),
+            listings: Listings::default(),
         })
     }
 
     async fn check_online(&self) -> Result<(), StoreError> {
         match read_marker(&self.client).await? {
             id if id == self.id => Ok(()),
-            id => Err(self.client.error(format!("another store is there ({id})"))),
+            id => Err(self
+                .client
+                .error(format!("the location holds a different store ({id})"))),
         }
     }
 
-    /// None for a missing object, which means something only while the marker is there.
+    /// Returns `None` for a missing object, after checking that the store itself is still there.
     async fn read(&self, request: Request) -> Result<Option<Answer>, StoreError> {
-        let answer = self.client.send(request).await?;
+        self.interpret(self.client.send(request).await?).await
+    }
+
+    async fn interpret(&self, answer: Answer) -> Result<Option<Answer>, StoreError> {
         match answer.status {
             404 => self.check_online().await.map(|()| None),
             // A version under somebody else's encryption key.
-            _ if self.client.versions.is_some()
-                && answer.is_refusal()
-                && answer.code() != "InvalidObjectState" =>
-            {
+            _ if self.client.versions.is_some() && answer.is_refusal() && !answer.is_archived() => {
                 self.check_online().await.map(|()| None)
             }
             416 => Ok(Some(answer)),
             _ => self.client.accept(answer).map(Some),
         }
     }
+
+    /// Like [`Self::read`], but distinguishes an unreadable object from an outage: it fails both before and after a successful read
+    /// of the marker.
+    async fn read_object(
+        &self,
+        name: &ObjectName,
+        mut request: Request,
+    ) -> Result<Option<Answer>, StoreError> {
+        let is_suspect = |answer: &Answer| {
+            answer.status == 500
+                || (answer.is_refusal() && answer.status != 404 && self.client.versions.is_none())
+        };
+        request.may_fail_alone = true;
+        let mut answer = self.client.send(request.clone()).await?;
+        if is_suspect(&answer) && !answer.is_archived() {
+            self.check_online().await?;
+            answer = self.client.send(request).await?;
+        }
+        if is_suspect(&answer) || answer.is_archived() {
+            return Err(StoreError::Unreadable {
+                name: name.clone(),
+                reason: answer.summary(),
+                is_archived: answer.is_archived(),
+            });
+        }
+        self.interpret(answer).await
+    }
+}
+
+/// Only packs get the configured storage class. Other objects are small or read often, which colder classes charge for.
+fn upload_request(client: &Client, name: &str, body: Bytes) -> Request {
+    let request = Request::put(name, body);
+    if name.starts_with(Area::Packs.dir()) {
+        return client.with_storage_class(request);
+    }
+    request
 }
 
 async fn read_marker(client: &Client) -> Result<StoreId, StoreError> {
@@ -153,13 +222,13 @@ async fn put_new(client: &Client, name: &str, body: Bytes) -> Result<Finished, S
     }
     let mut answer = lock::upload(
         client,
-        Request::put(name, body.clone()).header("if-none-match", "*"),
+        upload_request(client, name, body.clone()).header("if-none-match", "*"),
     )
     .await?;
     if answer.status == 501 {
-        answer = lock::upload(client, Request::put(name, body)).await?;
+        answer = lock::upload(client, upload_request(client, name, body)).await?;
     }
-    if answer.status == 412 || answer.code() == "BlobAlreadyExists" {
+    if answer.status == 412 || answer.code == "BlobAlreadyExists" {
         return Ok(Finished::AlreadyThere);
     }
     client.accept(answer).map(|_| Finished::Created)
@@ -198,14 +267,10 @@ impl Store for BucketStore {
         let end = offset
             .checked_add(len as u64)
             .filter(|end| i64::try_from(*end).is_ok());
-        if let (Some(end), 1..) = (end, len) {
-            let request = Request::object(Method::GET, name.as_str())
-                .header("range", format!("bytes={offset}-{}", end - 1));
-            let answer = self
-                .read(Request { max: len, ..request })
-                .await?
-                .ok_or_else(not_found)?;
-            if answer.body.len() == len && (answer.status == 206 || (answer.status == 200 && offset == 0)) {
+        if end.is_some() && len > 0 {
+            let request = Request::range(name.as_str(), offset, len);
+            let answer = self.read_object(name, request).await?.ok_or_else(not_found)?;
+            if answer.is_range(offset, len) {
                 return Ok(answer.body);
             }
         }
@@ -217,16 +282,21 @@ impl Store for BucketStore {
                 has,
             }),
             _ if len == 0 => Ok(Bytes::new()),
-            _ => Err(self.client.error("it does not send the range that is asked for")),
+            _ => Err(self
+                .client
+                .error("the service does not return the requested byte range")),
         }
     }
 
     async fn get(&self, name: &ObjectName, max: usize) -> Result<Bytes, StoreError> {
         let answer = self
-            .read(Request {
-                max,
-                ..Request::object(Method::GET, name.as_str())
-            })
+            .read_object(
+                name,
+                Request {
+                    max,
+                    ..Request::object(Method::GET, name.as_str())
+                },
+            )
             .await?;
         let answer = self
             .client
@@ -243,7 +313,7 @@ impl Store for BucketStore {
 
     async fn head(&self, name: &ObjectName) -> Result<Option<u64>, StoreError> {
         Ok(self
-            .read(Request::object(Method::HEAD, name.as_str()))
+            .read_object(name, Request::object(Method::HEAD, name.as_str()))
             .await?
             .map(|answer| answer.len))
     }
@@ -257,44 +327,22 @@ impl Store for BucketStore {
         if let Some(versions) = &self.client.versions {
             return Ok(versions.list(area, after, limit));
         }
-        let cursor = self.cursor.lock().clone();
-        let mut token = cursor
-            .filter(|(last, _)| Some(last) == after && last.area() == area)
-            .map(|(_, token)| token);
-        let (prefix, mut found) = (format!("{}/", area.dir()), Vec::new());
-        for _ in 0..PAGES_MAX {
-            let page = listing::page(
-                &self.client,
-                &prefix,
-                after.map(ObjectName::as_str),
-                token.as_deref(),
-            )
-            .await?;
-            let objects = page.objects.into_iter().filter_map(|(name, len)| {
-                Some(Listed {
-                    name: name.parse().ok()?,
-                    len,
-                })
-            });
-            found.extend(objects.filter(|listed| Some(&listed.name) > after));
-            if found.len() >= limit || page.next.is_none() {
-                found.truncate(limit);
-                match found.last() {
-                    Some(last) => *self.cursor.lock() = token.map(|token| (last.name.clone(), token)),
-                    None => self.check_online().await?,
-                }
-                return Ok(found);
-            }
-            token = page.next;
+        let page = self.listings.page(&self.client, area, after, limit).await?;
+        if page.is_empty() {
+            self.check_online().await?;
         }
-        Err(self.client.error("its listing does not end"))
+        Ok(page)
     }
 
     async fn strays(&self, limit: usize) -> Result<Vec<String>, StoreError> {
         let (mut strays, mut token) = (Vec::new(), None);
-        for _ in 0..PAGES_MAX {
-            let page = listing::page(&self.client, "", None, token.as_deref()).await?;
-            let names = page.objects.into_iter().map(|(name, _)| name);
+        for _ in 0..listing::PAGES_MAX {
+            let page = listing::page(&self.client, "", token.as_deref()).await?;
+            let names = page
+                .objects
+                .into_iter()
+                .map(|object| object.name)
+                .filter(|name| !name.starts_with(probe::PREFIX));
             strays.extend(
                 names.filter(|name| name != MARKER && name != OWNER && name.parse::<ObjectName>().is_err()),
             );
@@ -350,7 +398,11 @@ impl Upload for BucketUpload {
     }
 
     async fn replace(self: Box<Self>, name: &ObjectName) -> Result<(), StoreError> {
-        let answer = lock::upload(&self.client, Request::put(name.as_str(), self.body())).await?;
+        let answer = lock::upload(
+            &self.client,
+            upload_request(&self.client, name.as_str(), self.body()),
+        )
+        .await?;
         self.client.accept(answer).map(drop)
     }
 

@@ -150,7 +150,7 @@ impl Store for DirStore {
     async fn begin_upload(&self) -> Result<Box<dyn Upload>, StoreError> {
         let paths = Arc::clone(&self.paths);
         let upload = self
-            .blocking("beginning an upload", |_| upload::DirUpload::begin(paths))
+            .blocking("starting an upload", |_| upload::DirUpload::begin(paths))
             .await?;
         Ok(Box::new(upload))
     }
@@ -192,7 +192,7 @@ impl Store for DirStore {
     async fn head(&self, name: &ObjectName) -> Result<Option<u64>, StoreError> {
         let name = name.clone();
         self.blocking(
-            "looking for an object",
+            "looking up an object",
             move |paths| match std::fs::symlink_metadata(paths.file(&name)) {
                 Ok(meta) if meta.is_file() => Ok(Some(meta.len())),
                 Ok(_) => Ok(None),
@@ -200,7 +200,7 @@ impl Store for DirStore {
                     paths.check_online()?;
                     Ok(None)
                 }
-                Err(error) => Err(StoreError::io("looking for an object", paths.file(&name), error)),
+                Err(error) => Err(StoreError::io("looking up an object", paths.file(&name), error)),
             },
         )
         .await
@@ -231,14 +231,14 @@ impl Store for DirStore {
     }
 
     async fn space(&self) -> Result<Space, StoreError> {
-        self.blocking("asking for free space", |paths| {
+        self.blocking("checking free space", |paths| {
             paths.check_online()?;
             let stat = rustix::fs::statvfs(&paths.root)
-                .map_err(|e| StoreError::io("asking for free space", &paths.root, e.into()))?;
+                .map_err(|e| StoreError::io("checking free space", &paths.root, e.into()))?;
             let flaw = if stat.f_flag.contains(StatVfsMountFlags::RDONLY) {
-                Some("its file system is mounted read-only, perhaps since the disk has errors")
+                Some("its file system is mounted read-only, possibly because of disk errors")
             } else if stat.f_files > 0 && stat.f_favail == 0 {
-                Some("its file system has no free inode: it has room, but for no further file")
+                Some("its file system has no free inodes")
             } else {
                 None
             };

@@ -8,10 +8,10 @@ use std::{io, path::PathBuf};
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The object is not there although the store is.
-    #[error("the store has no object {0}")]
+    #[error("object {0} is not in the store")]
     NotFound(ObjectName),
     /// The object ends before the range that was asked for.
-    #[error("object {name} is damaged: {len} bytes wanted at offset {offset}, but it is {has} bytes long")]
+    #[error("object {name} is truncated: cannot read {len} bytes at offset {offset} of {has} bytes")]
     Short {
         /// The object.
         name: ObjectName,
@@ -23,7 +23,7 @@ pub enum StoreError {
         has: u64,
     },
     /// The object is longer than the caller is ready to hold.
-    #[error("object {name} is {len} bytes long, more than the {max} that are allowed there")]
+    #[error("object {name} has {len} bytes, which exceeds the limit of {max}")]
     TooLarge {
         /// The object.
         name: ObjectName,
@@ -32,12 +32,22 @@ pub enum StoreError {
         /// What the caller allows.
         max: u64,
     },
+    /// The service refuses this object, although the store is available. Nothing is known about its content.
+    #[error("object {name} cannot be read: {reason}")]
+    Unreadable {
+        /// The object.
+        name: ObjectName,
+        /// The service's response.
+        reason: String,
+        /// The reason is that it is in an archive tier.
+        is_archived: bool,
+    },
     /// The text does not name an object of the store's layout.
-    #[error("{0:?} does not name an object of a store")]
+    #[error("{0:?} is not a valid object name")]
     BadName(String),
     /// There is no room; space must be freed first.
     #[error(
-        "no space left while {doing} in {path}: free space there, for example with `holdfastctl snapshot delete` and `holdfastctl gc`"
+        "no space left while {doing} in {path}: free up space, for example with `holdfastctl snapshot delete` and `holdfastctl gc`"
     )]
     NoSpace {
         /// What was being done.
@@ -46,9 +56,7 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// The place of the store is there or not, but its marker is not: most likely an unmounted disk.
-    #[error(
-        "the store at {path} is offline: {reason}; mount it or check the path, nothing in it was changed"
-    )]
+    #[error("the store at {path} is offline: {reason}; mount it or check the path (nothing was changed)")]
     Offline {
         /// The store's place.
         path: PathBuf,
@@ -64,13 +72,13 @@ pub enum StoreError {
         reason: String,
     },
     /// The bucket answers, and its marker is missing or damaged.
-    #[error("{location} has no readable {}; check bucket and prefix", crate::MARKER)]
+    #[error("{location} has no readable {}; check the bucket and prefix", crate::MARKER)]
     Unmarked {
         /// The store's URL.
         location: String,
     },
     /// It can be read, and takes nothing.
-    #[error("the store at {path} takes no more data: {reason}")]
+    #[error("the store at {path} is not writable: {reason}")]
     NotWritable {
         /// The store's place.
         path: PathBuf,
@@ -86,7 +94,9 @@ pub enum StoreError {
         reason: String,
     },
     /// The store was made by a version that this one does not know.
-    #[error("the store at {path} has format version {version}, this program knows 1: use a newer Holdfast")]
+    #[error(
+        "the store at {path} has format version {version}, but this program supports only version 1: upgrade Holdfast"
+    )]
     Version {
         /// The store's place.
         path: PathBuf,
@@ -95,7 +105,7 @@ pub enum StoreError {
     },
     /// A sync of a directory failed before: what the disk holds is not known until it is read anew.
     #[error(
-        "the store at {path} takes no more writes because an earlier sync failed: check the disk, then restart the controller"
+        "the store at {path} is read-only because an earlier sync failed: check the disk, then restart the controller"
     )]
     Poisoned {
         /// The store's place.
@@ -112,7 +122,7 @@ pub enum StoreError {
         source: io::Error,
     },
     /// A worker thread died: a defect of ours.
-    #[error("a storage worker ended abnormally while {0}")]
+    #[error("a storage worker terminated unexpectedly while {0}")]
     Worker(&'static str),
 }
 
@@ -123,10 +133,28 @@ impl StoreError {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::PermissionDenied)
     }
 
-    /// Whether the store as a whole is away, which says nothing of any object.
+    /// Whether the service refuses only this object.
+    #[must_use]
+    pub fn is_unreadable(&self) -> bool {
+        matches!(self, Self::Unreadable { .. })
+    }
+
+    /// Whether the object is in an archive tier.
+    #[must_use]
+    pub fn is_archived(&self) -> bool {
+        matches!(
+            self,
+            Self::Unreadable {
+                is_archived: true,
+                ..
+            }
+        )
+    }
+
+    /// Whether the whole store is unavailable, which implies nothing about any object.
     #[must_use]
     pub fn is_outage(&self) -> bool {
-        self.kind() == ErrorKind::Unavailable
+        self.kind() == ErrorKind::Unavailable && !self.is_unreadable()
     }
 
     /// Whether a file server has forgotten an open file.
@@ -151,7 +179,9 @@ impl HasKind for StoreError {
             Self::TooLarge { .. } => ErrorKind::TooLarge,
             Self::BadName(_) => ErrorKind::Invalid,
             Self::NoSpace { .. } => ErrorKind::NoSpace,
-            Self::Offline { .. } | Self::Remote { .. } | Self::Unmarked { .. } => ErrorKind::Unavailable,
+            Self::Offline { .. } | Self::Remote { .. } | Self::Unmarked { .. } | Self::Unreadable { .. } => {
+                ErrorKind::Unavailable
+            }
             Self::Conflict { .. } => ErrorKind::Conflict,
             Self::Version { .. } => ErrorKind::Unsupported,
             Self::Poisoned { .. } | Self::NotWritable { .. } | Self::Io { .. } => ErrorKind::Io,

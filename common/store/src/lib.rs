@@ -26,7 +26,7 @@ mod read;
 mod store;
 
 #[cfg(feature = "buckets")]
-pub use bucket::BucketStore;
+pub use bucket::{BucketStore, is_world_accessible};
 pub use dir::{DirStore, MARKER, is_foreign, marker_hint};
 pub use error::StoreError;
 pub use mem::MemStore;

@@ -47,7 +47,7 @@ impl MemStore {
         if let Some(left) = &mut *self.reads_left.lock() {
             *left = left.checked_sub(1).ok_or_else(|| StoreError::Remote {
                 location: "memory".into(),
-                reason: "it went away".into(),
+                reason: "simulated outage".into(),
             })?;
         }
         self.objects
@@ -117,6 +117,7 @@ impl Store for MemStore {
             .map(|(name, body)| Listed {
                 name: name.clone(),
                 len: body.len() as u64,
+                is_archived: false,
             })
             .collect())
     }

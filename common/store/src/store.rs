@@ -12,6 +12,8 @@ pub struct Listed {
     pub name: ObjectName,
     /// Its length in bytes.
     pub len: u64,
+    /// It is in an archive tier, from which the provider must restore it before it can be read.
+    pub is_archived: bool,
 }
 
 /// Room at a store, in bytes.

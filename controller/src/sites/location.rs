@@ -116,6 +116,7 @@ impl Sites {
                         "{error}. To create a new store there, first run: holdfastctl delete store {name}"
                     ))
                 })?;
+                probe(document, known.id, known.cluster).await?;
             }
             if let (Some(file), true) = (
                 &document.credentials,
@@ -143,8 +144,26 @@ impl Sites {
                 return Err(conflict("holds backups of another cluster"));
             }
         }
+        if let Some(meta) = view.meta()? {
+            probe(document, store.id(), meta.cluster).await?;
+        }
         Ok(store.id())
     }
+}
+
+/// Checks that recovery could read a bucket. A bucket of another cluster is not written to.
+async fn probe(document: &StoreDocument, id: StoreId, cluster: ClusterId) -> Result<()> {
+    let Some(file) = &document.credentials else {
+        return Ok(());
+    };
+    let probed = async {
+        let store = bucket(document, file, id).await?;
+        if store.owner().await?.admits(cluster) {
+            store.probe().await?;
+        }
+        Ok::<_, Error>(())
+    };
+    probed.await.map_err(|error| invalid(error.to_string()))
 }
 
 async fn create_or_open(document: &StoreDocument) -> Result<Arc<dyn Store>> {

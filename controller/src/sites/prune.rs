@@ -14,7 +14,7 @@ use crate::{
     },
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name, UnixMillis, VaultId, limits};
+use holdfast_core::{ErrorKind, Name, UnixMillis, VaultId, limits};
 use holdfast_proto::v1;
 use holdfast_repo::{
     RootClear,
@@ -197,7 +197,7 @@ impl Sites {
         // A vault that no policy places here any more gets no rewritten packs, so that it must keep the old ones.
         for (kind, len) in std::mem::take(&mut surplus.packs) {
             let header = match store.get_range(&kind.into(), 0, HEADER_LEN).await {
-                Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
+                Err(error) if error.is_outage() => return Err(error.into()),
                 header => header.unwrap_or_default(),
             };
             if pack_vault(&header).is_ok_and(|vault| vaults.contains(&vault)) {

@@ -64,6 +64,8 @@ pub(super) struct State {
     sentinel: Option<ObjectKind>,
     /// Listed, but not whole.
     pub damaged: HashSet<ObjectKind>,
+    /// Needed, but listed in an archive tier.
+    pub archived: HashSet<ObjectKind>,
     /// Grows whenever objects may have been lost; the next three fields begin anew then.
     pub epoch: u64,
     /// It has each vault's packs up to this entry.
@@ -113,6 +115,7 @@ impl State {
     pub fn add(&mut self, kind: ObjectKind, vault: VaultId, len: u64, now: UnixMillis) {
         let before = self.inventory.as_mut().and_then(|all| all.insert(kind, len));
         self.bytes = (self.bytes + len).saturating_sub(before.unwrap_or(0));
+        self.archived.remove(&kind);
         self.sentinel = Some(kind);
         self.damaged.remove(&kind);
         self.written_at.insert(vault, now);
@@ -137,6 +140,7 @@ impl State {
     pub fn remove(&mut self, kind: ObjectKind) {
         self.newest_unknown
             .retain(|vault, id| kind != ObjectKind::Root(*vault, *id));
+        self.archived.remove(&kind);
         let len = self.inventory.as_mut().and_then(|all| all.remove(&kind));
         self.bytes = self.bytes.saturating_sub(len.unwrap_or(0));
     }
@@ -334,9 +338,11 @@ impl Sites {
         if is_intact && !needs_listing {
             return Ok(());
         }
-        let (inventory, view) = (object::list(store).await?, self.catalog.view());
+        let ((inventory, mut archived), view) =
+            (object::list_with_archived(store).await?, self.catalog.view());
         let places = [store, &*self.primary].map(|store| store.directory().map(Path::to_owned));
-        let (unknown, mut inventory, sentinel, shares_disk) = blocking(move || {
+        let (unknown, mut inventory, archived, sentinel, shares_disk) = blocking(move || {
+            archived.retain(|kind| !matches!(Object::find(&view, *kind), Ok(None)));
             let newest = object::roots(&view, |root| root.is_in(&inventory))?
                 .into_iter()
                 .max_by_key(|root| root.at);
@@ -345,6 +351,7 @@ impl Sites {
             Ok((
                 object::newest_unknown(&view, &inventory)?,
                 inventory,
+                archived,
                 sentinel,
                 own.is_some() && own == primary,
             ))
@@ -354,6 +361,7 @@ impl Sites {
         inventory.retain(|kind, _| !state.damaged.contains(kind));
         state.bytes = inventory.values().sum();
         state.inventory = Some(inventory);
+        state.archived = archived;
         state.newest_unknown = unknown;
         owned?;
         (state.listed_at, state.sentinel, state.away, state.is_unusable) = (Some(now), sentinel, None, false);

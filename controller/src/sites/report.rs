@@ -113,7 +113,8 @@ impl Sites {
             let is_overdue = state
                 .contact
                 .is_none_or(|(at, _)| now.abs_diff(at) > 2 * PROBE_INTERVAL_MS);
-            let (word, error) = match (&state.away, &state.error) {
+            let archived = (!state.archived.is_empty()).then(|| describe_archived(state.archived.len()));
+            let (word, error) = match (&state.away, state.error.as_ref().or(archived.as_ref())) {
                 (Some(why), _) if state.is_foreign => ("foreign", why.as_str()),
                 (Some(why), _) if state.is_unusable => ("failing", why.as_str()),
                 (Some(why), _) => ("away", why.as_str()),
@@ -167,4 +168,11 @@ impl Sites {
         }
         Ok(reports)
     }
+}
+
+fn describe_archived(count: usize) -> String {
+    format!(
+        "objects in an archive tier cannot be restored ({count} found); remove the lifecycle rule, then run \
+         `holdfastctl verify --read-data` to upload them again"
+    )
 }

@@ -1,51 +1,171 @@
-//! A bucket's location and its credentials file. The file names the endpoint too, so that no document can send keys elsewhere; there
-//! is no default endpoint, and no other source of keys.
+//! A bucket's location and its credentials file. The file also names the endpoint, so that no document can send credentials
+//! elsewhere. There is no default endpoint, and credentials are never taken from the environment.
 
-use super::{azure, s3};
+use super::{
+    credentials::{Credential, Credentials},
+    http, s3,
+    xml::is_archive_class,
+};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use holdfast_core::text;
 use reqwest::Url;
-use std::{fs::File, io::Read as _, os::unix::fs::PermissionsExt as _, path::Path};
+use std::{fs::File, io::Read as _, path::Path};
 use zeroize::Zeroizing;
 
-/// Longest file that is read, in bytes.
+/// Largest file that is read, in bytes.
 const FILE_MAX: u64 = 1 << 20;
 
 pub(super) struct Access {
-    pub endpoint: Url,
-    pub bucket: String,
-    /// Empty, or it ends with a slash.
+    /// The URL of the bucket itself.
+    pub url: Url,
+    /// Empty, or ends with a slash.
     pub prefix: String,
     pub service: Service,
-    /// PEM of the authorities that are trusted in place of the system's.
+    pub credentials: Credentials,
+    /// The S3 storage class or Azure access tier of packs.
+    pub storage_class: Option<String>,
+    /// PEM certificates that are trusted instead of the system's.
     pub ca: Option<String>,
 }
 
 pub(super) enum Service {
-    S3(s3::Signer),
-    Azure(azure::Signer),
+    S3 { region: String },
+    Azure,
 }
 
 impl Access {
-    /// Errors quote nothing of the file.
+    /// Errors never quote the file.
     pub fn load(location: &str, credentials: &Path) -> Result<Self, String> {
         let (scheme, bucket, prefix) = split(location).ok_or(
-            "write s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX, of letters, digits, `.`, `_` and `-`",
+            "expected s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX, using only letters, digits, `.`, `_` and `-`",
         )?;
         let text = Zeroizing::new(read(credentials)?);
-        if credentials
-            .metadata()
-            .is_ok_and(|metadata| metadata.permissions().mode() & 0o007 != 0)
-        {
-            return Err(format!(
-                "everybody may use {0}: chmod o= {0}",
-                credentials.display()
-            ));
-        }
-        Self::parse(scheme, bucket, prefix, &text).map_err(|why| format!("{}: {why}", credentials.display()))
+        Self::parse(scheme, &bucket, prefix, &text).map_err(|why| format!("{}: {why}", credentials.display()))
     }
 
-    fn parse(scheme: &str, bucket: String, prefix: String, text: &str) -> Result<Self, String> {
-        let mut table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
+    fn parse(scheme: &str, bucket: &str, prefix: String, text: &str) -> Result<Self, String> {
+        let mut settings = Settings::parse(text)?;
+        let endpoint = settings.url("endpoint")?.ok_or_else(|| missing("endpoint"))?;
+        let ca = settings
+            .optional("ca_file")?
+            .map(|path| read(Path::new(&path)))
+            .transpose()?;
+        let storage_class = settings.optional("storage_class")?;
+        if storage_class.as_deref().is_some_and(is_archive_class) {
+            return Err(
+                "storage_class: archive classes cannot be read on demand; choose another class".into(),
+            );
+        }
+        let (service, credentials, is_virtual_hosted) = if scheme == "s3" {
+            let region = settings.optional("region")?;
+            let region = region.unwrap_or_else(|| s3::DEFAULT_REGION.into());
+            let credentials = s3_credentials(&mut settings, &region, ca.as_deref())?;
+            (
+                Service::S3 { region },
+                credentials,
+                settings.flag("virtual_hosted")?,
+            )
+        } else {
+            (
+                Service::Azure,
+                azure_credentials(&mut settings, &endpoint)?,
+                false,
+            )
+        };
+        settings.finish()?;
+        Ok(Self {
+            url: bucket_url(endpoint, bucket, is_virtual_hosted)?,
+            prefix,
+            service,
+            credentials,
+            storage_class,
+            ca,
+        })
+    }
+}
+
+fn s3_credentials(settings: &mut Settings, region: &str, ca: Option<&str>) -> Result<Credentials, String> {
+    match settings.optional("auth")?.as_deref() {
+        None | Some("keys") => Ok(Credential::S3 {
+            key_id: settings.required("access_key_id")?,
+            secret: settings.required("secret_access_key")?.into(),
+            token: settings.optional("session_token")?.map(Into::into),
+        }
+        .into()),
+        Some("instance_role") => Credentials::instance_role(settings.url("metadata_endpoint")?.as_ref()),
+        Some("web_identity") => {
+            let (role, token_file) = (settings.required("role_arn")?, settings.required("token_file")?);
+            let (endpoint, ca) = match settings.url("sts_endpoint")? {
+                Some(endpoint) => (endpoint, ca),
+                None => {
+                    let endpoint = Url::parse(&format!("https://sts.{region}.amazonaws.com"));
+                    (endpoint.map_err(|_| "region: not a valid region name")?, None)
+                }
+            };
+            require_tls("sts_endpoint", &endpoint)?;
+            Credentials::web_identity(&role, &token_file, &endpoint, ca)
+        }
+        Some(_) => Err("auth: expected \"keys\", \"instance_role\" or \"web_identity\"".into()),
+    }
+}
+
+fn azure_credentials(settings: &mut Settings, endpoint: &Url) -> Result<Credentials, String> {
+    let account = settings.optional("account")?;
+    match settings.optional("auth")?.as_deref() {
+        None | Some("keys") => {
+            if let Some(token) = settings.optional("sas_token")?.map(Zeroizing::new) {
+                require_tls("endpoint", endpoint)?;
+                return Ok(Credential::sas(&token)
+                    .ok_or("sas_token: expected a query string that contains sig=")?
+                    .into());
+            }
+            let key = STANDARD.decode(Zeroizing::new(settings.required("key")?));
+            Ok(Credential::SharedKey {
+                account: account.ok_or_else(|| missing("account"))?,
+                key: key.map_err(|_| "key: not valid Base64")?.into(),
+            }
+            .into())
+        }
+        Some("managed_identity") => {
+            require_tls("endpoint", endpoint)?;
+            let client_id = settings.optional("client_id")?;
+            Credentials::managed_identity(client_id.as_deref(), settings.url("metadata_endpoint")?.as_ref())
+        }
+        Some(_) => Err("auth: expected \"keys\" or \"managed_identity\"".into()),
+    }
+}
+
+/// Unlike a signature, a token can be reused by anyone who intercepts it.
+fn require_tls(setting: &str, url: &Url) -> Result<(), String> {
+    if url.scheme() == "https" || http::is_loopback(url) {
+        return Ok(());
+    }
+    Err(format!("{setting}: tokens are sent only over https"))
+}
+
+/// With virtual-hosted addressing, the endpoint may already be the bucket's own host.
+fn bucket_url(mut url: Url, bucket: &str, is_virtual_hosted: bool) -> Result<Url, String> {
+    if !is_virtual_hosted {
+        url.set_path(&format!("{}/{bucket}", url.path().trim_end_matches('/')));
+    } else if let Some(host) = url.domain().filter(|_| !http::is_loopback(&url))
+        && !format!("{host}.").starts_with(&format!("{bucket}."))
+    {
+        url.set_host(Some(&format!("{bucket}.{host}")))
+            .map_err(|_| "virtual_hosted: the bucket name is not a valid host name")?;
+    }
+    Ok(url)
+}
+
+/// The settings that have not been read yet.
+struct Settings {
+    table: toml::Table,
+    /// Names that were requested, for the error about any others.
+    known: Vec<&'static str>,
+}
+
+impl Settings {
+    fn parse(text: &str) -> Result<Self, String> {
+        let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
             let before = error.span().and_then(|span| text.as_bytes().get(..span.start));
             format!(
                 "line {}: write each setting once, as name = \"value\"",
@@ -55,53 +175,67 @@ impl Access {
         if table.values().any(toml::Value::is_table) {
             return Err("remove the [heading]: the file has no sections".into());
         }
-        let mut take = |key: &str| match table.remove(key) {
-            Some(toml::Value::String(value)) => {
-                Ok(Zeroizing::new(value).trim_matches(text::is_blank).to_owned())
-            }
-            _ => Err(format!("it lacks a line {key} = \"…\"")),
-        };
-        let endpoint = Url::parse(&take("endpoint")?).ok().filter(|url| {
+        Ok(Self {
+            table,
+            known: Vec::new(),
+        })
+    }
+
+    fn take(&mut self, name: &'static str) -> Option<toml::Value> {
+        self.known.push(name);
+        self.table.remove(name)
+    }
+
+    fn optional(&mut self, name: &'static str) -> Result<Option<String>, String> {
+        match self.take(name) {
+            None => Ok(None),
+            Some(toml::Value::String(value)) => Ok(Some(
+                Zeroizing::new(value).trim_matches(text::is_blank).to_owned(),
+            )),
+            Some(_) => Err(format!("{name}: expected a quoted string")),
+        }
+    }
+
+    fn required(&mut self, name: &'static str) -> Result<String, String> {
+        self.optional(name)?.ok_or_else(|| missing(name))
+    }
+
+    fn flag(&mut self, name: &'static str) -> Result<bool, String> {
+        self.take(name)
+            .map_or(Some(false), |value| value.as_bool())
+            .ok_or_else(|| format!("{name}: expected true or false, without quotes"))
+    }
+
+    fn url(&mut self, name: &'static str) -> Result<Option<Url>, String> {
+        let is_plain = |url: &Url| {
             matches!(url.scheme(), "http" | "https")
                 && url.username().is_empty()
                 && url.password().is_none()
                 && url.query().is_none()
-        });
-        let endpoint = endpoint.ok_or("endpoint: write https://HOST or https://HOST:PORT")?;
-        let ca = take("ca_file")
-            .ok()
-            .map(|path| read(Path::new(&path)))
-            .transpose()?;
-        let (service, keys) = if scheme == "s3" {
-            let signer = s3::Signer {
-                region: take("region").unwrap_or_else(|_| s3::FIRST_REGION.into()),
-                key_id: take("access_key_id")?,
-                secret: take("secret_access_key")?.into(),
-            };
-            (Service::S3(signer), "region, access_key_id, secret_access_key")
-        } else {
-            let signer = azure::Signer::new(take("account")?, &Zeroizing::new(take("key")?));
-            (
-                Service::Azure(signer.ok_or("key: it is not Base64")?),
-                "account, key",
-            )
         };
-        if !table.is_empty() {
-            return Err(format!(
-                "it has a setting that is none of endpoint, ca_file, {keys}"
-            ));
+        let invalid = || format!("{name}: expected https://HOST or https://HOST:PORT");
+        self.optional(name)?
+            .map(|text| Url::parse(&text).ok().filter(is_plain).ok_or_else(invalid))
+            .transpose()
+    }
+
+    /// The unknown name is not quoted, because it could be a misplaced secret.
+    fn finish(self) -> Result<(), String> {
+        if self.table.is_empty() {
+            return Ok(());
         }
-        Ok(Self {
-            endpoint,
-            bucket,
-            prefix,
-            service,
-            ca,
-        })
+        Err(format!(
+            "unknown or conflicting setting; with these credentials, the valid settings are {}",
+            self.known.join(", ")
+        ))
     }
 }
 
-/// Scheme, bucket and prefix. Their characters need no escaping in paths or in XML.
+fn missing(name: &str) -> String {
+    format!("the setting {name} = \"…\" is missing")
+}
+
+/// Returns scheme, bucket and prefix. Their characters need no escaping in paths or XML.
 fn split(location: &str) -> Option<(&str, String, String)> {
     let (scheme, path) = location.split_once("://")?;
     let mut parts = path.trim_end_matches('/').split('/');
@@ -135,21 +269,76 @@ fn read(path: &Path) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn pasted_keys_are_trimmed_and_mistakes_named_without_quoting_them() {
-        let good =
-            "endpoint = 'https://s3.example'\naccess_key_id = \"id\\n\"\nsecret_access_key = 'hush '\n";
-        let parse = |text: &str| Access::parse("s3", "b".into(), String::new(), text);
-        let Service::S3(signer) = parse(good).unwrap().service else {
+    const KEYS: &str =
+        "endpoint = 'https://s3.example'\naccess_key_id = \"id\\n\"\nsecret_access_key = 'hush '\n";
+
+    fn parse(scheme: &str, text: &str) -> Result<Access, String> {
+        Access::parse(scheme, "b", String::new(), text)
+    }
+
+    #[tokio::test]
+    async fn pasted_keys_are_trimmed() {
+        let credential = parse("s3", KEYS).unwrap().credentials.get().await.unwrap();
+        let Credential::S3 { key_id, secret, .. } = &*credential else {
             panic!("not S3")
         };
-        assert_eq!((signer.key_id.as_str(), signer.secret.as_str()), ("id", "hush"));
-        for (text, why) in [
-            (format!("[default]\n{good}"), "heading"),
-            (format!("{good}secret_access_key = 'hush'"), "line 4"),
+        assert_eq!((key_id.as_str(), secret.as_str()), ("id", "hush"));
+    }
+
+    #[test]
+    fn mistakes_are_reported_without_quoting_the_file() {
+        let plain = "endpoint = 'http://store.example'\n";
+        let role = "metadata_endpoint = 'http://127.0.0.1:1'\n";
+        let web = "auth = 'web_identity'\nrole_arn = 'r'\ntoken_file = 't'\n";
+        for (scheme, text, why) in [
+            ("s3", format!("[default]\n{KEYS}"), "heading"),
+            ("s3", format!("{KEYS}secret_access_key = 'hush'"), "line 4"),
+            ("s3", format!("{KEYS}hush = 'x'"), "session_token"),
+            ("s3", format!("{KEYS}auth = 'hush'"), "instance_role"),
+            ("s3", format!("{KEYS}{role}auth = 'instance_role'"), "conflicting"),
+            ("s3", format!("{KEYS}virtual_hosted = 'hush'"), "true or false"),
+            ("s3", format!("{KEYS}storage_class = 'DEEP_ARCHIVE'"), "archive"),
+            // A role is never a fallback for missing keys.
+            ("s3", format!("{plain}{role}"), "access_key_id"),
+            ("azure", format!("{plain}{role}"), "key = "),
+            (
+                "s3",
+                format!("{plain}{web}sts_endpoint = 'http://sts.example'"),
+                "https",
+            ),
+            ("azure", format!("{plain}sas_token = 'sig=hush'"), "https"),
+            (
+                "azure",
+                format!("{plain}{role}auth = 'managed_identity'"),
+                "https",
+            ),
+            (
+                "azure",
+                "endpoint = 'https://a.example'\nsas_token = 'hush'".into(),
+                "sig=",
+            ),
         ] {
-            let error = parse(&text).err().unwrap();
-            assert!(error.contains(why) && !error.contains("hush"), "{error}");
+            let error = parse(scheme, &text).err().unwrap();
+            assert!(error.contains(why) && !error.contains("hush"), "{why}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_bucket_is_addressed_by_path_or_host() {
+        for (endpoint, is_virtual_hosted, expected) in [
+            ("https://s3.example", false, "https://s3.example/b"),
+            (
+                "http://127.0.0.1:1/account/",
+                false,
+                "http://127.0.0.1:1/account/b",
+            ),
+            ("https://s3.example:9000", true, "https://b.s3.example:9000/"),
+            ("https://big.example", true, "https://b.big.example/"),
+            ("https://b.s3.example", true, "https://b.s3.example/"),
+            ("http://127.0.0.1:1", true, "http://127.0.0.1:1/"),
+        ] {
+            let url = bucket_url(endpoint.parse().unwrap(), "b", is_virtual_hosted).unwrap();
+            assert_eq!(url.as_str(), expected);
         }
     }
 }

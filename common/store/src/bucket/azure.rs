@@ -1,13 +1,15 @@
-//! Shared Key authorization of Azure Blob Storage.
+//! Authorization of requests to Azure Blob Storage.
 
-use super::client::Request;
+use super::{credentials::Credential, request::Request};
 use aws_lc_rs::hmac;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use reqwest::{Method, Url};
-use zeroize::Zeroizing;
 
+pub(super) const TIER_HEADER: &str = "x-ms-access-tier";
 const VERSION: &str = "2021-08-06";
+/// The first API version with the Cold tier.
+const TIER_VERSION: &str = "2021-12-02";
 /// Headers whose values are signed in this order, also where they are absent.
 const SIGNED: [&str; 11] = [
     "content-encoding",
@@ -23,51 +25,48 @@ const SIGNED: [&str; 11] = [
     "range",
 ];
 
-pub(super) struct Signer {
-    account: String,
-    key: Zeroizing<Vec<u8>>,
+/// Adds the headers that the service requires. A shared access signature is already part of the URL.
+pub(super) fn sign(credential: &Credential, request: &mut Request, url: &Url, now: Timestamp) {
+    let date = now.strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
+    let has_tier = request.headers.contains_key(TIER_HEADER);
+    let version = if has_tier { TIER_VERSION } else { VERSION };
+    request
+        .headers
+        .extend([("x-ms-date", date), ("x-ms-version", version.into())]);
+    if request.method == Method::PUT && request.object.is_some() {
+        request.headers.insert("x-ms-blob-type", "BlockBlob".into());
+    }
+    let authorization = match credential {
+        Credential::SharedKey { account, key } => shared_key(account, key, request, url),
+        Credential::Bearer(token) => format!("Bearer {}", token.as_str()),
+        Credential::Sas(_) | Credential::S3 { .. } => return,
+    };
+    request.headers.insert("authorization", authorization);
 }
 
-impl Signer {
-    pub fn new(account: String, key: &str) -> Option<Self> {
-        Some(Self {
-            account,
-            key: STANDARD.decode(key).ok()?.into(),
-        })
-    }
-
-    /// Adds the headers that the service needs, and returns that for `authorization`.
-    pub fn sign(&self, request: &mut Request, url: &Url, now: Timestamp) -> String {
-        let date = now.strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
+fn shared_key(account: &str, key: &[u8], request: &Request, url: &Url) -> String {
+    // A length of 0 is signed as none.
+    let values = SIGNED.map(|name| {
         request
             .headers
-            .extend([("x-ms-date", date), ("x-ms-version", VERSION.into())]);
-        if request.method == Method::PUT && request.object.is_some() {
-            request.headers.insert("x-ms-blob-type", "BlockBlob".into());
-        }
-        // A length of 0 is signed as none.
-        let values = SIGNED.map(|name| {
-            request
-                .headers
-                .get(name)
-                .filter(|value| *value != "0")
-                .map_or("", String::as_str)
-        });
-        let mut text = format!(
-            "{}\n{}\n{}/{}{}",
-            request.method,
-            values.join("\n"),
-            request.header_lines("x-ms-"),
-            self.account,
-            url.path()
-        );
-        text.extend(
-            request
-                .query
-                .iter()
-                .map(|(name, value)| format!("\n{name}:{value}")),
-        );
-        let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.key), text.as_bytes());
-        format!("SharedKey {}:{}", self.account, STANDARD.encode(signature))
-    }
+            .get(name)
+            .filter(|value| *value != "0")
+            .map_or("", String::as_str)
+    });
+    let mut text = format!(
+        "{}\n{}\n{}/{}{}",
+        request.method,
+        values.join("\n"),
+        request.header_lines("x-ms-"),
+        account,
+        url.path()
+    );
+    text.extend(
+        request
+            .query
+            .iter()
+            .map(|(name, value)| format!("\n{name}:{value}")),
+    );
+    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes());
+    format!("SharedKey {account}:{}", STANDARD.encode(signature))
 }

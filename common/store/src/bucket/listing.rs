@@ -1,47 +1,136 @@
-//! One page of a bucket's listing.
+//! Bucket listings. Services list in any order, so a listing is always read to its end and then sorted.
 
 use super::{
     access::Service,
-    client::{Client, Request},
-    xml::{Document, decode_key},
+    client::Client,
+    request::Request,
+    xml::{Document, decode_key, is_archive_class},
 };
-use crate::StoreError;
+use crate::{Area, Listed, ObjectName, StoreError};
 use holdfast_core::limits;
+use parking_lot::Mutex;
 use reqwest::Method;
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
+use tokio::time::Instant;
 
-/// Longest page, in bytes.
+/// Largest page, in bytes.
 pub(super) const PAGE_MAX: usize = 8 << 20;
+/// Most pages in one listing.
+pub(super) const PAGES_MAX: usize = 100_000;
+
+pub(super) struct Entry {
+    /// The name within the store.
+    pub name: String,
+    pub len: u64,
+    pub is_archived: bool,
+}
 
 pub(super) struct Page {
-    /// Names within the store, and lengths.
-    pub objects: Vec<(String, u64)>,
+    pub objects: Vec<Entry>,
     pub next: Option<String>,
 }
 
-/// The page of that token, or else the first one; that may begin before `after`.
-pub(super) async fn page(
-    client: &Client,
-    prefix: &str,
-    after: Option<&str>,
-    token: Option<&str>,
-) -> Result<Page, StoreError> {
-    let (base, mut request) = (
-        &client.access.prefix,
-        Request {
-            max: PAGE_MAX,
-            ..Request::bucket(Method::GET)
-        },
-    );
+/// The newest listing of each area that callers are paging through.
+#[derive(Default)]
+pub(super) struct Listings(Mutex<HashMap<Area, SortedListing>>);
+
+#[derive(Clone)]
+struct SortedListing {
+    started: Instant,
+    objects: Arc<[Listed]>,
+}
+
+impl Listings {
+    /// A first page always queries the service. Later pages come from a listing that is at least as recent.
+    pub async fn page(
+        &self,
+        client: &Client,
+        area: Area,
+        after: Option<&ObjectName>,
+        limit: usize,
+    ) -> Result<Vec<Listed>, StoreError> {
+        let cached = after.and_then(|_| self.0.lock().get(&area).cloned());
+        let listing = match cached {
+            Some(listing) => listing,
+            None => SortedListing::read(client, area).await?,
+        };
+        let start = listing
+            .objects
+            .partition_point(|listed| Some(&listed.name) <= after);
+        let page: Vec<_> = listing.objects[start..].iter().take(limit).cloned().collect();
+        let mut listings = self.0.lock();
+        if listings
+            .get(&area)
+            .is_none_or(|other| other.started <= listing.started)
+        {
+            if page.is_empty() {
+                listings.remove(&area);
+            } else {
+                listings.insert(area, listing);
+            }
+        }
+        Ok(page)
+    }
+}
+
+impl SortedListing {
+    async fn read(client: &Client, area: Area) -> Result<Self, StoreError> {
+        let started = Instant::now();
+        let entries = all(client, &format!("{}/", area.dir())).await?.into_iter();
+        let objects = entries.filter_map(|entry| {
+            Some(Listed {
+                name: entry
+                    .name
+                    .parse()
+                    .ok()
+                    .filter(|name: &ObjectName| name.area() == area)?,
+                len: entry.len,
+                is_archived: entry.is_archived,
+            })
+        });
+        Ok(Self {
+            started,
+            objects: objects.collect(),
+        })
+    }
+}
+
+/// All objects with this prefix, sorted by name.
+pub(super) async fn all(client: &Client, prefix: &str) -> Result<Vec<Entry>, StoreError> {
+    let (mut objects, mut token, mut seen) = (Vec::new(), None, HashSet::new());
+    loop {
+        let page = page(client, prefix, token.as_deref()).await?;
+        objects.extend(page.objects);
+        let Some(next) = page.next else { break };
+        if !seen.insert(next.clone()) || seen.len() >= PAGES_MAX {
+            return Err(client.error("the listing does not end"));
+        }
+        token = Some(next);
+    }
+    objects.sort_by(|a, b| a.name.cmp(&b.name));
+    objects.dedup_by(|a, b| a.name == b.name);
+    Ok(objects)
+}
+
+/// The page with this continuation token, or the first page.
+pub(super) async fn page(client: &Client, prefix: &str, token: Option<&str>) -> Result<Page, StoreError> {
+    let base = &client.access.prefix;
+    let mut request = Request {
+        max: PAGE_MAX,
+        ..Request::bucket(Method::GET)
+    };
     let query = &mut request.query;
     query.insert("prefix", format!("{base}{prefix}"));
     match client.access.service {
-        Service::S3(_) => {
+        Service::S3 { .. } => {
             query.insert("list-type", "2".into());
             query.insert("encoding-type", "url".into());
-            let start = after.map(|after| ("start-after", format!("{base}{after}")));
-            query.extend(token.map(|token| ("continuation-token", token.into())).or(start));
+            query.extend(token.map(|token| ("continuation-token", token.into())));
         }
-        Service::Azure(_) => {
+        Service::Azure => {
             query.extend([
                 ("restype", "container".into()),
                 ("comp", "list".into()),
@@ -52,40 +141,77 @@ pub(super) async fn page(
     }
     query.retain(|_, value| !value.is_empty());
     let answer = client.accept(client.send(request).await?)?;
-    parse(&answer.body, base).ok_or_else(|| client.error("its listing is cut short, or is none"))
+    parse(&answer.body, base).ok_or_else(|| client.error("the listing is truncated or malformed"))
 }
 
 fn parse(body: &[u8], base: &str) -> Option<Page> {
     let is_token = |token: &String| !token.is_empty();
-    let (objects, next): (Vec<_>, _) = match Document::parse(body)? {
+    let entry = |key: &str, len, class: Option<String>| {
+        Some(Entry {
+            name: key.strip_prefix(base)?.to_owned(),
+            len,
+            is_archived: class.as_deref().is_some_and(is_archive_class),
+        })
+    };
+    match Document::parse(body)? {
         Document::ListBucketResult {
             contents,
             is_truncated,
             next_continuation_token: token,
-        } => (
-            contents
+        } => Some(Page {
+            objects: contents
                 .into_iter()
-                .map(|object| (decode_key(&object.key), object.size))
-                .collect(),
-            if is_truncated {
+                .map(|object| entry(&decode_key(&object.key), object.size, object.storage_class))
+                .collect::<Option<_>>()?,
+            next: if is_truncated {
                 Some(token.filter(is_token)?)
             } else {
                 None
             },
-        ),
-        Document::EnumerationResults { blobs, next_marker } => (
-            blobs
+        }),
+        Document::EnumerationResults { blobs, next_marker } => Some(Page {
+            objects: blobs
                 .items
                 .into_iter()
-                .map(|blob| (blob.name, blob.properties.len))
-                .collect(),
-            next_marker.filter(is_token),
-        ),
-        _ => return None,
-    };
-    let relative = |(name, len): (String, u64)| Some((name.strip_prefix(base)?.to_owned(), len));
-    Some(Page {
-        objects: objects.into_iter().map(relative).collect::<Option<_>>()?,
-        next,
-    })
+                .map(|blob| entry(&blob.name, blob.properties.len, blob.properties.tier))
+                .collect::<Option<_>>()?,
+            next: next_marker.filter(is_token),
+        }),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn archived_objects_are_recognised() {
+        let s3 = |class| {
+            format!(
+                "<ListBucketResult><IsTruncated>false</IsTruncated><Contents><Key>p/a</Key><Size>1</Size>\
+                 <StorageClass>{class}</StorageClass></Contents></ListBucketResult>"
+            )
+        };
+        let azure = |tier| {
+            format!(
+                "<EnumerationResults><Blobs><Blob><Name>p/a</Name><Properties><Content-Length>1</Content-Length>\
+                 <AccessTier>{tier}</AccessTier></Properties></Blob></Blobs></EnumerationResults>"
+            )
+        };
+        for (body, expected) in [
+            (s3("GLACIER"), true),
+            (s3("DEEP_ARCHIVE"), true),
+            (s3("GLACIER_IR"), false),
+            (s3(""), false),
+            (azure("Archive"), true),
+            (azure("Cold"), false),
+        ] {
+            assert_eq!(
+                parse(body.as_bytes(), "p/").unwrap().objects[0].is_archived,
+                expected,
+                "{body}"
+            );
+        }
+    }
 }

@@ -1,11 +1,6 @@
 //! S3 Object Lock, in compliance mode. A lock counts once it was read back.
 
-use super::{
-    BucketStore,
-    access::Service,
-    client::{Answer, Client, Request},
-    xml::Document,
-};
+use super::{BucketStore, access::Service, answer::Answer, client::Client, request::Request, xml::Document};
 use crate::{MARKER, ObjectName, StoreError};
 use holdfast_core::UnixMillis;
 use jiff::Timestamp;
@@ -67,10 +62,7 @@ async fn extend(client: &Client, name: &str, until: UnixMillis) -> Result<(), St
     }
     let body =
         format!("<Retention><Mode>COMPLIANCE</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>");
-    let mut request = Request {
-        needs_md5: true,
-        ..Request::put(name, body.into())
-    };
+    let mut request = Request::put(name, body.into());
     request.query.insert("retention", String::new());
     client.accept(client.send(request).await?)?;
     if locked_until(client, name).await? < Some(until) {
@@ -92,9 +84,9 @@ pub(super) async fn upload(client: &Client, mut request: Request) -> Result<Answ
         client.can_lock.store(true, Ordering::Relaxed);
     }
     let name = request.object.clone().unwrap_or_default();
-    (request.lock_period, request.needs_md5) = (Some(period), true);
+    request.lock_period = Some(period);
     let answer = client.send(request).await?;
-    if (200..300).contains(&answer.status) && locked_until(client, &name).await?.is_none() {
+    if answer.is_success() && locked_until(client, &name).await?.is_none() {
         return Err(unconfirmed(client, &name));
     }
     Ok(answer)
@@ -102,12 +94,12 @@ pub(super) async fn upload(client: &Client, mut request: Request) -> Result<Answ
 
 fn unconfirmed(client: &Client, name: &str) -> StoreError {
     client.error(format!(
-        "the lock of {name} does not read back; the keys need s3:GetObjectRetention"
+        "the lock of {name} could not be confirmed; the credentials need s3:GetObjectRetention"
     ))
 }
 
 pub(super) async fn check_enabled(client: &Client) -> Result<(), StoreError> {
-    if let Service::S3(_) = client.access.service {
+    if let Service::S3 { .. } = client.access.service {
         let mut request = Request::bucket(Method::GET);
         request.query.insert("object-lock", String::new());
         let answer = client.send(request).await?;
@@ -119,14 +111,16 @@ pub(super) async fn check_enabled(client: &Client) -> Result<(), StoreError> {
             && object_lock_enabled.as_deref() == Some("Enabled")
         {
             let mode = rule.and_then(|rule| rule.default_retention?.mode);
-            if mode.is_some_and(|mode| !mode.is_empty()) {
-                let why = "its bucket has a default retention: remove that, and use `lock_for`";
+            // Only credentials that can bypass locks may turn a governance lock into a compliance lock.
+            if mode.as_deref() == Some("GOVERNANCE") {
+                let why = "the bucket's default retention uses governance mode, which prevents compliance locks; \
+                    remove the default retention, or omit `object_lock`";
                 return Err(client.error(why));
             }
             return Ok(());
         }
     }
-    Err(client.error("there is no bucket with S3 Object Lock enabled"))
+    Err(client.error("the bucket does not have S3 Object Lock enabled"))
 }
 
 async fn locked_until(client: &Client, name: &str) -> Result<Option<Timestamp>, StoreError> {

@@ -1,55 +1,58 @@
-//! AWS Signature Version 4. The body's hash is signed, so that the service refuses what was damaged on its way.
+//! AWS Signature Version 4. `object_store`'s signer always uses this host's time, so it could not follow the service's clock.
 
-use super::client::Request;
+use super::{credentials::Credential, request::Request};
 use aws_lc_rs::{digest, hmac};
 use jiff::Timestamp;
 use reqwest::Url;
 use zeroize::Zeroizing;
 
-/// The region of services that have none, and of buckets that are made without one.
-pub(super) const FIRST_REGION: &str = "us-east-1";
+/// The region of services that have none, and of buckets that are created without one.
+pub(super) const DEFAULT_REGION: &str = "us-east-1";
 
-pub(super) struct Signer {
-    pub region: String,
-    pub key_id: String,
-    pub secret: Zeroizing<String>,
-}
-
-impl Signer {
-    /// Adds the headers that are signed, and returns that for `authorization`. The URL's query is sorted and encoded already.
-    pub fn sign(&self, request: &mut Request, url: &Url, now: Timestamp) -> String {
-        let time = now.strftime("%Y%m%dT%H%M%SZ").to_string();
-        let scope = format!("{}/{}/s3/aws4_request", now.strftime("%Y%m%d"), self.region);
-        let body = sha256(&request.body);
-        request.headers.extend([
-            ("host", url.authority().to_owned()),
-            ("x-amz-content-sha256", body.clone()),
-            ("x-amz-date", time.clone()),
-        ]);
-        let names = request.headers.keys().copied().collect::<Vec<_>>().join(";");
-        let (path, query) = (url.path(), url.query().unwrap_or_default());
-        let canonical = format!(
-            "{}\n{path}\n{query}\n{}\n{names}\n{body}",
-            request.method,
-            request.header_lines("")
-        );
-        let text = format!(
-            "AWS4-HMAC-SHA256\n{time}\n{scope}\n{}",
-            sha256(canonical.as_bytes())
-        );
-        let mut key = Zeroizing::new(format!("AWS4{}", *self.secret).into_bytes());
-        for part in scope.split('/').chain([text.as_str()]) {
-            key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes())
-                .as_ref()
-                .to_vec()
-                .into();
-        }
-        format!(
-            "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={}",
-            self.key_id,
-            hex::encode(&*key)
-        )
+/// Adds the signed headers and `authorization`. The URL's query is already sorted and encoded.
+pub(super) fn sign(credential: &Credential, region: &str, request: &mut Request, url: &Url, now: Timestamp) {
+    let Credential::S3 {
+        key_id,
+        secret,
+        token,
+    } = credential
+    else {
+        return;
+    };
+    if let Some(token) = token {
+        request.headers.insert("x-amz-security-token", token.to_string());
     }
+    let time = now.strftime("%Y%m%dT%H%M%SZ").to_string();
+    let scope = format!("{}/{}/s3/aws4_request", now.strftime("%Y%m%d"), region);
+    let body = sha256(&request.body);
+    request.headers.extend([
+        ("host", url.authority().to_owned()),
+        ("x-amz-content-sha256", body.clone()),
+        ("x-amz-date", time.clone()),
+    ]);
+    let names = request.headers.keys().copied().collect::<Vec<_>>().join(";");
+    let (path, query) = (url.path(), url.query().unwrap_or_default());
+    let canonical = format!(
+        "{}\n{path}\n{query}\n{}\n{names}\n{body}",
+        request.method,
+        request.header_lines("")
+    );
+    let text = format!(
+        "AWS4-HMAC-SHA256\n{time}\n{scope}\n{}",
+        sha256(canonical.as_bytes())
+    );
+    let mut key = Zeroizing::new(format!("AWS4{}", secret.as_str()).into_bytes());
+    for part in scope.split('/').chain([text.as_str()]) {
+        key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes())
+            .as_ref()
+            .to_vec()
+            .into();
+    }
+    let authorization = format!(
+        "AWS4-HMAC-SHA256 Credential={key_id}/{scope}, SignedHeaders={names}, Signature={}",
+        hex::encode(&*key)
+    );
+    request.headers.insert("authorization", authorization);
 }
 
 fn sha256(bytes: &[u8]) -> String {

@@ -2,10 +2,11 @@
 //! on some services with an earlier date too. So where a name has several, its content decides.
 
 use super::{
-    BucketStore, PAGES_MAX,
-    client::{Client, Request},
-    listing::PAGE_MAX,
-    xml::{Document, decode_key},
+    BucketStore,
+    client::Client,
+    listing::{PAGE_MAX, PAGES_MAX},
+    request::Request,
+    xml::{Document, decode_key, is_archive_class},
 };
 use crate::{Area, Listed, MARKER, ObjectName, StoreError, dir::marker};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -20,6 +21,7 @@ const LOOKUPS: usize = 32;
 struct Version {
     id: String,
     len: u64,
+    is_archived: bool,
 }
 
 /// The candidates for each name, oldest first. Requests mean the first.
@@ -40,6 +42,7 @@ impl Versions {
                 Some(Listed {
                     name: name.parse().ok()?,
                     len: versions.first()?.len,
+                    is_archived: versions.first()?.is_archived,
                 })
             })
             .filter(|listed| listed.name.area() == area && Some(&listed.name) > after)
@@ -54,10 +57,12 @@ impl BucketStore {
     /// # Errors
     /// As [`Self::open`], and where the service lists no versions.
     pub async fn open_versions(location: &str, credentials: &Path) -> Result<Self, StoreError> {
-        let mut client = Client::new(location, credentials).await?;
+        Self::over_versions(Client::new(location, credentials).await?).await
+    }
 
+    pub(super) async fn over_versions(mut client: Client) -> Result<Self, StoreError> {
         client.versions = Some(Versions(Mutex::new(list(&client).await?)));
-        let is_marker = |bytes: &[u8]| marker::parse(Path::new(location), bytes).is_ok();
+        let is_marker = |bytes: &[u8]| marker::parse(Path::new(&client.location), bytes).is_ok();
         choose(&client, MARKER, marker::MARKER_MAX as usize, is_marker).await?;
         Self::over(client).await
     }
@@ -175,7 +180,7 @@ async fn list(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreEr
         ("prefix", prefix.clone()),
         ("encoding-type", "url".into()),
     ]);
-    let broken = || client.error("its list of versions is cut short, or is none");
+    let broken = || client.error("the version listing is truncated or malformed");
     for _ in 0..PAGES_MAX {
         let answer = client.accept(client.send(request.clone()).await?)?;
         let Some(Document::ListVersionsResult {
@@ -194,6 +199,7 @@ async fn list(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreEr
                 let version = Version {
                     id: item.version_id.ok_or_else(broken)?,
                     len: item.size,
+                    is_archived: item.storage_class.as_deref().is_some_and(is_archive_class),
                 };
                 all.entry(name.to_owned()).or_default().push(version);
             }

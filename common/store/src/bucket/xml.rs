@@ -8,6 +8,9 @@ use serde::Deserialize;
 pub(super) enum Document {
     Error {
         code: String,
+        #[serde(default)]
+        message: String,
+        region: Option<String>,
     },
     ListBucketResult {
         #[serde(default)]
@@ -39,6 +42,7 @@ pub(super) struct Object {
     pub key: String,
     pub size: u64,
     pub version_id: Option<String>,
+    pub storage_class: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -70,6 +74,8 @@ pub(super) struct Blob {
 pub(super) struct Properties {
     #[serde(rename = "Content-Length")]
     pub len: u64,
+    #[serde(rename = "AccessTier")]
+    pub tier: Option<String>,
 }
 
 impl Document {
@@ -84,6 +90,15 @@ pub(super) fn decode_key(key: &str) -> String {
     percent_encoding::percent_decode_str(&key.replace('+', " "))
         .decode_utf8_lossy()
         .into_owned()
+}
+
+/// Whether the provider must restore objects of this storage class before they can be read. The match is case-sensitive, because
+/// Google's `ARCHIVE` is readable on demand.
+pub(super) fn is_archive_class(class: &str) -> bool {
+    matches!(
+        class,
+        "GLACIER" | "DEEP_ARCHIVE" | "Archive" | "ColdArchive" | "DeepColdArchive"
+    )
 }
 
 #[cfg(test)]

@@ -37,19 +37,19 @@ pub(crate) fn text(id: StoreId) -> String {
 #[must_use]
 pub fn marker_hint(id: StoreId) -> String {
     format!(
-        "if this is a copy that ended early, or only that file is lost, write {MARKER} there with the two lines `version = {VERSION}` and `id = \"{id}\"`"
+        "if this is an incomplete copy, or only that file was lost, create {MARKER} there with the two lines `version = {VERSION}` and `id = \"{id}\"`"
     )
 }
 
 /// Makes the directories, then, last of all, the marker.
 pub(super) fn create(path: &Path, id: StoreId) -> Result<(), StoreError> {
     let failed = |doing| move |e| StoreError::io(doing, path, e);
-    fs::create_dir_all(path).map_err(failed("making the store's directory"))?;
+    fs::create_dir_all(path).map_err(failed("creating the store's directory"))?;
     refuse_used(path)?;
     for dir in Area::ALL.iter().map(|area| area.dir()).chain([TMP]) {
         match fs::create_dir(path.join(dir)) {
             Err(e) if e.kind() != io::ErrorKind::AlreadyExists => {
-                return Err(failed("making a directory")(e));
+                return Err(failed("creating a directory")(e));
             }
             _ => {}
         }
@@ -156,7 +156,7 @@ fn lock(path: &Path, marker: &File) -> Result<Option<File>, StoreError> {
         .truncate(false)
         .write(true)
         .open(&beside);
-    let beside = beside.map_err(|e| StoreError::io("making the lock file", path.join(LOCK), e))?;
+    let beside = beside.map_err(|e| StoreError::io("creating the lock file", path.join(LOCK), e))?;
     flock(path, &beside, NonBlockingLockExclusive)?;
     flock(path, marker, NonBlockingLockShared)?;
     Ok(Some(beside))
@@ -172,10 +172,10 @@ fn flock(path: &Path, file: &File, how: rustix::fs::FlockOperation) -> Result<()
         Ok(()) => Ok(()),
         // SMB servers say the latter.
         Err(Errno::WOULDBLOCK | Errno::ACCESS) => {
-            Err(conflict("another process serves it; stop that one first"))
+            Err(conflict("another process is using it; stop that process first"))
         }
         Err(Errno::NOLCK) => Err(conflict(
-            "its file server grants no locks: start its lock service (rpc.statd for NFS 3), or mount it as NFS 4",
+            "its file server does not support locks: start the lock service (rpc.statd for NFS 3), or mount it as NFS 4",
         )),
         Err(e) => Err(StoreError::io("locking the store", path, e.into())),
     }
@@ -186,18 +186,18 @@ pub(super) fn is_unused(path: &Path) -> Result<bool, StoreError> {
     match first_thing(path) {
         Ok(found) => Ok(found.is_none()),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(true),
-        Err(e) => Err(StoreError::io("looking into the store's directory", path, e)),
+        Err(e) => Err(StoreError::io("reading the store's directory", path, e)),
     }
 }
 
 fn refuse_used(path: &Path) -> Result<(), StoreError> {
     let found = first_thing(path);
-    match found.map_err(|e| StoreError::io("looking into the store's directory", path, e))? {
+    match found.map_err(|e| StoreError::io("reading the store's directory", path, e))? {
         None => Ok(()),
         Some(name) => Err(StoreError::Conflict {
             path: path.to_owned(),
             reason: format!(
-                "{} lies there already; a new store needs an empty directory",
+                "it already contains {}; a new store needs an empty directory",
                 name.display()
             ),
         }),

@@ -69,13 +69,13 @@ impl Paths {
         }
         Err(StoreError::Offline {
             path: self.root.clone(),
-            reason: format!("its {MARKER} is gone"),
+            reason: format!("its {MARKER} is missing"),
         })
     }
 
     pub(super) fn check_writable(&self) -> Result<(), StoreError> {
         if self.read_only {
-            let reason = "it was opened only for reading".into();
+            let reason = "it was opened read-only".into();
             return Err(StoreError::Conflict {
                 path: self.root.clone(),
                 reason,
@@ -123,7 +123,7 @@ impl Paths {
             return Ok(());
         }
         let path = self.root.join(parent);
-        let failed = |e| StoreError::io("making a directory", &path, e);
+        let failed = |e| StoreError::io("creating a directory", &path, e);
         if !path.is_dir() {
             self.check_online()?;
         }
@@ -228,6 +228,7 @@ impl Paths {
                     Ok(meta) if meta.is_file() => listed.push(Listed {
                         name,
                         len: meta.len(),
+                        is_archived: false,
                     }),
                     // Deleted between the two calls, or a stray.
                     Ok(_) => {}

@@ -61,7 +61,7 @@ impl DirUpload {
             .map_err(|e| match e.kind() {
                 io::ErrorKind::NotFound => StoreError::Offline {
                     path: paths.root.clone(),
-                    reason: format!("its {TMP} directory is gone"),
+                    reason: format!("its {TMP} directory is missing"),
                 },
                 _ => StoreError::io(DOING, &path, e),
             })?;
@@ -162,7 +162,7 @@ impl Temporary {
         self.named = self
             .paths
             .step_rename(|| rename(&self.path, &target))
-            .map_err(|e| StoreError::io("naming an object", &target, e))?;
+            .map_err(|e| StoreError::io("renaming an object", &target, e))?;
         Ok(target)
     }
 

@@ -1,0 +1,115 @@
+//! Detects a request that makes no progress, however large its body is.
+
+use bytes::Bytes;
+use http_body::{Body, Frame, SizeHint};
+use parking_lot::Mutex;
+use std::{
+    convert::Infallible,
+    pin::{Pin, pin},
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+use tokio::time::{Instant, timeout_at};
+
+/// Progress is recorded each time the connection takes this many bytes.
+const FRAME_LEN: usize = 64 * 1024;
+/// Bytes that may still be in socket buffers after the connection has taken them.
+const BUFFERED_MAX: usize = 4 << 20;
+/// The slowest supported upload, in bytes per second.
+const UPLOAD_RATE_MIN: usize = 16 * 1024;
+
+/// Watches one attempt at a request.
+pub(super) struct Watchdog {
+    started: Instant,
+    progressed: Arc<Mutex<Instant>>,
+    /// The time that the slowest link needs to empty the buffers.
+    drain_max: Duration,
+}
+
+impl Watchdog {
+    /// Returns the body to send in place of `bytes`.
+    pub fn new(bytes: Bytes) -> (Self, reqwest::Body) {
+        let started = Instant::now();
+        let watchdog = Self {
+            started,
+            progressed: Arc::new(Mutex::new(started)),
+            drain_max: Duration::from_secs((bytes.len().min(BUFFERED_MAX) / UPLOAD_RATE_MIN) as u64),
+        };
+        if bytes.len() <= FRAME_LEN {
+            return (watchdog, bytes.into());
+        }
+        let progressed = Arc::clone(&watchdog.progressed);
+        (watchdog, reqwest::Body::wrap(WatchedBody { bytes, progressed }))
+    }
+
+    /// Returns `None` after `idle` without progress. Buffers empty unobserved, so extra time is allowed if the link has been slow or
+    /// earlier attempts timed out.
+    pub async fn wait<T>(
+        &self,
+        idle: Duration,
+        timeouts: u32,
+        response: impl Future<Output = T>,
+    ) -> Option<T> {
+        let deadline = || {
+            let progressed = *self.progressed.lock();
+            let extra = (progressed - self.started).max(idle * timeouts);
+            progressed + idle + extra.min(self.drain_max)
+        };
+        let mut response = pin!(response);
+        loop {
+            match timeout_at(deadline(), &mut response).await {
+                Ok(response) => return Some(response),
+                Err(_) if deadline() <= Instant::now() => return None,
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+struct WatchedBody {
+    bytes: Bytes,
+    progressed: Arc<Mutex<Instant>>,
+}
+
+impl Body for WatchedBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        *self.progressed.lock() = Instant::now();
+        let len = self.bytes.len().min(FRAME_LEN);
+        Poll::Ready((len > 0).then(|| Ok(Frame::data(self.bytes.split_to(len)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.bytes.len() as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::future::{pending, poll_fn};
+
+    #[tokio::test]
+    async fn a_large_upload_times_out_once_it_stops_progressing() {
+        let (watchdog, mut body) = Watchdog::new(vec![0; 16 << 20].into());
+        let mut sent = 0;
+        while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
+            sent += frame.unwrap().into_data().unwrap().len();
+        }
+        assert_eq!(sent, 16 << 20);
+        assert!(*watchdog.progressed.lock() > watchdog.started);
+        let idle = Duration::from_millis(10);
+        assert_eq!(watchdog.wait(idle, 0, pending::<()>()).await, None);
+        assert_eq!(watchdog.wait(idle, 0, async { 1 }).await, Some(1));
+    }
+}

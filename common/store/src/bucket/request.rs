@@ -1,0 +1,92 @@
+//! A request to a bucket, before it is signed.
+
+use super::http::encode;
+use bytes::Bytes;
+use reqwest::{Method, Url};
+use std::collections::BTreeMap;
+
+/// Largest response that is neither an object nor a listing, in bytes.
+pub(super) const ANSWER_MAX: usize = 64 * 1024;
+
+#[derive(Clone)]
+pub(super) struct Request {
+    pub method: Method,
+    /// The name within the store, or `None` for the bucket itself.
+    pub object: Option<String>,
+    pub query: BTreeMap<&'static str, String>,
+    /// Names are in lower case.
+    pub headers: BTreeMap<&'static str, String>,
+    pub body: Bytes,
+    /// Reading stops once the response is larger.
+    pub max: usize,
+    /// Milliseconds for which the uploaded object is locked.
+    pub lock_period: Option<u64>,
+    /// The caller checks whether a status 500 concerns only this object, so it is not waited out as an outage.
+    pub may_fail_alone: bool,
+}
+
+impl Request {
+    pub fn bucket(method: Method) -> Self {
+        Self {
+            method,
+            object: None,
+            query: BTreeMap::new(),
+            headers: BTreeMap::new(),
+            body: Bytes::new(),
+            max: ANSWER_MAX,
+            lock_period: None,
+            may_fail_alone: false,
+        }
+    }
+
+    pub fn object(method: Method, name: &str) -> Self {
+        Self {
+            object: Some(name.into()),
+            ..Self::bucket(method)
+        }
+    }
+
+    pub fn put(name: &str, body: Bytes) -> Self {
+        Self {
+            body,
+            ..Self::object(Method::PUT, name)
+        }
+    }
+
+    /// `len` must not be zero.
+    pub fn range(name: &str, offset: u64, len: usize) -> Self {
+        let request = Self {
+            max: len,
+            ..Self::object(Method::GET, name)
+        };
+        request.header("range", format!("bytes={offset}-{}", offset + len as u64 - 1))
+    }
+
+    pub fn header(mut self, name: &'static str, value: impl Into<String>) -> Self {
+        self.headers.insert(name, value.into());
+        self
+    }
+
+    /// The headers whose names have this prefix, in the form that both services sign.
+    pub fn header_lines(&self, prefix: &str) -> String {
+        let headers = self.headers.iter().filter(|(name, _)| name.starts_with(prefix));
+        headers
+            .flat_map(|(name, value)| [*name, ":", value.as_str(), "\n"])
+            .collect()
+    }
+
+    /// `extra` holds encoded query parameters to append.
+    pub fn url(&self, bucket: &Url, prefix: &str, extra: impl IntoIterator<Item = String>) -> Url {
+        let mut url = bucket.clone();
+        if let Some(name) = &self.object {
+            url.set_path(&format!("{}/{prefix}{name}", bucket.path().trim_end_matches('/')));
+        }
+        let own = self
+            .query
+            .iter()
+            .map(|(name, value)| format!("{name}={}", encode(value)));
+        let query: Vec<_> = own.chain(extra).collect();
+        url.set_query((!query.is_empty()).then(|| query.join("&")).as_deref());
+        url
+    }
+}
