@@ -42,8 +42,10 @@ pub const QUEUED_PER_WORKER: usize = 1;
 pub const COPIES_TRIED: usize = 8;
 /// Calls that one fetch of many ids has under way.
 pub const CALLS_IN_FLIGHT: usize = 4;
-/// Packs whose directories are read at once.
-pub const PACKS_IN_FLIGHT: usize = 8;
+/// Small reads from a store that run at once: roots, keys and pack directories. Latency dominates them.
+pub const SMALL_READS_IN_FLIGHT: usize = 64;
+/// Whole packs that are searched at once.
+pub const PACKS_IN_FLIGHT: usize = 2;
 /// Blobs of one pack that lie closer than this are read together.
 pub const READ_GAP: u64 = 64 * 1024;
 /// Longest read of several blobs together.

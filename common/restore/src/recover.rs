@@ -6,13 +6,22 @@
 mod gaps;
 mod inventory;
 mod refused;
+mod search;
 mod takeover;
 
 pub use gaps::Gaps;
 pub use refused::{Cause, Refused};
 
-use crate::{Journal, JournalFile, JournalRoots, RestoreError, Result, Snapshot, StoreSource};
+use crate::{
+    Journal, JournalFile, JournalRoots, RestoreError, Result, Snapshot, StoreSource,
+    bounds::SMALL_READS_IN_FLIGHT,
+};
 use async_trait::async_trait;
+use bytes::Bytes;
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
 use holdfast_core::{
     Name, SnapshotId, SourceRef, UnixMillis, VaultId,
     limits::{KEY_OBJECT_MAX, LIST_PAGE, ROOT_MAX},
@@ -26,7 +35,7 @@ use holdfast_repo::{EntryKind, Root, VaultKeys};
 use holdfast_store::{Area, Listed, ObjectKind, ObjectName, Store};
 use inventory::Inventory;
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
 };
 
@@ -73,6 +82,10 @@ pub struct RecoveredSnapshot {
 pub struct Recovery {
     store: Arc<dyn Store>,
     vaults: BTreeMap<VaultId, RecoveredVault>,
+    /// Why a vault's key objects were refused.
+    key_failures: HashMap<VaultId, Cause>,
+    /// Roots that are listed but have not been read, with their lengths.
+    unread: BTreeMap<(VaultId, SnapshotId), u64>,
     /// What the newest copy of the catalog says should be there.
     inventory: Option<Inventory>,
     /// Of all genuine root objects.
@@ -87,41 +100,122 @@ impl Recovery {
     /// Reads the keys and roots of a store.
     ///
     /// # Errors
-    /// Those of the store. What is forged or damaged in it is no error here; see [`Self::refused`].
+    /// Those of the store. Forged, damaged or unreadable objects are not errors; see [`Self::refused`].
     pub async fn open(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Self> {
+        let mut this = Self::open_keys(store, kit).await?;
+        this.list_roots().await?;
+        this.read_roots(|_, _| true).await?;
+        Ok(this)
+    }
+
+    /// Reads the keys and the root of one snapshot. Its journal is empty until [`Self::read_journal`] is called.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub async fn open_one(store: Arc<dyn Store>, kit: &RecoveryKit, snapshot: SnapshotId) -> Result<Self> {
+        let mut this = Self::open_keys(store, kit).await?;
+        this.list_roots().await?;
+        // With a version 1 catalog copy, only the other roots show whether a snapshot is missing or was deleted.
+        let needs_all = this
+            .inventory
+            .as_ref()
+            .is_some_and(|inventory| inventory.written_at == 0);
+        this.read_roots(|_, id| needs_all || id == snapshot).await?;
+        Ok(this)
+    }
+
+    /// Reads only the keys and the catalog copy.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub async fn open_keys(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Self> {
         let mut this = Self {
             store,
             vaults: BTreeMap::new(),
+            key_failures: HashMap::new(),
             inventory: None,
+            unread: BTreeMap::new(),
             hashes: HashMap::new(),
             roots: BTreeMap::new(),
             pages: BTreeMap::new(),
             refused: Vec::new(),
         };
         this.inventory = this.newest_inventory(kit).await?;
-        let causes = this.read_keys(kit).await?;
-        for listed in this.list(Area::Roots).await? {
-            let Some(ObjectKind::Root(vault, snapshot)) = listed.name.kind() else {
-                continue;
-            };
-            let Some(keys) = this.vaults.get(&vault).map(|vault| Arc::clone(&vault.keys)) else {
-                let cause = causes.get(&vault).copied().unwrap_or(Cause::Incomplete);
-                this.refused.push(Refused::without_key(&listed.name, cause));
-                continue;
-            };
-            if let Err(error) = this.root(&listed.name, &keys, snapshot).await {
-                if error.is_outage() {
-                    return Err(error);
-                }
-                let len = this
-                    .inventory
-                    .as_ref()
-                    .and_then(|inventory| inventory.root_len(snapshot));
-                let cause = Cause::of(&error, listed.len < len.unwrap_or(1));
-                this.refused.push(Refused::new(&listed.name, cause, &error));
+        this.key_failures = this.read_keys(kit).await?;
+        Ok(this)
+    }
+
+    /// Reads the roots that may be pages of this snapshot's journal.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub async fn read_journal(&mut self, snapshot: &Snapshot) -> Result<()> {
+        let (clear, mut unrelated) = (&snapshot.root().clear, HashSet::new());
+        if let Some(inventory) = &self.inventory {
+            unrelated.extend(inventory.snapshots.iter().map(|record| record.id));
+            let others = inventory
+                .pages
+                .iter()
+                .filter(|(source, _)| *source != clear.source);
+            unrelated.extend(others.flat_map(|(_, pages)| pages).copied());
+        }
+        self.read_roots(|vault, id| vault == clear.vault && !unrelated.contains(&id))
+            .await
+    }
+
+    async fn list_roots(&mut self) -> Result<()> {
+        for listed in self.list(Area::Roots).await? {
+            if let Some(ObjectKind::Root(vault, id)) = listed.name.kind() {
+                self.unread.insert((vault, id), listed.len);
             }
         }
-        Ok(this)
+        Ok(())
+    }
+
+    async fn read_roots(&mut self, is_wanted: impl Fn(VaultId, SnapshotId) -> bool) -> Result<()> {
+        let mut wanted = Vec::new();
+        for ((vault, id), len) in self
+            .unread
+            .extract_if(.., |(vault, id), _| is_wanted(*vault, *id))
+        {
+            let name = ObjectName::root(&vault, &id);
+            match self.vaults.get(&vault) {
+                Some(vault) => wanted.push((name, (id, len, Arc::clone(&vault.keys)))),
+                None => {
+                    let cause = self.key_failures.get(&vault).copied();
+                    self.refused
+                        .push(Refused::without_key(&name, cause.unwrap_or(Cause::Incomplete)));
+                }
+            }
+        }
+        let mut reads = download(Arc::clone(&self.store), wanted, ROOT_MAX);
+        while let Some((name, (id, len, keys), bytes)) = reads.next().await {
+            let Err(error) = bytes.and_then(|bytes| self.add_root(&bytes, &keys, id)) else {
+                continue;
+            };
+            if error.is_outage() {
+                return Err(error);
+            }
+            let expected = self
+                .inventory
+                .as_ref()
+                .and_then(|inventory| inventory.root_len(id));
+            let cause = Cause::of(&error, len < expected.unwrap_or(1));
+            self.refused.push(Refused::new(&name, cause, &error));
+        }
+        Ok(())
+    }
+
+    /// How many of a vault's roots are not newer than this one, and how many it has.
+    fn rank(&self, vault: VaultId, id: SnapshotId) -> (usize, usize) {
+        let read = self.roots.values().chain(self.pages.values());
+        let read = read.map(|root| (root.clear.vault, root.clear.snapshot));
+        let of_vault = read
+            .chain(self.unread.keys().copied())
+            .filter(|root| root.0 == vault);
+        of_vault.fold((0, 0), |(rank, all), root| {
+            (rank + usize::from(root.1 <= id), all + 1)
+        })
     }
 
     /// Snapshots by source and sequence.
@@ -138,7 +232,7 @@ impl Recovery {
         &self.refused
     }
 
-    /// Opens one snapshot; reads the directories of its vault's packs.
+    /// Opens one snapshot. Pack directories are read later, as its blobs are requested.
     ///
     /// # Errors
     /// `NotFound`; when its root was refused, the reason; those of the store.
@@ -164,7 +258,13 @@ impl Recovery {
             .vaults
             .get(&root.clear.vault)
             .ok_or(RestoreError::NoSuchSnapshot(id))?;
-        let source = StoreSource::open(Arc::clone(&self.store), root.clear.vault).await?;
+        let (vault, packs) = (root.clear.vault, StoreSource::list(&*self.store).await?);
+        let contents = self
+            .inventory
+            .as_ref()
+            .map_or(&[][..], |inventory| &inventory.contents);
+        let packs = search::order(packs, contents, vault, self.rank(vault, id));
+        let source = StoreSource::lazy(Arc::clone(&self.store), vault, packs);
         Ok(Snapshot::new(root.clone(), Arc::new(source), Arc::clone(keys)))
     }
 
@@ -247,14 +347,17 @@ impl Recovery {
             }
         }
         let mut causes = HashMap::new();
-        for listed in self.list(Area::Keys).await? {
-            let Some(ObjectKind::Key(vault, _)) = listed.name.kind() else {
-                continue;
-            };
-            let (bytes, outcome) = match self.store.get(&listed.name, KEY_OBJECT_MAX).await {
+        let listed = self.list(Area::Keys).await?.into_iter();
+        let objects = listed.filter_map(|listed| match listed.name.kind()? {
+            ObjectKind::Key(vault, _) => Some((listed.name, vault)),
+            _ => None,
+        });
+        let mut reads = download(Arc::clone(&self.store), objects.collect(), KEY_OBJECT_MAX);
+        while let Some((name, vault, bytes)) = reads.next().await {
+            let (bytes, outcome) = match bytes {
                 Ok(bytes) => (bytes.to_vec(), self.key(&bytes, vault, kit)),
-                Err(error) if error.is_outage() => return Err(error.into()),
-                Err(error) => (Vec::new(), Err(error.into())),
+                Err(error) if error.is_outage() => return Err(error),
+                Err(error) => (Vec::new(), Err(error)),
             };
             let Err(error) = outcome else { continue };
             let known = copied.get(&vault).map_or(&[][..], Vec::as_slice);
@@ -270,7 +373,7 @@ impl Recovery {
                 ),
             };
             causes.insert(vault, cause);
-            self.refused.push(Refused::new(&listed.name, cause, &error));
+            self.refused.push(Refused::new(&name, cause, &error));
         }
         Ok(causes)
     }
@@ -301,13 +404,12 @@ impl Recovery {
         Ok(())
     }
 
-    async fn root(&mut self, name: &ObjectName, keys: &VaultKeys, snapshot: SnapshotId) -> Result<()> {
-        let bytes = self.store.get(name, ROOT_MAX).await?;
-        let root = Root::open(&bytes, keys)?;
+    fn add_root(&mut self, bytes: &[u8], keys: &VaultKeys, snapshot: SnapshotId) -> Result<()> {
+        let root = Root::open(bytes, keys)?;
         if root.clear.snapshot != snapshot {
             return Err(RestoreError::Invalid("it is the root of another snapshot"));
         }
-        self.hashes.insert(snapshot, Root::hash(&bytes));
+        self.hashes.insert(snapshot, Root::hash(bytes));
         if root.clear.is_journal {
             self.pages.insert(snapshot, root);
         } else {
@@ -315,6 +417,22 @@ impl Recovery {
         }
         Ok(())
     }
+}
+
+/// Reads small objects concurrently, and yields them in order with their tags.
+fn download<T: Send + 'static>(
+    store: Arc<dyn Store>,
+    objects: Vec<(ObjectName, T)>,
+    max: usize,
+) -> BoxStream<'static, (ObjectName, T, Result<Bytes>)> {
+    let reads = stream::iter(objects).map(move |(name, tag)| {
+        let store = Arc::clone(&store);
+        async move {
+            let bytes = store.get(&name, max).await;
+            (name, tag, bytes.map_err(RestoreError::from))
+        }
+    });
+    reads.buffered(SMALL_READS_IN_FLIGHT).boxed()
 }
 
 /// Pages that were read already.

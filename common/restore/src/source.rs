@@ -4,6 +4,7 @@ mod grpc;
 mod store;
 
 pub use grpc::GrpcSource;
+pub(crate) use store::Candidate;
 pub use store::StoreSource;
 
 use crate::Result;

@@ -3,12 +3,12 @@
 //! The copy of the catalog names the roots and packs that should be there. Trees are walked only where a listing does not settle
 //! it: in vaults that lack such a pack, and from roots that are newer than that copy.
 
-use super::Recovery;
-use crate::{BlobSource as _, Result, StoreSource, bounds::NODES_PER_FETCH};
+use super::{Recovery, Refused};
+use crate::{BlobSource as _, Result, StoreSource, bounds::NODES_PER_FETCH, source::Candidate};
 use holdfast_core::{IdSet, SnapshotId, SourceRef, UnixMillis};
 use holdfast_net::catalog_copy::pack_mark;
 use holdfast_repo::{BlobHeader, Root};
-use holdfast_store::{Area, ObjectKind};
+use holdfast_store::{Area, ObjectKind, ObjectName};
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::Arc,
@@ -25,6 +25,8 @@ pub struct Gaps {
     pub incomplete: BTreeSet<SnapshotId>,
     /// How many pages of archived WAL are missing or lack content.
     pub pages: BTreeMap<SourceRef, u64>,
+    /// Packs that the service refuses. Snapshots and pages that need them count as incomplete.
+    pub unreadable: Vec<Refused>,
 }
 
 impl Recovery {
@@ -45,12 +47,13 @@ impl Recovery {
             gaps.lacks_catalog = !self.hashes.is_empty();
             return gaps;
         };
-        let refused: HashSet<SnapshotId> = self
+        let listed: HashSet<SnapshotId> = self
             .refused
             .iter()
             .filter_map(|refused| refused.object.rsplit('/').next()?.parse().ok())
+            .chain(self.unread.keys().map(|(_, id)| *id))
             .collect();
-        let is_absent = |id: &SnapshotId| !self.hashes.contains_key(id) && !refused.contains(id);
+        let is_absent = |id: &SnapshotId| !self.hashes.contains_key(id) && !listed.contains(id);
         for record in inventory
             .snapshots
             .iter()
@@ -78,10 +81,18 @@ impl Recovery {
     /// Those of the store.
     pub async fn gaps(&self) -> Result<Gaps> {
         let mut gaps = self.missing_roots();
-        let mut packs = HashMap::new();
+        let (mut packs, mut archived, mut unreadable) = (HashMap::new(), HashSet::new(), BTreeMap::new());
         for listed in self.list(Area::Packs).await? {
             if let Some(ObjectKind::Pack(id)) = listed.name.kind() {
-                packs.insert(pack_mark(&id, listed.len), (id, listed.len));
+                packs.insert(
+                    pack_mark(&id, listed.len),
+                    Candidate {
+                        id,
+                        len: listed.len,
+                        vault: None,
+                    },
+                );
+                archived.extend(listed.is_archived.then_some(id));
             }
         }
         gaps.lacks_catalog = self.inventory.is_none() && !(packs.is_empty() && self.hashes.is_empty());
@@ -94,8 +105,14 @@ impl Recovery {
                     .packs
                     .iter()
                     .filter_map(|mark| packs.remove(mark))
+                    .map(|pack| Candidate {
+                        vault: Some(content.vault),
+                        ..pack
+                    })
                     .collect();
-                whole.extend((there.len() == content.packs.len()).then_some(content.vault));
+                // An archived pack may have been restored temporarily, which only reading it shows.
+                let is_online = there.iter().all(|pack| !archived.contains(&pack.id));
+                whole.extend((is_online && there.len() == content.packs.len()).then_some(content.vault));
                 of_vaults.insert(content.vault, there);
             }
         }
@@ -115,7 +132,7 @@ impl Recovery {
             }
             let mut candidates = of_vaults.remove(vault).unwrap_or_default();
             candidates.extend(packs.values().copied());
-            let source = StoreSource::of_packs(Arc::clone(&self.store), *vault, candidates).await?;
+            let source = StoreSource::lazy(Arc::clone(&self.store), *vault, candidates);
             let mut complete = IdSet::default();
             for root in roots {
                 if is_complete(&source, root, &mut complete).await? {
@@ -127,7 +144,10 @@ impl Recovery {
                     gaps.incomplete.insert(root.clear.snapshot);
                 }
             }
+            unreadable.extend(source.unreadable());
         }
+        let refused = |(id, reason)| Refused::by_service(&ObjectName::pack(&id), reason);
+        gaps.unreadable = unreadable.into_iter().map(refused).collect();
         Ok(gaps)
     }
 }

@@ -78,7 +78,7 @@ impl Recovery {
         for listed in copies.iter().rev() {
             let bytes = match self.store.get(&listed.name, COPY_MAX).await {
                 Ok(bytes) => bytes,
-                Err(error) if error.is_denied() => {
+                Err(error) if error.is_denied() || error.is_unreadable() => {
                     self.refused
                         .push(Refused::new(&listed.name, Cause::Unreadable, &error.into()));
                     continue;

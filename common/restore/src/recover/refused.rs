@@ -9,6 +9,8 @@ use holdfast_store::{ObjectName, StoreError};
 pub enum Cause {
     /// The system does not hand it out; nothing is known of its content.
     Unreadable,
+    /// The storage service refuses it, for example because it is archived.
+    Inaccessible,
     /// It is whole, and no admin of this kit made it.
     OtherKit,
     /// It ends early, or what it needs is not there.
@@ -22,6 +24,7 @@ impl Cause {
         match error {
             RestoreError::Store(StoreError::TooLarge { .. }) => Self::Damaged,
             RestoreError::Store(StoreError::NotFound(_)) => Self::Incomplete,
+            RestoreError::Store(StoreError::Unreadable { .. }) => Self::Inaccessible,
             RestoreError::Store(_) => Self::Unreadable,
             _ if is_short => Self::Incomplete,
             _ => Self::Damaged,
@@ -32,9 +35,9 @@ impl Cause {
     #[must_use]
     pub fn words(self) -> &'static str {
         match self {
-            Self::Unreadable => "not readable",
+            Self::Unreadable | Self::Inaccessible => "not readable",
             Self::OtherKit => "not for this kit",
-            Self::Incomplete => "missing or cut short",
+            Self::Incomplete => "missing or truncated",
             Self::Damaged => "forged or damaged",
         }
     }
@@ -44,15 +47,18 @@ impl Cause {
     pub fn hint(self) -> &'static str {
         match self {
             Self::Unreadable => {
-                "only its owner may read a store: run this as root (sudo); if root cannot read it either, check the disk and its mount"
+                "only a store's owner can read it: run this as root (sudo); if that also fails, check the disk and its mount"
+            }
+            Self::Inaccessible => {
+                "have the provider restore archived objects or correct their permissions, or use another store; snapshots that are listed and not marked incomplete can be restored"
             }
             Self::OtherKit => {
-                "use the kit of the cluster that wrote to this store last; if there was no other cluster, a stranger put them there"
+                "use the kit of the cluster that last wrote to this store; if there was no other cluster, someone else added these objects"
             }
             Self::Incomplete => {
-                "copy the store again, to its end, or use another copy; snapshots that are not marked incomplete restore from this one"
+                "copy the store again in full, or use another store; snapshots that are not marked incomplete can be restored"
             }
-            Self::Damaged => "what is listed is genuine; look for the rest in another copy of the store",
+            Self::Damaged => "the listed snapshots are authentic; recover the others from another store",
         }
     }
 }
@@ -72,19 +78,32 @@ pub struct Refused {
 
 impl Refused {
     pub(super) fn new(name: &ObjectName, cause: Cause, error: &RestoreError) -> Self {
+        if let RestoreError::Store(StoreError::Unreadable { reason, .. }) = error {
+            return Self::by_service(name, reason.clone());
+        }
         let kind = match error.kind() {
             // Whatever it is, the object is not what its name says.
             ErrorKind::Invalid | ErrorKind::NotFound => ErrorKind::Denied,
             kind => kind,
         };
         let reason = match cause {
-            Cause::Incomplete => "it was not copied to its end".into(),
+            Cause::Incomplete => "it is truncated".into(),
             _ => error.to_string(),
         };
         Self {
             object: name.to_string(),
             cause,
             kind,
+            reason,
+        }
+    }
+
+    /// An object that the storage service refuses.
+    pub(super) fn by_service(name: &ObjectName, reason: String) -> Self {
+        Self {
+            object: name.to_string(),
+            cause: Cause::Inaccessible,
+            kind: ErrorKind::Unavailable,
             reason,
         }
     }

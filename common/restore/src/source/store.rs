@@ -1,33 +1,54 @@
-//! Blobs straight from a store, with no controller: an index of one vault is built from its packs.
+//! Blobs directly from a store, without a controller. An index of one vault is built from pack directories as blobs are requested.
+
+mod directory;
+
+pub(crate) use directory::Candidate;
 
 use super::{BlobSource, Fetched};
 use crate::{
     RestoreError, Result,
-    bounds::{PACKS_IN_FLIGHT, READ_GAP, READ_MAX},
+    bounds::{PACKS_IN_FLIGHT, READ_GAP, READ_MAX, SMALL_READS_IN_FLIGHT},
 };
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use holdfast_core::{
-    ChunkId, PackId, VaultId,
-    limits::{LIST_PAGE, PACK_MAX},
+use holdfast_core::{ChunkId, PackId, VaultId, limits::LIST_PAGE};
+use holdfast_repo::pack::{HEADER_LEN, PackEntry};
+use holdfast_store::{Area, ObjectKind, ObjectName, Store, StoreError};
+use parking_lot::{Mutex, RwLock};
+use std::{
+    collections::{BTreeMap, HashMap},
+    ops::Range,
+    sync::Arc,
 };
-use holdfast_repo::pack::{HEADER_LEN, PackDirectory, PackEntry, TRAILER_LEN, Trailer, pack_vault};
-use holdfast_store::{Area, ObjectKind, ObjectName, Store};
-use std::{collections::HashMap, sync::Arc};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 
-/// Blobs of one vault from one store. Damaged packs give what can be found in them.
+/// Most directories that are read before checking again whether the requested blobs were found.
+const SCAN_BATCH_MAX: usize = 512;
+/// Unreadable packs that are named in the log.
+const WARNINGS_MAX: usize = 20;
+
+/// Blobs of one vault from one store. Damaged packs yield the blobs that can still be found in them.
 pub struct StoreSource {
     store: Arc<dyn Store>,
-    packs: Vec<(PackId, u64)>,
-    index: Index,
-    /// Found by reading every pack whole, once something was not found otherwise: a flipped bit in a
-    /// pack's directory hides a blob that still lies there.
+    vault: VaultId,
+    /// In search order.
+    packs: Vec<Candidate>,
+    /// How many of `packs` are indexed. Held while more are read.
+    scanned: tokio::sync::Mutex<usize>,
+    index: RwLock<Index>,
+    /// Built by reading every pack in full, as a last resort: a flipped bit in a directory hides a blob that is still there.
     salvaged: OnceCell<Index>,
+    faults: Mutex<Faults>,
+}
+
+#[derive(Default)]
+struct Faults {
+    /// Packs with a damaged directory.
     damaged: usize,
     /// A pack that this user may not read.
     denied: Option<PackId>,
+    /// Packs that may belong to this vault and that the service refuses, with its reason.
+    unreadable: BTreeMap<PackId, String>,
 }
 
 /// Where one blob lies. Packs are numbered, so that a location takes 12 bytes instead of 40.
@@ -74,76 +95,68 @@ impl StoreSource {
     /// Reads the directories of all packs of that vault.
     ///
     /// # Errors
-    /// Those of the store; damaged packs are no error.
+    /// Those of the store; damaged or unreadable packs are not errors.
     pub async fn open(store: Arc<dyn Store>, vault: VaultId) -> Result<Self> {
-        let mut packs = Vec::new();
-        let mut last = None;
+        let packs = Self::list(&*store).await?;
+        let source = Self::lazy(store, vault, packs);
+        source.scan_until(|_| false).await?;
+        Ok(source)
+    }
+
+    /// All packs of a store.
+    pub(crate) async fn list(store: &dyn Store) -> Result<Vec<Candidate>> {
+        let (mut packs, mut last) = (Vec::new(), None);
         loop {
             let page = store.list(Area::Packs, last.as_ref(), LIST_PAGE).await?;
-            let Some(end) = page.last() else { break };
+            let Some(end) = page.last() else { return Ok(packs) };
             last = Some(end.name.clone());
             packs.extend(page.into_iter().filter_map(|listed| match listed.name.kind() {
-                Some(ObjectKind::Pack(id)) => Some((id, listed.len)),
+                Some(ObjectKind::Pack(id)) => Some(Candidate {
+                    id,
+                    len: listed.len,
+                    vault: None,
+                }),
                 _ => None,
             }));
         }
-        Self::of_packs(store, vault, packs).await
     }
 
-    /// The same among these packs, each with its length.
-    pub(crate) async fn of_packs(
-        store: Arc<dyn Store>,
-        vault: VaultId,
-        packs: Vec<(PackId, u64)>,
-    ) -> Result<Self> {
-        let mut denied = None;
-        let mut index = Index::default();
-        let mut damaged = 0;
-        let mut read = stream::iter(packs.iter().copied().enumerate())
-            .map(|(at, (id, len))| {
-                let store = &store;
-                async move { (at, id, directory(store.as_ref(), id, len, vault).await) }
-            })
-            .buffer_unordered(PACKS_IN_FLIGHT);
-        while let Some((at, id, outcome)) = read.next().await {
-            match outcome? {
-                Contents::Whole(directory) => index.add(at, &directory.entries),
-                Contents::Salvaged(directory) => {
-                    tracing::warn!(pack = %id, blobs = directory.entries.len(), "a damaged pack was read past its damage");
-                    damaged += 1;
-                    index.add(at, &directory.entries);
-                }
-                Contents::Foreign => {}
-                Contents::Denied => denied = Some(id),
-            }
-        }
-        drop(read);
-        Ok(Self {
+    /// Searches these packs in order, and only as far as the requested blobs require.
+    pub(crate) fn lazy(store: Arc<dyn Store>, vault: VaultId, packs: Vec<Candidate>) -> Self {
+        Self {
             store,
+            vault,
             packs,
-            index,
+            scanned: tokio::sync::Mutex::new(0),
+            index: RwLock::default(),
             salvaged: OnceCell::new(),
-            damaged,
-            denied,
-        })
+            faults: Mutex::default(),
+        }
     }
 
-    /// Packs whose directory could not be read.
+    /// Packs whose directory was found to be damaged.
     #[must_use]
     pub fn damaged_packs(&self) -> usize {
-        self.damaged
+        self.faults.lock().damaged
     }
 
     /// Blobs that were found.
     #[must_use]
     pub fn blobs(&self) -> usize {
-        self.index.first.len()
+        self.index.read().first.len()
     }
 
-    /// Whether a pack lists that blob. An error where one that may not be read could.
+    /// The packs that the service has refused, with its reason.
+    pub(crate) fn unreadable(&self) -> BTreeMap<PackId, String> {
+        self.faults.lock().unreadable.clone()
+    }
+
+    /// Whether a pack lists that blob. Fails if it could be in a pack that this user may not read.
     pub(crate) async fn has(&self, id: &ChunkId) -> Result<bool> {
-        let has = self.index.first.contains_key(id);
-        if let Some(pack) = self.denied.filter(|_| !has) {
+        self.locate(&[*id]).await?;
+        let has = self.index.read().first.contains_key(id);
+        let denied = self.faults.lock().denied;
+        if let Some(pack) = denied.filter(|_| !has) {
             self.store
                 .get_range(&ObjectName::pack(&pack), 0, HEADER_LEN)
                 .await?;
@@ -151,53 +164,135 @@ impl StoreSource {
         Ok(has)
     }
 
+    async fn locate(&self, ids: &[ChunkId]) -> Result<()> {
+        self.scan_until(|index| ids.iter().all(|id| index.first.contains_key(id)))
+            .await
+    }
+
+    /// Indexes packs in growing batches until `is_enough` or none is left.
+    async fn scan_until(&self, is_enough: impl Fn(&Index) -> bool) -> Result<()> {
+        let is_done = || is_enough(&self.index.read());
+        while !is_done() {
+            let mut scanned = self.scanned.lock().await;
+            if *scanned == self.packs.len() || is_done() {
+                break;
+            }
+            let batch = (*scanned).clamp(SMALL_READS_IN_FLIGHT, SCAN_BATCH_MAX);
+            let end = self.packs.len().min(*scanned + batch);
+            self.scan(*scanned..end).await?;
+            *scanned = end;
+        }
+        Ok(())
+    }
+
+    async fn scan(&self, range: Range<usize>) -> Result<()> {
+        let (memory, mut damaged) = (&Semaphore::new(directory::BYTES_IN_FLIGHT), Vec::new());
+        let mut reads = stream::iter(range)
+            .map(|at| async move {
+                (
+                    at,
+                    directory::read(&*self.store, self.packs[at], self.vault, memory).await,
+                )
+            })
+            .buffer_unordered(SMALL_READS_IN_FLIGHT);
+        while let Some((at, outcome)) = reads.next().await {
+            let pack = self.packs[at];
+            match outcome {
+                Ok(Some(directory)) => self.index.write().add(at, &directory.entries),
+                Ok(None) => {}
+                Err(error) if error.is_outage() => return Err(error),
+                Err(RestoreError::Store(error)) if error.is_denied() => {
+                    self.faults.lock().denied = Some(pack.id)
+                }
+                Err(RestoreError::Store(error)) if error.is_unreadable() => self.note_failure(pack, &error),
+                Err(error) => {
+                    tracing::warn!(pack = %pack.id, %error, "a pack's directory is damaged; searching the whole pack");
+                    damaged.push(at);
+                }
+            }
+        }
+        self.faults.lock().damaged += damaged.len();
+        self.salvage(damaged, |at, entries| self.index.write().add(at, entries))
+            .await
+    }
+
+    /// Logs a failed read. A pack that the service refuses is remembered, and logged only once.
+    fn note_failure(&self, pack: Candidate, error: &StoreError) {
+        if let StoreError::Unreadable { reason, .. } = error {
+            let unreadable = &mut self.faults.lock().unreadable;
+            if pack.vault.is_some_and(|vault| vault != self.vault)
+                || unreadable.insert(pack.id, reason.clone()).is_some()
+                || unreadable.len() > WARNINGS_MAX
+            {
+                return;
+            }
+        }
+        tracing::warn!(%error, "skipping data that cannot be read");
+    }
+
+    /// Reads these packs in full, and passes on the blobs that each one contains.
+    async fn salvage(&self, packs: Vec<usize>, mut found: impl FnMut(usize, &[PackEntry])) -> Result<()> {
+        let mut reads = stream::iter(packs)
+            .map(|at| async move { (at, directory::salvage(&*self.store, self.packs[at].id).await) })
+            .buffer_unordered(PACKS_IN_FLIGHT);
+        while let Some((at, outcome)) = reads.next().await {
+            match outcome {
+                Ok(directory) => found(at, &directory.entries),
+                Err(RestoreError::Store(error)) if !error.is_outage() => {
+                    self.note_failure(self.packs[at], &error)
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
     async fn salvaged(&self) -> Result<&Index> {
         self.salvaged
             .get_or_try_init(|| async {
-                tracing::warn!("blobs are missing from the packs' directories: every pack is searched");
+                tracing::warn!("blobs are missing from the pack directories; searching every pack");
                 let mut index = Index::default();
-                let mut read = stream::iter(self.packs.iter().copied().enumerate())
-                    .map(|(at, (id, _))| async move { (at, salvage(self.store.as_ref(), id).await) })
-                    .buffer_unordered(2);
-                while let Some((at, outcome)) = read.next().await {
-                    match outcome {
-                        Ok(directory) => index.add(at, &directory.entries),
-                        Err(error) if error.is_outage() => return Err(error),
-                        Err(error) => {
-                            tracing::warn!(pack = %self.packs[at].0, %error, "a pack cannot be read");
-                        }
-                    }
-                }
+                self.salvage((0..self.packs.len()).collect(), |at, entries| {
+                    index.add(at, entries)
+                })
+                .await?;
                 Ok(index)
             })
             .await
     }
 
-    /// The blob from the first place that can be read and is not to be avoided.
+    /// The first readable copy of a blob outside the `bad` packs.
     async fn fetch_one(&self, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>> {
-        if let Some(found) = self.read_from(&self.index, id, bad).await? {
+        self.scan_until(|_| false).await?;
+        let locations = self.index.read().all(&id).collect();
+        if let Some(found) = self.read_any(locations, bad).await? {
             return Ok(Some(found));
         }
-        // What may not be read is not missing.
+        // A blob that this user may not read is not missing.
         self.has(&id).await?;
-        self.read_from(self.salvaged().await?, id, bad).await
+        // It is most likely in a refused pack, which does not justify downloading the whole store.
+        if !self.faults.lock().unreadable.is_empty() {
+            return Ok(None);
+        }
+        let locations = self.salvaged().await?.all(&id).collect();
+        self.read_any(locations, bad).await
     }
 
-    async fn read_from(&self, index: &Index, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>> {
-        for location in index.all(&id) {
-            let pack = self.packs[location.pack as usize].0;
-            if bad.contains(&pack) {
+    async fn read_any(&self, locations: Vec<Location>, bad: &[PackId]) -> Result<Option<Fetched>> {
+        for location in locations {
+            let pack = self.packs[location.pack as usize];
+            if bad.contains(&pack.id) {
                 continue;
             }
-            let name = ObjectName::pack(&pack);
+            let name = ObjectName::pack(&pack.id);
             match self
                 .store
                 .get_range(&name, location.offset.into(), location.len as usize)
                 .await
             {
-                Ok(blob) => return Ok(Some((blob, Some(pack)))),
+                Ok(blob) => return Ok(Some((blob, Some(pack.id)))),
                 Err(error) if error.is_outage() => return Err(error.into()),
-                Err(error) => tracing::warn!(chunk = %id, %error, "a copy of a blob cannot be read"),
+                Err(error) => self.note_failure(pack, &error),
             }
         }
         Ok(None)
@@ -210,9 +305,11 @@ type Run = Vec<(usize, Location)>;
 #[async_trait]
 impl BlobSource for StoreSource {
     async fn missing(&self, ids: &[ChunkId]) -> Result<Vec<ChunkId>> {
+        self.locate(ids).await?;
         let mut missing = Vec::new();
         for id in ids {
-            if !self.index.first.contains_key(id) && self.fetch_one(*id, &[]).await?.is_none() {
+            let is_listed = self.index.read().first.contains_key(id);
+            if !is_listed && self.fetch_one(*id, &[]).await?.is_none() {
                 missing.push(*id);
             }
         }
@@ -224,12 +321,13 @@ impl BlobSource for StoreSource {
     }
 
     async fn fetch_within(&self, ids: &[ChunkId], bytes: usize) -> Result<Vec<Option<Fetched>>> {
+        self.locate(ids).await?;
         let mut left = bytes;
         let mut beyond = vec![false; ids.len()];
         let mut wanted: Run = ids
             .iter()
             .enumerate()
-            .filter_map(|(at, id)| self.index.first.get(id).map(|location| (at, *location)))
+            .filter_map(|(at, id)| self.index.read().first.get(id).map(|location| (at, *location)))
             .filter(|(at, location)| {
                 let rest = left.checked_sub(location.len as usize);
                 beyond[*at] = rest.is_none();
@@ -290,7 +388,8 @@ impl StoreSource {
             .map(|(_, l)| u64::from(l.offset) + u64::from(l.len))
             .max()
             .unwrap_or(start);
-        let pack = self.packs[first.pack as usize].0;
+        let candidate = self.packs[first.pack as usize];
+        let pack = candidate.id;
         match self
             .store
             .get_range(&ObjectName::pack(&pack), start, (end - start) as usize)
@@ -305,57 +404,9 @@ impl StoreSource {
                 .collect()),
             Err(error) if error.is_outage() => Err(error.into()),
             Err(error) => {
-                tracing::warn!(%pack, %error, "a part of a pack cannot be read");
+                self.note_failure(candidate, &error);
                 Ok(Vec::new())
             }
         }
     }
-}
-
-enum Contents {
-    Whole(PackDirectory),
-    Salvaged(PackDirectory),
-    Foreign,
-    Denied,
-}
-
-/// What a pack's directory lists, or what can be found without it.
-async fn directory(store: &dyn Store, id: PackId, len: u64, vault: VaultId) -> Result<Contents> {
-    match listed(store, id, len, vault).await {
-        Ok(Some(directory)) => Ok(Contents::Whole(directory)),
-        Ok(None) => Ok(Contents::Foreign),
-        Err(RestoreError::Store(error)) if error.is_denied() => Ok(Contents::Denied),
-        Err(error) if error.is_outage() => Err(error),
-        Err(error) => {
-            tracing::warn!(pack = %id, %error, "a pack's directory is damaged");
-            match salvage(store, id).await {
-                Err(error) if error.is_outage() => Err(error),
-                found => Ok(Contents::Salvaged(
-                    found.unwrap_or(PackDirectory { entries: Vec::new() }),
-                )),
-            }
-        }
-    }
-}
-
-async fn listed(store: &dyn Store, id: PackId, len: u64, vault: VaultId) -> Result<Option<PackDirectory>> {
-    let name = ObjectName::pack(&id);
-    let head: Bytes = store.get_range(&name, 0, HEADER_LEN).await?;
-    if pack_vault(&head)? != vault {
-        return Ok(None);
-    }
-    let trailer_at = len.saturating_sub(TRAILER_LEN as u64);
-    let trailer = store.get_range(&name, trailer_at, TRAILER_LEN).await?;
-    let trailer = Trailer::decode(&trailer, len)?;
-    let bytes = store
-        .get_range(&name, trailer.directory_offset, trailer.directory_len as usize)
-        .await?;
-    Ok(Some(PackDirectory::decode(&bytes, trailer.directory_offset)?))
-}
-
-async fn salvage(store: &dyn Store, id: PackId) -> Result<PackDirectory> {
-    let bytes = store.get(&ObjectName::pack(&id), PACK_MAX).await?;
-    tokio::task::spawn_blocking(move || PackDirectory::salvage(&bytes))
-        .await
-        .map_err(|_| RestoreError::Worker)
 }

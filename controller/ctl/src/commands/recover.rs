@@ -13,11 +13,11 @@ use crate::{
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, VaultId, message};
 use holdfast_net::{Fault, kit::RecoveryKit};
 use holdfast_restore::{
-    Cause, RecoveredSnapshot, Recovery,
-    postgres::{RecoverTo, RecoveryTarget},
+    Cause, RecoveredSnapshot, Recovery, Snapshot,
+    postgres::{DATA, RecoverTo, RecoveryTarget},
     shown,
 };
-use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError, marker_hint};
+use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError, is_world_accessible, marker_hint};
 use serde::Serialize;
 use std::{
     io::IsTerminal as _,
@@ -111,73 +111,85 @@ impl Row for RecoveredRow {
 
 pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    let recovery = read(open_store(args, &kit).await?, &kit).await?;
-    match &args.snapshot {
-        Some(snapshot) => {
-            let wanted = snapshot.parse().map_err(|e| {
-                invalid(format!("{snapshot:?} is not a snapshot id ({e})"))
-                    .with_hint("holdfastctl recover --from STORE --kit FILE --list")
-            })?;
-            let found = recovery
-                .snapshot(wanted)
-                .await
-                .map_err(|error| findings::explain(&recovery, wanted, lift(error)))?;
-            findings::warn_gaps(&recovery.missing_roots(), Some(&found.root().clear.source));
-            let asked = restore::recovery::asked(&args.target)?;
-            let recover_to = match asked.or_else(|| restore::recovery::implied(&args.target)) {
-                Some(target) => Some(RecoverTo {
-                    recovery: restore::recovery::recovery(target, &args.target)?,
-                    journal: recovery.journal(&found),
-                }),
-                None => {
-                    let journal = recovery.journal(&found);
-                    if args.files.paths.is_empty() && !journal.files().is_empty() {
-                        message!(
-                            "note: this is the state at the end of that backup; the store has archived WAL too: --latest recovers as \
-                             far as that goes, --at TIME to a time"
-                        );
-                    }
-                    None
-                }
-            };
-            if let Some(RecoverTo { recovery, .. }) = &recover_to
-                && recovery.target == RecoveryTarget::Latest
-                && !args.target.accept_loss
-            {
-                message!(
-                    "note: without controllers it is not known whether agents' spools hold WAL that the store lacks; look there \
-                     first: STATE/spool on the hosts of agents with `spool` in agent.toml"
-                );
-            }
-            if recover_to
-                .as_ref()
-                .is_some_and(|to| to.recovery.target != RecoveryTarget::Immediate)
-                && let Some(since) = recovery.wal_refused_at(&found)
-            {
-                message!(
-                    "warning: WAL was refused since {}: the server was set back, or a copy of it archived too. This recovery follows \
-                     the WAL that came first; a later snapshot may have the rest (--list)",
-                    short_time(since)
-                );
-            }
-            let request = restore::by_kind::Request::from(args);
-            if let Some(restore) = request.prepare_with_recovery(&found, recover_to.as_ref()).await? {
-                return restore.run_locally().await;
-            }
-            let plan = restore::Plan {
-                to: args.to.as_deref().ok_or_else(|| invalid("--to is required"))?,
-                delete: false,
-                excludes: Vec::new(),
-                files: &args.files,
-                recover_to,
-                accept_loss: args.target.accept_loss,
-                checks_space: !args.target.no_space_check,
-                start: args.target.start.then_some(args.target.server_options.as_deref()),
-            };
-            restore::here(&found, &plan, args.output.output).await
-        }
-        None => list(&recovery, args.output.output).await,
+    let store = open_store(args, &kit).await?;
+    let Some(snapshot) = &args.snapshot else {
+        return list(&read(store, &kit).await?, args.output.output).await;
+    };
+    let wanted = snapshot.parse().map_err(|e| {
+        invalid(format!("{snapshot:?} is not a snapshot ID ({e})"))
+            .with_hint("holdfastctl recover --from STORE --kit FILE --list")
+    })?;
+    let mut recovery = Recovery::open_one(store, &kit, wanted).await.map_err(lift)?;
+    let found = recovery.snapshot(wanted).await;
+    let target = restore::recovery::asked(&args.target)?.or_else(|| restore::recovery::implied(&args.target));
+    if let Ok(found) = &found
+        && (target.is_some() || (args.files.paths.is_empty() && is_postgres(found)))
+    {
+        recovery.read_journal(found).await.map_err(lift)?;
     }
+    findings::warn_refused(recovery.refused());
+    let found = found.map_err(|error| findings::explain(&recovery, wanted, lift(error)))?;
+    findings::warn_gaps(&recovery.missing_roots(), Some(&found.root().clear.source));
+    let recover_to = recover_to(args, target, &recovery, &found)?;
+    let request = restore::by_kind::Request::from(args);
+    if let Some(restore) = request.prepare_with_recovery(&found, recover_to.as_ref()).await? {
+        return restore.run_locally().await;
+    }
+    let plan = restore::Plan {
+        to: args.to.as_deref().ok_or_else(|| invalid("--to is required"))?,
+        delete: false,
+        excludes: Vec::new(),
+        files: &args.files,
+        recover_to,
+        accept_loss: args.target.accept_loss,
+        checks_space: !args.target.no_space_check,
+        start: args.target.start.then_some(args.target.server_options.as_deref()),
+    };
+    restore::here(&found, &plan, args.output.output).await
+}
+
+fn is_postgres(snapshot: &Snapshot) -> bool {
+    let trees = &snapshot.root().sealed.trees;
+    trees.iter().any(|tree| tree.path == DATA.as_bytes())
+}
+
+/// The WAL replay for a recovery target, with notes about its limits.
+fn recover_to(
+    args: &RecoverArgs,
+    target: Option<RecoveryTarget>,
+    recovery: &Recovery,
+    snapshot: &Snapshot,
+) -> Result<Option<RecoverTo>> {
+    let journal = recovery.journal(snapshot);
+    let Some(target) = target else {
+        if args.files.paths.is_empty() && !journal.files().is_empty() {
+            message!(
+                "note: restoring the state at the end of that backup; the store also has archived WAL: use --latest to replay all of \
+                 it, or --at TIME"
+            );
+        }
+        return Ok(None);
+    };
+    let replay = restore::recovery::recovery(target, &args.target)?;
+    if replay.target == RecoveryTarget::Latest && !args.target.accept_loss {
+        findings::check_later_roots(recovery, snapshot)?;
+        message!(
+            "note: agent spools may hold WAL that is not in this store; check STATE/spool on hosts that set `spool` in agent.toml"
+        );
+    }
+    if replay.target != RecoveryTarget::Immediate
+        && let Some(since) = recovery.wal_refused_at(snapshot)
+    {
+        message!(
+            "warning: WAL was refused since {}: the server was rolled back, or a copy of it also archived WAL. This recovery follows \
+             the WAL that was archived first; a later snapshot may have the rest (see --list)",
+            short_time(since)
+        );
+    }
+    Ok(Some(RecoverTo {
+        recovery: replay,
+        journal,
+    }))
 }
 
 /// Opens a store with a kit, and warns of what cannot be used.
@@ -206,16 +218,22 @@ async fn read(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Recovery> {
 }
 
 async fn open_store(args: &RecoverArgs, kit: &RecoveryKit) -> Result<Arc<dyn Store>> {
-    match &args.credentials {
-        Some(file) if args.locked => Ok(locked::open(&args.from, file, kit).await?),
-        Some(file) => Ok(Arc::new(
-            BucketStore::open(&args.from, file)
-                .await
-                .map_err(no_bucket_store)?
-                .patient(),
-        )),
-        None => open_directory(&args.from),
+    let Some(file) = &args.credentials else {
+        return open_directory(&args.from);
+    };
+    if is_world_accessible(file) {
+        message!(
+            "warning: {} is accessible to all users of this host",
+            file.display()
+        );
     }
+    let bucket = BucketStore::open_for_recovery(&args.from, file, args.locked).await;
+    if !args.locked {
+        return Ok(Arc::new(bucket.map_err(no_bucket_store)?));
+    }
+    let bucket = Arc::new(bucket.map_err(lift)?);
+    locked::choose_versions(&bucket, kit).await?;
+    Ok(bucket)
 }
 
 fn open_directory(from: &str) -> Result<Arc<dyn Store>> {
@@ -239,7 +257,7 @@ async fn list(recovery: &Recovery, format: Format) -> Result<()> {
         .filter(|_| !is_whole || std::io::stderr().is_terminal())
     {
         message!(
-            "note: the newest copy of the catalog in this store is of {}",
+            "note: the newest copy of the catalog in this store was written at {}",
             short_time(at)
         );
     }
@@ -275,12 +293,12 @@ fn no_store(path: &Path, error: StoreError) -> Fault {
         below.find(|below| is_store(below))
     };
     if let Ok(false) = path.try_exists() {
-        return fault(error.kind(), format!("there is no {}", path.display()))
-            .with_hint("mount the disk of the store, or give the directory that it is in now");
+        return fault(error.kind(), format!("{} does not exist", path.display()))
+            .with_hint("mount the store's disk, or pass the store's current directory");
     }
     match above.map(Path::to_path_buf).or_else(below) {
         Some(store) => lift(error).with_hint(format!(
-            "there is a store in {}: give that as --from",
+            "there is a store in {}: pass it as --from",
             store.display()
         )),
         None if path.join("packs").is_dir() => lift(error).with_hint(marker_hint(StoreId::generate())),
@@ -297,16 +315,16 @@ fn location(text: &str) -> Result<PathBuf> {
         Some(("s3" | "azure", _)) => {
             return Err(fault(
                 ErrorKind::Unsupported,
-                "a bucket cannot be read without its endpoint and keys",
+                "a bucket cannot be read without a credentials file",
             )
             .with_hint("holdfastctl recover --from URL --credentials FILE"));
         }
         Some((scheme, _)) => {
             return Err(fault(
                 ErrorKind::Unsupported,
-                format!("stores of the kind {scheme:?} are not known here"),
+                format!("the store type {scheme:?} is not supported"),
             )
-            .with_hint("copy the store into a directory, and give that"));
+            .with_hint("copy the store into a directory, and pass that as --from"));
         }
     };
     if path.is_empty() {

@@ -6,7 +6,8 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, message};
 use holdfast_net::Fault;
-use holdfast_restore::{Cause, Gaps, Recovery, Refused};
+use holdfast_restore::{Cause, Gaps, Recovery, Refused, Snapshot};
+use holdfast_store::ObjectName;
 use std::collections::BTreeMap;
 
 /// Warnings of one kind that are printed.
@@ -16,7 +17,7 @@ pub(super) fn warn_refused(refused: &[Refused]) {
     warn(
         refused
             .iter()
-            .map(|refused| format!("{} is refused: {}", refused.object, refused.reason)),
+            .map(|refused| format!("skipping {}: {}", refused.object, refused.reason)),
     );
 }
 
@@ -29,7 +30,7 @@ pub(super) fn warn_gaps(gaps: &Gaps, only: Option<&SourceRef>) {
             .filter(|(source, ..)| counts(source))
             .map(|(source, id, at)| {
                 format!(
-                    "snapshot {id} of {source}, finished {}, is missing in this store",
+                    "snapshot {id} of {source}, finished {}, is missing from this store",
                     short_time(*at)
                 )
             }),
@@ -40,7 +41,7 @@ pub(super) fn warn_gaps(gaps: &Gaps, only: Option<&SourceRef>) {
             .filter(|(source, _)| counts(source))
             .map(|(source, count)| {
                 format!(
-                    "this store lacks archived WAL of {source} ({}): a recovery may end early",
+                    "archived WAL of {source} is missing from this store ({}): a recovery may stop early",
                     count_of(*count, "page")
                 )
             }),
@@ -53,6 +54,22 @@ fn warn(mut lines: impl Iterator<Item = String>) {
     }
     if let more @ 1.. = lines.count() {
         message!("warning: and {more} more");
+    }
+}
+
+/// Fails if the service refuses a root that may hold WAL from after this snapshot. A recovery would silently stop before it.
+pub(super) fn check_later_roots(recovery: &Recovery, snapshot: &Snapshot) -> Result<()> {
+    let clear = &snapshot.root().clear;
+    let own = ObjectName::root(&clear.vault, &clear.snapshot);
+    let is_later =
+        |refused: &&Refused| refused.cause == Cause::Inaccessible && refused.object.as_str() > own.as_str();
+    match recovery.refused().iter().find(is_later) {
+        None => Ok(()),
+        Some(refused) => Err(fault(
+            refused.kind,
+            format!("{} may hold later WAL, but cannot be read", refused.object),
+        )
+        .with_hint("make it readable, use another store, or add --accept-loss to recover without it")),
     }
 }
 
@@ -78,14 +95,22 @@ pub(super) fn explain(recovery: &Recovery, id: SnapshotId, error: Fault) -> Faul
 
 /// Names what is missing; an error unless all is there and can be used.
 pub(in super::super) fn verdict(refused: &[Refused], gaps: &Gaps) -> Result<()> {
+    warn_refused(&gaps.unreadable);
     warn_gaps(gaps, None);
     let mut causes: BTreeMap<Cause, u64> = BTreeMap::new();
-    for refused in refused {
+    for refused in refused.iter().chain(&gaps.unreadable) {
         *causes.entry(refused.cause).or_default() += 1;
     }
     let mut parts: Vec<String> = causes
         .iter()
-        .map(|(cause, count)| format!("{} of the store {}", count_of(*count, "object"), cause.words()))
+        .map(|(cause, count)| {
+            format!(
+                "{} in the store {} {}",
+                count_of(*count, "object"),
+                if *count == 1 { "is" } else { "are" },
+                cause.words()
+            )
+        })
         .collect();
     let first = causes.keys().next().copied().unwrap_or(Cause::Incomplete);
     let lacks = [
@@ -104,7 +129,7 @@ pub(in super::super) fn verdict(refused: &[Refused], gaps: &Gaps) -> Result<()> 
         // One that cannot be read or opened is not missing.
         (
             gaps.lacks_catalog && first >= Cause::Incomplete,
-            "a copy of the catalog, which would say whether there were more snapshots".into(),
+            "a copy of the catalog, so missing snapshots cannot be detected".into(),
         ),
     ];
     let lacks: Vec<String> = lacks
@@ -112,10 +137,7 @@ pub(in super::super) fn verdict(refused: &[Refused], gaps: &Gaps) -> Result<()> 
         .filter_map(|(lacks, what)| lacks.then_some(what))
         .collect();
     if !lacks.is_empty() {
-        parts.push(format!(
-            "the store is not complete: it lacks {}",
-            lacks.join(", ")
-        ));
+        parts.push(format!("the store is incomplete: it lacks {}", lacks.join(", ")));
     }
     if parts.is_empty() {
         return Ok(());

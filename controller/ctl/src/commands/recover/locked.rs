@@ -14,28 +14,23 @@ use holdfast_repo::{
 };
 use holdfast_restore::Recovery;
 use holdfast_store::{Area, BucketStore, ObjectKind, ObjectName};
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 /// Objects that are downloaded at a time.
 const TRANSFERS: usize = 8;
 
-pub(super) async fn open(location: &str, credentials: &Path, kit: &RecoveryKit) -> Result<Arc<BucketStore>> {
-    let bucket = Arc::new(
-        BucketStore::open_versions(location, credentials)
-            .await
-            .map_err(lift)?
-            .patient(),
-    );
+/// Selects the authentic version of each object that has several.
+pub(super) async fn choose_versions(bucket: &Arc<BucketStore>, kit: &RecoveryKit) -> Result<()> {
     let ambiguous = bucket.prefer_locked().await.map_err(lift)?;
     let (roots, others): (Vec<_>, Vec<_>) =
         ambiguous.into_iter().partition(|name| name.area() == Area::Roots);
-    choose(&bucket, others, kit, None).await?;
+    choose(bucket, others, kit, None).await?;
     // Roots are judged by the keys that were chosen above.
     if !roots.is_empty() {
-        let recovery = Recovery::open(bucket.clone(), kit).await.map_err(lift)?;
-        choose(&bucket, roots, kit, Some(&recovery)).await?;
+        let recovery = Recovery::open_keys(bucket.clone(), kit).await.map_err(lift)?;
+        choose(bucket, roots, kit, Some(&recovery)).await?;
     }
-    Ok(bucket)
+    Ok(())
 }
 
 /// An object without a genuine version stays as it is: recovery names it as damaged.

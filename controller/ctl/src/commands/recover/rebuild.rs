@@ -2,8 +2,9 @@
 //! an id of its own, so that it can hold the new cluster's copies.
 
 use super::{
+    findings,
     locked::{is_whole_pack, longest},
-    open_store, read,
+    open_store,
 };
 use crate::{
     cli::{InitArgs, RecoverArgs},
@@ -11,9 +12,9 @@ use crate::{
     error::{Result, fault, invalid, lift, lift_display},
     output::{bytes, count_of},
 };
-use holdfast_core::{ErrorKind, HasKind as _, StoreId, limits, message};
+use holdfast_core::{ErrorKind, StoreId, limits, message};
 use holdfast_net::{client::with_port, kit::RecoveryKit};
-
+use holdfast_restore::Recovery;
 use holdfast_store::{Area, DirStore, Listed, ObjectKind, Store};
 use std::{
     path::{Path, PathBuf},
@@ -21,8 +22,10 @@ use std::{
 };
 use tokio::task::JoinSet;
 
-/// Objects that are copied at a time.
-const TRANSFERS: usize = 8;
+/// Most objects that are copied at a time.
+const TRANSFERS: usize = 64;
+/// No further object is started while this many bytes are being copied.
+const BYTES_IN_FLIGHT: u64 = 128 << 20;
 /// Newest copies of the catalog that are taken along; a locked bucket keeps all of the last weeks.
 const CATALOG_COPIES: usize = 32;
 /// Progress is told after so many bytes.
@@ -50,11 +53,12 @@ pub(in crate::commands) async fn run(config_dir: PathBuf, args: &RecoverArgs) ->
     init::refuse_leftovers(&config_dir, &layout, new_kit)?;
 
     let from = open_store(args, &kit).await?;
-    let recovery = read(Arc::clone(&from), &kit).await?;
+    let recovery = Recovery::open_keys(Arc::clone(&from), &kit).await.map_err(lift)?;
+    findings::warn_refused(recovery.refused());
     if recovery.vaults().next().is_none() {
         return Err(fault(
             ErrorKind::NotFound,
-            "the store holds no keys that this kit opens",
+            "this kit opens none of the keys in the store",
         ));
     }
     let path = layout.store()?;
@@ -70,9 +74,9 @@ pub(in crate::commands) async fn run(config_dir: PathBuf, args: &RecoverArgs) ->
         0 => Ok(()),
         count => Err(fault(
             ErrorKind::Findings,
-            format!("{} could not be read whole", count_of(count, "object")),
+            format!("{} could not be read completely", count_of(count, "object")),
         )
-        .with_hint("go on as said above: then `holdfastctl verify --read-data` names what is affected, and heals it from other stores")),
+        .with_hint("follow the steps above; `holdfastctl verify --read-data` then lists the affected snapshots and repairs them from other stores")),
     }
 }
 
@@ -118,7 +122,7 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
         return Err(fault(
             ErrorKind::NoSpace,
             format!(
-                "{} are to be copied, and {place} has {} free",
+                "{} must be copied, but {place} has only {} free",
                 bytes(total),
                 bytes(free)
             ),
@@ -126,23 +130,26 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
         .with_hint("mount a larger disk there"));
     }
     message!(
-        "Copying {} to {place}. If this is interrupted, the same command goes on.",
+        "Copying {} to {place}. If interrupted, run the same command to resume.",
         bytes(total)
     );
-    let (mut tasks, mut done, mut unreadable) = (JoinSet::new(), 0, 0);
+    let (mut tasks, mut in_flight, mut done, mut unreadable) = (JoinSet::new(), 0, 0, 0);
     loop {
         while tasks.len() < TRANSFERS
+            && in_flight < BYTES_IN_FLIGHT
             && let Some(listed) = missing.pop()
         {
-            tasks.spawn(copy_object(Arc::clone(from), to.clone(), listed));
+            let len = listed.len.min(longest(&listed.name) as u64);
+            in_flight += len;
+            let copy = copy_object(Arc::clone(from), to.clone(), listed);
+            tasks.spawn(async move { (len, copy.await) });
         }
-        let Some(copied) = tasks.join_next().await else {
+        let Some(joined) = tasks.join_next().await else {
             return Ok(unreadable);
         };
-        let Some(len) = copied.map_err(lift_display)?? else {
-            unreadable += 1;
-            continue;
-        };
+        let (len, is_intact) = joined.map_err(lift_display)?;
+        in_flight -= len;
+        unreadable += u64::from(!is_intact?);
         done += len;
         if done % PROGRESS_BYTES < len {
             message!("{} of {}", bytes(done), bytes(total));
@@ -150,14 +157,14 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
     }
 }
 
-/// Its length; none where it alone cannot be read whole.
-async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Result<Option<u64>> {
+/// Returns false if this object is damaged or unreadable.
+async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Result<bool> {
     let body = match from.get(&listed.name, longest(&listed.name)).await {
         Ok(body) => body,
-        Err(error) if error.kind() == ErrorKind::Unavailable || error.is_denied() => return Err(lift(error)),
+        Err(error) if error.is_outage() || error.is_denied() => return Err(lift(error)),
         Err(error) => {
             message!("warning: {error}");
-            return Ok(None);
+            return Ok(false);
         }
     };
     let is_damaged = matches!(listed.name.kind(), Some(ObjectKind::Pack(id)) if !is_whole_pack(id, &body));
@@ -167,7 +174,7 @@ async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Resu
     let mut upload = to.begin_upload().await.map_err(lift)?;
     upload.write(body).await.map_err(lift)?;
     upload.replace(&listed.name).await.map_err(lift)?;
-    Ok((!is_damaged).then_some(listed.len))
+    Ok(!is_damaged)
 }
 
 /// As one word of a shell.
