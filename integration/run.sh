@@ -8,7 +8,7 @@ usage() {
 usage: integration/run.sh [--long | --bench | --fuzz] [--no-install]
 
   (nothing)     format, lints, documentation and tests with short counts
-  --long        the same with the long counts (HOLDFAST_LONG=1), cargo-deny, PostgreSQL 13 to 19, Redis 8, Valkey 9 and Gitea (needs micromamba and npm)
+  --long        the same with the long counts (HOLDFAST_LONG=1), cargo-deny, PostgreSQL 13 to 19, Redis 8, Valkey 9, Gitea, SeaweedFS and rclone (needs micromamba and npm)
   --bench       the bench against restic, borg, rustic, rsync, cp and tar|zstd; nothing else
   --fuzz        each fuzz target from its committed corpus, one after the other; needs a nightly Rust
   --no-install  fail instead of installing what is missing
@@ -255,6 +255,20 @@ need_object_servers() {
     fi
 }
 
+# Repeats the store contract and a recovery on other S3 implementations.
+test_s3_gateways() {
+    local package prefix
+    for package in seaweedfs=4.18 rclone=1.73; do
+        prefix=$CARGO_TARGET_DIR/tools/${package/=/-}
+        if [ -d "$prefix/bin" ] || { [ "$install" = yes ] && command -v micromamba >/dev/null &&
+            micromamba create -q -y -p "$prefix" --override-channels -c conda-forge "$package"; }; then
+            PATH=$prefix/bin:$PATH step "$package" cargo test --workspace --locked --test end_to_end -- --ignored "sites::buckets::${package%=*}"
+        else
+            printf '\n=== %s: NOT TESTED, it could not be installed with micromamba\n' "$package"
+        fi
+    done
+}
+
 # The workspace's own lock file is checked by every step; these by none.
 check_fuzz_locks() {
     local workspace
@@ -395,6 +409,7 @@ run_tests() {
     if [ "$mode" = long ]; then test_postgres_versions; fi
     if [ "$mode" = long ]; then test_redis_versions; fi
     if [ "$mode" = long ]; then test_gitea; fi
+    if [ "$mode" = long ]; then test_s3_gateways; fi
 }
 
 printf 'integration/run.sh: mode %s, %s, %s cores, target directory %s\n' \

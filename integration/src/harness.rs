@@ -7,6 +7,7 @@ mod cluster;
 mod ctl;
 mod dump;
 pub mod git;
+pub mod http_mock;
 mod jobs;
 mod kills;
 mod line;

@@ -1,20 +1,22 @@
 //! Servers of S3 and Azure Blob Storage on loopback, and a proxy that makes their requests fail.
 
-use super::{Process, free_port};
+use super::{
+    Process, free_port,
+    http_mock::{self, Request, exchange},
+};
 use crate::{seed::Rng, wait};
 use std::{
     fs,
-    io::{self, BufRead as _, BufReader, Read as _, Write as _},
-    net::{TcpListener, TcpStream},
+    io::Write as _,
+    net::TcpStream,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::Command,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering},
         mpsc::SyncSender,
     },
-    thread,
 };
 
 /// One server with its data.
@@ -26,6 +28,8 @@ pub struct ObjectServer {
     pub port: u16,
     /// Whether it refuses wrong keys; moto does not.
     pub checks_keys: bool,
+    /// Whether Object Lock and versions are tested on it.
+    pub has_locks: bool,
 }
 
 impl ObjectServer {
@@ -64,7 +68,55 @@ impl ObjectServer {
                 .args(["-H", "127.0.0.1", "-p", &port.to_string()])
                 .env("AWS_EC2_METADATA_DISABLED", "true");
         }
-        Self::start("s3", command, dir, port, has_minio)
+        Self {
+            has_locks: true,
+            ..Self::start("s3", command, dir, port, has_minio)
+        }
+    }
+
+    /// SeaweedFS with its S3 gateway.
+    #[must_use]
+    pub fn seaweedfs() -> Self {
+        let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+        let identity = serde_json::json!({"identities": [{
+            "name": "tester",
+            "credentials": [{"accessKey": "tester", "secretKey": Self::SECRET}],
+            "actions": ["Admin", "Read", "Write", "List"],
+        }]});
+        fs::write(dir.path().join("s3.json"), identity.to_string()).unwrap();
+        let options = "server -ip=127.0.0.1 -ip.bind=127.0.0.1 -dir=. -master.telemetry=false -master.peers=none \
+            -master.volumeSizeLimitMB=64 -volume.max=50 -filer.localSocket=filer.sock \
+            -s3 -s3.localSocket=s3.sock -s3.port.iceberg=0 -s3.config=s3.json";
+        let mut command = Command::new("weed");
+        command.args(options.split(' ')).arg(format!("-s3.port={port}"));
+        for service in ["master", "volume", "filer"] {
+            command.arg(format!("-{service}.port={}", free_port()));
+        }
+        for service in ["master", "volume", "filer", "s3"] {
+            command.arg(format!("-{service}.port.grpc={}", free_port()));
+        }
+        Self::start("s3", command, dir, port, true)
+    }
+
+    /// `rclone serve s3` over a directory.
+    #[must_use]
+    pub fn rclone() -> Self {
+        let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+        fs::create_dir(dir.path().join("data")).unwrap();
+        let mut command = Command::new("rclone");
+        command
+            .args([
+                "--config",
+                "/dev/null",
+                "--cache-dir",
+                "cache",
+                "serve",
+                "s3",
+                "data",
+            ])
+            .arg(format!("--addr=127.0.0.1:{port}"))
+            .arg(format!("--auth-key=tester,{}", Self::SECRET));
+        Self::start("s3", command, dir, port, true)
     }
 
     /// Azurite.
@@ -110,6 +162,7 @@ impl ObjectServer {
             scheme,
             port,
             checks_keys,
+            has_locks: false,
         }
     }
 
@@ -145,19 +198,18 @@ impl ObjectServer {
     /// The port of a proxy at which every third request fails, as long as `faults` can be counted down.
     #[must_use]
     pub fn faulty_proxy(&self, seed: u64, faults: Arc<AtomicUsize>) -> u16 {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (own, port, mut rng) = (listener.local_addr().unwrap().port(), self.port, Rng::new(seed));
-        thread::spawn(move || {
-            for client in listener.incoming().flatten() {
+        let (port, rng) = (self.port, Mutex::new(Rng::new(seed)));
+        http_mock::serve(move |request| {
+            let fault = {
+                let mut rng = rng.lock().unwrap();
                 let strikes = rng.below(3) == 0
                     && faults
                         .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1))
                         .is_ok();
-                let fault = strikes.then(|| FAULTS[rng.index(FAULTS.len())]);
-                thread::spawn(move || relay(&client, port, fault));
-            }
-        });
-        own
+                strikes.then(|| FAULTS[rng.index(FAULTS.len())])
+            };
+            relay(&request, port, fault)
+        })
     }
 
     /// The port of a proxy that sends the first line of each request to `log`, and responds with 403 where `refuses` accepts it.
@@ -200,47 +252,30 @@ const FAULTS: [Fault; 5] = [
     Fault::AnswerLost,
 ];
 
-/// Passes one request on.
-fn relay(mut client: &TcpStream, port: u16, fault: Option<Fault>) -> io::Result<()> {
-    let (mut reader, mut request, mut len) = (BufReader::new(client), Vec::new(), 0);
-    for line in reader
-        .by_ref()
-        .lines()
-        .map_while(Result::ok)
-        .take_while(|line| !line.is_empty())
-    {
-        len = line
-            .strip_prefix("content-length: ")
-            .map_or(len, |len| len.parse().unwrap());
-        write!(request, "{line}\r\n")?;
-    }
-    request.extend(b"connection: close\r\n\r\n");
-    reader.take(len).read_to_end(&mut request)?;
+/// Passes one request on, and returns what the client receives.
+fn relay(request: &Request, port: u16, fault: Option<Fault>) -> Vec<u8> {
     match fault {
-        None => client.write_all(&exchange(port, &request)?),
-        Some(Fault::Status(status)) => write!(
-            client,
-            "HTTP/1.1 {status} Slow Down\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
-        ),
+        None => request.forward(port),
+        Some(Fault::Status(status)) => http_mock::response(status, ""),
         Some(Fault::RequestCut) => {
             // Within the body: a server that checks no signature would carry out half a head.
-            let sent = if len == 0 {
-                0
-            } else {
-                request.len() - (len as usize).div_ceil(2)
+            let bytes = request.bytes();
+            let sent = match request.body.len() {
+                0 => 0,
+                len => bytes.len() - len.div_ceil(2),
             };
-            TcpStream::connect(("127.0.0.1", port))?.write_all(&request[..sent])
+            let _ = TcpStream::connect(("127.0.0.1", port))
+                .and_then(|mut server| server.write_all(&bytes[..sent]));
+            Vec::new()
         }
         Some(Fault::AnswerCut) => {
-            exchange(port, &request).and_then(|answer| client.write_all(&answer[..answer.len() * 3 / 4]))
+            let mut answer = request.forward(port);
+            answer.truncate(answer.len() * 3 / 4);
+            answer
         }
-        Some(Fault::AnswerLost) => exchange(port, &request).map(drop),
+        Some(Fault::AnswerLost) => {
+            let _ = request.forward(port);
+            Vec::new()
+        }
     }
-}
-
-fn exchange(port: u16, request: &[u8]) -> io::Result<Vec<u8>> {
-    let (mut server, mut answer) = (TcpStream::connect(("127.0.0.1", port))?, Vec::new());
-    server.write_all(request)?;
-    server.read_to_end(&mut answer)?;
-    Ok(answer)
 }

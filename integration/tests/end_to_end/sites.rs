@@ -1,10 +1,12 @@
 //! Copies in further stores: each restores alone, heals the others, and loses nothing because another store did.
 
+mod accounts;
 mod after;
 mod buckets;
 mod clones;
 mod cost;
 mod deletion;
+mod gateways;
 mod healing;
 mod locks;
 mod rebuild;

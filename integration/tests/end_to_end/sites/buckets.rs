@@ -34,11 +34,18 @@ async fn names(store: &BucketStore) -> Vec<PathBuf> {
 
 async fn keeps_the_contract(server: &ObjectServer) {
     let credentials = server.credentials(server.port, ObjectServer::SECRET);
-    let is_s3 = server.location("").starts_with("s3");
+    let has_locks = server.has_locks;
     let create = async |prefix| {
-        BucketStore::open_or_create(&server.location(prefix), &credentials, StoreId::generate(), is_s3).await
+        BucketStore::open_or_create(
+            &server.location(prefix),
+            &credentials,
+            StoreId::generate(),
+            has_locks,
+        )
+        .await
     };
     let store = create("a/b").await.unwrap();
+    store.probe().await.unwrap();
     contract::run(&store).await;
     assert!(
         create("a")
@@ -62,7 +69,7 @@ async fn keeps_the_contract(server: &ObjectServer) {
     }
     written.sort();
     assert_eq!(names(&store).await, written);
-    if is_s3 {
+    if has_locks {
         let versions = BucketStore::open_versions(&server.location("a/b"), &credentials)
             .await
             .unwrap();
@@ -137,4 +144,16 @@ fn s3_holds_a_copy_through_faults() {
 #[test]
 fn azure_holds_a_copy_through_faults() {
     holds_a_copy_through_faults(&ObjectServer::azure());
+}
+
+#[test]
+#[ignore = "needs SeaweedFS: integration/run.sh --long"]
+fn seaweedfs_holds_a_copy_through_faults() {
+    holds_a_copy_through_faults(&ObjectServer::seaweedfs());
+}
+
+#[test]
+#[ignore = "needs rclone: integration/run.sh --long"]
+fn rclone_holds_a_copy_through_faults() {
+    holds_a_copy_through_faults(&ObjectServer::rclone());
 }

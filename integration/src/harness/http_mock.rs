@@ -1,0 +1,102 @@
+//! A loopback HTTP server for mocks and proxies. Each connection carries one request.
+
+use std::{
+    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    net::{TcpListener, TcpStream},
+    sync::Arc,
+    thread,
+};
+
+/// A request as it was received.
+#[derive(Debug, Clone)]
+pub struct Request {
+    /// The request line and headers, each ending with CRLF.
+    pub head: String,
+    /// The body.
+    pub body: Vec<u8>,
+}
+
+impl Request {
+    fn read(client: &TcpStream) -> io::Result<Self> {
+        let mut reader = BufReader::new(client);
+        let lines = reader.by_ref().lines().map_while(Result::ok);
+        let mut request = Self {
+            head: lines
+                .take_while(|line| !line.is_empty())
+                .map(|line| line + "\r\n")
+                .collect(),
+            body: Vec::new(),
+        };
+        let len = request
+            .header("content-length")
+            .map_or(0, |len| len.parse().unwrap());
+        reader.take(len).read_to_end(&mut request.body)?;
+        Ok(request)
+    }
+
+    /// The method.
+    #[must_use]
+    pub fn method(&self) -> &str {
+        self.head.split(' ').next().unwrap_or_default()
+    }
+
+    /// The path and query.
+    #[must_use]
+    pub fn target(&self) -> &str {
+        self.head.split(' ').nth(1).unwrap_or_default()
+    }
+
+    /// The value of a header.
+    #[must_use]
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let mut headers = self.head.lines().filter_map(|line| line.split_once(": "));
+        headers
+            .find(|(found, _)| found.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value)
+    }
+
+    /// The request as it is sent on.
+    #[must_use]
+    pub fn bytes(&self) -> Vec<u8> {
+        [self.head.as_bytes(), b"connection: close\r\n\r\n", &self.body].concat()
+    }
+
+    /// Sends it to another loopback port. The response is empty if that fails.
+    #[must_use]
+    pub fn forward(&self, port: u16) -> Vec<u8> {
+        exchange(port, &self.bytes()).unwrap_or_default()
+    }
+}
+
+/// Starts a server that runs until the test ends, and returns its port. The handler returns the raw response.
+pub fn serve(handler: impl Fn(Request) -> Vec<u8> + Send + Sync + 'static) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (port, handler) = (listener.local_addr().unwrap().port(), Arc::new(handler));
+    thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let handler = Arc::clone(&handler);
+            thread::spawn(move || {
+                let request = Request::read(&client)?;
+                if request.head.is_empty() {
+                    return Ok(());
+                }
+                client.write_all(&handler(request))
+            });
+        }
+    });
+    port
+}
+
+/// A raw response.
+#[must_use]
+pub fn response(status: u16, body: &str) -> Vec<u8> {
+    let len = body.len();
+    format!("HTTP/1.1 {status} Mock\r\nconnection: close\r\ncontent-length: {len}\r\n\r\n{body}").into()
+}
+
+pub(super) fn exchange(port: u16, request: &[u8]) -> io::Result<Vec<u8>> {
+    let (mut server, mut answer) = (TcpStream::connect(("127.0.0.1", port))?, Vec::new());
+    server.write_all(request)?;
+    server.read_to_end(&mut answer)?;
+    Ok(answer)
+}

@@ -1,0 +1,262 @@
+//! Recovery from services that are slow, deviate from S3, or refuse single objects.
+
+use super::{buckets::bucket_document, *};
+use holdfast_integration::harness::{
+    Archiving, ObjectServer, Server, archiving,
+    http_mock::{Request, response, serve},
+};
+use std::{
+    os::unix::fs::PermissionsExt as _,
+    sync::{Arc, Mutex},
+    thread,
+    time::{Duration, Instant},
+};
+
+/// How a proxy in front of the S3 server behaves. It always answers ranges with status 200, as rclone does.
+#[derive(Default)]
+struct Gateway {
+    ignores_ranges: bool,
+    latency: Duration,
+    /// Never answers the next pack upload.
+    stalls: bool,
+    /// This object is listed as archived and cannot be read until it is uploaded again.
+    archived: Option<String>,
+    /// The method and target of each request.
+    log: Vec<String>,
+}
+
+impl Gateway {
+    /// Returns the settings, and a credentials file for the proxy.
+    fn start(server: &ObjectServer) -> (Arc<Mutex<Self>>, PathBuf) {
+        let (gateway, port) = (Arc::new(Mutex::new(Self::default())), server.port);
+        let shared = Arc::clone(&gateway);
+        let proxy = serve(move |request| Self::handle(&shared, &request, port));
+        (gateway, server.credentials(proxy, ObjectServer::SECRET))
+    }
+
+    fn handle(gateway: &Mutex<Self>, request: &Request, port: u16) -> Vec<u8> {
+        let (method, target) = (request.method(), request.target());
+        let mut state = gateway.lock().unwrap();
+        state.log.push(format!("{method} {target}"));
+        let is_archived = state.archived.as_ref().is_some_and(|name| target.ends_with(name));
+        match method {
+            "PUT" if target.contains("/prod/") && request.header("content-md5").is_none() => {
+                return response(400, "<Error><Code>ChecksumMissing</Code></Error>");
+            }
+            "PUT" if target.contains("/packs/") && std::mem::take(&mut state.stalls) => {
+                drop(state);
+                loop {
+                    thread::park();
+                }
+            }
+            "PUT" if is_archived => state.archived = None,
+            "GET" if is_archived => {
+                return response(
+                    403,
+                    "<Error><Code>InvalidObjectState</Code><Message>in deep storage</Message></Error>",
+                );
+            }
+            "GET" if state.ignores_ranges && request.header("range").is_some() => {
+                return response(200, "the whole object, whichever range was requested");
+            }
+            _ => {}
+        }
+        let (latency, archived) = (state.latency, state.archived.clone());
+        drop(state);
+        wait::pause_for(latency);
+        let mut answer = request.forward(port);
+        if answer.starts_with(b"HTTP/1.1 206") {
+            answer[11] = b'0';
+        }
+        // The replacement has the same length, so the framing stays valid.
+        if let Some(name) = archived.filter(|_| target.contains("list-type"))
+            && let Some((before, after)) = String::from_utf8_lossy(&answer).split_once(&name)
+        {
+            let after = after.replacen(
+                "<StorageClass>STANDARD</StorageClass>",
+                "<StorageClass>GLACIER</StorageClass> ",
+                1,
+            );
+            return format!("{before}{name}{after}").into();
+        }
+        answer
+    }
+
+    fn count(&self, part: &str) -> usize {
+        self.log.iter().filter(|line| line.contains(part)).count()
+    }
+}
+
+#[test]
+fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
+    let (server, mut scenario) = (ObjectServer::s3(), scenario("archived"));
+    let (location, (gateway, credentials)) = (server.location("prod"), Gateway::start(&server));
+    let document = bucket_document(&location, &credentials);
+    gateway.lock().unwrap().ignores_ranges = true;
+    let refused = try_apply(&scenario.cluster, &document);
+    assert!(
+        refused.code != 0 && refused.stderr.contains("byte range"),
+        "{refused:?}"
+    );
+    *gateway.lock().unwrap() = Gateway {
+        // The upload is repeated after 30 seconds.
+        stalls: seed::long(),
+        ..Gateway::default()
+    };
+    scenario.cluster.apply(&document);
+    set_policy(&scenario, "sites: [standby]");
+    fs::write(scenario.root().join("kept"), "kept").unwrap();
+    scenario.look();
+    let first = scenario.backup();
+    let primary = scenario.cluster.store_dir();
+    let before = objects(&primary);
+    scenario.rewrite_blob(1 << 20);
+    let second = scenario.backup();
+    let added = objects(&primary)
+        .into_iter()
+        .filter(|name| !before.contains(name));
+    let pack = added.max_by_key(|name| primary.join(name).metadata().unwrap().len());
+    let pack = pack.unwrap().display().to_string();
+    wait_for(&scenario.cluster, "cloud", "ok");
+    scenario.cluster.kill_controller();
+
+    *gateway.lock().unwrap() = Gateway {
+        archived: Some(pack.clone()),
+        ..Gateway::default()
+    };
+    let stick = credentials.with_file_name("stick.toml");
+    fs::copy(&credentials, &stick).unwrap();
+    fs::set_permissions(&stick, fs::Permissions::from_mode(0o755)).unwrap();
+    let from = [&location, "--credentials", stick.to_str().unwrap()];
+    assert_recovers(&scenario, &from, &first);
+    assert_eq!(
+        gateway.lock().unwrap().count("/roots/"),
+        1,
+        "only the snapshot's root is read"
+    );
+
+    let cluster = &mut scenario.cluster;
+    let partial = recover(cluster, &from, &[&second, "--to", "partial"]);
+    let expected = [pack.as_str(), "in deep storage", "accessible to all users"];
+    assert!(
+        partial.code != 0 && expected.iter().all(|text| partial.stderr.contains(text)),
+        "{partial:?}"
+    );
+    let listed = recover(cluster, &from, &["--list", "-o", "json"]).expect_code(4);
+    let incomplete: Vec<_> = listed
+        .rows()
+        .iter()
+        .map(|row| row["incomplete"] == true)
+        .collect();
+    assert!(
+        incomplete == [false, true] && listed.stderr.contains(&pack),
+        "{listed:?}"
+    );
+    let mut rebuild = cluster.command(&cluster.binaries().ctl());
+    rebuild
+        .env("HOLDFAST_CONFIG_DIR", cluster.dir().join("new-admin"))
+        .args(["recover", "--kit", "kit.txt", "--from"])
+        .args(from)
+        .args([
+            "--rebuild",
+            "--address",
+            cluster.address(),
+            "--new-kit",
+            "new.txt",
+            "--controller-dir",
+        ])
+        .arg(cluster.dir().join("new"));
+    assert!(Output::of(rebuild).expect_code(4).stderr.contains(&pack));
+    let mut readable = objects(&primary);
+    readable.retain(|name| *name != Path::new(&pack));
+    assert_eq!(objects(&cluster.dir().join("new/store")), readable);
+
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    wait_for(cluster, "cloud", "failing");
+    assert!(
+        cluster
+            .ctl(["status", "--check"])
+            .expect_code(4)
+            .text()
+            .contains("archive tier")
+    );
+    assert_eq!(
+        cluster.ctl(["verify", "--read-data", "-o", "json"]).ok().json()["healed"],
+        1
+    );
+    wait_for(cluster, "cloud", "ok");
+    let restored = restored_root(&cluster.dir().join("partial"), scenario.root());
+    assert!(restored.join("kept").exists() && !restored.join("blob").exists());
+    assert_recovers(&scenario, &from, &second);
+}
+
+/// Also a benchmark: it prints the time for one file from a bucket that is 100 ms away.
+#[test]
+fn one_file_is_recovered_without_reading_the_wal_archive() {
+    let (segments, bucket, base) = (seed::count(3, 5000), ObjectServer::s3(), Server::base());
+    let programs = Path::new("/usr/lib/postgresql/15/bin");
+    let server = Server::init_with(base.path(), "main", programs, &["--wal-segsize=1"]);
+    let mut world = Archiving::start_on(Cluster::start(), base, server, "wal_keep_size = 16", "");
+    let (location, direct) = (
+        bucket.location("prod"),
+        bucket.credentials(bucket.port, ObjectServer::SECRET),
+    );
+    world.cluster.apply(&format!(
+        "{}---\nkind: Policy\nname: p\nsites: [standby]\n---\n\
+         kind: Source\nname: db1/main\npolicy: p\npostgres: {{fast_checkpoint: true}}\n",
+        bucket_document(&location, &direct)
+    ));
+    let _ = world.cluster.backup(archiving::SOURCE).ok();
+    let id = world.cluster.snapshots(archiving::SOURCE).remove(0);
+    // The archiver handles one segment at a time, so each becomes a root and a pack.
+    for done in (0..segments).step_by(50) {
+        let switch = "SELECT pg_create_restore_point('p'); SELECT pg_switch_wal();";
+        world
+            .server
+            .execute(&switch.repeat((segments - done).min(50) - 1));
+        world.archive_all();
+    }
+    wait::poll(Duration::from_secs(1800), || {
+        (row(&world.cluster, "cloud")["state"] == "ok").then_some(())
+    })
+    .unwrap();
+    world.server.kill();
+    world.cluster.kill_controller();
+
+    let (gateway, credentials) = Gateway::start(&bucket);
+    gateway.lock().unwrap().latency = Duration::from_millis(100);
+    let (from, file) = (
+        [&location, "--credentials", credentials.to_str().unwrap()],
+        "postgresql/data/PG_VERSION",
+    );
+    let started = Instant::now();
+    let _ = recover(
+        &world.cluster,
+        &from,
+        &[&id, "--path", &format!("/{file}"), "--to", "one"],
+    )
+    .ok();
+    let (elapsed, stored) = (started.elapsed(), objects(&world.cluster.store_dir()).len());
+    assert_eq!(
+        fs::read_to_string(world.cluster.dir().join("one").join(file)).unwrap(),
+        "15\n"
+    );
+    let requests = gateway.lock().unwrap().log.len();
+    println!("one file among {segments} WAL segments ({stored} objects): {elapsed:.1?}, {requests} requests");
+    assert!(
+        stored >= 2 * segments && requests < 300,
+        "{stored} objects, {requests} requests"
+    );
+
+    // A recovery must not stop silently at a page that cannot be read.
+    let newest = objects(&world.cluster.store_dir()).pop().unwrap();
+    gateway.lock().unwrap().archived = Some(newest.display().to_string());
+    let started = Instant::now();
+    let refused = recover(&world.cluster, &from, &[&id, "--latest", "--to", "all"]);
+    println!("reading the whole journal: {:.1?}", started.elapsed());
+    assert!(
+        refused.code != 0 && refused.stderr.contains("may hold later WAL"),
+        "{refused:?}"
+    );
+}
