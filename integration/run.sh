@@ -380,6 +380,12 @@ run_tests() {
     need_postgres
     need_pgbouncer
     need_redis
+    need sqlite3 sqlite3
+    if [ "$mode" = long ]; then
+        # Unlike mariadb-server, these packages install no system service.
+        need /usr/sbin/mariadbd mariadb-server-core
+        need mariadb-dump mariadb-client
+    fi
     need_prometheus
     need_object_servers
     if [ "$mode" = long ]; then export HOLDFAST_LONG=1; fi

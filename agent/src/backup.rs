@@ -8,15 +8,16 @@ use crate::{
     jobs::{JobContext, Phase},
     lease,
     remote::data_client,
-    sources::{self, Capture, SnapshotWriter, above},
+    sources::{self, Capture, SnapshotWriter, SourceKind, above, hooks::Hooks},
 };
-use holdfast_core::{ChunkId, ErrorKind, Name, SnapshotId, SourceRef, limits};
+use holdfast_core::{ChunkId, ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, limits};
 use holdfast_net::{Fault, client::Connection, retry::Backoff};
 use holdfast_proto::v1::{
     CheckWork, CloseSessionRequest, CommitRequest, JobResult, OpenSessionRequest, OpenSessionResponse,
     RunStats,
 };
 use holdfast_repo::{Links, RepoError, Root, RootClear, RootSealed};
+use holdfast_restore::command::CommandError;
 use std::{
     collections::HashSet,
     sync::{Arc, atomic::Ordering},
@@ -39,6 +40,8 @@ pub struct Done {
     pub partial: bool,
     /// Limitations of the snapshot that the operator should know.
     pub notes: Vec<String>,
+    /// Problems that need attention although the snapshot was committed.
+    pub warnings: Vec<String>,
 }
 
 /// Backs a source up.
@@ -47,7 +50,43 @@ pub struct Done {
 /// When it is not allowed here, the controllers refuse, the lease is lost or the run is cancelled.
 pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result<Done> {
     let kind = work.recorded_kind();
-    let mut capture = sources::open(work)?.prepare(context, source).await?;
+    let implementation = sources::open(work)?;
+    let backup = run_capture(context, source, kind, implementation.as_ref());
+    let Some(hooks) = Hooks::of(&context.config, &context.state, source) else {
+        return backup.await;
+    };
+    let done = match hooks.run_pre(&context.cancel).await {
+        Ok(()) => backup.await.map_err(AgentError::or_interruption),
+        Err(error) => Err(error),
+    };
+    let result = match &done {
+        Ok(done) if done.partial => "partial",
+        Ok(_) => "succeeded",
+        Err(error) if context.is_cancelled() || error.kind() == ErrorKind::Interrupted => "interrupted",
+        Err(_) => "failed",
+    };
+    let snapshot = done.as_ref().ok().map(|done| done.snapshot);
+    match (done, hooks.run_post(result, snapshot).await) {
+        (done, Ok(())) => done,
+        (Ok(mut done), Err(post)) => {
+            done.warnings.push(post.to_string());
+            Ok(done)
+        }
+        // A post-hook that cannot be started has already failed the backup with this message.
+        (Err(error), Err(post)) if error.to_string() == post.to_string() => Err(error),
+        (Err(error), Err(post)) => {
+            Err(CommandError::new(error.kind(), format!("{error}; in addition, {post}")).into())
+        }
+    }
+}
+
+async fn run_capture(
+    context: &JobContext,
+    source: &SourceRef,
+    kind: Option<Name>,
+    implementation: &dyn SourceKind,
+) -> Result<Done> {
+    let mut capture = implementation.prepare(context, source).await?;
     let done = run_session(context, source, kind, capture.as_mut()).await;
     capture.finish(done.is_ok()).await;
     done
@@ -91,9 +130,12 @@ async fn run_session(
 /// When that cannot be found out, or no backup could be taken at all.
 pub async fn check(context: &JobContext, source: &SourceRef, work: &CheckWork) -> Result<JobResult> {
     let CheckWork { postgres, spec } = work.clone();
-    let findings = sources::open(Work::from_wire(None, postgres, spec)?)?
+    let mut findings = sources::open(Work::from_wire(None, postgres, spec)?)?
         .check(context, source)
         .await?;
+    if let Some(hooks) = Hooks::of(&context.config, &context.state, source) {
+        findings.extend(hooks.check());
+    }
     Ok(JobResult {
         state: "succeeded".into(),
         findings,
@@ -174,6 +216,7 @@ impl Run<'_> {
                         stats: stats.snapshot(),
                         partial,
                         notes: capture.notes(),
+                        warnings: Vec::new(),
                     });
                 }
                 Err(ids) => {

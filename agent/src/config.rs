@@ -4,6 +4,7 @@ use crate::{
     engine::Levels,
     error::{AgentError, Result},
     postgres::ClusterConfig,
+    sources::{CommandConfig, HooksConfig},
 };
 use holdfast_core::{Name, limits::SEGMENT_CHUNKS_MAX};
 use holdfast_net::{client::with_port, settings, telemetry::TelemetryConfig};
@@ -52,6 +53,12 @@ pub struct Config {
     /// PostgreSQL clusters that may be backed up, by name; none unless named.
     #[serde(default)]
     pub postgres: BTreeMap<Name, ClusterConfig>,
+    /// The commands of command sources, by source name.
+    #[serde(default)]
+    pub command: BTreeMap<Name, CommandConfig>,
+    /// Commands that run before and after backups, by `NAME` or `AGENT/NAME` of the source.
+    #[serde(default)]
+    pub hooks: BTreeMap<String, HooksConfig>,
     /// Redis and Valkey instances that may be backed up, by name.
     #[serde(default)]
     pub redis: BTreeMap<Name, holdfast_redis::InstanceConfig>,
@@ -164,6 +171,16 @@ impl Config {
             .chain(&self.scratch);
         if let Some(relative) = dirs.into_iter().find(|path| !path.is_absolute()) {
             return Err(format!("{} is not an absolute path", relative.display()));
+        }
+        for (name, command) in &self.command {
+            command
+                .check()
+                .map_err(|why| format!("[command.{name}]: {why}"))?;
+        }
+        for (name, hooks) in &self.hooks {
+            hooks
+                .check(name)
+                .map_err(|why| format!("[hooks.{name}]: {why}"))?;
         }
         for (name, instance) in &self.redis {
             instance

@@ -114,6 +114,8 @@ async fn serve(
         tls.clone(),
         stop.clone(),
     ));
+    // Before the controllers can start the next backup of those sources.
+    crate::sources::hooks::run_pending(&config, &state).await;
     let mut pause = RECONNECT_PAUSE.0;
     let options = ConnectOptions::default();
     while !stop.is_cancelled() {

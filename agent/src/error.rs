@@ -34,6 +34,9 @@ pub enum AgentError {
     /// The network or an identity.
     #[error(transparent)]
     Net(#[from] NetError),
+    /// A command or hook from `agent.toml`.
+    #[error(transparent)]
+    Command(#[from] holdfast_restore::command::CommandError),
     /// The engine.
     #[error(transparent)]
     Repo(#[from] RepoError),
@@ -72,6 +75,7 @@ impl HasKind for AgentError {
             Self::NotAllowed(_) => ErrorKind::Denied,
             Self::Remote(fault) => fault.kind,
             Self::Net(error) => error.kind(),
+            Self::Command(error) => error.kind,
             Self::Repo(error) => error.kind(),
             Self::Server { kind, .. } => *kind,
             Self::Dump(error) => error.kind(),

@@ -474,7 +474,9 @@ pub(crate) async fn execute(
                     state: if done.partial { "partial" } else { "succeeded" }.into(),
                     snapshot: done.snapshot.as_bytes().to_vec().into(),
                     stats: Some(done.stats),
-                    findings: sources::findings("note", done.notes).collect(),
+                    findings: sources::findings("warning", done.warnings)
+                        .chain(sources::findings("note", done.notes))
+                        .collect(),
                     ..JobResult::default()
                 })
             }

@@ -31,7 +31,7 @@ pub(crate) async fn run(
             "the snapshot belongs to another source".into(),
         ));
     }
-    let restorer = sources::restorer(&context.config, &snapshot, server, &spec.options)?
+    let restorer = sources::restorer(context, &snapshot, server, &spec.options)?
         .ok_or_else(|| AgentError::Invalid("this type of restore does not apply to the snapshot".into()))?;
     let scratch = match server {
         Some(_) => Some(make_scratch(context).await?),

@@ -1,20 +1,23 @@
 //! The source kinds that this agent supports. See `docs/design/adding-a-source.md`.
 
 pub(crate) mod above;
+mod command;
 mod files;
 mod git;
+pub(crate) mod hooks;
 mod interface;
 mod postgres;
 mod postgres_dump;
 mod redis;
 mod writer;
 
+pub use command::config::{CommandConfig, HooksConfig};
 pub use interface::{Capture, SourceKind};
 pub use writer::SnapshotWriter;
 
 use crate::{
-    config::Config,
     error::{AgentError, Result},
+    jobs::JobContext,
 };
 use holdfast_core::Name;
 use holdfast_proto::v1::{CheckFinding, FilesSpec, PostgresSpec, SourceSpec};
@@ -65,6 +68,7 @@ pub(crate) fn open(work: Work) -> Result<Box<dyn SourceKind>> {
         Work::Postgres(spec) => Box::new(postgres::Postgres(spec)),
         Work::Other(spec) => match spec.kind.as_str() {
             holdfast_restore::git::KIND => Box::new(git::Git(parse(&spec.settings)?)),
+            holdfast_restore::command::KIND => Box::new(command::Command::new(parse(&spec.settings)?)),
             holdfast_redis::KIND => Box::new(redis::Redis(parse(&spec.settings)?)),
             holdfast_dump::KIND => Box::new(postgres_dump::PostgresDump(parse(&spec.settings)?)),
             kind => return Err(unsupported(kind)),
@@ -76,12 +80,17 @@ pub(crate) fn open(work: Work) -> Result<Box<dyn SourceKind>> {
 ///
 /// `server` names a running server in `agent.toml` to restore into. `options` is the kind's JSON.
 pub(crate) fn restorer(
-    config: &Config,
+    context: &JobContext,
     snapshot: &Snapshot,
     server: Option<&str>,
     options: &str,
 ) -> Result<Option<Box<dyn Restorer>>> {
+    let config = &context.config;
     Ok(match snapshot.root().sealed.source_kind().map(Name::as_str) {
+        Some(holdfast_restore::command::KIND) => {
+            let source = &snapshot.root().clear.source;
+            Some(Box::new(command::restorer(context, source, server)?))
+        }
         None => None,
         Some(holdfast_restore::git::KIND) => Some(git::restorer(config, server, parse(options)?)?),
         Some(holdfast_redis::KIND) => Some(Box::new(redis::restorer(config, server, parse(options)?)?)),
@@ -94,7 +103,7 @@ pub(crate) fn restorer(
     })
 }
 
-/// Lines of a report as job findings. `label` is `result` or `note`.
+/// Lines of a report as job findings. `label` is `result`, `note` or `warning`.
 pub(crate) fn findings(label: &str, lines: Vec<String>) -> impl Iterator<Item = CheckFinding> {
     lines.into_iter().map(move |why| CheckFinding {
         what: label.into(),

@@ -61,7 +61,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWor
         ));
     }
     let backup = Backup::find(&opened.snapshot).await.map_err(restore_job::lift)?;
-    let restorer = sources::restorer(&context.config, &opened.snapshot, None, "{}")?;
+    let restorer = sources::restorer(context, &opened.snapshot, None, "{}")?;
     let scratch = blocking({
         let (root, job) = (root.clone(), context.job);
         move || Scratch::make(&root, job)

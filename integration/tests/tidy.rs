@@ -53,6 +53,7 @@ const FLOORS: &[(&str, &[&str])] = &[
             "holdfast-redis",
             "holdfast-fs",
             "holdfast-repo",
+            "holdfast-policy",
             "holdfast-postgres",
             "holdfast-restore",
             "holdfast-net",

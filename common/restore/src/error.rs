@@ -92,6 +92,9 @@ pub enum RestoreError {
         /// Where it would go, all links followed.
         place: String,
     },
+    /// A command that receives the data was refused or failed.
+    #[error(transparent)]
+    Command(#[from] crate::command::CommandError),
     /// A PostgreSQL backup is not restored.
     #[error(transparent)]
     Postgres(#[from] PostgresError),
@@ -221,6 +224,7 @@ impl HasKind for RestoreError {
             Self::Fetch(fault) => fault.kind,
             Self::Store(error) => error.kind(),
             Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) => ErrorKind::Corrupt,
+            Self::Command(error) => error.kind,
             Self::Repo(error) => error.kind(),
             Self::Dump(error) => error.kind(),
             Self::Postgres(error) => error.kind(),

@@ -18,6 +18,7 @@
 mod allowed;
 pub mod bounds;
 mod chunks;
+pub mod command;
 mod content;
 pub mod dump;
 mod error;

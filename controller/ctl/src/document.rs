@@ -14,6 +14,7 @@ use crate::error::{Result, invalid, lift_display};
 use holdfast_core::{Name, SourceRef};
 use holdfast_net::host_limits;
 use holdfast_proto::v1::{self, FilesSpec, PostgresSpec};
+use holdfast_restore::command;
 use limits::Limits;
 use postgres::Postgres;
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,9 @@ pub struct SourceDocument {
     /// A file source's settings; may also stand below `spec`.
     #[serde(skip_serializing_if = "Option::is_none")]
     files: Option<Files>,
+    /// A command source, instead of `files`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    command: Option<command::Settings>,
     /// A PostgreSQL source's settings, instead of `files`; likewise.
     #[serde(skip_serializing_if = "Option::is_none")]
     postgres: Option<Postgres>,
@@ -65,6 +69,8 @@ enum Kind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Spec {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    command: Option<command::Settings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     files: Option<Files>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -105,6 +111,7 @@ pub enum SourceSpec {
 
 /// The same as it is written.
 enum Protected<'d> {
+    Command(&'d command::Settings),
     Files(&'d Files),
     Postgres(&'d Postgres),
     PostgresDump(&'d holdfast_dump::Settings),
@@ -116,6 +123,10 @@ impl SourceDocument {
     fn protected(&self) -> Result<Protected<'_>> {
         let below = self.spec.as_ref();
         let all = [
+            self.command.as_ref().map(Protected::Command),
+            below
+                .and_then(|spec| spec.command.as_ref())
+                .map(Protected::Command),
             self.files.as_ref().map(Protected::Files),
             self.postgres.as_ref().map(Protected::Postgres),
             below.and_then(|spec| spec.files.as_ref()).map(Protected::Files),
@@ -135,12 +146,12 @@ impl SourceDocument {
         match (found.next(), found.next()) {
             (Some(protected), None) => Ok(protected),
             (None, _) => Err(
-                invalid(format!("source {}: one of `files`, `postgres`, `redis` and `git` is required", self.name)).with_hint(
+                invalid(format!("source {}: one of `files`, `postgres`, `postgres_dump`, `redis`, `git` and `command` is required", self.name)).with_hint(
                     "add, for example, `files: {roots: [/srv/uploads]}`, `postgres: {}` or `redis: {}`",
                 ),
             ),
             (Some(_), Some(_)) => Err(invalid(format!(
-                "source {}: only one of `files`, `postgres`, `redis` and `git` may be set, and only once, alone or below `spec`",
+                "source {}: only one of `files`, `postgres`, `postgres_dump`, `redis`, `git` and `command` may be set, and only once, alone or below `spec`",
                 self.name
             ))
             .with_hint("a host may have several sources: write a document for each")),
@@ -153,6 +164,11 @@ impl SourceDocument {
     /// `Invalid` when they are missing or there twice.
     pub fn spec(&self) -> Result<SourceSpec> {
         Ok(match self.protected()? {
+            Protected::Command(settings) => SourceSpec::Other(v1::SourceSpec {
+                kind: command::KIND.into(),
+                settings: serde_json::to_string(settings).map_err(lift_display)?,
+                members: Vec::new(),
+            }),
             Protected::Files(files) => {
                 let Files {
                     roots,
@@ -225,6 +241,7 @@ impl SourceDocument {
         let mut normal = Self {
             kind: self.kind,
             name: self.name.clone(),
+            command: None,
             files: None,
             postgres: None,
             postgres_dump: None,
@@ -235,6 +252,7 @@ impl SourceDocument {
             spec: None,
         };
         match self.protected()? {
+            Protected::Command(settings) => normal.command = Some(settings.clone()),
             Protected::Files(files) => normal.files = Some(files.clone()),
             Protected::Postgres(postgres) => normal.postgres = Some(postgres.normal(&self.name)),
             Protected::PostgresDump(settings) => normal.postgres_dump = Some(settings.clone()),

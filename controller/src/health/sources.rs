@@ -266,6 +266,9 @@ fn backups(
         .map(|latest| view.snapshot(latest))
         .transpose()?
         .flatten();
+    if let Some(latest) = latest.as_ref().filter(|_| !is_retired) {
+        concerns.extend(warning(view, latest)?);
+    }
     if let Some(latest) = latest.filter(|latest| latest.partial && !is_retired) {
         concerns.push(not_whole(source, &latest));
     }
@@ -301,6 +304,21 @@ fn backups(
         )));
     }
     Ok(())
+}
+
+/// A problem that the agent reported with an intact snapshot, such as a failed post-hook.
+fn warning(view: &CatalogView, latest: &Snapshot) -> Result<Option<Concern>> {
+    let outcome = view.job(latest.job)?.and_then(|job| job.outcome);
+    let mut findings = outcome.into_iter().flat_map(|outcome| outcome.findings);
+    Ok(findings.find(|finding| finding.what == "warning").map(|finding| {
+        let name = &latest.source;
+        let text = format!("its last backup created a snapshot, but {}", finding.why);
+        Concern {
+            since: latest.finished_at,
+            ..Concern::new(format!("warning {name}"), name.to_string(), text)
+                .helps(format!("fix the cause, then run `backup run {name} --wait`"))
+        }
+    }))
 }
 
 /// The last snapshots of a deleted host are about to go.

@@ -15,6 +15,7 @@
 mod agent_certificate_is_powerless;
 mod all_metadata_comes_back;
 mod captured_controller;
+mod commands;
 mod controllers;
 mod damage_is_not_inherited;
 mod ended_session_changes_nothing;
@@ -60,6 +61,7 @@ mod restore_in_place;
 mod restore_stays_inside;
 mod restores_give_no_rights;
 mod resume_resends_little;
+mod source_contract;
 mod strangers_cost_little;
 mod visible_snapshot_restores_bit_for_bit;
 mod wal_archive;

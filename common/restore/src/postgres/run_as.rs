@@ -78,6 +78,19 @@ impl RunAs {
         })
     }
 
+    /// The user's name and home directory in `/etc/passwd`.
+    pub(crate) fn name_and_home(self) -> Option<(String, String)> {
+        let users = std::fs::read(Accounts::USERS).ok()?;
+        String::from_utf8_lossy(&users)
+            .lines()
+            .find_map(|line| match line.split(':').collect::<Vec<_>>()[..] {
+                [name, _, uid, _, _, home, ..] if uid.parse() == Ok(self.uid) => {
+                    Some((name.into(), home.into()))
+                }
+                _ => None,
+            })
+    }
+
     /// The groups that list the user as a member in `/etc/group`.
     pub(super) fn further_groups(self) -> Vec<u32> {
         let users = Accounts::read(Accounts::USERS).unwrap_or_default();

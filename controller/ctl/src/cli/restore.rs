@@ -14,7 +14,7 @@ pub(crate) struct RestoreArgs {
     /// Snapshot to restore: SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME (with a time zone).
     pub(crate) source: String,
     /// Directory to restore to.
-    #[arg(long, required_unless_present = "into")]
+    #[arg(long, required_unless_present_any = ["into", "into_command"])]
     pub(crate) to: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) files: FilesArgs,
@@ -52,6 +52,10 @@ pub(crate) struct RedisArgs {
     /// with --agent the name of a section in agent.toml.
     #[arg(long, value_name = "SERVER", conflicts_with_all = ["to", "start", "in_place"])]
     pub(crate) into: Option<String>,
+    /// Pass the data of a command snapshot to the standard input of this bash command, on this machine. The command starts after
+    /// all data has been downloaded to TMPDIR and verified.
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["to", "into", "start", "in_place"], help_heading = "Commands")]
+    pub(crate) into_command: Option<String>,
     /// With --into: the keys to restore, as a SCAN pattern such as 'user:*'.
     #[arg(long, value_name = "PATTERN", conflicts_with = "to", help_heading = "Redis")]
     pub(crate) keys: Option<String>,
@@ -248,7 +252,7 @@ fn timeline(text: &str) -> Result<Timeline, String> {
 }
 
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("destination").args(["to", "into"]))]
+#[command(group = clap::ArgGroup::new("destination").args(["to", "into", "into_command"]))]
 pub(crate) struct RecoverArgs {
     /// Store to read: a directory, file:// URL, s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX.
     #[arg(long)]
@@ -263,7 +267,7 @@ pub(crate) struct RecoverArgs {
     #[arg(long)]
     pub(crate) kit: PathBuf,
     /// List the snapshots in the store.
-    #[arg(long, conflicts_with_all = ["snapshot", "to", "into"])]
+    #[arg(long, conflicts_with_all = ["snapshot", "to", "into", "into_command"])]
     pub(crate) list: bool,
     #[command(flatten)]
     pub(crate) rebuild: super::disaster::RebuildArgs,

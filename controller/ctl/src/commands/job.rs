@@ -217,7 +217,13 @@ pub(super) fn outcome(job: &JobRow) -> Result<()> {
     let why = job.error.clone().unwrap_or_else(|| "no reason was given".into());
     let id = job.id;
     Err(match job.state.as_str() {
-        "succeeded" => return Ok(()),
+        "succeeded" => match job.findings.iter().find(|finding| finding.what == "warning") {
+            Some(warning) if job.kind == "backup" => {
+                let text = format!("{what} created a snapshot, but {}", warning.why);
+                Fault::new(ErrorKind::Findings, text)
+            }
+            _ => return Ok(()),
+        },
         "partial" if job.kind == "restore" => Fault::new(ErrorKind::Partial, format!("{what}: {why}"))
             .with_hint(format!("holdfastctl describe jobs {id}")),
         "partial" => {

@@ -2,6 +2,7 @@
 
 mod archive;
 pub(super) mod by_kind;
+mod command;
 mod confirm;
 mod dump;
 mod git;

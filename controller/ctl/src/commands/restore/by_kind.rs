@@ -1,6 +1,7 @@
 //! Restores by the restorer of the snapshot's source kind, on this machine or through an agent.
 
 use super::{
+    command,
     confirm::{self, Origin},
     dump, git, recovery, redis,
 };
@@ -87,6 +88,13 @@ impl<'a> Request<'a> {
             return redis::reject_options(self.redis).map(|()| None);
         };
         let (restorer, agent_options): (Box<dyn Restorer>, _) = match kind.as_str() {
+            holdfast_restore::command::KIND if self.to.is_some() => {
+                return redis::reject_options(self.redis).map(|()| None);
+            }
+            holdfast_restore::command::KIND => (
+                Box::new(command::restorer(self.redis, self.is_on_agent)?),
+                Ok("{}".into()),
+            ),
             holdfast_redis::KIND => (
                 Box::new(redis::restorer(self.redis, self.target)?),
                 redis::agent_options(self.redis, self.target),
@@ -117,6 +125,10 @@ impl<'a> Request<'a> {
             }
         };
         let inapplicable = [
+            (
+                "--into-command",
+                self.redis.into_command.is_some() && kind.as_str() != holdfast_restore::command::KIND,
+            ),
             ("--delete", self.delete),
             ("--keep-newer", files.keep_newer),
             ("--only-missing", files.only_missing),

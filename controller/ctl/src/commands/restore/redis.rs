@@ -58,6 +58,11 @@ pub(super) fn reject_options(args: &RedisArgs) -> Result<()> {
             "--into and --server-program do not apply to files; for a physical PostgreSQL backup, --into requires --table",
         ));
     }
+    if args.into_command.is_some() {
+        return Err(invalid(
+            "--into-command requires a command snapshot, without --path or --layout files",
+        ));
+    }
     Ok(())
 }
 

@@ -1,0 +1,166 @@
+//! The source kind `command`: the standard output of a command in `agent.toml`.
+//!
+//! A job supplies only the name of a section. It cannot add arguments or variables.
+
+pub(crate) mod config;
+mod output;
+
+use super::{
+    interface::{Capture, SourceKind},
+    writer::SnapshotWriter,
+};
+use crate::{
+    engine::Outcome,
+    error::{AgentError, Result},
+    jobs::JobContext,
+};
+use async_trait::async_trait;
+use config::CommandConfig;
+use holdfast_core::{Name, SourceRef};
+use holdfast_proto::v1::CheckFinding;
+use holdfast_restore::command::{CommandRestorer, Invocation, Process, Settings};
+use output::Output;
+use std::{process::Stdio, sync::Arc};
+
+pub(super) struct Command;
+
+impl Command {
+    pub fn new(Settings {}: Settings) -> Self {
+        Self
+    }
+}
+
+#[async_trait]
+impl SourceKind for Command {
+    async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
+        let backup = Backup::new(context, source)?;
+        backup.invocation.check()?;
+        Ok(Box::new(backup))
+    }
+
+    /// Runs no command.
+    async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
+        let Backup {
+            config, invocation, ..
+        } = Backup::new(context, source)?;
+        let mut invocations = vec![invocation];
+        let needs_scratch = config.restore.is_some() || config.test.is_some();
+        let lacks_scratch = (needs_scratch && context.config.scratch.is_none()).then(|| CheckFinding {
+            what: "scratch".into(),
+            why: "the restore and test commands need temporary space".into(),
+            fix: "set scratch = \"/var/lib/holdfast-scratch\" before the first section of agent.toml".into(),
+        });
+        for (step, line) in [("restore", &config.restore), ("test", &config.test)] {
+            let Some(line) = line else { continue };
+            let mut invocation = config.invocation(context.state.dir(), &source.source, step, line);
+            // The restore service runs these with other privileges, so only the program is checked.
+            invocation.isolation = None;
+            invocations.push(invocation);
+        }
+        Ok(invocations
+            .iter()
+            .filter_map(finding)
+            .chain(lacks_scratch)
+            .collect())
+    }
+}
+
+/// The reason why a command could not be started, if there is one.
+pub(super) fn finding(invocation: &Invocation) -> Option<CheckFinding> {
+    Some(CheckFinding {
+        what: "command".into(),
+        why: invocation.check().err()?.message,
+        fix: "correct agent.toml and reload the agent".into(),
+    })
+}
+
+#[derive(Clone)]
+struct Backup {
+    config: CommandConfig,
+    invocation: Invocation,
+    /// The path in the snapshot.
+    path: String,
+}
+
+impl Backup {
+    fn new(context: &JobContext, source: &SourceRef) -> Result<Self> {
+        if source.agent != context.state.membership.name {
+            return Err(AgentError::NotAllowed(format!(
+                "{source} belongs to another agent"
+            )));
+        }
+        let name = &source.source;
+        let config = context.config.command.get(name);
+        let Some((config, line)) = config.and_then(|config| Some((config, config.backup.as_ref()?))) else {
+            return Err(missing(name.as_str(), "backup"));
+        };
+        Ok(Self {
+            invocation: config.invocation(context.state.dir(), name, "backup", line),
+            path: format!("/{}", config.file.as_deref().unwrap_or(name.as_str())),
+            config: config.clone(),
+        })
+    }
+}
+
+#[async_trait]
+impl Capture for Backup {
+    async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
+        let (backup, cancel) = (self.clone(), Arc::clone(&writer.context.cancel));
+        let stored = writer.streams(move |streams| {
+            let process = Process::start(&backup.invocation, Stdio::null(), true, &cancel)?;
+            let mut output = Output::new(process, &backup.config);
+            let stored = streams.stream(&backup.path, &mut output);
+            output
+                .failure
+                .take()
+                .map_or(stored, |failure| Err(failure.into()))
+        });
+        Ok(stored.await?.0)
+    }
+}
+
+/// The restorer for a snapshot of `source`. It runs the `restore` command of the section `into`.
+/// Without `into`, it can only test the snapshot.
+pub(super) fn restorer(
+    context: &JobContext,
+    source: &SourceRef,
+    into: Option<&str>,
+) -> Result<CommandRestorer> {
+    let (sections, state_dir) = (&context.config.command, context.state.dir());
+    // Database clients execute their input, so a controller must not be able to choose arbitrary snapshots.
+    let accepts = |name: &Name, config: &CommandConfig| match &config.restore_from {
+        Some(sources) => sources.contains(source),
+        None => source.agent == context.state.membership.name && source.source == *name,
+    };
+    let Some(into) = into else {
+        let own = sections.get_key_value(&source.source);
+        let receiver = own.into_iter().chain(sections).find_map(|(name, config)| {
+            let line = config.test.as_ref().filter(|_| accepts(name, config))?;
+            Some(config.invocation(state_dir, name, "test", line))
+        });
+        return Ok(CommandRestorer::testing(receiver));
+    };
+    let name: Name = into
+        .parse()
+        .map_err(|error| AgentError::Invalid(format!("{error}")))?;
+    let config = sections.get(&name);
+    let Some((config, line)) = config.and_then(|config| Some((config, config.restore.as_ref()?))) else {
+        return Err(missing(name.as_str(), "restore"));
+    };
+    if !accepts(&name, config) {
+        return Err(AgentError::NotAllowed(format!(
+            "[command.{name}] does not accept snapshots of {source}; add it to `restore_from` in agent.toml and reload the agent"
+        )));
+    }
+    // Terminating a slow restore would leave its target half restored.
+    Ok(CommandRestorer::restoring(Invocation {
+        timeout: None,
+        ..config.invocation(state_dir, &name, "restore", line)
+    }))
+}
+
+fn missing(name: &str, step: &str) -> AgentError {
+    AgentError::NotAllowed(format!(
+        "agent.toml has no `{step}` command in a section [command.{name}]; add it and reload the agent"
+    ))
+}

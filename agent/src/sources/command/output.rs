@@ -1,0 +1,73 @@
+//! Reads the output of a backup command, and reports end of file only if the output is complete.
+
+use super::config::{CommandConfig, LAST_LINE_MAX};
+use holdfast_core::{ErrorKind, Size, format_size};
+use holdfast_restore::command::{CommandError, Process};
+use std::io::{self, Read};
+
+pub(super) struct Output<'c> {
+    process: Process,
+    config: &'c CommandConfig,
+    len: u64,
+    /// The end of the output.
+    tail: Vec<u8>,
+    /// The reason for the last read error.
+    pub failure: Option<CommandError>,
+}
+
+impl<'c> Output<'c> {
+    pub fn new(process: Process, config: &'c CommandConfig) -> Self {
+        Self {
+            process,
+            config,
+            len: 0,
+            tail: Vec::new(),
+            failure: None,
+        }
+    }
+
+    fn read_checked(&mut self, buffer: &mut [u8]) -> Result<usize, CommandError> {
+        let len = self.process.read(buffer)?;
+        self.len += len as u64;
+        if let Some(Size(max)) = self.config.max_size.filter(|Size(max)| self.len > *max) {
+            let reason = format!("wrote more than its max_size of {}", format_size(max));
+            return Err(self.process.error(ErrorKind::TooLarge, &reason));
+        }
+        self.tail
+            .extend_from_slice(&buffer[len.saturating_sub(LAST_LINE_MAX)..len]);
+        self.tail.drain(..self.tail.len().saturating_sub(LAST_LINE_MAX));
+        match self.defect(len == 0) {
+            Some(reason) => Err(self.process.error(ErrorKind::Corrupt, &reason)),
+            None => Ok(len),
+        }
+    }
+
+    fn defect(&self, is_finished: bool) -> Option<String> {
+        if !is_finished {
+            return None;
+        }
+        if self.len < self.config.min_bytes() {
+            let (len, min) = (format_size(self.len), format_size(self.config.min_bytes()));
+            return Some(format!(
+                "succeeded but wrote {len}, less than its min_size of {min}"
+            ));
+        }
+        let expected = self.config.last_line.as_ref()?;
+        let last = self.tail.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+        (!last.is_some_and(|line| line.starts_with(expected.as_bytes())))
+            .then(|| "succeeded, but its output is incomplete: the end does not match last_line".into())
+    }
+}
+
+impl Read for Output<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if buffer.is_empty() {
+            return Ok(0);
+        }
+        self.read_checked(buffer).map_err(|failure| {
+            let error = io::Error::other(failure.to_string());
+            self.failure = Some(failure);
+            error
+        })
+    }
+}

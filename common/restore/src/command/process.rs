@@ -1,0 +1,272 @@
+//! A running command in its own process group, with a deadline and cancellation. All methods block.
+
+use super::{CommandError, Invocation};
+use holdfast_core::ErrorKind;
+use holdfast_net::durable;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, kill_process_group, waitid};
+use std::{
+    io::{self, PipeWriter},
+    os::unix::{fs::fchown, process::CommandExt as _},
+    path::PathBuf,
+    process::{Child, Stdio},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+use tokio::{io::AsyncReadExt as _, net::unix::pipe::Receiver, runtime::Runtime};
+
+/// How often cancellation, the deadline and the exit status are checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The time between SIGTERM and SIGKILL. It leaves time for a post-hook when the agent stops.
+const TERMINATION_GRACE: Duration = Duration::from_secs(3);
+/// How much of the end of a command's messages is kept. This is also the capacity of a pipe.
+const MESSAGES_MAX: usize = 64 << 10;
+/// With these statuses, a shell reports that a program is missing or was killed.
+const SHELL_STATUSES: std::ops::RangeFrom<i32> = 126..;
+
+/// A running command. Its process group is terminated on drop, unless [`Self::wait`] succeeded.
+pub struct Process {
+    child: Option<Child>,
+    group: Pid,
+    stdout: Option<Receiver>,
+    stderr: Option<Receiver>,
+    /// Waits for both pipes with a timeout. A descendant that left the group may keep them open indefinitely.
+    runtime: Runtime,
+    messages: Vec<u8>,
+    messages_file: Option<PathBuf>,
+    label: String,
+    started: Instant,
+    timeout: Option<Duration>,
+    cancel: Arc<AtomicBool>,
+    failure_kind: ErrorKind,
+    has_succeeded: bool,
+}
+
+impl Process {
+    /// Starts a command. With `reads_output`, its standard output is available from [`Self::read`].
+    /// Otherwise that output is treated like standard error.
+    ///
+    /// # Errors
+    /// If the command cannot be started, or `cancel` is already set.
+    pub fn start(
+        invocation: &Invocation,
+        input: Stdio,
+        reads_output: bool,
+        cancel: &Arc<AtomicBool>,
+    ) -> Result<Self, CommandError> {
+        if cancel.load(Ordering::Relaxed) {
+            return Err(invocation.cannot_start(ErrorKind::Interrupted, "the job was cancelled"));
+        }
+        let failed = |error: io::Error| invocation.cannot_start(ErrorKind::of_io(&error), error);
+        let (mut command, user) = (invocation.command()?, invocation.user()?);
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_io().enable_time().build().map_err(failed)?;
+        let pipe = || -> io::Result<(Receiver, PipeWriter)> {
+            let (reader, writer) = io::pipe()?;
+            if let Some(user) = user {
+                // Lets the command open /dev/stdout. Only that needs CAP_CHOWN.
+                let _ = fchown(&writer, Some(user.uid), Some(user.gid));
+            }
+            let _context = runtime.enter();
+            Ok((Receiver::from_owned_fd(reader.into())?, writer))
+        };
+        let (mut stdout, mut stderr) = (None, None);
+        command.stdin(input).stdout(io::stderr()).process_group(0);
+        if invocation.isolation.is_some() {
+            let (reader, writer) = pipe().map_err(failed)?;
+            command.stdout(writer.try_clone().map_err(failed)?).stderr(writer);
+            stderr = Some(reader);
+        }
+        if reads_output {
+            let (reader, writer) = pipe().map_err(failed)?;
+            command.stdout(writer);
+            stdout = Some(reader);
+        }
+        let child = command.spawn().map_err(failed)?;
+        let isolation = invocation.isolation.as_ref();
+        Ok(Self {
+            group: Pid::from_child(&child),
+            child: Some(child),
+            stdout,
+            stderr,
+            runtime,
+            messages: Vec::new(),
+            messages_file: isolation.map(|isolation| isolation.messages_file.clone()),
+            label: invocation.label.clone(),
+            started: Instant::now(),
+            timeout: invocation.timeout,
+            cancel: Arc::clone(cancel),
+            failure_kind: ErrorKind::Io,
+            has_succeeded: false,
+        })
+    }
+
+    /// Reports a non-zero exit status as `Corrupt`, unless it indicates a problem of this host.
+    pub(super) fn rejects_data_on_failure(&mut self) {
+        self.failure_kind = ErrorKind::Corrupt;
+    }
+
+    /// Reads standard output. It returns 0 only after the output has ended and the command has succeeded.
+    ///
+    /// # Errors
+    /// If the command fails, times out or is cancelled.
+    pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize, CommandError> {
+        loop {
+            self.check_limits()?;
+            let len = self.receive(buffer).map_err(|error| self.io_error(&error))?;
+            if len > 0 {
+                return Ok(len);
+            }
+            if let Some(status) = self.status().map_err(|error| self.io_error(&error))? {
+                self.check_status(&status)?;
+                if self.stdout.is_none() {
+                    return Ok(0);
+                }
+            }
+        }
+    }
+
+    /// Waits for the command to succeed. Processes that it started in the background then keep running.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn wait(mut self) -> Result<(), CommandError> {
+        while self.read(&mut [0; 512])? > 0 {}
+        self.has_succeeded = true;
+        Ok(())
+    }
+
+    /// An error that names the command and the file with its messages.
+    #[must_use]
+    pub fn error(&mut self, kind: ErrorKind, reason: &str) -> CommandError {
+        self.drain_messages();
+        let mut message = format!("{} {reason}", self.label);
+        if let Some(file) = self.messages_file.as_ref().filter(|_| !self.messages.is_empty()) {
+            message += &format!("; its messages are in {} on that host", file.display());
+        }
+        CommandError::new(kind, message)
+    }
+
+    fn io_error(&mut self, error: &io::Error) -> CommandError {
+        self.error(ErrorKind::Io, &format!("cannot be monitored: {error}"))
+    }
+
+    fn check_limits(&mut self) -> Result<(), CommandError> {
+        if self.cancel.load(Ordering::Relaxed) {
+            return Err(self.error(ErrorKind::Interrupted, "was cancelled"));
+        }
+        match self.timeout.filter(|timeout| self.started.elapsed() > *timeout) {
+            Some(timeout) => {
+                let reason = format!("exceeded its timeout of {} s", timeout.as_secs_f64());
+                Err(self.error(ErrorKind::Timeout, &reason))
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn check_status(&mut self, status: &WaitIdStatus) -> Result<(), CommandError> {
+        let (kind, reason) = match status.exit_status() {
+            Some(0) => return Ok(()),
+            Some(code) if SHELL_STATUSES.contains(&code) => {
+                (ErrorKind::Io, format!("exited with status {code}"))
+            }
+            Some(code) => (self.failure_kind, format!("exited with status {code}")),
+            None => {
+                let signal = status.terminating_signal().unwrap_or_default();
+                (ErrorKind::Io, format!("was killed by signal {signal}"))
+            }
+        };
+        Err(self.error(kind, &reason))
+    }
+
+    /// Does not reap the command, so that its group ID cannot be reused before the group is signalled.
+    fn status(&self) -> io::Result<Option<WaitIdStatus>> {
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        Ok(waitid(WaitId::Pid(self.group), options)?)
+    }
+
+    /// Waits briefly for either pipe. Returns the number of bytes of standard output, which may be 0.
+    fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let (stdout, stderr, messages) = (&mut self.stdout, &mut self.stderr, &mut self.messages);
+        let len = self.runtime.block_on(async {
+            let mut message = [0; 4096];
+            tokio::select! {
+                len = read_pipe(stdout, buffer) => len,
+                len = read_pipe(stderr, &mut message) => {
+                    messages.extend_from_slice(&message[..len?]);
+                    Ok(0)
+                }
+                () = tokio::time::sleep(POLL_INTERVAL) => Ok(0),
+            }
+        });
+        if self.messages.len() > 2 * MESSAGES_MAX {
+            self.messages.drain(..MESSAGES_MAX);
+        }
+        len
+    }
+
+    /// Takes the messages that are waiting in the pipe.
+    fn drain_messages(&mut self) {
+        if let Some(stderr) = &self.stderr {
+            let mut rest = vec![0; MESSAGES_MAX];
+            let len = rustix::io::read(stderr, &mut rest[..]).unwrap_or(0);
+            self.messages.extend_from_slice(&rest[..len]);
+        }
+    }
+
+    /// Sends the signal to the group, and waits a limited time for the command to exit.
+    fn signal(&mut self, signal: Signal) {
+        let _ = kill_process_group(self.group, signal);
+        let (sent, mut discarded) = (Instant::now(), [0; 4096]);
+        while matches!(self.status(), Ok(None)) && sent.elapsed() < TERMINATION_GRACE {
+            let _ = self.receive(&mut discarded);
+        }
+    }
+
+    fn save_messages(&mut self) {
+        self.drain_messages();
+        let Some(file) = &self.messages_file else { return };
+        if self.messages.is_empty() {
+            let _ = std::fs::remove_file(file);
+            return;
+        }
+        let end = &self.messages[self.messages.len().saturating_sub(MESSAGES_MAX)..];
+        let saved = file
+            .parent()
+            .map_or(Ok(()), durable::create_private_dir)
+            .and_then(|()| durable::write(file, end, durable::PRIVATE_FILE));
+        if let Err(error) = saved {
+            tracing::warn!(%error, "cannot save the messages of {}", self.label);
+        }
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if !self.has_succeeded {
+            self.signal(Signal::TERM);
+            self.signal(Signal::KILL);
+        }
+        if let Some(mut child) = self.child.take()
+            && matches!(child.try_wait(), Ok(None))
+        {
+            tracing::warn!("{} is still running after SIGKILL", self.label);
+            let _ = std::thread::Builder::new().spawn(move || child.wait());
+        }
+        self.save_messages();
+    }
+}
+
+/// Closes the pipe at end of file. It never completes for a closed pipe.
+async fn read_pipe(pipe: &mut Option<Receiver>, buffer: &mut [u8]) -> io::Result<usize> {
+    let Some(receiver) = pipe else {
+        return std::future::pending().await;
+    };
+    let len = receiver.read(buffer).await?;
+    if len == 0 && !buffer.is_empty() {
+        *pipe = None;
+    }
+    Ok(len)
+}

@@ -1,0 +1,32 @@
+//! Translates command-line options into the restore of a command snapshot.
+
+use crate::{
+    cli::RedisArgs,
+    error::{Result, invalid},
+};
+use holdfast_restore::command::{CommandLine, CommandRestorer, Invocation};
+
+/// The restorer for this machine. An agent uses its own, with a command from `agent.toml`.
+pub(super) fn restorer(args: &RedisArgs, is_on_agent: bool) -> Result<CommandRestorer> {
+    if args.keys.is_some() || args.database.is_some() || args.replace {
+        return Err(invalid(
+            "--keys, --database and --replace do not apply to a command snapshot",
+        ));
+    }
+    match (&args.into_command, is_on_agent) {
+        (Some(script), false) => Ok(CommandRestorer::restoring(Invocation {
+            label: "the command".into(),
+            line: CommandLine::script(script).map_err(|why| invalid(format!("--into-command: {why}")))?,
+            working_dir: None,
+            timeout: None,
+            isolation: None,
+        })),
+        (Some(_), true) => Err(invalid("an agent runs only the commands in its agent.toml")
+            .with_hint("use --into NAME to select a section [command.NAME]")),
+        (None, true) => Ok(CommandRestorer::testing(None)),
+        (None, false) => Err(
+            invalid("--into names a section of agent.toml, so it requires --agent")
+                .with_hint("use --into-command to run a command on this machine"),
+        ),
+    }
+}

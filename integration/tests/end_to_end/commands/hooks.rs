@@ -1,0 +1,99 @@
+//! Hooks around the backups of a file source.
+
+use super::{AGENT, SECRET, add_agent, assert_no_secret, wait_for_exit, wait_for_pid};
+use crate::redis::{assert_reports, ctl};
+use holdfast_integration::{harness::Cluster, wait};
+use std::fs;
+
+const SOURCE: &str = "db1/site";
+
+#[test]
+fn the_post_hook_always_runs_and_its_failure_is_reported() {
+    let mut cluster = Cluster::start();
+    let dir = cluster.dir().to_owned();
+    add_agent(
+        &mut cluster,
+        &format!(
+            "[hooks.site]\npre = '. DIR/pre'\nenv = {{ TOKEN = '{SECRET}' }}\n\
+             post = 'echo $HOLDFAST_SOURCE $HOLDFAST_RESULT $HOLDFAST_SNAPSHOT >> DIR/calls; . DIR/post'"
+        ),
+    );
+    cluster.apply_source(SOURCE, &dir.join("files/made"));
+    let set_hooks = |pre: &str, post: &str| {
+        for (name, script) in [("pre", pre), ("post", post)] {
+            fs::write(dir.join(name), format!("cd {}; {script}", dir.display())).unwrap();
+        }
+        fs::write(dir.join("calls"), "").unwrap();
+        let _ = fs::remove_file(dir.join("pid"));
+    };
+    let calls = || fs::read_to_string(dir.join("calls")).unwrap();
+    let status = |cluster: &Cluster| ctl(cluster, "status").text();
+
+    set_hooks("echo $TOKEN; exit 3", "echo $TOKEN >&2; exit 4");
+    let failed = cluster.backup(SOURCE);
+    assert!(
+        failed.stderr.contains("the post-hook exited with status 4"),
+        "{failed:?}"
+    );
+    assert_reports(failed, 1, "the pre-hook exited with status 3");
+    assert_eq!(calls(), "db1/site failed\n");
+
+    // The root does not exist.
+    set_hooks("true", "true");
+    assert_ne!(cluster.backup(SOURCE).code, 0);
+    assert_eq!(calls(), "db1/site failed\n");
+    assert!(cluster.snapshots(SOURCE).is_empty());
+
+    set_hooks(
+        "mkdir files/made; echo dump > files/made/dump",
+        "echo $TOKEN; exit 5",
+    );
+    assert_reports(
+        cluster.backup(SOURCE),
+        4,
+        "created a snapshot, but the post-hook exited with status 5",
+    );
+    assert_eq!(
+        calls(),
+        format!("db1/site succeeded {}\n", cluster.snapshots(SOURCE)[0])
+    );
+    let path = dir.join("files/made/dump");
+    assert_eq!(
+        cluster.ctl(["cat", SOURCE, path.to_str().unwrap()]).ok().text(),
+        "dump\n"
+    );
+    assert!(status(&cluster).contains("post-hook"), "{}", status(&cluster));
+
+    let waits = "sleep 600 & echo $! > pid; wait";
+    set_hooks(waits, "true");
+    let job = cluster.start_backup(SOURCE);
+    let pid = wait_for_pid(&dir.join("pid"));
+    let _ = cluster.ctl(["job", "cancel", &job]).ok();
+    wait_for_exit(pid);
+    wait::until("the post-hook", || {
+        (calls() == "db1/site interrupted\n").then_some(())
+    });
+    assert!(!cluster.agent_process(AGENT).lines().concat().contains(SECRET));
+
+    // After a kill, the next start runs the post-hook before the backup is repeated.
+    let marker = cluster.agent(AGENT).state_dir.join("commands/site.post-pending");
+    wait::until("the post-hook to finish", || (!marker.exists()).then_some(()));
+    set_hooks("echo $$ > pid; while kill -0 $PPID; do sleep 0.1; done", "true");
+    let job = cluster.start_backup(SOURCE);
+    let pid = wait_for_pid(&dir.join("pid"));
+    cluster.kill_agent(AGENT);
+    wait_for_exit(pid);
+    set_hooks("true", "true");
+    cluster.start_agent(AGENT, None);
+    let _ = cluster.ctl(["job", "watch", &job]).ok();
+    assert!(
+        calls().starts_with("db1/site interrupted\ndb1/site succeeded"),
+        "{}",
+        calls()
+    );
+    assert!(!status(&cluster).contains("post-hook"));
+
+    cluster.stop_controller();
+    assert_no_secret(&cluster.controller_dir());
+    assert_no_secret(&cluster.store_dir());
+}

@@ -1,0 +1,115 @@
+//! The behaviour that every source kind must have. A kind implements [`Fixture`] and calls [`run`] from one test.
+
+mod command;
+mod redis;
+
+use crate::redis::assert_reports;
+use holdfast_integration::harness::{Cluster, Members, Output};
+use std::path::Path;
+
+/// A source of one kind, with its agent and its data.
+pub(crate) trait Fixture: Sized {
+    /// `AGENT/NAME`.
+    const SOURCE: &str;
+
+    /// Creates the data, and starts an agent that has a `scratch` directory and may back the data up.
+    fn start(cluster: &mut Cluster) -> Self;
+
+    /// The kind's part of the Source document, such as `redis: {}`.
+    fn settings(&self) -> String;
+
+    /// Adds at least 1 MB that does not compress, and returns a digest of all data.
+    fn change(&mut self) -> String;
+
+    /// Runs a backup whose input ends early. Afterwards, backups must work again.
+    fn back_up_truncated(&self, cluster: &Cluster) -> Output;
+
+    /// The digest of the data that was restored with `--to DIR`.
+    fn digest_of(&self, dir: &Path) -> String;
+}
+
+/// Checks backup, restore, truncated input, cancellation, a leader failover, and recovery without a controller.
+pub(crate) fn run<F: Fixture>() {
+    let mut cluster = Cluster::start();
+    let mut fixture = F::start(&mut cluster);
+    let members = Members::three(&mut cluster);
+    let (cluster, source) = (&cluster, F::SOURCE);
+    let document = format!("kind: Source\nname: {source}\n{}\n", fixture.settings());
+    cluster.apply(&document);
+
+    let first = fixture.change();
+    assert_reports(cluster.ctl(["check", source]), 0, "nothing found");
+    let _ = cluster.backup(source).ok();
+    let (here, there) = (
+        cluster.dir().join("here"),
+        cluster.dir().join("agent-restores/there"),
+    );
+    let _ = cluster.restore(source, &here).ok();
+    assert_eq!(fixture.digest_of(&here), first, "local restore");
+    let agent = source.split('/').next().unwrap();
+    let _ = cluster
+        .ctl([
+            "restore",
+            source,
+            "--agent",
+            agent,
+            "--to",
+            there.to_str().unwrap(),
+        ])
+        .ok();
+    assert_eq!(fixture.digest_of(&there), first, "restore on the agent");
+    let _ = cluster.ctl(["verify", source, "--test-restore", "--wait"]).ok();
+
+    fixture.change();
+    let truncated = fixture.back_up_truncated(cluster);
+    assert!(truncated.code != 0 && truncated.code != 3, "{truncated:?}");
+    assert_eq!(cluster.snapshots(source).len(), 1, "truncated input was stored");
+
+    // The bandwidth limit keeps a backup running until the limit is removed.
+    let start_slow_backup = || {
+        cluster.apply(&format!("{document}limits: {{bandwidth: 1KiB/s}}\n"));
+        let leader = members.process(&cluster.wait_in_sync());
+        let (agent, mark) = (cluster.agent_process(agent), cluster.agent_process(agent).mark());
+        let job = cluster.start_backup(source);
+        agent.wait_for_phase(mark, "upload");
+        (job, leader)
+    };
+    let (job, _) = start_slow_backup();
+    let _ = cluster.ctl(["job", "cancel", &job]).ok();
+    cluster.wait_for_job(&job, "cancelled", |job| job["state"] == "cancelled");
+    assert_eq!(
+        cluster.snapshots(source).len(),
+        1,
+        "a cancelled backup was stored"
+    );
+
+    let second = fixture.change();
+    let (job, leader) = start_slow_backup();
+    let old_leader = cluster.wait_in_sync();
+    leader.kill();
+    cluster.wait_for_members("led by another member", |rows| {
+        rows.iter()
+            .any(|row| row["role"] == "leader" && row["name"] != old_leader.as_str())
+    });
+    cluster.apply(&document);
+    let _ = cluster.ctl(["job", "watch", &job]).ok();
+    let snapshots = cluster.snapshots(source);
+    assert_eq!(snapshots.len(), 2);
+
+    cluster.agent_process(agent).kill();
+    let survivors = members.except(&old_leader);
+    survivors.iter().for_each(|name| members.process(name).kill());
+    let store = members.all[&survivors[0]].store_dir.to_str().unwrap();
+    for (snapshot, digest) in snapshots.iter().zip([second, first]) {
+        let _ = cluster
+            .ctl([
+                "recover", snapshot, "--from", store, "--kit", "kit.txt", "--to", snapshot,
+            ])
+            .ok();
+        assert_eq!(
+            fixture.digest_of(&cluster.dir().join(snapshot)),
+            digest,
+            "recovery"
+        );
+    }
+}
