@@ -4,6 +4,7 @@ use crate::{
     config::Config,
     error::{AgentError, Result},
     jobs::{Jobs, OUTBOX_LEN},
+    on_change,
     postgres::Staging,
     restore_service::RestoreService,
     state::State,
@@ -250,6 +251,8 @@ async fn hold_stream(
         .await;
     let mut stream = call?.into_inner();
     let mut queues = archives.changes();
+    let mut requests = tokio::time::interval(on_change::REQUEST_INTERVAL);
+    requests.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let message = tokio::select! {
             () = stop.cancelled() => return Ok(()),
@@ -257,6 +260,10 @@ async fn hold_stream(
             Ok(()) = settings.changed() => return Ok(()),
             Ok(()) = queues.changed() => {
                 tell_queues(archives, 0, &outbox);
+                continue;
+            }
+            _ = requests.tick() => {
+                request_backups(jobs, &outbox);
                 continue;
             }
             message = stream.message() => message?,
@@ -276,6 +283,16 @@ fn tell_queues(archives: &Archives, question: u64, outbox: &mpsc::Sender<AgentMe
     });
 }
 
+/// Reports the watched sources that have changed. Half of the outbox is left for the results of jobs.
+fn request_backups(jobs: &Jobs, outbox: &mpsc::Sender<AgentMessage>) {
+    let free = outbox.capacity().saturating_sub(OUTBOX_LEN / 2);
+    for source in jobs.watches.changed().into_iter().take(free) {
+        let _ = outbox.try_send(AgentMessage {
+            body: Some(agent_message::Body::SourceChanged(source)),
+        });
+    }
+}
+
 fn receive(
     message: ControllerMessage,
     (state, jobs, archives): (&State, &Jobs, &Archives),
@@ -293,6 +310,7 @@ fn receive(
         }
         Some(Body::Addresses(told)) => state.learn_addresses(&told.addresses),
         Some(Body::AskQueues(asked)) => tell_queues(archives, asked.question, outbox),
+        Some(Body::Watch(sources)) => jobs.watches.configure(sources, &jobs.settings()),
         Some(Body::Offer(offer)) => jobs.offered(offer),
         Some(Body::Start(start)) => jobs.started(&start.job, start.attempt),
         Some(Body::Cancel(cancel)) => jobs.cancel(&cancel.job),

@@ -298,7 +298,7 @@ mod tests {
         FilesSpec {
             roots: vec![root.to_str().unwrap().to_owned()],
             exclude: exclude.iter().map(|e| (*e).to_owned()).collect(),
-            cross_mounts: false,
+            ..FilesSpec::default()
         }
     }
 

@@ -9,6 +9,7 @@ use crate::{
     config::Config,
     error::{AgentError, Result},
     limits::JobLimits,
+    on_change::Watches,
     restore_job::{self, cluster},
     restore_service::RestoreService,
     source_restore, sources,
@@ -78,6 +79,7 @@ pub struct Jobs {
     /// Who restores, where that is not this process.
     restores: Option<RestoreService>,
     table: Arc<Mutex<Table>>,
+    pub(crate) watches: Arc<Watches>,
     scratch_turn: Arc<tokio::sync::Mutex<()>>,
     /// Jobs by how they ended.
     ended: Family<Vec<(&'static str, String)>, Counter>,
@@ -109,6 +111,7 @@ impl Jobs {
             tls,
             restores,
             table: Arc::default(),
+            watches: Arc::default(),
             scratch_turn: Arc::default(),
             ended,
             bytes_sent,
@@ -418,7 +421,16 @@ impl Jobs {
         {
             return result;
         }
-        let result = execute(context, offer, self.turn_of(offer)).await;
+        let warning = match (&offer.work, &offer.source) {
+            (Some(job_offer::Work::Backup(BackupWork { files: Some(_), .. })), Some(source)) => {
+                self.watches.backup_starts(&source.source)
+            }
+            _ => None,
+        };
+        let mut result = execute(context, offer, self.turn_of(offer)).await;
+        result
+            .findings
+            .extend(sources::findings("warning", Vec::from_iter(warning)));
         // As they were at its end: read after it.
         JobResult {
             limits: Some(context.limits.in_force()),

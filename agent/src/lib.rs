@@ -26,6 +26,7 @@ pub mod jobs;
 pub mod join;
 mod lease;
 pub mod limits;
+mod on_change;
 pub mod postgres;
 pub mod remote;
 pub mod restore_job;

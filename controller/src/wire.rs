@@ -27,6 +27,8 @@ use holdfast_core::{ErrorKind, HostLimits, IdError, NameError, SourceRef, count_
 use holdfast_net::host_limits;
 use holdfast_proto::v1;
 
+/// The longest text of a duration.
+const DURATION_TEXT_MAX: usize = 64;
 /// Most roots or exclude patterns of a source. An agent matches every pattern against every name.
 const FILES_LIST_MAX: usize = 4096;
 
@@ -115,6 +117,7 @@ fn files_spec(wire: v1::FilesSpec) -> Result<FilesSpec> {
         roots,
         exclude,
         cross_mounts,
+        on_change,
     } = wire;
     if roots.is_empty() {
         return Err(invalid(
@@ -129,10 +132,16 @@ fn files_spec(wire: v1::FilesSpec) -> Result<FilesSpec> {
     if let Some(relative) = roots.iter().find(|root| !root.starts_with('/')) {
         return Err(invalid(format!("root {relative:?} is not an absolute path")));
     }
+    if !on_change.is_empty()
+        && (on_change.len() > DURATION_TEXT_MAX || holdfast_policy::millis(&on_change).is_none())
+    {
+        return Err(invalid("spec.files.on_change is not a duration"));
+    }
     Ok(FilesSpec {
         roots,
         exclude,
         cross_mounts,
+        on_change,
     })
 }
 
@@ -143,11 +152,13 @@ pub fn wire_files(spec: &FilesSpec) -> v1::FilesSpec {
         roots,
         exclude,
         cross_mounts,
+        on_change,
     } = spec.clone();
     v1::FilesSpec {
         roots,
         exclude,
         cross_mounts,
+        on_change,
     }
 }
 

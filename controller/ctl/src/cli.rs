@@ -322,6 +322,12 @@ pub(crate) struct DiffArgs {
     pub(crate) before: Option<String>,
     /// Second snapshot, in the same form.
     pub(crate) after: Option<String>,
+    /// Also show the changed lines of text files. Values that look like secrets are hidden.
+    #[arg(long, conflicts_with = "file")]
+    pub(crate) text: bool,
+    /// With --text: hide nothing.
+    #[arg(long, requires = "text")]
+    pub(crate) show_secrets: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }

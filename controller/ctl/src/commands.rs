@@ -82,13 +82,16 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Diff(DiffArgs {
             before: Some(before),
             after: Some(after),
+            text,
+            show_secrets,
             output,
             ..
         }) => {
             let after: Selector = after.parse()?;
             let (cluster, before) = locate(config_dir, &before).await?;
             let after = after.resolve(&cluster).await?;
-            compare::run(&cluster, &before, &after, output.output).await
+            let text = text.then_some(compare::TextOptions { show_secrets });
+            compare::run(&cluster, &before, &after, text, output.output).await
         }
         Command::Diff(args) => apply::diff(&connect(config_dir).await?, &args.file, args.output.output).await,
         Command::Store(command) => store::run(&connect(config_dir).await?, command).await,

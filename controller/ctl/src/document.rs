@@ -25,6 +25,8 @@ pub(crate) const FILE_MAX: usize = 1024 * 1024;
 const LIST_MAX: usize = 256;
 /// Longest path or pattern: PATH_MAX.
 const TEXT_MAX: usize = 4096;
+/// The accepted delays of `on_change`.
+const ON_CHANGE_MS: std::ops::RangeInclusive<u64> = 1000..=3_600_000;
 
 /// A document of kind Source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,6 +98,9 @@ struct Files {
     /// Descend into other file systems that are mounted below a root.
     #[serde(default)]
     cross_mounts: bool,
+    /// Back up when files have changed and then stayed unchanged for this duration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    on_change: Option<String>,
 }
 
 /// What a source protects, in the form of the wire.
@@ -174,11 +179,13 @@ impl SourceDocument {
                     roots,
                     exclude,
                     cross_mounts,
+                    on_change,
                 } = files.clone();
                 SourceSpec::Files(FilesSpec {
                     roots,
                     exclude,
                     cross_mounts,
+                    on_change: on_change.unwrap_or_default(),
                 })
             }
             Protected::Postgres(postgres) => SourceSpec::Postgres(postgres.spec(&self.name)),
@@ -303,8 +310,14 @@ impl SourceDocument {
             roots,
             exclude,
             cross_mounts: _,
+            on_change,
         } = files;
         let bad = |why: String| Err(invalid(format!("source {}: {why}", self.name)));
+        let is_delay =
+            |text: &str| holdfast_policy::millis(text).is_some_and(|ms| ON_CHANGE_MS.contains(&ms));
+        if !on_change.as_deref().is_none_or(is_delay) {
+            return bad("`on_change` must be a duration from 1s to 1h, for example 10s".into());
+        }
         if roots.is_empty() {
             return bad("`roots` is empty: name at least one directory or file".into());
         }

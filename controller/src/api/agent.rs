@@ -1,5 +1,7 @@
 //! AgentService: joining, renewal, and the control stream.
 
+mod on_change;
+
 use super::authorise::{Right, require};
 use crate::{
     catalog::{
@@ -320,10 +322,19 @@ impl Agents {
         incoming: &mut Streaming<AgentMessage>,
         registration: &Registration,
     ) -> Result<(), Status> {
+        let mut on_change = on_change::OnChange::new(&self.catalog, &self.hub, agent);
+        let mut refresh = tokio::time::interval(on_change::REFRESH_INTERVAL);
+        refresh.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let message = tokio::select! {
                 () = self.stop.cancelled() => return Ok(()),
                 () = registration.replaced() => return Ok(()),
+                _ = refresh.tick() => {
+                    if let Err(error) = on_change.send_sources() {
+                        tracing::warn!(%agent, %error, "cannot list the sources to watch");
+                    }
+                    continue;
+                }
                 message = incoming.message() => message?,
             };
             let Some(message) = message else { return Ok(()) };
@@ -336,6 +347,11 @@ impl Agents {
                 }
                 Some(agent_message::Body::Queues(report)) => {
                     self.hub.queues_told(agent, bounded(report));
+                }
+                Some(agent_message::Body::SourceChanged(source)) => {
+                    if let Err(error) = on_change.source_changed(&source).await {
+                        tracing::warn!(%agent, %error, "cannot start a backup after a change");
+                    }
                 }
                 Some(agent_message::Body::Hello(_)) | None => {}
             }

@@ -137,6 +137,11 @@ pub fn source(source: &SourceRef) -> Vec<u8> {
 }
 
 #[must_use]
+pub fn sources_prefix(agent: &Name) -> Vec<u8> {
+    key(SOURCE, &[agent.as_str().as_bytes(), b"/"])
+}
+
+#[must_use]
 pub fn policy(name: &Name) -> Vec<u8> {
     key(POLICY, &[name.as_str().as_bytes()])
 }

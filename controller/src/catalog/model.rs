@@ -196,6 +196,9 @@ pub struct FilesSpec {
     pub exclude: Vec<String>,
     /// Whether other file systems below a root are taken too.
     pub cross_mounts: bool,
+    /// The delay of a backup after a change, as written; empty if changes start no backup.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub on_change: String,
 }
 
 /// A PostgreSQL source's settings. How to reach the server stands in agent.toml on its host.

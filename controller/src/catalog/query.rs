@@ -241,6 +241,11 @@ pub trait Queries: Read + Sized {
         self.list(&[keys::SOURCE], after, limit)
     }
 
+    /// The sources that an agent owns.
+    fn sources_of(&self, agent: &Name) -> Result<Vec<Source>> {
+        self.all(&keys::sources_prefix(agent))
+    }
+
     /// A policy that was applied.
     fn policy(&self, name: &Name) -> Result<Option<PolicyRecord>> {
         self.record(&keys::policy(name))

@@ -73,6 +73,8 @@ mod wal_spool;
 #[cfg(debug_assertions)]
 mod by_itself;
 #[cfg(debug_assertions)]
+mod configuration;
+#[cfg(debug_assertions)]
 mod left_alone;
 #[cfg(debug_assertions)]
 mod sites;

@@ -1,5 +1,8 @@
 //! `diff` of two snapshots.
 
+mod secrets;
+mod text;
+
 use super::{
     browse::{kind_and_size, modified_at},
     data::Opener,
@@ -13,8 +16,17 @@ use crate::{
 };
 use holdfast_core::ErrorKind;
 use holdfast_repo::Entry;
-use holdfast_restore::{Change, Difference, TreeEntry, compare, shown};
+use holdfast_restore::{Change, Difference, Snapshot, TreeEntry, compare, shown};
 use serde::Serialize;
+
+/// The most text that `--text` collects.
+const TEXT_MAX: usize = 256 << 20;
+
+/// How text files are compared.
+#[derive(Clone, Copy)]
+pub(super) struct TextOptions {
+    pub show_secrets: bool,
+}
 
 /// One path that differs.
 #[derive(Debug, Serialize)]
@@ -29,6 +41,9 @@ struct DifferenceRow {
     changed: Vec<&'static str>,
     before: Option<State>,
     after: Option<State>,
+    /// The changed lines, with `--text`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    text: String,
 }
 
 /// An entry on one side.
@@ -61,6 +76,7 @@ impl From<Difference> for DifferenceRow {
     fn from(difference: Difference) -> Self {
         match difference {
             Difference::Added(TreeEntry { path, entry }) => Self {
+                text: String::new(),
                 change: "added",
                 path: shown(&path),
                 path_hex: output::path_hex(&path),
@@ -69,6 +85,7 @@ impl From<Difference> for DifferenceRow {
                 after: Some(State::from(&entry)),
             },
             Difference::Removed(TreeEntry { path, entry }) => Self {
+                text: String::new(),
                 change: "removed",
                 path: shown(&path),
                 path_hex: output::path_hex(&path),
@@ -82,6 +99,7 @@ impl From<Difference> for DifferenceRow {
                 after,
                 change,
             } => Self {
+                text: String::new(),
                 change: "changed",
                 path: shown(&path),
                 path_hex: output::path_hex(&path),
@@ -139,16 +157,37 @@ impl Row for DifferenceRow {
     }
 }
 
-pub(super) async fn run(cluster: &Cluster, before: &Address, after: &Address, format: Format) -> Result<()> {
+pub(super) async fn run(
+    cluster: &Cluster,
+    before: &Address,
+    after: &Address,
+    text: Option<TextOptions>,
+    format: Format,
+) -> Result<()> {
     let opener = Opener::new(cluster).await?;
     let before = opener.open(&cluster.resolve(before).await?).await?;
     let after = opener.open(&cluster.resolve(after).await?).await?;
     let found = Gathered::new();
-    let mut sink = found.sink();
-    let visit = move |difference: Difference| sink(DifferenceRow::from(difference));
-    compare(&before, &after, visit).await.map_err(lift)?;
-    let rows = bounded(found.take(), "differences")?;
-    output::report(&output::rows(&rows, format)?);
+    let rows = match text {
+        None => {
+            let mut sink = found.sink();
+            let visit = move |difference: Difference| sink(DifferenceRow::from(difference));
+            compare(&before, &after, visit).await.map_err(lift)?;
+            bounded(found.take(), "differences")?
+        }
+        Some(options) => rows_with_text(&before, &after, options).await?,
+    };
+    if text.is_some() && matches!(format, Format::Table | Format::Wide) {
+        for row in &rows {
+            let changed = match row.changed.join(",") {
+                changed if changed.is_empty() => changed,
+                changed => format!(" ({changed})"),
+            };
+            output::print(&format!("{} {}{changed}\n{}", row.change, row.path, row.text))?;
+        }
+    } else {
+        output::report(&output::rows(&rows, format)?);
+    }
     match rows.len() {
         0 => Ok(()),
         count => Err(fault(
@@ -156,4 +195,39 @@ pub(super) async fn run(cluster: &Cluster, before: &Address, after: &Address, fo
             format!("the snapshots differ in {}", count_of(count as u64, "path")),
         )),
     }
+}
+
+async fn rows_with_text(
+    before: &Snapshot,
+    after: &Snapshot,
+    options: TextOptions,
+) -> Result<Vec<DifferenceRow>> {
+    let found = Gathered::new();
+    compare(before, after, found.sink()).await.map_err(lift)?;
+    let (mut rows, mut total) = (Vec::new(), 0);
+    for difference in bounded(found.take(), "differences")? {
+        let (path, old, new) = match &difference {
+            Difference::Added(added) => (&added.path, None, Some(&added.entry)),
+            Difference::Removed(removed) => (&removed.path, Some(&removed.entry), None),
+            Difference::Changed {
+                path,
+                before,
+                after,
+                change,
+            } if change.content || change.kind => (path, Some(before), Some(after)),
+            Difference::Changed { path, .. } => (path, None, None),
+        };
+        let text = text::hunks(path, [(before, old), (after, new)], options.show_secrets).await?;
+        total += text.len();
+        if total > TEXT_MAX {
+            let message = format!("the text differences exceed {} MiB", TEXT_MAX >> 20);
+            return Err(fault(ErrorKind::TooLarge, message)
+                .with_hint("omit --text, and read single files with `cat`"));
+        }
+        rows.push(DifferenceRow {
+            text,
+            ..difference.into()
+        });
+    }
+    Ok(rows)
 }

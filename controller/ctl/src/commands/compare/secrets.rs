@@ -1,0 +1,238 @@
+//! Hides values that look like secrets in the lines of a text file. It prefers hiding too much to hiding too little.
+
+pub(super) const HIDDEN: &str = "[hidden]";
+/// Parts of setting names, in lower case.
+const KEYWORDS: [&str; 17] = [
+    "pass",
+    "pwd",
+    "pw",
+    "secret",
+    "token",
+    "key",
+    "credential",
+    "auth",
+    "bearer",
+    "psk",
+    "private",
+    "salt",
+    "cookie",
+    "community",
+    "webhook",
+    "dsn",
+    "identified",
+];
+/// Parts of the names of files whose whole content is secret, in lower case.
+const SECRET_FILES: [&str; 11] = [
+    "shadow",
+    "secret",
+    "password",
+    "pgpass",
+    "htpasswd",
+    "netrc",
+    "token",
+    "credential",
+    ".key",
+    "_key",
+    "_passwd",
+];
+/// Values that are shown although their setting's name contains a keyword.
+const SWITCHES: [&str; 7] = ["yes", "no", "true", "false", "on", "off", "prohibit-password"];
+/// The least length of a random-looking word with both cases and digits, and of one with digits only.
+const MIXED_TOKEN_MIN: usize = 16;
+const PLAIN_TOKEN_MIN: usize = 24;
+
+/// The following lines that belong to a hidden value.
+#[derive(Clone, Copy)]
+enum Continuation<'t> {
+    None,
+    /// The next line, then those that are indented more than this or are list items.
+    Block {
+        indent: usize,
+        is_first: bool,
+    },
+    /// All up to the line that contains this text.
+    Until(&'t str),
+}
+
+/// Returns one line for each of `lines`. `name` is the file's name without its directory.
+pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
+    let name = name.to_ascii_lowercase();
+    let is_secret_file = SECRET_FILES.iter().any(|part| name.contains(part));
+    let hides_all_values = name.contains(".env") || lines.iter().any(|line| line.trim() == "kind: Secret");
+    let mut continuation = Continuation::None;
+    let hide_next = |line: &&'t str| {
+        let (text, indent) = (line.trim(), line.len() - line.trim_start().len());
+        if text.is_empty() {
+            return String::new();
+        }
+        let (shown, opened) = hide_line(line.trim_end(), hides_all_values);
+        let (is_continued, next) = match continuation {
+            Continuation::Until(end) if !text.contains(end) => (true, continuation),
+            Continuation::Until(_) => (true, Continuation::None),
+            Continuation::Block {
+                indent: outer,
+                is_first,
+            } if is_first || indent > outer || (indent == outer && text.starts_with("- ")) => {
+                let next = match opened {
+                    Continuation::Until(_) => opened,
+                    Continuation::Block { is_first, .. } => Continuation::Block {
+                        indent: outer,
+                        is_first,
+                    },
+                    Continuation::None => Continuation::Block {
+                        indent: outer,
+                        is_first: text.ends_with('\\'),
+                    },
+                };
+                (true, next)
+            }
+            _ => (false, opened),
+        };
+        continuation = next;
+        if is_continued || is_secret_file {
+            format!("{}{HIDDEN}", &line[..indent])
+        } else {
+            hide_tokens(&hide_url_credentials(&shown))
+        }
+    };
+    lines.iter().map(hide_next).collect()
+}
+
+/// Hides the rest of the line after the first word that contains a keyword.
+fn hide_line(line: &str, hides_all_values: bool) -> (String, Continuation<'_>) {
+    if line.contains("-----BEGIN") && line.contains("PRIVATE") && !line.contains("-----END") {
+        return (HIDDEN.into(), Continuation::Until("-----END"));
+    }
+    let (lower, indent) = (line.to_ascii_lowercase(), line.len() - line.trim_start().len());
+    let keyword = KEYWORDS.iter().filter_map(|keyword| lower.find(keyword)).min();
+    let first_separator = line.find(['=', ':']);
+    let at = if hides_all_values {
+        Some(first_separator.unwrap_or(indent))
+    } else {
+        keyword
+    };
+    let Some(at) = at else {
+        return (line.into(), Continuation::None);
+    };
+    let is_in_name = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
+    let end = line[at..]
+        .find(|c| !is_in_name(c))
+        .map_or(line.len(), |len| at + len);
+    let rest = line[end..]
+        .strip_prefix(['"', '\''])
+        .unwrap_or(&line[end..])
+        .trim_start();
+    let value = rest.trim_start_matches(['=', ':', '>']).trim_start();
+    let is_switch = SWITCHES
+        .iter()
+        .any(|word| value.trim_end_matches([';', ',']).eq_ignore_ascii_case(word));
+    // Otherwise the keyword is part of a value, which may be the secret itself.
+    let is_name = value.len() < rest.len()
+        || (line[end..].starts_with([' ', '\t']) && first_separator.is_none_or(|first| first >= end));
+    let kept = match first_separator.filter(|first| *first < at) {
+        _ if is_name && is_switch => return (line.into(), Continuation::None),
+        _ if is_name => line.len() - value.len(),
+        Some(first) => line.len() - line[first + 1..].trim_start().len(),
+        None => line[..at].trim_end_matches(|c: char| !c.is_whitespace()).len(),
+    };
+    let quote = ["\"\"\"", "'''", "\"", "'"]
+        .into_iter()
+        .find(|quote| value.starts_with(quote));
+    let continuation = match quote {
+        Some(quote) if is_name && !value[quote.len()..].contains(quote) => Continuation::Until(quote),
+        _ if value.starts_with("<<") => {
+            Continuation::Until(value.trim_matches(|c: char| !c.is_alphanumeric()))
+        }
+        _ => Continuation::Block {
+            indent,
+            is_first: value.is_empty() || value.ends_with(['\\', '[', '{', '(']),
+        },
+    };
+    let hidden = if kept < line.len() { HIDDEN } else { "" };
+    (format!("{}{hidden}", &line[..kept]), continuation)
+}
+
+/// Hides everything between the first `://` and the last `@` after it. A password may contain both.
+fn hide_url_credentials(line: &str) -> String {
+    let Some((scheme, rest)) = line.split_once("://") else {
+        return line.into();
+    };
+    match rest.rsplit_once('@') {
+        Some((_, host)) => format!("{scheme}://{HIDDEN}@{host}"),
+        // The `@` may be in the part that is already hidden.
+        None if rest.ends_with(HIDDEN) => format!("{scheme}://{HIDDEN}"),
+        None => line.into(),
+    }
+}
+
+/// Hides words that look like keys, tokens or hashes.
+fn hide_tokens(line: &str) -> String {
+    let is_in_token = |c: char| c.is_ascii_alphanumeric() || "+/_-$".contains(c);
+    let mut shown = String::new();
+    for piece in line.split_inclusive(|c| !is_in_token(c)) {
+        let word = piece.trim_end_matches(|c| !is_in_token(c));
+        let has = |class: fn(&u8) -> bool| word.as_bytes().iter().any(class);
+        let is_mixed =
+            word.len() >= MIXED_TOKEN_MIN && has(u8::is_ascii_lowercase) && has(u8::is_ascii_uppercase);
+        let mut parts = word.split(|c: char| !c.is_ascii_alphanumeric());
+        let is_token =
+            has(u8::is_ascii_digit) && (is_mixed || parts.any(|part| part.len() >= PLAIN_TOKEN_MIN));
+        shown += if is_token { HIDDEN } else { word };
+        shown += &piece[word.len()..];
+    }
+    shown
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hidden(name: &str, text: &str) -> String {
+        hide(name, &text.lines().collect::<Vec<_>>()).join("\n")
+    }
+
+    #[test]
+    fn secrets_are_hidden_in_common_formats() {
+        for text in [
+            "password = hunter2",
+            "requirepass hunter2",
+            "DB_PASSWORD=\"é hunter2\"",
+            r#"{"user": "a", "apiKey": "hunter2"}"#,
+            "define('DB_PASSWORD', 'hunter2');",
+            "<password>hunter2</password>",
+            r#"<add name="password" value="hunter2"/>"#,
+            "url = postgres://app:hunter2@db/shop",
+            "url = postgres://app:hunter2pass:x@db/shop",
+            "conninfo = 'host=db password=hunter2'",
+            "Authorization: Basic hunter2",
+            "value = hunter2pass",
+            "hunter2pass",
+            "token: |\n  one\n\n  hunter2",
+            "secrets:\n- one\n- hunter2",
+            "- name: DB_PASSWORD\n  value: hunter2",
+            "secret = \"\"\"\none\nhunter2\n\"\"\"",
+            "secret = one\\\ntwo\\\nhunter2",
+            "secret = <<EOT\none\nhunter2\nEOT",
+            "-----BEGIN RSA PRIVATE KEY-----\none\nhunter2\n-----END RSA PRIVATE KEY-----",
+            "id = Ab3hunter2Xk9Lm4Qp",
+            "data:\n  db: hunter2\nkind: Secret",
+            "CREATE USER a IDENTIFIED BY 'hunter2';",
+        ] {
+            let shown = hidden("app.conf", text);
+            assert!(!shown.contains("hunter2") && shown.contains(HIDDEN), "{shown}");
+        }
+        for name in ["shadow", ".pgpass", "tls.key", "redis.password", ".env"] {
+            assert!(!hidden(name, "a:hunter2").contains("hunter2"), "{name}");
+        }
+    }
+
+    #[test]
+    fn other_settings_stay_readable() {
+        let text = "PasswordAuthentication no\nlisten 443 ssl;\nlib = /usr/lib/x86_64-linux-gnu\nurl = https://a.example/é";
+        assert_eq!(hidden("app.conf", text), text);
+        assert_eq!(
+            hidden("app.yaml", "db:\n  password: a\n  port: 5432"),
+            "db:\n  password: [hidden]\n  port: 5432"
+        );
+    }
+}

@@ -1,0 +1,91 @@
+//! The differences between two versions of a text file, in the unified format.
+
+use super::secrets;
+use crate::error::{Result, lift};
+use holdfast_core::escape_lines;
+use holdfast_repo::{Entry, EntryKind};
+use holdfast_restore::Snapshot;
+use parking_lot::Mutex;
+use similar::{Algorithm, DiffTag, udiff::UnifiedHunkHeader};
+use std::{
+    io::{self, Write},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// Larger files are not compared.
+const FILE_MAX: u64 = 4 << 20;
+/// After this time, the comparison of a file yields a longer, but still correct, difference.
+const COMPARISON_TIME: Duration = Duration::from_secs(2);
+const CONTEXT_LINES: usize = 3;
+
+/// One version of a path; the entry is absent if the snapshot does not contain the path.
+pub(super) type Version<'v> = (&'v Snapshot, Option<&'v Entry>);
+
+/// The hunks for a path, or a line that explains their absence. It is empty unless a regular file has changed.
+pub(super) async fn hunks(path: &[u8], versions: [Version<'_>; 2], show_secrets: bool) -> Result<String> {
+    let mut texts = [String::new(), String::new()];
+    for ((snapshot, entry), text) in versions.into_iter().zip(&mut texts) {
+        let Some(EntryKind::File { size, .. }) = entry.map(|entry| &entry.kind) else {
+            continue;
+        };
+        if *size > FILE_MAX {
+            return Ok(format!("not compared: larger than {} MiB\n", FILE_MAX >> 20));
+        }
+        let buffer = Buffer::default();
+        snapshot.read_file(path, buffer.clone()).await.map_err(lift)?;
+        let bytes = std::mem::take(&mut *buffer.0.lock());
+        match String::from_utf8(bytes) {
+            Ok(decoded) if !decoded.contains('\0') => *text = decoded,
+            _ => return Ok("not compared: not UTF-8 text\n".into()),
+        }
+    }
+    let name = String::from_utf8_lossy(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default());
+    Ok(unified(&name, &texts[0], &texts[1], show_secrets))
+}
+
+/// Compares the original lines, so that a changed secret appears as a changed line.
+fn unified(name: &str, before: &str, after: &str, show_secrets: bool) -> String {
+    let [old, new] = [before, after].map(|text| text.split_inclusive('\n').collect::<Vec<_>>());
+    let [old_shown, new_shown] = [&old, &new].map(|lines| {
+        if show_secrets {
+            lines
+                .iter()
+                .map(|line| line.trim_end_matches('\n').to_owned())
+                .collect()
+        } else {
+            secrets::hide(name, lines)
+        }
+    });
+    let deadline = Some(Instant::now() + COMPARISON_TIME);
+    let operations = similar::capture_diff_slices_deadline(Algorithm::Myers, &old, &new, deadline);
+    let mut output = String::new();
+    for hunk in similar::group_diff_ops(operations, CONTEXT_LINES) {
+        output += &format!("{}\n", UnifiedHunkHeader::new(&hunk));
+        for (tag, old_range, new_range) in hunk.iter().map(similar::DiffOp::as_tag_tuple) {
+            if tag == DiffTag::Equal {
+                // A line may be secret in only one version.
+                for (old, new) in old_shown[old_range].iter().zip(&new_shown[new_range]) {
+                    output += &format!(" {}\n", if old == new { new.as_str() } else { secrets::HIDDEN });
+                }
+                continue;
+            }
+            output.extend(old_shown[old_range].iter().map(|line| format!("-{line}\n")));
+            output.extend(new_shown[new_range].iter().map(|line| format!("+{line}\n")));
+        }
+    }
+    escape_lines(&output)
+}
+
+#[derive(Clone, Default)]
+struct Buffer(Arc<Mutex<Vec<u8>>>);
+
+impl Write for Buffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

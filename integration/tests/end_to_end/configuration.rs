@@ -1,0 +1,90 @@
+//! Backups that start when files change, and text differences between their snapshots.
+
+use crate::redis::{assert_reports, ctl};
+use holdfast_integration::{
+    harness::{Cluster, Options},
+    wait,
+};
+use std::fs;
+
+const SOURCE: &str = "web1/etc";
+
+#[test]
+fn changes_start_backups_and_diff_hides_secrets() {
+    let mut cluster = Cluster::start_with(Options::with_test_clock());
+    let root = cluster.dir().join("etc");
+    fs::create_dir(&root).unwrap();
+    fs::write(
+        root.join("app.conf"),
+        "port = 80\npassword = planted-old\nworkers = 2\n",
+    )
+    .unwrap();
+    cluster.add_agent("web1", &[&root]);
+    let document = format!("kind: Source\nname: {SOURCE}\nfiles: {{roots: [{root:?}], on_change: 1s}}\n");
+    fs::write(cluster.dir().join("bad.yaml"), document.replace("1s}", "soon}")).unwrap();
+    assert_reports(ctl(&cluster, "apply -f bad.yaml"), 2, "on_change");
+    cluster.apply(&document);
+    assert!(
+        ctl(&cluster, "get sources -o yaml")
+            .ok()
+            .text()
+            .contains("on_change: 1s")
+    );
+
+    // Waits for the snapshot, then moves the clock past the least interval between backups.
+    let wait_for_snapshot = |cluster: &Cluster, count: usize| {
+        wait::until("a backup that a change started", || {
+            let source = ctl(cluster, "get sources -o json").ok().rows().remove(0);
+            (source["snapshots"] == count && source["running_job"].is_null()).then_some(())
+        });
+        cluster.set_clock_ahead(count as u64 * 61);
+        format!("{SOURCE}@{}", cluster.snapshots(SOURCE)[0])
+    };
+    let first = wait_for_snapshot(&cluster, 1);
+
+    // The request is repeated until a controller accepts it.
+    cluster.kill_controller();
+    let mark = cluster.agent_process("web1").mark();
+    let staged = cluster.dir().join("staged");
+    fs::create_dir(&staged).unwrap();
+    fs::write(staged.join("binary"), b"\0planted").unwrap();
+    fs::write(staged.join("db.password"), "planted-file\n").unwrap();
+    rustix::fs::rename(&staged, root.join("new")).unwrap();
+    fs::write(
+        root.join("app.conf"),
+        "port = 443\x1b\npassword = planted-new\nworkers = 2\n",
+    )
+    .unwrap();
+    let agent = cluster.agent_process("web1");
+    let detected = agent.wait_for_line(mark, wait::PATIENCE, |line| line.contains("files have changed"));
+    assert!(detected.is_some());
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    let second = wait_for_snapshot(&cluster, 2);
+
+    let diff = |options: &str| {
+        ctl(&cluster, &format!("diff {first} {second} {options}"))
+            .expect_code(4)
+            .text()
+    };
+    let text = diff("--text");
+    let hunk = "@@ -1,3 +1,3 @@\n-port = 80\n-password = [hidden]\n+port = 443\\u{1b}\n+password = [hidden]\n workers = 2\n";
+    assert!(
+        text.contains(hunk) && text.contains("not UTF-8 text") && text.contains("+[hidden]"),
+        "{text}"
+    );
+    let json = diff("--text -o json");
+    assert!(json.contains("-port = 80") && !(text + &json + &diff("")).contains("planted"));
+    assert!(diff("--text --show-secrets").contains("-password = planted-old\n"));
+
+    // The new directory is watched, too.
+    fs::write(root.join("new/binary"), "text").unwrap();
+    let (path, mut seconds) = (root.join("new/binary"), 2 * 61);
+    wait::until("a backup of the new directory", || {
+        if ctl(&cluster, "get sources -o json").ok().rows()[0]["running_job"].is_null() {
+            seconds += 1;
+            cluster.set_clock_ahead(seconds);
+        }
+        (cluster.ctl(["cat", SOURCE, path.to_str().unwrap()]).text() == "text").then_some(())
+    });
+}
