@@ -104,7 +104,7 @@ pub(crate) enum Style {
 /// Chats of Telegram are numbers, or names with an `@`.
 fn name_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     #[derive(Deserialize)]
-    #[serde(untagged, expecting = "a chat's number, or its name as \"@name\"")]
+    #[serde(untagged, expecting = "a chat ID or \"@name\"")]
     enum Chat {
         Number(i64),
         Name(String),
@@ -138,7 +138,7 @@ impl ChannelConfig {
             Channel::Program(command) => match command.first() {
                 Some(program) if Path::new(program).is_absolute() => Ok(()),
                 Some(program) => Err(format!("program: {program} is not an absolute path")),
-                None => Err("program is empty: write [\"/path/of/program\", \"argument\"]".into()),
+                None => Err("program is empty; use [\"/path/to/program\", \"argument\"]".into()),
             },
         }
     }
@@ -165,9 +165,9 @@ impl ChannelConfig {
         let mut all = all.into_iter().flatten();
         match (all.next(), all.next()) {
             (Some(channel), None) => Ok(channel),
-            (None, _) => Err("it says no way: write one of email, webhook, ping, program".into()),
+            (None, _) => Err("no delivery method is set; set one of email, webhook, ping or program".into()),
             (Some(_), Some(_)) => Err(
-                "it has more than one of email, webhook, ping, program: give each a section of its own, [notify.NAME]"
+                "more than one of email, webhook, ping and program is set; give each its own [notify.NAME] section"
                     .into(),
             ),
         }
@@ -190,16 +190,14 @@ impl Email {
         check_file("email.password_file", self.password_file.as_ref())?;
         match (&self.user, &self.password_file) {
             (Some(_), None) => {
-                return Err(
-                    "email.user needs a password: write it to a file and name that in password_file".into(),
-                );
+                return Err("email.user needs a password; store it in a file and set password_file".into());
             }
             (None, Some(_)) => return Err("email.password_file needs email.user".into()),
             (None, None) => {}
             (Some(_), Some(_)) if self.tls(&host, port) == Tls::None && !is_this_machine(&host) => {
                 return Err(
-                    "email.tls is \"none\": everybody on the way could read the password; \
-                     write \"starttls\" or \"implicit\", or leave out user and password_file"
+                    "email.tls is \"none\", so the password would be sent unencrypted; use \"starttls\" or \
+                     \"implicit\", or remove user and password_file"
                         .into(),
                 );
             }
@@ -213,7 +211,7 @@ impl Email {
         const SUBMISSION: u16 = 587;
         let wrong = || {
             format!(
-                "email.server: {:?} is not HOST:PORT, as in \"smtp.example.com:587\"",
+                "email.server: {:?} is not HOST:PORT, such as \"smtp.example.com:587\"",
                 self.server
             )
         };
@@ -240,20 +238,20 @@ impl Email {
     pub(crate) fn people(&self) -> Result<(Mailbox, Vec<Mailbox>), String> {
         let person = |name: &str, text: &String| {
             let read: Mailbox = text.parse().map_err(|_| {
-                format!("email.{name}: {text:?} is no mail address, as in \"ops@example.com\"")
+                format!("email.{name}: {text:?} is not a valid email address, such as \"ops@example.com\"")
             })?;
             if read.email.to_string().is_ascii() {
                 Ok(read)
             } else {
                 Err(format!(
-                    "email.{name}: {text:?} has letters beyond ASCII, which many mail servers refuse; \
-                     write a domain as xn--…"
+                    "email.{name}: {text:?} contains non-ASCII characters, which many mail servers reject; write \
+                     the domain in Punycode (xn--…)"
                 ))
             }
         };
         if self.to.is_empty() || self.to.len() > PEOPLE_MAX {
             return Err(format!(
-                "email.to has {} addresses: write 1 to {PEOPLE_MAX}",
+                "email.to has {} addresses; specify 1 to {PEOPLE_MAX}",
                 self.to.len()
             ));
         }
@@ -269,7 +267,7 @@ impl Address {
         match (&self.url, &self.url_file) {
             (Some(url), None) => is_good(url.expose()).map_err(|why| format!("{name}.url: {why}")),
             (None, Some(_)) => Ok(()),
-            _ => Err(format!("{name} needs url or url_file, and not both")),
+            _ => Err(format!("{name} needs either url or url_file, but not both")),
         }
     }
 
@@ -278,7 +276,7 @@ impl Address {
         match (&self.url, &self.url_file) {
             (_, Some(file)) => Secret::word(file).await,
             (Some(url), None) => Ok(url.clone()),
-            (None, None) => Err(SendError::never("it has neither url nor url_file")),
+            (None, None) => Err(SendError::never("neither url nor url_file is set")),
         }
     }
 }
@@ -298,13 +296,14 @@ impl Webhook {
         check_file("webhook.token_file", self.token_file.as_ref())?;
         check_file("webhook.secret_file", self.secret_file.as_ref())?;
         if self.chat.is_some() != (style == Style::Telegram) {
-            return Err("webhook.chat goes with style = \"telegram\": the number of the chat, or \"@name\" of a channel".into());
+            return Err("webhook.chat is required with style = \"telegram\" and not allowed otherwise; set it to the \
+                 chat ID or a channel's \"@name\"".into());
         }
         if self.token_file.is_some() && style != Style::Ntfy {
-            return Err("webhook.token_file is for style = \"ntfy\"".into());
+            return Err("webhook.token_file requires style = \"ntfy\"".into());
         }
         if self.secret_file.is_some() && style != Style::Generic {
-            return Err("webhook.secret_file is for style = \"generic\"".into());
+            return Err("webhook.secret_file requires style = \"generic\"".into());
         }
         Ok(())
     }

@@ -63,11 +63,11 @@ impl Request {
         if status.is_redirection() {
             // Following would carry the address's secrets, and a message, to somebody else.
             let to = header(reqwest::header::LOCATION).and_then(|to| self.url.join(to).ok());
-            let to = to.map_or("another address".into(), |to| {
+            let to = to.map_or("another URL".into(), |to| {
                 format!("{}://{}", to.scheme(), to.host_str().unwrap_or_default())
             });
-            let why = format!("{host} refers to {}", self.hidden.hide(&to));
-            return Err(SendError::never(why).hint("configure the address that it refers to"));
+            let why = format!("{host} redirects to {}", self.hidden.hide(&to));
+            return Err(SendError::never(why).hint("configure the URL that it redirects to"));
         }
         let seconds = header(RETRY_AFTER).and_then(|seconds| seconds.trim().parse().ok());
         let retry = match status {
@@ -83,7 +83,7 @@ impl Request {
             text if text.is_empty() => String::new(),
             text => format!(": {text}"),
         };
-        let error = SendError::new(retry, format!("{host} answered {status}{excerpt}"));
+        let error = SendError::new(retry, format!("{host} returned {status}{excerpt}"));
         Err(match self.hint(status) {
             Some(hint) => error.hint(hint),
             None => error,
@@ -94,10 +94,10 @@ impl Request {
         let own = self.hints.iter().find(|(code, _)| *code == status.as_u16());
         own.map(|(_, hint)| *hint).or(match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                Some("the address or its token is not accepted: get a new one from the service")
+                Some("the URL or its token was rejected; get a new one from the service")
             }
             StatusCode::NOT_FOUND | StatusCode::GONE => {
-                Some("the service does not know this address (any more): get a new one from it")
+                Some("the URL does not exist or has been revoked; get a new one from the service")
             }
             _ => None,
         })
@@ -114,13 +114,14 @@ impl Request {
             source = cause.source();
         }
         let hint = if why.contains("No CA certificates") {
-            "install this system's certificates (package ca-certificates)"
+            "install the system's CA certificates (package ca-certificates)"
         } else if let Some(hint) = ca_certificate_hint(&why) {
             hint
         } else if why.contains("certificate") {
-            "if a CA of your own signed it, add that to this machine's trusted ones (update-ca-certificates)"
+            "if a private CA signed the certificate, add that CA to the trusted ones \
+             (update-ca-certificates)"
         } else {
-            "look at the address, at this machine's network, and at HTTPS_PROXY if there is a proxy"
+            "check the URL, this machine's network and, if you use a proxy, HTTPS_PROXY"
         };
         let why = wording::line(&self.hidden.hide(&why));
         let retry = if is_ours { Retry::Never } else { Retry::Soon };

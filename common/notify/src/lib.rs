@@ -51,7 +51,7 @@ pub async fn send(config: &ChannelConfig, message: &Message) -> Result<(), SendE
 pub async fn ping(config: &ChannelConfig, state: Result<(), &str>) -> Result<(), SendError> {
     match config.channel().map_err(SendError::never)? {
         Channel::Ping(address) => within(ATTEMPT, ping::call(address, state)).await,
-        _ => Err(SendError::never("this channel is no ping address")),
+        _ => Err(SendError::never("this channel is not a ping channel")),
     }
 }
 
@@ -73,8 +73,8 @@ async fn within(
     attempt: impl Future<Output = Result<(), SendError>>,
 ) -> Result<(), SendError> {
     tokio::time::timeout(limit, attempt).await.unwrap_or_else(|_| {
-        let why = format!("it was not done within {} s", limit.as_secs());
+        let why = format!("delivery timed out after {} s", limit.as_secs());
         Err(SendError::soon(why)
-            .hint("the other side hangs, or something on the way, such as a firewall, drops what is sent"))
+            .hint("the receiver is not responding, or a firewall is dropping the traffic"))
     })
 }

@@ -64,16 +64,14 @@ pub(crate) async fn send(config: &Email, message: &Message) -> Result<(), SendEr
     if let Some(login) = &login {
         const WAYS: &[Mechanism] = &[Mechanism::Plain, Mechanism::Login];
         if line.server_info().get_auth_mechanism(WAYS).is_none() {
-            let why = format!("mail server {host} takes no user and password on port {port}");
-            return Err(
-                SendError::never(why).hint("leave out user and password_file, or try port 587 or 465")
-            );
+            let why = format!("mail server {host} does not support password authentication on port {port}");
+            return Err(SendError::never(why).hint("remove user and password_file, or try port 587 or 465"));
         }
         let answer = line.auth(WAYS, login).await;
         answer.map_err(|error| {
-            attempt.failed("it refused user and password", &error).hint(
-                "look at user and password_file; many providers want a password made for programs (\"app password\")",
-            )
+            attempt
+                .failed("authentication failed", &error)
+                .hint("check user and password_file; many providers require an \"app password\"")
         })?;
     }
     let refused = attempt.hand_over(&mut line, &from, &to, &mail).await?;
@@ -105,7 +103,7 @@ fn compose(from: &Mailbox, to: &[Mailbox], message: &Message) -> Result<Vec<u8>,
     }
     match mail.body(format!("{}\n", letter.text())) {
         Ok(mail) => Ok(mail.formatted()),
-        Err(error) => Err(SendError::never(format!("the mail cannot be written: {error}"))),
+        Err(error) => Err(SendError::never(format!("cannot compose the message: {error}"))),
     }
 }
 
@@ -120,7 +118,7 @@ impl Attempt {
             Tls::None => None,
             Tls::Starttls | Tls::Implicit => {
                 let parameters = TlsParameters::new(server.0.to_owned());
-                Some(parameters.map_err(|error| self.failed("TLS cannot be set up", &error))?)
+                Some(parameters.map_err(|error| self.failed("cannot set up TLS", &error))?)
             }
         };
         let (wrapped, later) = match tls {
@@ -132,11 +130,11 @@ impl Attempt {
         if let Some(parameters) = later {
             if !line.can_starttls() {
                 let why = format!(
-                    "{} offers no encryption (STARTTLS) on port {}",
+                    "{} does not offer encryption (STARTTLS) on port {}",
                     self.server, server.1
                 );
                 return Err(SendError::never(why)
-                    .hint("try port 465, or write tls = \"none\" if nobody can listen on the way to it"));
+                    .hint("try port 465, or set tls = \"none\" if the network is trusted"));
             }
             let encrypted = line.starttls(parameters, name).await;
             encrypted.map_err(|error| self.unreachable(server.1, &error))?;
@@ -154,13 +152,13 @@ impl Attempt {
     ) -> Result<Option<SendError>, SendError> {
         let sender = Mail::new(Some(from.email.clone()), Vec::new());
         let answer = line.command(sender).await;
-        answer.map_err(|error| self.failed(&format!("it refused the sender {}", from.email), &error))?;
+        answer.map_err(|error| self.failed(&format!("rejected the sender {}", from.email), &error))?;
         let mut refused = Vec::new();
         for person in to {
             match line.command(Rcpt::new(person.email.clone(), Vec::new())).await {
                 Ok(_) => {}
                 Err(error) if error.status().is_some() => refused.push((&person.email, error)),
-                Err(error) => return Err(self.failed("the connection broke off", &error)),
+                Err(error) => return Err(self.failed("the connection was lost", &error)),
             }
         }
         let is_for_some = refused.len() < to.len();
@@ -174,8 +172,12 @@ impl Attempt {
             more => format!(" and {} more", more - 1),
         };
         let refusal = refused.get(telling).map(|(who, error)| {
-            let end = if is_for_some { "; all others got it" } else { "" };
-            let what = format!("it refused the recipient {who}{others}{end}");
+            let end = if is_for_some {
+                "; all other recipients were accepted"
+            } else {
+                ""
+            };
+            let what = format!("rejected the recipient {who}{others}{end}");
             let deferred = refused.iter().filter(|(_, error)| error.is_transient());
             self.failed(&what, error)
                 .hint("check `to`")
@@ -185,7 +187,7 @@ impl Attempt {
             Some(refusal) if !is_for_some => return Err(refusal),
             _ => {}
         }
-        let not_taken = |error| self.failed("it did not take the mail", &error);
+        let not_taken = |error| self.failed("rejected the message", &error);
         line.command(Data).await.map_err(not_taken)?;
         line.message(mail).await.map_err(not_taken)?;
         Ok(refusal)
@@ -195,11 +197,12 @@ impl Attempt {
         let hint = if let Some(hint) = ca_certificate_hint(&error.to_string()) {
             hint
         } else if error.to_string().contains("certificate") {
-            "the name in `server` must be the one in its certificate; if a CA of your own signed that, add it to this machine's trusted ones"
+            "the name in `server` must match the server's certificate; if a private CA signed it, add that CA to \
+             this machine's trust store"
         } else {
-            "look at `server`: port 465 is encrypted from the start, 587 and 25 begin without"
+            "check `server`: port 465 uses implicit TLS, while ports 587 and 25 start unencrypted"
         };
-        let error = self.failed(&format!("no connection on port {port}"), error);
+        let error = self.failed(&format!("cannot connect on port {port}"), error);
         error.hint(hint)
     }
 

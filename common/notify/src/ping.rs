@@ -41,11 +41,11 @@ pub(crate) async fn call(address: &Address, state: Result<(), &str>) -> Result<(
     let answer = request(url, state).send().await?;
     // healthchecks.io answers 200 in any case where the address is a check's UUID.
     if answer.starts_with("OK (not found)") {
-        let why = "the service knows no check with this address";
-        return Err(SendError::never(why).hint("copy the check's address anew"));
+        let why = "the service has no check with this URL";
+        return Err(SendError::never(why).hint("copy the check's URL again"));
     }
     if answer.starts_with("OK (rate limited)") {
-        let why = "the service did not count this call: there were too many in a minute";
+        let why = "the service ignored this ping because its rate limit was exceeded";
         return Err(SendError::new(Retry::After(RATE_PAUSE), why));
     }
     Ok(())

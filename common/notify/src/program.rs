@@ -42,8 +42,8 @@ pub(crate) async fn run(command: &[String], message: &Message) -> Result<(), Sen
         .kill_on_drop(true)
         .spawn()
         .map_err(|error| {
-            SendError::never(format!("{program} cannot be started: {error}"))
-                .hint("it must be there, and the user that the controller runs as must be allowed to run it")
+            SendError::never(format!("cannot start {program}: {error}"))
+                .hint("check that it exists and that the controller's user can execute it")
         })?;
     let id = child.id().and_then(|id| i32::try_from(id).ok());
     let mut group = Group(id.and_then(Pid::from_raw));
@@ -80,9 +80,7 @@ pub(crate) async fn run(command: &[String], message: &Message) -> Result<(), Sen
             };
             Err(SendError::soon(format!("{program} failed ({status}): {said}")))
         }
-        Err(error) => Err(SendError::soon(format!(
-            "{program} cannot be waited for: {error}"
-        ))),
+        Err(error) => Err(SendError::soon(format!("cannot wait for {program}: {error}"))),
     }
 }
 

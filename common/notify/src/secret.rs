@@ -35,8 +35,8 @@ impl Secret {
             return Err(SendError::never(format!("{} is empty", path.display())));
         }
         if word.contains(char::is_whitespace) {
-            let why = format!("{} has more than one word", path.display());
-            return Err(SendError::never(why).hint("leave nothing in it but the secret"));
+            let why = format!("{} contains more than one word", path.display());
+            return Err(SendError::never(why).hint("the file must contain only the secret"));
         }
         Ok(Self::new(word))
     }
@@ -66,11 +66,11 @@ async fn read(path: &Path) -> Result<Zeroizing<String>, SendError> {
         file.take(FILE_MAX + 1).read_to_end(&mut bytes).await
     };
     if let Err(error) = read.await {
-        return Err(SendError::never(format!("{name} cannot be read: {error}"))
-            .hint("it is read for each message, as the user that the controller runs as"));
+        return Err(SendError::never(format!("cannot read {name}: {error}"))
+            .hint("the controller's user must be able to read this file whenever a message is sent"));
     }
     if bytes.len() as u64 > FILE_MAX {
-        return Err(SendError::never(format!("{name} is too long for a secret")));
+        return Err(SendError::never(format!("{name} is too large to be a secret")));
     }
     match text::decode(&bytes) {
         Ok(text) => Ok(Zeroizing::new(text.into_owned())),

@@ -20,32 +20,33 @@ const JSON: &str = "application/json";
 const TELEGRAM: &[(u16, &str)] = &[
     (
         400,
-        "`chat` is the chat's number, or @name of a channel; the bot must be a member, or have been written to",
+        "set `chat` to the chat ID or a channel's @name; the bot must be a member of the chat or have received a \
+         message from it",
     ),
     (
         401,
-        "the address must be https://api.telegram.org/botTOKEN with the token that @BotFather gave",
+        "the URL must be https://api.telegram.org/botTOKEN, with the token from @BotFather",
     ),
-    (403, "the bot was removed or blocked: add it to the chat again"),
+    (403, "the bot was removed or blocked; add it to the chat again"),
     (
         404,
-        "the address must be https://api.telegram.org/botTOKEN with the token that @BotFather gave",
+        "the URL must be https://api.telegram.org/botTOKEN, with the token from @BotFather",
     ),
 ];
 const NTFY: &[(u16, &str)] = &[
     (
         401,
-        "this topic needs an access token: write it to a file and name that in token_file",
+        "this topic needs an access token; store it in a file and set token_file",
     ),
-    (403, "this user or token may not write to the topic"),
+    (403, "this user or token is not allowed to publish to the topic"),
 ];
 
 /// Reads and checks an address. What is wrong is told without quoting it.
 pub(crate) fn address(text: &str) -> Result<Url, String> {
-    let url = Url::parse(text).map_err(|error| format!("it is no address ({error}): write https://…"))?;
+    let url = Url::parse(text).map_err(|error| format!("not a valid URL ({error}); use https://…"))?;
     match url.scheme() {
         "http" | "https" if url.has_host() => Ok(url),
-        _ => Err("it must begin with https:// or http://".into()),
+        _ => Err("the URL must start with https:// or http://".into()),
     }
 }
 
@@ -58,7 +59,7 @@ pub(crate) fn target(style: Style, text: &str) -> Result<Url, String> {
             let bot = path.strip_suffix("/sendMessage").unwrap_or(&path);
             let is_bot = bot.rsplit('/').next().is_some_and(|name| name.starts_with("bot"));
             if !is_bot {
-                return Err("it must be https://api.telegram.org/botTOKEN".into());
+                return Err("the URL must be https://api.telegram.org/botTOKEN".into());
             }
             url.set_path(&format!("{bot}/sendMessage"));
         }
@@ -79,8 +80,8 @@ pub(crate) fn target(style: Style, text: &str) -> Result<Url, String> {
                 .host_str()
                 .is_some_and(|host| host.ends_with("webhook.office.com")) =>
         {
-            return Err("Microsoft retired these connectors: in Teams make a workflow \"When a Teams webhook request is received\" \
-                 and take its address"
+            return Err("Microsoft has retired these connectors; in Teams, create a \"When a Teams webhook request is \
+                 received\" workflow and use its URL"
                 .into());
         }
         Style::Ntfy => {
@@ -96,7 +97,7 @@ fn topic(url: &Url) -> Result<(Url, String), String> {
     let path = url.path().trim_end_matches('/');
     let (root, topic) = path.rsplit_once('/').unwrap_or_default();
     if topic.is_empty() {
-        return Err("it must end with the topic, as in https://ntfy.sh/TOPIC".into());
+        return Err("the URL must end with the topic, as in https://ntfy.sh/TOPIC".into());
     }
     let (topic, mut url) = (topic.to_owned(), url.clone());
     url.set_path(&format!("{root}/"));
@@ -158,7 +159,8 @@ fn post(url: Url, body: &serde_json::Value) -> Request {
 fn signature(secret: &Secret, id: &str, body: &[u8]) -> Result<Vec<(&'static str, String)>, SendError> {
     let key = match secret.expose().strip_prefix("whsec_") {
         Some(encoded) => Zeroizing::new(BASE64.decode(encoded).map_err(|_| {
-            SendError::never("secret_file: what follows whsec_ is not base64").hint("copy the secret anew")
+            SendError::never("secret_file: the text after whsec_ is not valid base64")
+                .hint("copy the secret again")
         })?),
         None => Zeroizing::new(secret.expose().as_bytes().to_vec()),
     };

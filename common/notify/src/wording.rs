@@ -155,12 +155,12 @@ impl Group<'_> {
         };
         let mut entry = format!("• {}", room.cut(&self.headline(room.names)));
         if let Some(since) = date(self.since) {
-            let began = if is_solved { "began" } else { "since" };
+            let began = if is_solved { "started" } else { "since" };
             entry.push_str(&format!(" ({began} {since})"));
         }
         let remedy = line(&self.problem.remedy);
         if !is_solved && !remedy.is_empty() {
-            entry.push_str(&format!("\n  What helps: {}", room.cut(&remedy)));
+            entry.push_str(&format!("\n  Next step: {}", room.cut(&remedy)));
         }
         entry.push('\n');
         entry
@@ -192,21 +192,21 @@ fn gist(message: &Message) -> String {
     let (new, solved) = (groups(&message.new), groups(&message.solved));
     let goes_on = match message.open {
         0 => None,
-        1 => Some("1 problem goes on".to_owned()),
-        open => Some(format!("{open} problems go on")),
+        1 => Some("1 problem remains".to_owned()),
+        open => Some(format!("{open} problems remain")),
     };
     match (new.as_slice(), solved.as_slice()) {
         _ if message.is_test => "test message".into(),
         ([], []) if message.report.is_some() => {
-            format!("report: {}", goes_on.unwrap_or_else(|| "all is well".into()))
+            format!("report: {}", goes_on.unwrap_or_else(|| "no problems".into()))
         }
-        ([], []) => goes_on.unwrap_or_else(|| "all is well".into()),
+        ([], []) => goes_on.unwrap_or_else(|| "no problems".into()),
         ([one], []) => one.headline(1),
-        ([], [one]) => format!("solved: {}", one.headline(1)),
+        ([], [one]) => format!("resolved: {}", one.headline(1)),
         (_, []) => count(message.new.len(), "problem"),
-        ([], _) => format!("{} solved", count(message.solved.len(), "problem")),
+        ([], _) => format!("{} resolved", count(message.solved.len(), "problem")),
         _ => format!(
-            "{}, {} solved",
+            "{}, {} resolved",
             count(message.new.len(), "problem"),
             message.solved.len()
         ),
@@ -218,9 +218,9 @@ fn body(message: &Message, room: Room) -> String {
     let (new, solved) = (&message.new, &message.solved);
     let end = match message.open {
         _ if message.is_test => {
-            "This is a test: what Holdfast has to say about this cluster arrives here.".into()
+            "This is a test. Holdfast notifications for this cluster will arrive here.".into()
         }
-        0 if new.is_empty() && !solved.is_empty() => "No problem is left.".into(),
+        0 if new.is_empty() && !solved.is_empty() => "No problems remain.".into(),
         0 => String::new(),
         open => {
             let other = if new.is_empty() && solved.is_empty() {
@@ -228,9 +228,9 @@ fn body(message: &Message, room: Room) -> String {
             } else {
                 "other problem"
             };
-            let go = if open == 1 { "goes" } else { "go" };
+            let verb = if open == 1 { "remains" } else { "remain" };
             format!(
-                "{} {go} on.",
+                "{} {verb}.",
                 count(usize::try_from(open).unwrap_or(usize::MAX), other)
             )
         }
@@ -256,7 +256,7 @@ fn section(problems: &[Problem], room: Room, is_solved: bool) -> String {
     if problems.is_empty() {
         return String::new();
     }
-    let mut text = if is_solved { "\nSolved:\n" } else { "" }.to_owned();
+    let mut text = if is_solved { "\nResolved:\n" } else { "" }.to_owned();
     let more = |left: usize| format!("• and {left} more\n");
     let mut left = problems.len();
     let mut room_left = room.max.saturating_sub(room.price(&text));

@@ -229,7 +229,7 @@ impl Policy {
             return Err(setting(
                 "run_after",
                 &first.to_string(),
-                "stands beside a schedule: leave one of the two out",
+                "cannot be combined with `schedule`; remove one of them",
             ));
         }
         self.recovery()?;
@@ -250,7 +250,7 @@ impl Policy {
             Some(text) if length::millis(text).is_none() => Err(setting(
                 "max_lag",
                 text,
-                "is no length of time, such as 30m, 6h or 8d",
+                "is not a valid duration, such as 30m, 6h or 8d",
             )),
             Some(text) if self.all_sites().next().is_none() => {
                 Err(setting("max_lag", text, "has no effect without `sites`"))
@@ -286,16 +286,22 @@ impl Policy {
         let spread = match &self.spread {
             Some(text) => length::millis(text)
                 .filter(|spread| *spread <= SPREAD_MAX_MS)
-                .ok_or_else(|| setting("spread", text, "is no length up to 24h, such as 30m or 2h"))?,
+                .ok_or_else(|| {
+                    setting(
+                        "spread",
+                        text,
+                        "is not a valid duration of up to 24h, such as 30m or 2h",
+                    )
+                })?,
             None => 0,
         };
-        let window = match &self.window {
-            Some(text) => Some(
-                Window::parse(text)
-                    .ok_or_else(|| setting("window", text, "is no part of a day, such as 22:00-06:00"))?,
-            ),
-            None => None,
-        };
+        let window =
+            match &self.window {
+                Some(text) => Some(Window::parse(text).ok_or_else(|| {
+                    setting("window", text, "is not a valid time window, such as 22:00-06:00")
+                })?),
+                None => None,
+            };
         let zone = TimeZone::get(zone).map_err(|_| ScheduleError::Zone(zone.to_owned()))?;
         Ok(Timetable {
             schedule,
@@ -365,7 +371,7 @@ impl Policy {
                 return Err(setting(
                     name,
                     &count.to_string(),
-                    "is more than 36500: leave `keep` out to keep everything",
+                    "is more than 36500; omit `keep` to retain all snapshots",
                 ));
             }
         }
@@ -383,7 +389,7 @@ impl Policy {
             return Err(setting(
                 "keep",
                 "",
-                "has no rule: say for example `daily: 14`, or leave it out to keep everything",
+                "has no rule; add one such as `daily: 14`, or omit `keep` to retain all snapshots",
             ));
         }
         Ok(Some(rules))
@@ -397,12 +403,12 @@ fn age(name: &'static str, text: &str) -> Result<u64, PolicyError> {
         Some(_) => Err(setting(
             name,
             text,
-            "would be minutes or seconds: write hours, days or weeks, such as 36h, 7d or 26w",
+            "is in minutes or seconds; use hours, days or weeks, such as 36h, 7d or 26w",
         )),
         None => Err(setting(
             name,
             text,
-            "is no length of time, such as 36h, 7d or 26w",
+            "is not a valid duration, such as 36h, 7d or 26w",
         )),
     }
 }
@@ -439,7 +445,7 @@ mod tests {
             (r#"{"window":"22-6"}"#, "window:"),
             (
                 r#"{"run_after":"db1/dump","schedule":"@daily"}"#,
-                "one of the two",
+                "cannot be combined",
             ),
             (r#"{"keep":{}}"#, "daily: 14"),
             (r#"{"keep":{"at_least":5}}"#, "no rule"),

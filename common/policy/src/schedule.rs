@@ -50,7 +50,8 @@ pub struct Due {
 pub enum ScheduleError {
     /// Not five fields.
     #[error(
-        "{text:?} has {fields} fields instead of 5: minute, hour, day of the month, month, weekday, for example \"30 2 * * *\""
+        "{text:?} must have 5 fields, not {fields}: minute, hour, day of the month, month and weekday, for \
+         example \"30 2 * * *\""
     )]
     Fields {
         /// As it was written.
@@ -59,7 +60,7 @@ pub enum ScheduleError {
         fields: usize,
     },
     /// A field that cannot be read.
-    #[error("{text:?} is no schedule: {why}")]
+    #[error("{text:?} is not a valid schedule: {why}")]
     Pattern {
         /// As it was written.
         text: String,
@@ -67,13 +68,13 @@ pub enum ScheduleError {
         why: String,
     },
     /// For example 31 February.
-    #[error("{0:?} is never due: no month has that day")]
+    #[error("{0:?} never runs: that date does not exist")]
     Never(String),
     /// `@every` without a length, or with one that is too short or too long.
-    #[error("{0:?}: write `@every` with 1m to 366d, for example \"@every 6h\"")]
+    #[error("{0:?}: `@every` needs an interval from 1m to 366d, for example \"@every 6h\"")]
     Every(String),
     /// No such place.
-    #[error("there is no time zone {0:?}; write it like \"Europe/Berlin\" or \"UTC\"")]
+    #[error("unknown time zone {0:?}; use a name such as \"Europe/Berlin\" or \"UTC\"")]
     Zone(String),
 }
 
@@ -95,7 +96,10 @@ impl Schedule {
         if text.starts_with('@') && !NAMES.iter().any(|name| name.eq_ignore_ascii_case(text)) {
             return Err(ScheduleError::Pattern {
                 text: text.to_owned(),
-                why: format!("write \"@every 6h\", five fields or one of {}", NAMES.join(", ")),
+                why: format!(
+                    "use \"@every 6h\", five cron fields or one of {}",
+                    NAMES.join(", ")
+                ),
             });
         }
         if fields != 5 && !text.starts_with('@') {

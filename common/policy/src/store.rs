@@ -72,7 +72,7 @@ impl StoreDocument {
                 "max_lag",
                 &self.max_lag,
                 self.max_lag_ms().is_some(),
-                "is no length of time, such as 6h or 15d",
+                "is not a valid duration, such as 6h or 15d",
             ),
             (
                 "lock_for",
@@ -84,25 +84,25 @@ impl StoreDocument {
                 "lock_for",
                 &self.lock_for,
                 self.lock_period().is_some(),
-                "is no length of time from 1d to 366d",
+                "is not a valid duration from 1d to 366d",
             ),
             (
                 "capacity",
                 &self.capacity,
                 self.capacity().is_some(),
-                "is no size, such as 500GiB or 2TiB",
+                "is not a valid size, such as 500GiB or 2TiB",
             ),
             (
                 "bandwidth",
                 &self.bandwidth,
                 self.bandwidth().is_some(),
-                "is no rate of 16KiB/s or more, such as 20MiB/s",
+                "is not a valid rate of at least 16KiB/s, such as 20MiB/s",
             ),
             (
                 "window",
                 &self.window,
                 self.window().is_some(),
-                "is no part of a day, such as 22:00-06:00",
+                "is not a valid time window, such as 22:00-06:00",
             ),
         ] {
             if let (Some(text), false) = (text, is_good) {
@@ -118,14 +118,14 @@ impl StoreDocument {
             .any(|scheme| self.location.starts_with(scheme));
         let why = match &self.credentials {
             _ if self.location.contains(char::is_control) || !(is_bucket || self.is_directory()) => {
-                "is none of /PATH, s3://BUCKET/PREFIX and azure://CONTAINER/PREFIX"
+                "must be /PATH, s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX"
             }
             _ if self.object_lock && !self.location.starts_with("s3://") => {
-                "has no `object_lock`: only S3 does"
+                "does not support `object_lock`, which requires S3"
             }
             _ if is_bucket && self.removable => "cannot be `removable`",
             None if !is_bucket => return Ok(()),
-            Some(_) if !is_bucket => "takes no `credentials`",
+            Some(_) if !is_bucket => "does not use `credentials`",
             Some(file) if file.starts_with('/') => return Ok(()),
             _ => "needs `credentials`: the absolute path of a file on the controller's host",
         };

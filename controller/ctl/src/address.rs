@@ -49,20 +49,24 @@ pub fn parse_at(text: &str) -> Result<At> {
         return Ok(At::Snapshot(id));
     }
     if let Some(time) = parse_time(text) {
-        let millis = u64::try_from(time.as_millisecond())
-            .map_err(|_| invalid(format!("{text:?} lies before 1970")))?;
+        let millis =
+            u64::try_from(time.as_millisecond()).map_err(|_| invalid(format!("{text:?} is before 1970")))?;
         return Ok(At::Time(millis));
     }
-    if text.parse::<jiff::civil::DateTime>().is_ok() || text.parse::<jiff::civil::Date>().is_ok() {
-        return Err(invalid(format!(
-            "{text:?} is a time without a zone, which means something else on each host"
-        ))
-        .with_hint("add the zone: 2026-11-20T18:30:00Z, …+01:00 or …[Europe/Berlin]"));
+    if lacks_zone(text) {
+        return Err(invalid(format!("{text:?} is ambiguous without a time zone"))
+            .with_hint("add a time zone: 2026-11-20T18:30:00Z, …+01:00 or …[Europe/Berlin]"));
     }
     Err(
-        invalid(format!("{text:?} is neither `latest`, a snapshot id nor a time"))
+        invalid(format!("{text:?} is not `latest`, a snapshot ID or a time"))
             .with_hint("holdfastctl get snapshots"),
     )
+}
+
+/// Whether the text is a date or time that is valid except for its missing time zone.
+pub(crate) fn lacks_zone(text: &str) -> bool {
+    parse_time(text).is_none()
+        && (text.parse::<jiff::civil::DateTime>().is_ok() || text.parse::<jiff::civil::Date>().is_ok())
 }
 
 /// Parses a time with an offset, a bracketed zone, or a trailing `UTC` or `Area/City`. Other abbreviations are ambiguous.
@@ -85,7 +89,8 @@ pub(crate) fn parse_time(text: &str) -> Option<jiff::Timestamp> {
 pub fn snapshot_id(text: &str) -> Result<(Option<SourceRef>, SnapshotId)> {
     if !text.contains('@') {
         let id = text.parse().map_err(|e| {
-            invalid(format!("{text:?} is not a snapshot id ({e})")).with_hint("holdfastctl get snapshots")
+            invalid(format!("{text:?} is not a valid snapshot ID ({e})"))
+                .with_hint("holdfastctl get snapshots")
         })?;
         return Ok((None, id));
     }
@@ -94,7 +99,7 @@ pub fn snapshot_id(text: &str) -> Result<(Option<SourceRef>, SnapshotId)> {
             source,
             at: At::Snapshot(id),
         } => Ok((Some(source), id)),
-        Address { .. } => Err(invalid(format!("{text:?} does not name one snapshot by its id"))
+        Address { .. } => Err(invalid(format!("{text:?} does not specify a snapshot ID"))
             .with_hint("holdfastctl get snapshots")),
     }
 }

@@ -46,7 +46,10 @@ impl Cluster {
         if context.tls.expires_at().map_err(lift)? <= holdfast_core::now() {
             return Err(fault(
                 ErrorKind::Unauthenticated,
-                format!("the certificate of {} has ended", context.tls.identity().actor()),
+                format!(
+                    "the certificate for {} has expired",
+                    context.tls.identity().actor()
+                ),
             )
             .with_hint("renew it with the recovery kit: holdfastctl admin renew --kit FILE"));
         }
@@ -169,7 +172,7 @@ impl Cluster {
                 return Err(fault(
                     ErrorKind::NotFound,
                     format!(
-                        "snapshot {wanted} is one of {}, not of {}",
+                        "snapshot {wanted} belongs to {}, not to {}",
                         found.source, address.source
                     ),
                 ));
@@ -193,7 +196,7 @@ impl Cluster {
         if let Some(note) = note
             && self.said.lock().insert(note.clone())
         {
-            message!("note: taking {note}");
+            message!("note: using {note}");
         }
         Ok(snapshot)
     }
@@ -261,7 +264,8 @@ impl Cluster {
             .vaults
             .into_iter()
             .find(|found| found.id == vault.as_bytes()[..]);
-        let found = found.ok_or_else(|| fault(ErrorKind::NotFound, format!("there is no vault {vault}")))?;
+        let found =
+            found.ok_or_else(|| fault(ErrorKind::NotFound, format!("vault {vault} does not exist")))?;
         self.context.open_keys(&VaultRow::try_from(found)?)
     }
 }
@@ -284,17 +288,18 @@ fn not_asked_for(found: &SnapshotRow, asked: &str) -> Fault {
     fault(
         ErrorKind::Corrupt,
         format!(
-            "the controller was asked for {asked} and answered with snapshot {} of {}",
+            "requested {asked}, but the controller returned snapshot {} of {}",
             found.id, found.source
         ),
     )
     .with_hint(
-        "it may have been taken over: look into its host; holdfastctl recover reads the store without it",
+        "the controller may be compromised; inspect its host, and use holdfastctl recover to read the store \
+         without it",
     )
 }
 
 fn no_snapshot(wanted: &str) -> Fault {
-    fault(ErrorKind::NotFound, format!("there is no snapshot {wanted}"))
+    fault(ErrorKind::NotFound, format!("snapshot {wanted} does not exist"))
         .with_hint("holdfastctl get snapshots")
 }
 
@@ -338,7 +343,7 @@ where
             outcome => return outcome,
         }
     }
-    Err(fault(ErrorKind::Internal, "a call was never made"))
+    Err(fault(ErrorKind::Internal, "the request was never sent"))
 }
 
 /// A fresh request id in wire form.
@@ -371,8 +376,8 @@ fn warn_stores_ahead(answer: &v1::ListSnapshotsResponse) {
         let stores = answer.stores_ahead.join(", ");
         WARNED.call_once(|| {
             holdfast_core::message!(
-                "warning: later backups or WAL of this host, which the catalog lacks, are in {stores}; \
-                 `holdfastctl recover --from` restores from there"
+                "warning: newer backups or WAL of this host, which are missing from the catalog, are stored in \
+                 {stores}; restore them with `holdfastctl recover --from`"
             );
         });
     }

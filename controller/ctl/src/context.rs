@@ -65,7 +65,7 @@ pub(crate) fn directory(given: Option<PathBuf>) -> Result<PathBuf> {
     match given {
         Some(dir) if !dir.as_os_str().is_empty() => return Ok(dir),
         Some(_) if std::env::var_os(DIRECTORY).is_none_or(|dir| !dir.is_empty()) => {
-            return Err(invalid("--config-dir is empty").with_hint("leave it out for ~/.config/holdfast"));
+            return Err(invalid("--config-dir is empty").with_hint("omit it to use ~/.config/holdfast"));
         }
         // A variable that is set and empty says nothing, as everywhere.
         _ => {}
@@ -76,8 +76,8 @@ pub(crate) fn directory(given: Option<PathBuf>) -> Result<PathBuf> {
     base.or_else(|| std::env::home_dir().map(|home| home.join(".config")))
         .map(|base| base.join("holdfast"))
         .ok_or_else(|| {
-            invalid("there is no home directory for the admin's context")
-                .with_hint("set HOLDFAST_CONFIG_DIR to a directory of yours")
+            invalid("cannot find a home directory for the administrator context")
+                .with_hint("set HOLDFAST_CONFIG_DIR to a directory that you own")
         })
 }
 
@@ -125,7 +125,7 @@ impl Context {
             && !told.is_empty()
             && let Err(error) = self.save_file(addresses)
         {
-            message!("warning: the controllers' new addresses are not remembered here: {error}");
+            message!("warning: cannot save the controllers' new addresses: {error}");
         }
     }
 
@@ -135,11 +135,11 @@ impl Context {
         if let Ok(false) = dir.join(CONTEXT).try_exists() {
             return Err(fault(
                 ErrorKind::NotFound,
-                format!("there is no admin's context in {}", dir.display()),
+                format!("no administrator context found in {}", dir.display()),
             )
             .with_hint(
-                "set HOLDFAST_CONFIG_DIR, or found a cluster: holdfastctl init --help; a context that was lost comes back with the \
-                 recovery kit: holdfastctl admin renew --help",
+                "set HOLDFAST_CONFIG_DIR, create a cluster (holdfastctl init --help), or recreate a lost context \
+                 with the recovery kit (holdfastctl admin renew --help)",
             ));
         }
         let read = |name: &str| -> Result<Zeroizing<String>> {
@@ -154,11 +154,11 @@ impl Context {
             return Err(fault(
                 ErrorKind::Unsupported,
                 format!(
-                    "the context is of version {}, which this program does not know",
+                    "context version {} is not supported by this program",
                     file.version
                 ),
             )
-            .with_hint("update holdfastctl"));
+            .with_hint("upgrade holdfastctl"));
         }
         check_private(&dir.join(IDENTITY))?;
         let signing = pem::private_key(&read(SIGNING)?).map_err(lift)?;
@@ -197,8 +197,9 @@ impl Context {
         let seen = heads.get(source).copied().unwrap_or_default();
         if newest < seen {
             message!(
-                "warning: the newest snapshot of {source} is number {newest}, but number {seen} was seen here \
-                 before: it was deleted, or the cluster shows an old state"
+                "warning: the newest snapshot of {source} has sequence number {newest}, but this machine has \
+                 already seen number {seen}; either that snapshot was deleted or the cluster reports an outdated \
+                 state"
             );
         }
         if newest > seen {
@@ -213,7 +214,7 @@ impl Context {
 /// Refuses secrets that others can read, as ssh does: they may be known already.
 pub(crate) fn check_private(path: &Path) -> Result<()> {
     let mode = fs::metadata(path)
-        .map_err(io(format!("look at {}", path.display())))?
+        .map_err(io(format!("check the permissions of {}", path.display())))?
         .permissions()
         .mode();
     if mode & 0o077 == 0 {
@@ -222,7 +223,7 @@ pub(crate) fn check_private(path: &Path) -> Result<()> {
     Err(fault(
         ErrorKind::Denied,
         format!(
-            "{} can be read by others (mode {:o})",
+            "{} is accessible to other users (mode {:o})",
             path.display(),
             mode & 0o777
         ),

@@ -156,10 +156,10 @@ impl SourceDocument {
                 ),
             ),
             (Some(_), Some(_)) => Err(invalid(format!(
-                "source {}: only one of `files`, `postgres`, `postgres_dump`, `redis`, `git` and `command` may be set, and only once, alone or below `spec`",
+                "source {}: only one of `files`, `postgres`, `postgres_dump`, `redis`, `git` and `command` may be set, and only once, at the top level or under `spec`",
                 self.name
             ))
-            .with_hint("a host may have several sources: write a document for each")),
+            .with_hint("a host can have several sources; write one document for each")),
         }
     }
 
@@ -219,7 +219,7 @@ impl SourceDocument {
             self.spec.as_ref().and_then(|spec| spec.limits.as_ref()),
         ) {
             (Some(_), Some(_)) => Err(invalid(format!(
-                "source {}: `limits` stands both alone and below `spec`",
+                "source {}: `limits` is set both at the top level and under `spec`",
                 self.name
             ))),
             (alone, below) => Ok(alone.or(below)),
@@ -319,7 +319,7 @@ impl SourceDocument {
             return bad("`on_change` must be a duration from 1s to 1h, for example 10s".into());
         }
         if roots.is_empty() {
-            return bad("`roots` is empty: name at least one directory or file".into());
+            return bad("`roots` is empty; specify at least one directory or file".into());
         }
         if roots.len() > LIST_MAX || exclude.len() > LIST_MAX {
             return bad(format!("more than {LIST_MAX} roots or patterns"));
@@ -334,15 +334,15 @@ impl SourceDocument {
         }
         if let Some((root, outer)) = overlap(roots) {
             return bad(format!(
-                "root {root:?} lies within root {outer:?}, which saves it already: leave it out; if another disk is mounted there, give \
-                 it a source of its own, or set `cross_mounts: true`"
+                "root {root:?} is inside root {outer:?}, which already includes it; remove it, and if another \
+                 file system is mounted there, define a separate source or set `cross_mounts: true`"
             ));
         }
         match exclude
             .iter()
             .find(|pattern| pattern.is_empty() || pattern.len() > TEXT_MAX)
         {
-            Some(pattern) => bad(format!("{pattern:?} is not a pattern")),
+            Some(pattern) => bad(format!("{pattern:?} is not a valid pattern")),
             None => Ok(()),
         }
     }

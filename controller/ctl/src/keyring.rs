@@ -155,15 +155,15 @@ impl Context {
 
 /// Reads a vault's keys, and makes sure that they are that vault's.
 pub(crate) fn decode(bytes: &[u8], vault: VaultId) -> Result<VaultKeys> {
-    let keys = VaultKeys::decode(bytes)
-        .map_err(|e| fault(ErrorKind::Corrupt, format!("read a vault's keys: {e}")))?;
+    let keys =
+        VaultKeys::decode(bytes).map_err(|e| fault(ErrorKind::Corrupt, format!("read vault keys: {e}")))?;
     if keys.vault() == vault {
         Ok(keys)
     } else {
         Err(fault(
             ErrorKind::Corrupt,
             format!(
-                "the keys of vault {} stand in the place of {vault}'s",
+                "found the keys of vault {} instead of those of vault {vault}",
                 keys.vault()
             ),
         ))

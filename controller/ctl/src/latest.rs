@@ -41,13 +41,15 @@ pub(crate) fn choose(source: &SourceRef, at: At, wanted: Wanted, all: &[Snapshot
         });
     }
     Err(match visible().next() {
-        Some(other) => {
-            fault(ErrorKind::NotFound, format!("no whole snapshot of {source} fits")).with_hint(format!(
-                "choose one: holdfastctl get snapshots {source}, for example {source}@{}",
-                other.id
-            ))
-        }
-        None => fault(ErrorKind::NotFound, format!("there is no snapshot of {source}")).with_hint(format!(
+        Some(other) => fault(
+            ErrorKind::NotFound,
+            format!("no complete snapshot of {source} matches"),
+        )
+        .with_hint(format!(
+            "choose one: holdfastctl get snapshots {source}, for example {source}@{}",
+            other.id
+        )),
+        None => fault(ErrorKind::NotFound, format!("{source} has no snapshot")).with_hint(format!(
             "holdfastctl get sources, then: holdfastctl backup run {source} --wait"
         )),
     })
@@ -61,7 +63,7 @@ fn note(chosen: &SnapshotRow, newest: &SnapshotRow) -> Option<String> {
         let unreadable = count_of(stats(chosen).unreadable, "path");
         return chosen.partial.then(|| {
             format!(
-                "snapshot {id} of {at}, which is partial: {unreadable} could not be read (holdfastctl describe \
+                "snapshot {id} from {at}, which is partial: {unreadable} could not be read (holdfastctl describe \
                  snapshots {id})"
             )
         });
@@ -69,10 +71,13 @@ fn note(chosen: &SnapshotRow, newest: &SnapshotRow) -> Option<String> {
     let why = if newest.partial && has >= had / 2 {
         "is partial".to_owned()
     } else {
-        format!("has only {has} files where this one has {had}, as if a disk was not mounted")
+        format!(
+            "has only {} compared with {had} in this one, which suggests an unmounted disk",
+            count_of(has, "file")
+        )
     };
     Some(format!(
-        "snapshot {id} of {at}: the newest one {why}; to take that one, name it: {}@{}",
+        "snapshot {id} from {at}: the newest snapshot {why}; to use it anyway, specify {}@{}",
         newest.source, newest.id
     ))
 }

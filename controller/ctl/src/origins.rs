@@ -45,7 +45,8 @@ impl Context {
         match vaults.get(&root.vault) {
             Some(signers) if signers.public_keys.contains(&signer) => return Ok(()),
             Some(_) => message!(
-                "note: another host than before made snapshot {} of {source}: it was rebuilt, or is one of several that back it up",
+                "note: snapshot {} of {source} was created by a different host than earlier ones; the host was \
+                 rebuilt, or several hosts back up this source",
                 root.snapshot
             ),
             None if is_first || is_named || self.has_invited(root.vault, &source.agent)? => {}
@@ -54,14 +55,14 @@ impl Context {
                 return Err(fault(
                     ErrorKind::Denied,
                     format!(
-                        "the cluster shows a snapshot of {source} from vault {}, but it was in vault {} until now: this may be \
-                         another host's data",
+                        "the cluster reports a snapshot of {source} from vault {}, but the source previously \
+                         used vault {}; this may be another host's data",
                         root.vault,
                         before.join(", ")
                     ),
                 )
                 .with_hint(format!(
-                    "if {} joined another vault since, name the snapshot once: {source}@{}",
+                    "if {} has since joined another vault, specify the snapshot explicitly once: {source}@{}",
                     source.agent, root.snapshot
                 )));
             }

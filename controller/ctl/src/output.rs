@@ -120,9 +120,13 @@ fn table(columns: &[&str], shown: usize, rows: impl Iterator<Item = Vec<String>>
     text
 }
 
-/// A number of things, as in `1 path` and `2 paths`.
+/// A count with its noun, as in `1 path`, `2 paths` and `2 directories`.
 pub(crate) fn count_of(count: u64, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+    match what.strip_suffix('y') {
+        _ if count == 1 => format!("1 {what}"),
+        Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{count} {stem}ies"),
+        _ => format!("{count} {what}s"),
+    }
 }
 
 /// A path's bytes, for programs, where its text is not exactly them: it is not UTF-8, or control characters are escaped in it.
@@ -217,6 +221,10 @@ mod tests {
         assert_eq!(
             (count_of(1, "path"), count_of(2, "path")),
             ("1 path".into(), "2 paths".into())
+        );
+        assert_eq!(
+            [count_of(0, "directory"), count_of(2, "day")],
+            ["0 directories", "2 days"]
         );
     }
 

@@ -1,6 +1,6 @@
 //! Progress on standard error, on a terminal only.
 
-use crate::output::bytes;
+use crate::output::{bytes, count_of};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use std::{sync::Arc, time::Duration};
 
@@ -70,12 +70,12 @@ impl Drop for Ticker {
 }
 
 fn line(phase: &str, (files, of): (u64, u64), done: u64, total: u64, seconds: f64) -> String {
-    let all = if of > files {
-        format!(" of {of}")
+    let files = if of > files {
+        format!("{files} of {}", count_of(of, "file"))
     } else {
-        String::new()
+        count_of(files, "file")
     };
-    let mut text = format!("{phase}: {files}{all} files, {}", bytes(done));
+    let mut text = format!("{phase}: {files}, {}", bytes(done));
     if total > done {
         text.push_str(&format!(" of about {}", bytes(total)));
     }

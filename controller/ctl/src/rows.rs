@@ -33,7 +33,12 @@ where
     T: TryFrom<&'a [u8]>,
     T::Error: std::fmt::Display,
 {
-    T::try_from(raw).map_err(|e| fault(ErrorKind::Internal, format!("the controller sent {e}")))
+    T::try_from(raw).map_err(|e| {
+        fault(
+            ErrorKind::Internal,
+            format!("invalid response from the controller: {e}"),
+        )
+    })
 }
 
 /// An id that may be absent.
@@ -58,8 +63,12 @@ pub(crate) fn source(wire: Option<v1::SourceRef>) -> Result<SourceRef> {
         )
     })?;
     let name = |text: String| -> Result<Name> {
-        text.parse()
-            .map_err(|e| fault(ErrorKind::Internal, format!("the controller sent a name: {e}")))
+        text.parse().map_err(|e| {
+            fault(
+                ErrorKind::Internal,
+                format!("the controller sent an invalid name: {e}"),
+            )
+        })
     };
     Ok(SourceRef {
         agent: name(agent)?,

@@ -233,7 +233,7 @@ fn keys_of_a_vault_under_another_name_are_not_given_out() {
     let said = create(&["db2", "--vault", "db1", "--out", "db2.token"])
         .ok()
         .stderr;
-    assert!(said.contains("vault db1, which db1 uses too"), "{said}");
+    assert!(said.contains("vault db1, which db1 also uses"), "{said}");
     *lie.lock().unwrap() = Lie::Vaults("db1", "guest");
     let notes = fs::read_dir(cluster.config_dir().join("keyring")).unwrap();
     let notes: Vec<_> = notes.map(|entry| entry.unwrap().path()).collect();
@@ -244,7 +244,7 @@ fn keys_of_a_vault_under_another_name_are_not_given_out() {
         }
         let refused = create(&["guest", "--out", "guest.token"]);
         assert_eq!(refused.code, 12, "{refused:?}");
-        assert!(refused.stderr.contains("keys of vault db1"), "{refused:?}");
+        assert!(refused.stderr.contains("keys belong to vault db1"), "{refused:?}");
         assert!(!cluster.dir().join("guest.token").exists());
     }
     *lie.lock().unwrap() = Lie::None;

@@ -136,7 +136,7 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
     }
     assert_reports(ctl(&cluster, "check db1/missing"), 4, "not an executable file");
     // `check` starts nothing.
-    assert_reports(ctl(&cluster, "check db1/stubborn"), 0, "nothing found");
+    assert_reports(ctl(&cluster, "check db1/stubborn"), 0, "no problems found");
     assert!(!cluster.dir().join("pid").exists());
 
     let job = cluster.start_backup("db1/stubborn");

@@ -193,7 +193,7 @@ fn repositories_refs_and_bundles_are_restored() {
     assert_reports(restore("--repository nothing --to x"), 10, "no repository");
     assert_reports(restore("--to bundles"), 11, "not empty");
     assert_reports(restore("--to bundles --in-place"), 2, "empty directory");
-    assert_reports(cluster.ctl(["check", SOURCE]), 0, "nothing found");
+    assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
 
     // Everything, from the store and the kit alone.
     let expected = REPOSITORIES.map(|name| {

@@ -49,7 +49,7 @@ fn remotes_are_mirrored_and_fail_independently() {
     cluster.apply_git("remotes: [unknown]");
     assert_reports(cluster.backup(SOURCE), 12, "[git.unknown]");
     cluster.apply_git("remotes: [app, empty]");
-    assert_reports(cluster.ctl(["check", SOURCE]), 0, "nothing found");
+    assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
     let _ = cluster.backup(SOURCE).ok();
 
     // A lock from a killed fetch must not block the next one.

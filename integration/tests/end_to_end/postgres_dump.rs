@@ -91,7 +91,7 @@ fn dumps_restore_servers_databases_and_tables() {
     ));
     let cluster = &cluster;
     apply(cluster, "");
-    assert_reports(cluster.ctl(["check", SOURCE]), 0, "nothing found");
+    assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
     let _ = cluster.backup(SOURCE).ok();
     assert_reports(
         cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]),

@@ -140,7 +140,7 @@ fn what_only_the_dead_server_had_is_recovered() {
     let recovery = done.json()["postgres"]["recovery"].clone();
     assert_eq!(names(&recovery, "taken_over"), [format!("{ready} to {tail}")]);
     assert!(names(&recovery, "left_aside").is_empty(), "{recovery}");
-    assert!(done.stderr.contains("archived nowhere"), "{}", done.stderr);
+    assert!(done.stderr.contains("using unarchived WAL"), "{}", done.stderr);
     // The old WAL lies aside as it was.
     let aside = done.json()["postgres"]["wal_aside"].as_str().unwrap().to_owned();
     assert!(fs::read(PathBuf::from(&aside).join(&ready)).unwrap() == of_ready);

@@ -245,7 +245,7 @@ fn primary_and_standby_are_one_source_through_a_failover() {
     });
     let (said, _) = world.backup(&[]);
     assert!(
-        said.stderr.contains("db2, a member of db1/main"),
+        said.stderr.contains("member db2 is backing up db1/main"),
         "{}",
         said.stderr
     );
@@ -447,5 +447,8 @@ fn after_a_failover_the_new_primary_is_backed_up_unasked() {
     let said = wait::until("a backup", || {
         Some(world.archiving.cluster.backup(SOURCE)).filter(|said| said.code == 0)
     });
-    assert!(said.stderr.contains("db2, a member of db1/main"), "{said:?}");
+    assert!(
+        said.stderr.contains("member db2 is backing up db1/main"),
+        "{said:?}"
+    );
 }

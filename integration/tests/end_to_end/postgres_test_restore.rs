@@ -168,7 +168,7 @@ fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
     for part in [
         ": ok\n",
         "on timeline 2",
-        "4 databases, 3 tables of users",
+        "4 databases, 3 user tables",
         "amcheck      ok",
     ] {
         assert!(told.text().contains(part), "{part}: {}", told.text());

@@ -54,7 +54,7 @@ fn every_method_restores_the_same_data_with_appendonly_on_or_off() {
         ));
         cluster.apply_redis(SOURCE, &format!("method: {method}"));
         let forks = server.info("total_forks");
-        assert_reports(cluster.ctl(["check", SOURCE]), 0, "nothing found");
+        assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
         assert_eq!(server.info("total_forks"), forks);
         let dir = cluster.dir().join(format!("{method}-{diskless}"));
         for output in [cluster.backup(SOURCE).ok(), cluster.restore(SOURCE, &dir).ok()] {

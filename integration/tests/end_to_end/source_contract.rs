@@ -38,7 +38,7 @@ pub(crate) fn run<F: Fixture>() {
     cluster.apply(&document);
 
     let first = fixture.change();
-    assert_reports(cluster.ctl(["check", source]), 0, "nothing found");
+    assert_reports(cluster.ctl(["check", source]), 0, "no problems found");
     let _ = cluster.backup(source).ok();
     let (here, there) = (
         cluster.dir().join("here"),

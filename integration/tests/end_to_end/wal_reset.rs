@@ -90,7 +90,7 @@ fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
             .ok()
             .stderr;
         assert_eq!(
-            said.contains("WAL has been rejected since"),
+            said.contains("WAL was refused since"),
             expected == "abcd",
             "{said}"
         );

@@ -70,7 +70,7 @@ fn disks_that_are_not_mounted_cost_nothing_else() {
     // The night after, it is no news for the agent.
     let run = cluster.backup("web1/music").ok();
     assert!(
-        run.stderr.contains("0 files where this one has 20"),
+        run.stderr.contains("0 files compared with 20 in this one"),
         "{}",
         run.stderr
     );

@@ -120,7 +120,8 @@ fn where_modes_are_refused_files_stay_unless_they_were_private() {
     let _disk = SmallDisk::mounted(&saved.disk);
     let partial = saved.restore(&[]).expect_code(3);
     assert!(
-        partial.stderr.contains("refused to set the mode") && partial.stderr.contains("was private"),
+        partial.stderr.contains("mode or timestamps were not restored")
+            && partial.stderr.contains("was private"),
         "{}",
         partial.stderr
     );

@@ -55,7 +55,7 @@ fn mistakes_are_told_with_what_to_write() {
         ),
         (
             email("server = 'mail', user = 'u', password_file = '/p', tls = 'none'"),
-            "read the password",
+            "sent unencrypted",
         ),
         (
             "email = { server = 'mail', from = 'a@b', to = [] }".into(),

@@ -108,7 +108,7 @@ async fn certificates_decide() {
     for kind in KINDS {
         let (port, mut got) = serve(dir.path(), kind).await;
         let error = send(&config(kind, port), &message()).await.unwrap_err();
-        assert!(error.to_string().contains("trusted ones"), "{kind}: {error}");
+        assert!(error.to_string().contains("private CA"), "{kind}: {error}");
         assert_ne!(error.retry(), Retry::Never, "certificates are renewed");
         assert!(got.try_recv().is_err());
     }

@@ -72,7 +72,7 @@ async fn nothing_follows_to_another_address() {
         let error = error(&receiver.url(PATH)).await;
         assert_eq!(error.retry(), Retry::Never);
         assert!(
-            error.to_string().contains("refers to http://127.0.0.1;"),
+            error.to_string().contains("redirects to http://127.0.0.1;"),
             "{error}"
         );
     }
@@ -95,7 +95,7 @@ async fn who_does_not_answer_is_left() {
             .await
             .unwrap_err();
         assert_eq!(error.retry(), Retry::Soon);
-        assert!(error.to_string().contains("not done within"), "{error}");
+        assert!(error.to_string().contains("timed out after"), "{error}");
     }
     drop(listener);
     let error = error(&format!("http://{address}{PATH}")).await;

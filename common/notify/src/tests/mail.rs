@@ -70,7 +70,7 @@ async fn one_refused_recipient_does_not_keep_it_from_the_others() {
     assert_eq!(error.retry(), Retry::Never);
     let text = error.to_string();
     assert!(
-        text.contains("ann@example.com; all others got it") && text.contains("no such user"),
+        text.contains("ann@example.com; all other recipients were accepted") && text.contains("no such user"),
         "{text}"
     );
     assert!(receiver.next().await.body.contains("web1/uploads"));
@@ -109,7 +109,7 @@ async fn refusals_say_what_helps_and_no_password() {
         (
             &[("EHLO", "250 test")],
             Retry::Never,
-            "takes no user and password",
+            "does not support password authentication",
         ),
         (&[("AUTH", "454 4.7.0 later")], Retry::Soon, "later"),
         (

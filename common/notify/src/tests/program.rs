@@ -41,7 +41,7 @@ async fn a_failure_tells_the_end_of_what_the_program_said() {
         .await
         .unwrap_err();
     assert!(
-        error.retry() == Retry::Never && error.to_string().contains("/no/such cannot be started"),
+        error.retry() == Retry::Never && error.to_string().contains("cannot start /no/such"),
         "{error}"
     );
 }

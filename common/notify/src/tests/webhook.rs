@@ -72,7 +72,7 @@ async fn secrets_come_from_files_however_they_were_saved() {
     fs::remove_file(&token).unwrap();
     let error = send(&config, &message()).await.unwrap_err().to_string();
     assert!(
-        error.contains("No such file") && error.contains("the controller runs as"),
+        error.contains("No such file") && error.contains("the controller's user"),
         "{error}"
     );
 }

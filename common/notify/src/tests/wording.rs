@@ -21,12 +21,12 @@ fn subjects_say_what_matters_first() {
         (one(), vec![], 4, "web1/uploads: backup failed"),
         (hosts(12).collect(), vec![], 0, "h0 and 11 more: not connected"),
         (two(), vec![], 0, "2 problems"),
-        (two(), one(), 0, "2 problems, 1 solved"),
-        (one(), one(), 0, "1 problem, 1 solved"),
-        (vec![], one(), 0, "solved: web1/uploads: backup failed"),
-        (vec![], two(), 0, "2 problems solved"),
-        (vec![], vec![], 1, "1 problem goes on"),
-        (vec![], vec![], 0, "all is well"),
+        (two(), one(), 0, "2 problems, 1 resolved"),
+        (one(), one(), 0, "1 problem, 1 resolved"),
+        (vec![], one(), 0, "resolved: web1/uploads: backup failed"),
+        (vec![], two(), 0, "2 problems resolved"),
+        (vec![], vec![], 1, "1 problem remains"),
+        (vec![], vec![], 0, "no problems"),
     ] {
         let message = Message {
             cluster: "prod".into(),
@@ -41,9 +41,9 @@ fn subjects_say_what_matters_first() {
         report: Some("42 backups".into()),
         ..Message::default()
     };
-    assert_eq!(subject(&report), "[holdfast] report: all is well");
+    assert_eq!(subject(&report), "[holdfast] report: no problems");
     report.open = 2;
-    assert_eq!(subject(&report), "[holdfast] report: 2 problems go on");
+    assert_eq!(subject(&report), "[holdfast] report: 2 problems remain");
     report.is_test = true;
     assert_eq!(subject(&report), "[holdfast] test message");
 }
@@ -64,14 +64,14 @@ fn texts_group_what_is_the_same_and_say_what_helps() {
         lines[0].starts_with("• web1/uploads: backup failed: disk full (since 2026-09-"),
         "{lines:?}"
     );
-    assert_eq!(lines[1], "  What helps: free some space");
+    assert_eq!(lines[1], "  Next step: free some space");
     assert_eq!(lines[2], "• h1, h2, h3 and 2 more: not connected");
-    assert_eq!(lines[4..6], ["", "Solved:"]);
+    assert_eq!(lines[4..6], ["", "Resolved:"]);
     assert!(
-        lines[6].starts_with("• db1/main: WAL is late (began "),
+        lines[6].starts_with("• db1/main: WAL is late (started "),
         "{lines:?}"
     );
-    assert_eq!(lines[7..], ["2 other problems go on."]);
+    assert_eq!(lines[7..], ["2 other problems remain."]);
     assert_eq!(letter.report, "Source   Last\nweb1     today");
 }
 
@@ -80,7 +80,7 @@ fn foreign_texts_are_no_lines_of_ours() {
     let letter = Letter::new(&hostile(), ROOM);
     let begins = |line: &str| {
         line.is_empty()
-            || ["• @everyone", "  What helps: ", "Solved:", "1 other"]
+            || ["• @everyone", "  Next step: ", "Resolved:", "1 other"]
                 .iter()
                 .any(|begin| line.starts_with(begin))
     };
@@ -90,7 +90,7 @@ fn foreign_texts_are_no_lines_of_ours() {
         "{}",
         letter.subject
     );
-    assert!(letter.subject.starts_with("[prod] 1 problem, 1 solved"));
+    assert!(letter.subject.starts_with("[prod] 1 problem, 1 resolved"));
     assert_eq!(letter.report.lines().count(), HOSTILE.lines().count());
 }
 

@@ -169,10 +169,10 @@ fn one_run_makes_up_for_all_that_were_missed() {
 #[test]
 fn mistakes_are_named() {
     for (text, zone, part) in [
-        ("0 30 2 * * *", "UTC", "6 fields"),
-        ("daily", "UTC", "1 fields"),
-        ("0 25 * * *", "UTC", "no schedule"),
-        ("0 2 31 2 *", "UTC", "never due"),
+        ("0 30 2 * * *", "UTC", "5 fields, not 6"),
+        ("daily", "UTC", "5 fields, not 1"),
+        ("0 25 * * *", "UTC", "not a valid schedule"),
+        ("0 2 31 2 *", "UTC", "never runs"),
         ("@every", "UTC", "@every 6h"),
         ("@every 5s", "UTC", "1m"),
         ("@reboot", "UTC", "@daily"),

@@ -28,8 +28,10 @@ pub(super) async fn run(cluster: &Cluster, command: AddressCommand) -> Result<()
             .iter()
             .map(|address| format!("{address}\n"))
             .collect(),
-        _ if told.addresses.is_empty() => "agents are told no address beside those of their tokens\n".into(),
-        _ => format!("agents are told: {}\n", told.addresses.join(", ")),
+        _ if told.addresses.is_empty() => {
+            "no addresses are advertised besides those in the join tokens\n".into()
+        }
+        _ => format!("advertised addresses: {}\n", told.addresses.join(", ")),
     })
 }
 

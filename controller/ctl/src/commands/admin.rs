@@ -46,7 +46,7 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
         Err(fault) if fault.kind == ErrorKind::NotFound && !Context::exists(&dir) => None,
         Err(fault) => {
             return Err(fault.with_hint(format!(
-                "repair it, or move {} away and add --address to make it anew",
+                "repair the context, or move {} elsewhere and add --address to recreate it",
                 dir.display()
             )));
         }
@@ -58,7 +58,7 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
         return Err(fault(
             ErrorKind::Denied,
             format!(
-                "the kit is that of cluster {}, the context that of {}",
+                "the recovery kit belongs to cluster {}, but the context belongs to cluster {}",
                 kit.cluster, context.cluster
             ),
         ));
@@ -69,9 +69,9 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
         (None, None) => {
             return Err(fault(
                 ErrorKind::NotFound,
-                format!("there is no admin's context in {}", dir.display()),
+                format!("no administrator context found in {}", dir.display()),
             )
-            .with_hint("to make it anew, say where a controller is: --address HOST:PORT"));
+            .with_hint("to recreate it, specify a controller with --address HOST:PORT"));
         }
     };
     let as_kit = issue(&kit, KIT.parse().map_err(lift_display)?, 1)?;
@@ -93,11 +93,11 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
     let name = match (&args.admin, &before) {
         (Some(name), Some(context)) if *name != context.tls.identity().name => {
             return Err(invalid(format!(
-                "the context in {} is that of {}",
+                "the context in {} belongs to {}",
                 dir.display(),
                 context.tls.identity().actor()
             ))
-            .with_hint("leave --admin out, or name another directory: --config-dir DIR"));
+            .with_hint("omit --admin, or choose another directory with --config-dir DIR"));
         }
         (Some(name), _) => name.clone(),
         (None, Some(context)) => context.tls.identity().name.clone(),
@@ -128,9 +128,10 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
             None => fault.message,
         });
         message!(
-            "{who} has a new certificate, good until {until}.\n\
-             The controllers do not know of it yet: {why}\n\
-             So copies of the older certificate still count, and the controllers' CA is the old one. Repeat this command when they can be reached."
+            "{who} has a new certificate, valid until {until}.\n\
+             The controllers have not been updated: {why}\n\
+             Copies of the old certificate are still accepted, and the controllers' CA has not been renewed. \
+             Repeat this command when the controllers are reachable."
         );
         return Ok(());
     };
@@ -138,16 +139,16 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
         .await
         .map_err(|fault| Fault {
             message: format!(
-                "{who} has a new certificate, but the controllers did not take the rest: {}",
+                "{who} has a new certificate, but the renewal could not be completed on the controllers: {}",
                 fault.message
             ),
             hint: Some(fault.hint.unwrap_or_else(|| "repeat this command".into())),
             ..fault
         })?;
     message!(
-        "{who} has a new certificate, good until {until}; older ones no longer count.\n\
-         The controllers have a new CA, good until {}; agents get certificates of it by themselves.\n\
-         Put the recovery kit away again.",
+        "{who} has a new certificate, valid until {until}; older certificates are revoked.\n\
+         The controllers have a new CA, valid until {}; agents obtain new certificates from it automatically.\n\
+         Return the recovery kit to offline storage.",
         output::short_time(issuing)
     );
     Ok(())
@@ -191,12 +192,13 @@ fn only_admin(known: &[v1::AdminIncarnation]) -> Result<Name> {
                 .map(|admin| admin.name.as_str())
                 .collect();
             Err(
-                invalid("it is not clear whose context is to be made anew").with_hint(
-                    match names.is_empty() {
-                        true => "say it: --admin NAME, as `init` was given it [its default: admin]".into(),
-                        false => format!("say it: --admin NAME; the cluster knows {}", names.join(", ")),
-                    },
-                ),
+                invalid("cannot determine which administrator's context to recreate").with_hint(match names
+                    .is_empty()
+                {
+                    true => "specify --admin NAME, with the name that was passed to `init` (default: admin)"
+                        .into(),
+                    false => format!("specify --admin NAME; known administrators: {}", names.join(", ")),
+                }),
             )
         }
     }
@@ -239,7 +241,7 @@ async fn finish(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Result<u64>
     for member in members.iter().filter(|member| member.role != "leader") {
         if let Err(fault) = super::members::issue_ca(&mut control, kit, &member.name).await {
             message!(
-                "warning: controller {} keeps its old CA; repeat this command when it is back: {fault}",
+                "warning: controller {} still uses its old CA; repeat this command when it is back online: {fault}",
                 member.name
             );
         }

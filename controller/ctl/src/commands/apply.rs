@@ -82,7 +82,9 @@ pub(super) async fn apply(cluster: &Cluster, files: &[PathBuf], format: Format) 
         output::report(&output::value(&list, format)?);
     }
     if deletes {
-        message!("The policy deletes nothing for an hour. What it will: holdfastctl retention plan SOURCE");
+        message!(
+            "The policy deletes nothing for an hour. To preview its deletions: holdfastctl retention plan SOURCE"
+        );
     }
     ended
 }
@@ -268,7 +270,7 @@ pub(super) async fn delete(
     if keep_until.is_some() && !matches!(kind, DeleteKind::Agent) {
         return Err(fault(
             ErrorKind::Invalid,
-            "--keep-until is only for `delete agent`",
+            "--keep-until applies only to `delete agent`",
         ));
     }
     let mut kept_until = 0;
@@ -333,15 +335,15 @@ pub(super) async fn delete(
         outcome: "deleted",
     };
     output::report_as(&deleted, format, || match kind {
-        DeleteKind::Source => format!("source {name}: deleted; its snapshots stay\n"),
+        DeleteKind::Source => format!("source {name}: deleted; its snapshots are retained\n"),
         DeleteKind::Agent if kept_until > 0 => format!(
-            "agent {name}: deleted; the snapshots that policies took of it stay until {}, others until you delete them\n\
-             To change that: holdfastctl delete agent {name} --keep-until TIME (or: forever)\n",
+            "agent {name}: deleted; its scheduled snapshots are retained until {}, and others until you delete \
+             them\nTo change the date: holdfastctl delete agent {name} --keep-until TIME (or forever)\n",
             output::short_time(kept_until)
         ),
-        DeleteKind::Agent => format!("agent {name}: deleted; its sources and snapshots stay\n"),
+        DeleteKind::Agent => format!("agent {name}: deleted; its sources and snapshots are retained\n"),
         DeleteKind::Store => {
-            format!("store {name}: deleted; its content stays, and nothing is copied there any more\n")
+            format!("store {name}: deleted; its contents are retained, and it receives no more copies\n")
         }
         DeleteKind::Policy => format!("policy {name}: deleted\n"),
     })

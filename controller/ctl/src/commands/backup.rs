@@ -62,7 +62,9 @@ pub(super) async fn run(cluster: &Cluster, wanted: &Wanted, wait: bool, format: 
                 let Some(running) = planned_run(cluster, source).await? else {
                     return Err(fault);
                 };
-                message!("note: a planned backup of {source} runs; yours begins when it is over");
+                message!(
+                    "note: a scheduled backup of {source} is running; this backup starts when it finishes"
+                );
                 let _ = job::follow(cluster, running).await?;
             }
             Err(fault) => return Err(fault),
@@ -72,7 +74,7 @@ pub(super) async fn run(cluster: &Cluster, wanted: &Wanted, wait: bool, format: 
     // Controllers of before members do not say who it is.
     if agent.is_none() && !answer.agent.is_empty() && answer.agent != source.agent.as_str() {
         message!(
-            "note: agent {} is not connected, or its server is down; {}, a member of {source}, backs it up",
+            "note: agent {} is not connected, or its server is down; member {} is backing up {source} instead",
             source.agent,
             answer.agent
         );

@@ -112,7 +112,7 @@ impl Row for EntryRow {
             .as_ref()
             .map(|target| format!(" -> {target}"))
             .unwrap_or_default();
-        let left_out = self.left_out.map(|why| format!(" (left out: {why})"));
+        let left_out = self.left_out.map(|why| format!(" (not backed up: {why})"));
         vec![
             format!("{letter}{}", self.mode),
             format!("{}:{}", self.uid, self.gid),
@@ -155,7 +155,7 @@ pub(super) async fn cat(cluster: &Cluster, address: &Address, path: &OsStr) -> R
             let is_of_output = is_io(&error, |_| true);
             let fault = lift(error);
             Err(if is_of_output {
-                fault.with_hint("standard output takes no more: what was written there is not the whole file")
+                fault.with_hint("writing to standard output failed, so the output is incomplete")
             } else if fault.hint.is_none() {
                 fault.with_hint(format!("holdfastctl ls {}", address.source))
             } else {

@@ -32,9 +32,9 @@ impl Certificate {
     fn new(kind: &str, name: &str, end: UnixMillis, now: UnixMillis) -> Self {
         let days = end.saturating_sub(now) / DAY;
         let detail = if end <= now {
-            format!("ended at {}", output::short_time(end))
+            format!("expired at {}", output::short_time(end))
         } else {
-            format!("good for {}", output::count_of(days, "day"))
+            format!("valid for {}", output::count_of(days, "day"))
         };
         let detail = match kind {
             "admin" => format!("admin/{name}, {detail}"),
@@ -81,7 +81,10 @@ pub(super) fn of_context(context: &Context, now: UnixMillis) -> Result<Vec<Certi
     let root = Certificate::new("root-ca", "", unix_millis(ends_at(&context.root)?), now);
     Ok(vec![
         if unix_millis(context.tls.expires_at()?) <= now + TELL_BEFORE {
-            let problem = format!("{}, and then no command reaches the cluster", own.detail);
+            let problem = format!(
+                "{}; no command can reach the cluster once it has expired",
+                own.detail
+            );
             own.needs(problem, RENEW)
         } else {
             own
@@ -102,13 +105,13 @@ pub(super) fn of_controller(told: Vec<v1::CertificateStatus>, now: UnixMillis) -
         } = told;
         let certificate = Certificate::new(&kind, &name, ends_at, now);
         if kind == "issuing-ca" && ends_at <= now + TELL_BEFORE {
-            let problem = format!("{}, and then no host can connect", certificate.detail);
+            let problem = format!("{}; no host can connect once it has expired", certificate.detail);
             certificate.needs(problem, RENEW)
         } else if renewal_due_at > 0 && renewal_due_at + RENEWAL_LATE <= now {
-            let problem = format!("{}, and was not renewed", certificate.detail);
+            let problem = format!("{}; automatic renewal is overdue", certificate.detail);
             certificate.needs(
                 problem,
-                "look at that controller's log, and restart it: systemctl restart holdfast-controller",
+                "check that controller's log, then restart it: systemctl restart holdfast-controller",
             )
         } else {
             certificate
@@ -129,7 +132,7 @@ mod tests {
         let own = |now| of_context(&context, now).unwrap().swap_remove(0);
         assert!(own(end - 31 * DAY).warning().is_none());
         assert!(own(end - 29 * DAY).warning().unwrap().contains("admin renew"));
-        assert!(own(end + DAY).warning().unwrap().contains("ended at"));
+        assert!(own(end + DAY).warning().unwrap().contains("expired at"));
 
         let told = |kind: &str, renewal_due_at| v1::CertificateStatus {
             kind: kind.into(),
@@ -141,7 +144,7 @@ mod tests {
         assert!(all(59 * DAY).iter().all(|one| one.warning().is_none()));
         let late: Vec<String> = all(62 * DAY).iter().filter_map(Certificate::warning).collect();
         assert!(
-            late[0].contains("admin renew") && late[1].contains("not renewed"),
+            late[0].contains("admin renew") && late[1].contains("renewal is overdue"),
             "{late:?}"
         );
     }

@@ -58,7 +58,7 @@ pub(super) async fn run(cluster: &Cluster, source: &SourceRef, format: Format) -
         format,
         || {
             if findings.is_empty() {
-                return format!("{source}: nothing found\n");
+                return format!("{source}: no problems found\n");
             }
             let lines = findings.iter().map(|Finding { what, why, fix }| {
                 format!("FOUND {what}: {why}\n    {}\n", fix.replace('\n', "\n    "))

@@ -134,7 +134,7 @@ fn respects(change: Change) -> Vec<&'static str> {
 
 impl Row for DifferenceRow {
     const LIST: &'static str = "DifferenceList";
-    const COLUMNS: &'static [&'static str] = &["CHANGE", "PATH", "WHAT", "SIZE", "WAS"];
+    const COLUMNS: &'static [&'static str] = &["CHANGE", "PATH", "DETAILS", "SIZE", "OLD SIZE"];
     const NARROW: usize = 3;
 
     fn name(&self) -> String {

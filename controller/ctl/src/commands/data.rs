@@ -55,7 +55,9 @@ impl<'c> Opener<'c> {
         if clear.is_journal && clear.snapshot == page && clear.source == *source && clear.vault == vault {
             Ok(opened)
         } else {
-            let text = format!("the controller gave another root than that of page {page} of {source}");
+            let text = format!(
+                "requested journal page {page} of {source}, but the controller returned a different root object"
+            );
             Err(fault(ErrorKind::Corrupt, text))
         }
     }
@@ -85,8 +87,8 @@ impl<'c> Opener<'c> {
             Err(fault(
                 ErrorKind::Corrupt,
                 format!(
-                    "the controller gave the root of snapshot {} of {} (number {}) where that of {} of {} (number {}) \
-                     was asked for",
+                    "the controller returned snapshot {} of {} (sequence {}) instead of the requested snapshot \
+                     {} of {} (sequence {})",
                     clear.snapshot, clear.source, clear.sequence, row.id, row.source, row.sequence
                 ),
             ))

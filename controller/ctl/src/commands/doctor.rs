@@ -88,7 +88,7 @@ pub(super) async fn run(config_dir: PathBuf, kit: Option<&Path>, format: Format)
             Ok(cluster) => {
                 checks.good("connection", cluster.context.addresses.join(", "));
                 if let Err(fault) = remote(&cluster, &mut checks).await {
-                    checks.fault("cluster", &fault, "look at the controller's log");
+                    checks.fault("cluster", &fault, "check the controller's log");
                 }
                 recovery::store(&cluster, &mut checks).await;
                 if let Some(kit) = kit {
@@ -98,7 +98,7 @@ pub(super) async fn run(config_dir: PathBuf, kit: Option<&Path>, format: Format)
             Err(fault) => checks.fault(
                 "connection",
                 &fault,
-                "check that the controller runs and can be reached",
+                "check that the controller is running and reachable",
             ),
         }
     }
@@ -158,8 +158,8 @@ async fn remote(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     match status.leader {
         0 => checks.bad(
             "leader",
-            "there is none",
-            "bring controllers back: holdfastctl get members",
+            "the cluster has no leader",
+            "start the controllers that are offline: holdfastctl get members",
         ),
         leader => checks.good("leader", format!("node {leader}")),
     }
@@ -167,11 +167,11 @@ async fn remote(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     if skew > SKEW_MAX_MILLIS {
         checks.bad(
             "clock",
-            format!("differs from the cluster's by {} s", skew / 1000),
-            "check NTP on both sides",
+            format!("differs from the cluster's clock by {} s", skew / 1000),
+            "check NTP on this machine and on the controllers",
         );
     } else {
-        checks.good("clock", "agrees with the cluster's");
+        checks.good("clock", "matches the cluster's clock");
     }
     for store in &status.stores {
         let what = format!("store {} {}", store.site, store.location);
@@ -180,13 +180,13 @@ async fn remote(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
             "ok" => checks.good(&what, format!("{free} free")),
             "reserve" => checks.bad(
                 &what,
-                format!("only {free} free: new data is refused"),
-                "add space, or free some: holdfastctl gc --dry-run",
+                format!("only {free} free; new data is refused"),
+                "add storage or free up space: holdfastctl gc --dry-run",
             ),
             state => checks.bad(
                 &what,
                 state,
-                "look at the store's directory and at the controller's log",
+                "check the store's directory and the controller's log",
             ),
         }
     }
@@ -195,10 +195,10 @@ async fn remote(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
         checks.bad("warning", warning.clone(), "holdfastctl status -o wide");
     }
     match status.jobs_failed_last_day {
-        0 => checks.good("jobs", "none failed within a day"),
+        0 => checks.good("jobs", "none failed in the last 24 hours"),
         failed => checks.bad(
             "jobs",
-            format!("{failed} failed within a day"),
+            format!("{failed} failed in the last 24 hours"),
             "holdfastctl get jobs",
         ),
     }
@@ -210,14 +210,14 @@ async fn remote(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
         );
         checks.bad("sources", text, "holdfastctl status -o wide");
     } else if status.sources_unprotected > 0 {
-        let text = format!("{} without any snapshot", status.sources_unprotected);
+        let text = format!("{} without a snapshot", status.sources_unprotected);
         checks.bad(
             "sources",
             text,
             "holdfastctl get sources, then: holdfastctl backup run SOURCE",
         );
     } else {
-        checks.good("sources", "each has a snapshot");
+        checks.good("sources", "every source has a snapshot");
     }
     latest(cluster, checks).await?;
     agents(cluster, checks).await?;
@@ -241,12 +241,12 @@ async fn latest(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
         };
         if let Some(note) = choice.note.filter(|_| choice.snapshot.id != rows[0].id) {
             let next = format!(
-                "when all is there again: holdfastctl backup run {} --wait",
+                "once all files are available again: holdfastctl backup run {} --wait",
                 latest.source
             );
             checks.bad(
                 &format!("source {}", latest.source),
-                format!("restores take {note}"),
+                format!("restores use {note}"),
                 &next,
             );
         }
@@ -259,21 +259,22 @@ async fn agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
         let what = format!("agent {}", agent.name);
         if !agent.connected {
             let next = format!(
-                "on its host: systemctl status holdfast-agent; if the host is gone for good: holdfastctl delete agent {}",
+                "on its host: systemctl status holdfast-agent; if the host is permanently retired: holdfastctl \
+                 delete agent {}",
                 agent.name
             );
-            checks.bad(&what, "is not connected", &next);
+            checks.bad(&what, "not connected", &next);
             continue;
         }
         let keys = &agent.keys;
         match cluster.vault_keys(agent.vault).await {
             Ok(vault) if vault.is_endorsed(&keys.signing, &keys.sealing, &keys.mac) => {
-                checks.good(&what, "connected, its keys are endorsed");
+                checks.good(&what, "connected; its keys are endorsed by its vault");
             }
             Ok(_) => checks.bad(
                 &what,
-                "its keys are not endorsed by its vault: they may be someone else's",
-                "join the host again: holdfastctl token create NAME --replace",
+                "its keys are not endorsed by its vault and may belong to another host",
+                "rejoin the host: holdfastctl token create NAME --replace",
             ),
             Err(fault) => checks.fault(&what, &fault, "holdfastctl get vaults"),
         }
@@ -290,13 +291,15 @@ async fn vaults(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
         if let Some(signed) = signed.filter(|signed| signed.as_str() != vault.name) {
             checks.bad(
                 &what,
-                format!("an admin signed its keys for vault {signed}: a controller may have been taken over"),
-                "look into the controllers' hosts; invite nobody to it",
+                format!(
+                    "an administrator signed its keys for vault {signed}; a controller may be compromised"
+                ),
+                "inspect the controllers' hosts, and do not create tokens for this vault",
             );
             continue;
         }
         match sealed::verify_signature_only(&vault.key_object, trusted, vault.id) {
-            Ok(_) => checks.good(&what, "its key object is signed by an admin"),
+            Ok(_) => checks.good(&what, "its key object is signed by an administrator"),
             Err(e) => checks.bad(&what, e.to_string(), "holdfastctl audit"),
         }
     }

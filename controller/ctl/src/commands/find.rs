@@ -66,7 +66,7 @@ impl Row for VersionRow {
         "SIZE",
         "MODIFIED",
         "SNAPSHOTS",
-        "NEWEST OF THEM",
+        "NEWEST SNAPSHOT",
         "FIRST SAVED",
         "LAST SAVED",
     ];
@@ -117,7 +117,7 @@ pub(super) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
                 Err(fault) if fault.kind.is_transient() => return Err(fault),
                 Err(fault) => {
                     unread += 1;
-                    message!("warning: {source}@{} is not searched: {}", row.id, fault.message);
+                    message!("warning: cannot search {source}@{}: {}", row.id, fault.message);
                 }
             }
         }
@@ -125,7 +125,7 @@ pub(super) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
         unread += versions.problems.count;
         for problem in versions.problems.listed {
             message!(
-                "warning: a state of {} in {source} is not searched: {}",
+                "warning: cannot search one version of {} in {source}: {}",
                 shown(&problem.path),
                 problem.reason
             );
@@ -150,7 +150,7 @@ pub(super) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
     }
     if rows.is_empty() {
         let text = format!(
-            "nothing in {} fits {}",
+            "nothing in {} matches {}",
             count_of(all.len() as u64, "snapshot"),
             shown(args.name.as_bytes())
         );

@@ -40,7 +40,7 @@ pub(super) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
         }
         let now = match query.show(cluster, args.kind, args.output).await {
             Err(fault) if fault.kind.is_transient() => {
-                message!("warning: {fault}; looking again");
+                message!("warning: {fault}; retrying");
                 continue;
             }
             other => other?,
@@ -59,9 +59,8 @@ pub(super) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
 
 pub(super) async fn describe(cluster: &Cluster, args: &DescribeArgs) -> Result<()> {
     if !matches!(args.output, Format::Yaml | Format::Json) {
-        return Err(
-            invalid("describe knows the forms yaml and json").with_hint("holdfastctl get, for tables")
-        );
+        return Err(invalid("describe supports only yaml and json output")
+            .with_hint("for tables, use holdfastctl get"));
     }
     let query = Query {
         name: args.name.as_deref(),
@@ -164,7 +163,8 @@ impl Query<'_> {
     /// The current journal of a source; of `SOURCE@SNAPSHOT` the one that this snapshot recovers through.
     async fn journal_of(&self, cluster: &Cluster) -> Result<Journal> {
         let name = self.name.ok_or_else(|| {
-            invalid("the journal of which source?").with_hint("holdfastctl get journal AGENT/SOURCE")
+            invalid("a source name is required to show a journal")
+                .with_hint("holdfastctl get journal AGENT/SOURCE")
         })?;
         let address: Address = name.parse()?;
         let generation = match address.at {
@@ -179,8 +179,13 @@ impl Query<'_> {
         if let Some(name) = self.name {
             rows.retain(|row| row.name() == name);
             if rows.is_empty() {
-                return Err(fault(ErrorKind::NotFound, format!("there is no {what} {name:?}"))
-                    .with_hint(format!("holdfastctl get {what}s")));
+                let plural = what
+                    .strip_suffix('y')
+                    .map_or_else(|| format!("{what}s"), |stem| format!("{stem}ies"));
+                return Err(
+                    fault(ErrorKind::NotFound, format!("{what} {name:?} does not exist"))
+                        .with_hint(format!("holdfastctl get {plural}")),
+                );
             }
         }
         output::rows(&rows, format)
@@ -193,8 +198,10 @@ async fn check_exists(cluster: &Cluster, source: &SourceRef) -> Result<()> {
     if all.iter().any(|row| row.name() == source.to_string()) {
         return Ok(());
     }
-    Err(fault(ErrorKind::NotFound, format!("there is no source {source}"))
-        .with_hint("holdfastctl get sources"))
+    Err(
+        fault(ErrorKind::NotFound, format!("source {source} does not exist"))
+            .with_hint("holdfastctl get sources"),
+    )
 }
 
 /// Every agent.

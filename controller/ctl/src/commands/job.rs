@@ -43,10 +43,10 @@ pub(super) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Resu
     match answer.state.as_str() {
         "cancelled" => cancelled("cancelled", format!("job {job}: cancelled\n")),
         // A controller of an earlier version says nothing.
-        "" => cancelled("stopping", format!("job {job}: asked to stop\n")),
+        "" => cancelled("stopping", format!("job {job}: cancellation requested\n")),
         state => Err(fault(
             ErrorKind::Conflict,
-            format!("job {job} had its snapshot already: it is {state}"),
+            format!("job {job} has already committed its snapshot; its state is {state}"),
         )
         .with_hint(format!("holdfastctl describe jobs {job}"))),
     }
@@ -67,7 +67,7 @@ pub(super) async fn follow(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     tokio::select! {
         outcome = follow_uninterrupted(cluster, job) => outcome,
         _ = tokio::signal::ctrl_c() => {
-            Err(fault(ErrorKind::Interrupted, format!("stopped waiting; job {job} goes on"))
+            Err(fault(ErrorKind::Interrupted, format!("stopped waiting; job {job} continues"))
                 .with_hint(format!("holdfastctl job watch {job}, or holdfastctl job cancel {job}")))
         }
     }
@@ -82,14 +82,14 @@ async fn follow_uninterrupted(cluster: &Cluster, job: JobId) -> Result<JobRow> {
             // The server stopped politely, or broke off: it may come back.
             Ok(None) => {}
             Err(fault) if fault.kind.is_transient() && last_news.elapsed() < PATIENCE => {
-                tracing::debug!(%fault, "the watched job is out of sight");
+                tracing::debug!(%fault, "lost the connection while watching the job");
             }
             Err(fault) => return Err(fault),
         }
         if last_news.elapsed() >= PATIENCE {
             return Err(fault(
                 ErrorKind::Unavailable,
-                format!("no news of job {job} for {} s", PATIENCE.as_secs()),
+                format!("no update on job {job} for {} s", PATIENCE.as_secs()),
             )
             .with_hint(format!("holdfastctl job watch {job}")));
         }
@@ -117,8 +117,8 @@ async fn one_stream(
                 Ok(message) => message?,
                 Err(_) => {
                     message!(
-                        "note: the job is {} and waits for agent {}: does that run, and is it connected? (holdfastctl get agents; \
-                         holdfastctl job cancel {job} gives up)",
+                        "note: the job is {} and waiting for agent {}; check that the agent is running and \
+                         connected with holdfastctl get agents, or cancel with holdfastctl job cancel {job}",
                         row.state,
                         row.agent
                     );
@@ -139,10 +139,7 @@ async fn one_stream(
         let Some(now) = now else { continue };
         let row = JobRow::try_from(now)?;
         if row.id != job {
-            let text = format!(
-                "the controller was asked for job {job} and answered with {}",
-                row.id
-            );
+            let text = format!("requested job {job}, but the controller returned job {}", row.id);
             return Err(fault(ErrorKind::Corrupt, text));
         }
         if is_over(&row.state) {
@@ -155,8 +152,8 @@ async fn one_stream(
         };
         if phase == "checkpoint" && !std::mem::replace(&mut is_checkpoint_told, true) {
             message!(
-                "note: the backup waits for the server's checkpoint, which is spread over minutes; with `fast_checkpoint: true` in \
-                 the source's document backups begin at once"
+                "note: the backup is waiting for the server's checkpoint, which can take several minutes; set \
+                 `fast_checkpoint: true` in the source to start backups immediately"
             );
         }
         progress.show(phase, files_done, bytes_done, bytes_total);
@@ -214,7 +211,10 @@ pub(super) fn show(job: &JobRow, format: Format) -> Result<()> {
 /// How a job ended, as the outcome of the command that asked for it.
 pub(super) fn outcome(job: &JobRow) -> Result<()> {
     let what = format!("{} of {}", job.kind, job.source);
-    let why = job.error.clone().unwrap_or_else(|| "no reason was given".into());
+    let why = job
+        .error
+        .clone()
+        .unwrap_or_else(|| "no reason was reported".into());
     let id = job.id;
     Err(match job.state.as_str() {
         "succeeded" => match job.findings.iter().find(|finding| finding.what == "warning") {
@@ -237,7 +237,10 @@ pub(super) fn outcome(job: &JobRow) -> Result<()> {
 
             Fault::new(
                 ErrorKind::Partial,
-                format!("{what}: done, but {} could not be read", count_of(count, "path")),
+                format!(
+                    "{what} finished, but {} could not be read",
+                    count_of(count, "path")
+                ),
             )
             .with_hint(format!("holdfastctl describe {kind} {snapshot}"))
         }
@@ -262,8 +265,9 @@ pub(super) fn outcome(job: &JobRow) -> Result<()> {
 }
 
 fn parse(text: &str) -> Result<JobId> {
-    text.parse()
-        .map_err(|e| invalid(format!("{text:?} is not a job id ({e})")).with_hint("holdfastctl get jobs"))
+    text.parse().map_err(|e| {
+        invalid(format!("{text:?} is not a valid job ID ({e})")).with_hint("holdfastctl get jobs")
+    })
 }
 
 #[cfg(test)]

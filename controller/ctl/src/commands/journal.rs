@@ -40,9 +40,10 @@ pub(super) async fn reset(
     });
     let generation = answer.await?.into_inner().generation;
     let done =
-        format!("journal of {source}: generation {generation} begins; earlier snapshots keep their WAL");
-    let next =
-        format!("nothing new can be recovered before a backup: holdfastctl backup run {source} --wait");
+        format!("journal of {source}: started generation {generation}; earlier snapshots keep their WAL");
+    let next = format!(
+        "new changes cannot be recovered until the next backup: holdfastctl backup run {source} --wait"
+    );
     if !with_backup {
         report_as(
             &Reset {
@@ -59,7 +60,7 @@ pub(super) async fn reset(
     let wanted = backup::Wanted { source, agent: None };
     backup::run(cluster, &wanted, true, format)
         .await
-        .inspect_err(|_| message!("note: the journal is reset, and {next}"))
+        .inspect_err(|_| message!("note: the journal was reset, but {next}"))
 }
 
 /// Says that WAL in a lost agent's spool will never come.
@@ -85,8 +86,10 @@ pub(super) async fn give_up(
         outcome: "given-up",
     };
     report_as(&given_up, format, || {
-        format!("journal of {source}: the spool of agent {agent} is given up\n")
+        format!("journal of {source}: no longer waiting for the spool of agent {agent}\n")
     })?;
-    message!("What it alone had is missing from now on; take a backup: holdfastctl backup run {source}");
+    message!(
+        "WAL that existed only in that spool is now missing. Take a backup: holdfastctl backup run {source}"
+    );
     Ok(())
 }

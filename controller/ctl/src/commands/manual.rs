@@ -25,13 +25,16 @@ pub(super) fn man(args: &ManArgs) -> Result<()> {
         std::fs::create_dir_all(dir)
             .and_then(|()| clap_mangen::generate_to(command, dir))
             .map_err(io(format!("write manual pages to {}", dir.display())))?;
-        message!("Manual pages are in {}: man {PROGRAM}", dir.display());
+        message!(
+            "Wrote the manual pages to {}. To read them: man {PROGRAM}",
+            dir.display()
+        );
         return Ok(());
     }
     let mut page = &command;
     for name in &args.command {
         page = page.find_subcommand(name).ok_or_else(|| {
-            let what = format!("there is no command {:?}", args.command.join(" "));
+            let what = format!("unknown command {:?}", args.command.join(" "));
             fault(ErrorKind::NotFound, what).with_hint(format!("{PROGRAM} help"))
         })?;
     }

@@ -31,7 +31,7 @@ impl Row for Tested {
         let result = self
             .error
             .clone()
-            .unwrap_or_else(|| "taken: look whether it arrived".into());
+            .unwrap_or_else(|| "accepted; check that the message arrived".into());
         vec![self.channel.clone(), result]
     }
 }
@@ -52,7 +52,10 @@ pub(super) async fn test(cluster: &Cluster, channel: Option<&Name>, format: Form
         0 => Ok(()),
         count => Err(fault(
             ErrorKind::Findings,
-            format!("{count} of {} channels did not take the message", tested.len()),
+            format!(
+                "delivery failed for {count} of {}",
+                output::count_of(tested.len() as u64, "channel")
+            ),
         )),
     }
 }

@@ -64,8 +64,8 @@ pub(super) async fn run(cluster: &Cluster, mut address: Address, mut args: Resto
     {
         if address.at != At::Latest {
             return Err(
-                invalid("--at and what stands behind the @ both choose the snapshot")
-                    .with_hint("leave one of them out"),
+                invalid("--at cannot be combined with SOURCE@SNAPSHOT or SOURCE@TIME")
+                    .with_hint("specify only one of them"),
             );
         }
         address.at = parse_at(at)?;
@@ -123,16 +123,21 @@ async fn is_of_files(cluster: &Cluster, address: &Address) -> Result<bool> {
 /// Refuses options that make no sense as they are given.
 fn check_files_args(asked: &FilesArgs, is_cluster: bool) -> Result<()> {
     if is_cluster && (asked.keep_newer || asked.only_missing || asked.strip_prefix.is_some()) {
-        return Err(invalid("--keep-newer, --only-missing and --strip-prefix are for files: a PostgreSQL cluster comes back whole")
-            .with_hint("leave them out, or add --layout files"));
+        return Err(invalid(
+            "--keep-newer, --only-missing and --strip-prefix apply only to files; a PostgreSQL cluster is \
+             restored in full",
+        )
+        .with_hint("omit them, or add --layout files"));
     }
     if asked
         .strip_prefix
         .as_ref()
         .is_some_and(|prefix| !prefix.is_absolute())
     {
-        return Err(invalid("--strip-prefix takes an absolute path of the snapshot")
-            .with_hint("holdfastctl ls SOURCE shows them"));
+        return Err(
+            invalid("--strip-prefix requires an absolute path within the snapshot")
+                .with_hint("list the paths with holdfastctl ls SOURCE"),
+        );
     }
     Ok(())
 }
@@ -146,8 +151,9 @@ fn is_whole(args: &RestoreArgs) -> bool {
 fn beside_tail(fault: Fault, open_tail: Option<String>) -> Fault {
     match open_tail {
         Some(tail) if fault.kind == ErrorKind::NotFound => {
-            let hint =
-                format!("start the agent that may hold it ({tail}), and try again when it has sent that");
+            let hint = format!(
+                "start the agent that may hold the WAL ({tail}), and try again after it has uploaded its spool"
+            );
             fault.with_hint(hint)
         }
         _ => fault,
@@ -156,16 +162,18 @@ fn beside_tail(fault: Fault, open_tail: Option<String>) -> Fault {
 
 /// Restores an opened snapshot to this machine.
 pub(super) async fn here(snapshot: &Snapshot, plan: &Plan<'_>, format: Format) -> Result<()> {
-    let target = std::path::absolute(plan.to).map_err(io(format!("find {}", plan.to.display())))?;
+    let target = std::path::absolute(plan.to).map_err(io(format!("resolve {}", plan.to.display())))?;
     let backup = postgres::backup_in(snapshot, &plan.files.paths, plan.files.layout).await?;
     if backup.is_none() && plan.start.is_some() {
         return Err(invalid(
-            "--start is for whole PostgreSQL backups and Redis snapshots",
+            "--start applies only to complete PostgreSQL backups and Redis snapshots",
         ));
     }
     if backup.is_none() && !plan.files.tablespaces.is_empty() {
-        return Err(invalid("--tablespace is for whole PostgreSQL backups")
-            .with_hint("leave out --path and --layout files, or leave out --tablespace"));
+        return Err(
+            invalid("--tablespace applies only to complete PostgreSQL backups")
+                .with_hint("omit --path and --layout files, or omit --tablespace"),
+        );
     }
     check_files_args(plan.files, backup.is_some())?;
     let origin = Origin::of(snapshot, confirm::this_host());

@@ -22,9 +22,9 @@ pub(super) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) 
     if matches!(format, Format::Table | Format::Wide) {
         let going = rows.iter().filter(|row| row.goes).count();
         message!(
-            "policy {}: {going} of {} snapshots go; the controller does that by itself, and each can be brought back for 7 days",
+            "policy {}: {going} of {} will be deleted automatically; each deletion can be undone for 7 days",
             answer.policy,
-            rows.len()
+            output::count_of(rows.len() as u64, "snapshot")
         );
     }
     Ok(())
@@ -55,9 +55,9 @@ pub(super) async fn accept(cluster: &Cluster, source: &SourceRef, format: Format
     };
     report_as(&accepted, format, || {
         if accepted.was_in_doubt {
-            format!("source {source}: its last backup counts as it is\n")
+            format!("source {source}: the change in its last backup is accepted\n")
         } else {
-            format!("source {source}: nothing of it was in doubt\n")
+            format!("source {source}: there is no unusual change to accept\n")
         }
     })
 }

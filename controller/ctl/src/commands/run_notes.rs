@@ -20,7 +20,7 @@ pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
     };
     let newest = match cluster.newest_snapshots(Some(&job.source), LOOKED_AT).await {
         Ok(newest) => newest,
-        Err(fault) => return tracing::debug!(%fault, "the new snapshot cannot be looked at"),
+        Err(fault) => return tracing::debug!(%fault, "cannot read the new snapshot's details"),
     };
     let Some(at) = newest.iter().position(|row| row.id == id) else {
         return;
@@ -37,7 +37,7 @@ pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
         && choice.snapshot.id != id
         && let Some(note) = choice.note
     {
-        message!("warning: restores still take {note}");
+        message!("warning: restores still use {note}");
     }
 }
 
@@ -64,7 +64,7 @@ fn lines(snapshot: &SnapshotRow, before: Option<&SnapshotRow>) -> Vec<String> {
     let patterns: Vec<&str> = patterns.map(String::as_str).collect();
     if !patterns.is_empty() {
         lines.push(format!(
-            "note: exclude patterns without effect: {}",
+            "note: exclude patterns that matched nothing: {}",
             some(&patterns)
         ));
     }
@@ -100,7 +100,10 @@ mod tests {
             told[1],
             "note: not in the snapshot: /srv/0, /srv/1, /srv/2, /srv/3, /srv/4, and 2 more: another file system"
         );
-        assert_eq!(told[2], "note: exclude patterns without effect: #recycle, *.bak");
+        assert_eq!(
+            told[2],
+            "note: exclude patterns that matched nothing: #recycle, *.bak"
+        );
         let mut before = snapshot(1);
         before.unused_excludes = vec!["*.bak".into()];
         assert!(lines(&now, Some(&before))[2].ends_with("effect: #recycle"));

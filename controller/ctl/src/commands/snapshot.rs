@@ -1,7 +1,7 @@
 //! `snapshot delete`, `undelete`, `hold` and `release`.
 
 use crate::{
-    address::{At, parse_at},
+    address::{At, lacks_zone, parse_at},
     cluster::{Cluster, bytes_of, request_id, retry},
     error::{Result, fault, invalid},
     output::{Format, report_as, short_time, time},
@@ -39,7 +39,7 @@ pub(super) async fn delete(cluster: &Cluster, text: &str, format: Format) -> Res
     };
     let until = short_time(answer.undo_until);
     report_as(&changed, format, || {
-        format!("snapshot {snapshot}: deleted; it can be brought back until {until}\n")
+        format!("snapshot {snapshot}: deleted; this can be undone until {until}\n")
     })?;
     message!("Undo: holdfastctl snapshot undelete {snapshot}");
     Ok(())
@@ -82,9 +82,9 @@ pub(super) fn end_of_hold(text: &str) -> Result<u64> {
 pub(super) fn time_of(option: &str, text: &str) -> Result<u64> {
     match parse_at(text) {
         Ok(At::Time(millis)) => Ok(millis),
-        Err(fault) if fault.message.contains("zone") => Err(fault),
-        _ => Err(invalid(format!("{option} {text:?} is not a time"))
-            .with_hint("write it like 2027-03-31T00:00:00Z or 2027-03-31T00:00:00+02:00")),
+        Err(fault) if lacks_zone(text) => Err(fault),
+        _ => Err(invalid(format!("{option} {text:?} is not a valid time"))
+            .with_hint("use a time such as 2027-03-31T00:00:00Z or 2027-03-31T00:00:00+02:00")),
     }
 }
 
@@ -128,7 +128,7 @@ async fn named(cluster: &Cluster, text: &str) -> Result<SnapshotId> {
     if let Some(source) = source {
         let found = cluster.snapshot(snapshot).await?;
         if found.source != source {
-            let text = format!("snapshot {snapshot} is one of {}, not of {source}", found.source);
+            let text = format!("snapshot {snapshot} belongs to {}, not to {source}", found.source);
             return Err(fault(ErrorKind::NotFound, text));
         }
     }

@@ -298,12 +298,12 @@ fn text(s: &Status, is_wide: bool) -> String {
         ));
     }
     text.push_str(&match s.tested_millis {
-        0 => "tested     no snapshot was ever restored as a test\n".into(),
-        at => format!("tested     a snapshot was restored as a test {} ago\n", ago(at)),
+        0 => "tested     no test restore has been run\n".into(),
+        at => format!("tested     last test restore {} ago\n", ago(at)),
     });
     if s.scrubbed_millis > 0 {
         text.push_str(&format!(
-            "verified   all data of the primary store was read again {} ago\n",
+            "verified   last full read of the primary store {} ago\n",
             ago(s.scrubbed_millis)
         ));
     }
@@ -316,11 +316,11 @@ fn text(s: &Status, is_wide: bool) -> String {
             _ => String::new(),
         };
         text.push_str(&format!(
-            "store      {} {}: {}; {} packs, {}; {} of {} free{full}\n",
+            "store      {} {}: {}; {}, {}; {} of {} free{full}\n",
             store.site,
             store.location,
             store.state,
-            store.packs,
+            output::count_of(store.packs, "pack"),
             bytes(store.pack_bytes),
             bytes(store.free_bytes),
             bytes(store.total_bytes),
@@ -330,9 +330,8 @@ fn text(s: &Status, is_wide: bool) -> String {
     text.push_str(&s.rule_3_2_1_1_0.lines());
     text.push_str(&format!(
         "agents     {} of {} connected\n\
-         sources    {}, of which {} have no snapshot yet and {} no schedule\n\
-         snapshots  {}\n\
-         jobs       {} running, {} failed within a day\n",
+         sources    {} ({} without a snapshot, {} without a schedule)\n\
+         snapshots  {}\njobs       {} running, {} failed in the last 24 hours\n",
         s.agents_connected,
         s.agents,
         s.sources,
@@ -372,7 +371,7 @@ fn text(s: &Status, is_wide: bool) -> String {
 /// Whether everything is protected.
 fn headline(s: &Status) -> String {
     if s.sources == 0 {
-        return "nothing is backed up yet; say what to: holdfastctl apply -f FILE".into();
+        return "nothing is backed up yet; define a source: holdfastctl apply -f FILE".into();
     }
     if s.broken > 0 {
         return format!(
@@ -387,8 +386,9 @@ fn headline(s: &Status) -> String {
     }
     if s.sources_by_state.is_empty() {
         return format!(
-            "{} of {} sources have a recent backup",
-            s.sources_in_time, s.sources
+            "{} of {} with a recent backup",
+            s.sources_in_time,
+            output::count_of(s.sources, "source")
         );
     }
     let others = s

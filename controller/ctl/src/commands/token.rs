@@ -22,7 +22,7 @@ const IMMEDIATE_TTL: Duration = Duration::from_secs(120);
 pub(super) async fn create(cluster: &Cluster, args: &TokenArgs) -> Result<()> {
     if let Some(out) = args.out.as_deref().filter(|out| out.exists()) {
         return Err(
-            fault(ErrorKind::Conflict, format!("{} exists already", out.display()))
+            fault(ErrorKind::Conflict, format!("{} already exists", out.display()))
                 .with_hint("choose another file for --out"),
         );
     }
@@ -132,9 +132,8 @@ fn hand_out(args: &TokenArgs, token: &JoinToken, vault: Option<&Invited>) -> Res
                 return Ok(());
             }
             message!(
-                "Token for {} {} in {}, good once, until {until}.\n\
-                 {opens}\
-                 Next, on that host: {program} join --token-file {} {options}",
+                "Wrote a single-use token for {} {} to {}, valid until {until}.\n\
+                 {opens}Next, on that host: {program} join --token-file {} {options}",
                 args.role,
                 args.name,
                 out.display(),
@@ -145,7 +144,7 @@ fn hand_out(args: &TokenArgs, token: &JoinToken, vault: Option<&Invited>) -> Res
         None if is_for_programs => output::print(&Zeroizing::new(output::value(&created, format)?)),
         None => {
             message!(
-                "{opens}Token for {} {}, good once, until {until}:",
+                "{opens}Single-use token for {} {}, valid until {until}:",
                 args.role,
                 args.name
             );

@@ -121,7 +121,7 @@ pub(super) async fn run(
             format!("{} damaged or missing", count_of(count, "object")),
         )
         .with_hint(
-            "restore what they concern from another snapshot or site; then find out why the store lost it",
+            "restore the affected data from another snapshot or site, then investigate why the store lost it",
         )),
     }
 }
@@ -135,21 +135,21 @@ fn text(report: &Report, read_data: bool) -> String {
     let mut copies: String = report.copies.iter().map(|note| format!("{note}\n")).collect();
     if report.healed > 0 {
         copies.push_str(&format!(
-            "healed {} from another store\n",
+            "repaired {} from another store\n",
             count_of(report.healed, "damaged or missing object")
         ));
     }
     format!(
-        "{copies}{} packs ({}), {} other objects, {} snapshots, {} pages of WAL: {} nodes, {} chunks ({}); {how}: {} findings\n",
-        report.packs,
+        "{copies}{} ({}), {}, {}, {}: {}, {} ({}); {how}: {}\n",
+        count_of(report.packs, "pack"),
         bytes(report.pack_bytes),
-        report.objects,
-        report.snapshots,
-        report.pages,
-        report.nodes,
-        report.chunks,
+        count_of(report.objects, "other object"),
+        count_of(report.snapshots, "snapshot"),
+        count_of(report.pages, "journal page"),
+        count_of(report.nodes, "node"),
+        count_of(report.chunks, "chunk"),
         bytes(report.chunk_bytes),
-        report.findings_count,
+        count_of(report.findings_count, "finding"),
     )
 }
 
@@ -190,7 +190,7 @@ async fn stores(cluster: &Cluster, read_data: bool, format: Format, report: &mut
     } = summary.ok_or_else(|| {
         fault(
             ErrorKind::Unavailable,
-            "the controller broke off before it had checked everything",
+            "the controller ended the verification before it was complete",
         )
     })?;
     (report.packs, report.pack_bytes, report.objects) = (packs, pack_bytes, objects);
@@ -225,7 +225,7 @@ async fn snapshots(
         for row in rows {
             let outcome = tokio::select! {
                 outcome = one(&opener, &verifier, &row, report, format) => outcome,
-                _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "stopped before everything was checked")),
+                _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "interrupted before verification was complete")),
             };
             report.snapshots += 1;
             match outcome {
@@ -273,7 +273,7 @@ async fn journals(
         let vault = vault.ok_or_else(|| {
             fault(
                 ErrorKind::NotFound,
-                format!("there is no agent {}", row.name.agent),
+                format!("agent {} does not exist", row.name.agent),
             )
         })?;
         let verifier = Verifier::new(read_data, Arc::clone(&progress), Arc::default());
@@ -290,7 +290,7 @@ async fn journals(
             };
             let found = tokio::select! {
                 found = found => found,
-                _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "stopped before everything was checked")),
+                _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "interrupted before verification was complete")),
             };
             report.pages += 1;
             let object = |path: &str| format!("WAL of {} {path}", row.name);

@@ -67,7 +67,7 @@ fn read(file: &Path) -> Result<Vec<Document>> {
         if bytes.len() > FILE_MAX {
             return Err(fault(
                 ErrorKind::TooLarge,
-                "standard input is too long for documents",
+                "the documents on standard input exceed the size limit",
             ));
         }
         bytes

@@ -165,11 +165,11 @@ fn listed_documents(text: &str) -> Option<String> {
 pub(super) fn in_order(mut documents: Vec<Document>) -> crate::error::Result<Vec<Document>> {
     let mut titles = std::collections::BTreeSet::new();
     if let Some(twice) = documents.iter().find(|document| !titles.insert(document.title())) {
-        return Err(invalid(format!("{} is described twice", twice.title())));
+        return Err(invalid(format!("{} is defined twice", twice.title())));
     }
     if documents.is_empty() {
-        return Err(invalid("there is no document in this file")
-            .with_hint("a document begins with `kind: Source`, `kind: Policy` or `kind: Store`"));
+        return Err(invalid("the input contains no document")
+            .with_hint("a document starts with `kind: Source`, `kind: Policy` or `kind: Store`"));
     }
     // Sources name policies, which name sites: what is named is first, in whatever order they were written.
     documents.sort_by_key(|document| match document {

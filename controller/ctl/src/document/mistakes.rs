@@ -23,12 +23,12 @@ pub(super) fn explain(text: &str, error: &serde_norway::Error) -> Fault {
     };
     if let Some(line) = text::guilty_line(text, fails_at, spaced) {
         return invalid(format!(
-            "line {line} is indented with a tab, which YAML does not take"
+            "line {line} is indented with a tab, which YAML does not allow"
         ))
         .with_hint("indent with spaces");
     }
     if let Some(misprint) = text::misprint(text, fails_at) {
-        return invalid(misprint.to_string()).with_hint("type that character anew");
+        return invalid(misprint.to_string()).with_hint("retype that character");
     }
     if let Some(line) = text::guilty_line(text, fails_at, quoted) {
         return needs_quotes(text, line);
@@ -51,7 +51,7 @@ fn needs_quotes(text: &str, line: usize) -> Fault {
     let value = unquoted(content).into_iter().next().unwrap_or(0..content.len());
     let value = &content[value];
     invalid(format!(
-        "line {line}: {value} needs quotes: without them YAML takes it for something else"
+        "line {line}: {value} needs quotes, because YAML gives it a special meaning"
     ))
     .with_hint(format!("put it in quotes: {}", quote(value)))
 }
@@ -65,7 +65,9 @@ pub(super) fn refuse_tags(text: &str) -> Result<()> {
     }
     match line_with(text, '!') {
         Some(line) => Err(needs_quotes(text, line)),
-        None => Err(invalid("a value begins with `!`, which is a tag to YAML").with_hint("put it in quotes")),
+        None => {
+            Err(invalid("a value starts with `!`, which YAML reads as a tag").with_hint("put it in quotes"))
+        }
     }
 }
 
@@ -113,7 +115,7 @@ pub(super) fn refuse_misprints(text: &str, document: &SourceDocument) -> Result<
         let line = text::line_at(&text.as_bytes()[..at]);
         return Err(
             invalid(text::Misprint { line, ..misprint }.to_string()).with_hint(format!(
-                "type that character anew; or, if the name really has it, put it in quotes: {}",
+                "retype that character or, if it is part of the name, put the name in quotes: {}",
                 quote(value)
             )),
         );

@@ -3,7 +3,7 @@
 use super::id;
 use crate::{
     error::Result,
-    output::{Row, bytes, short_time, time},
+    output::{Row, bytes, count_of, short_time, time},
 };
 use holdfast_core::VaultId;
 use holdfast_net::Fault;
@@ -66,8 +66,8 @@ impl MemberRow {
     pub(crate) fn line(&self) -> String {
         let lag = match self.state.as_str() {
             "catching-up" => format!(
-                "; {} catalog entries and {} behind",
-                self.lag_entries,
+                "; {} and {} behind",
+                count_of(self.lag_entries, "catalog entry"),
                 bytes(self.missing_bytes)
             ),
             _ => String::new(),

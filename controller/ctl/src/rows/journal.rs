@@ -48,7 +48,7 @@ impl TryFrom<v1::JournalFile> for JournalFileRow {
 
 impl Row for JournalFileRow {
     const LIST: &'static str = "JournalFileList";
-    const COLUMNS: &'static [&'static str] = &["NAME", "SIZE", "KEPT", "DIVERGENT", "PAGE"];
+    const COLUMNS: &'static [&'static str] = &["NAME", "SIZE", "ARCHIVED", "DIVERGENT", "PAGE"];
     const NARROW: usize = 4;
 
     fn name(&self) -> String {

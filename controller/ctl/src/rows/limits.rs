@@ -1,7 +1,7 @@
 //! The limits that a job runs under.
 
 use super::text;
-use crate::output::bytes;
+use crate::output::{bytes, count_of};
 use holdfast_proto::v1;
 use serde::Serialize;
 use std::fmt;
@@ -59,7 +59,7 @@ impl fmt::Display for LimitsRow {
             parts.extend(self.io_class.as_ref().map(|class| format!("io {class}")));
         }
         if !self.warnings.is_empty() {
-            parts.push(format!("{} warnings", self.warnings.len()));
+            parts.push(count_of(self.warnings.len() as u64, "warning"));
         }
         f.write_str(if parts.is_empty() { "-" } else { "" })?;
         f.write_str(&parts.join(", "))

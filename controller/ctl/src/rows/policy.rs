@@ -3,7 +3,7 @@
 use super::{id, or_dash, source, text};
 use crate::{
     error::{Result, lift_display},
-    output::{Row, short_time, time},
+    output::{Row, count_of, short_time, time},
 };
 use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_net::Fault;
@@ -139,7 +139,7 @@ impl TryFrom<v1::ScheduledSource> for ScheduleRow {
 
 impl Row for ScheduleRow {
     const LIST: &'static str = "ScheduleList";
-    const COLUMNS: &'static [&'static str] = &["SOURCE", "POLICY", "LAST WHOLE", "NEXT", "STATE"];
+    const COLUMNS: &'static [&'static str] = &["SOURCE", "POLICY", "LAST COMPLETE", "NEXT", "STATE"];
     const NARROW: usize = 5;
 
     fn name(&self) -> String {
@@ -148,11 +148,14 @@ impl Row for ScheduleRow {
 
     fn cells(&self) -> Vec<String> {
         let state = match (&self.policy, &self.waits_for) {
-            (None, _) => "no policy: nothing backs it up by itself".into(),
-            (_, Some(why)) => format!("waits: {why}"),
-            _ if self.is_retry => format!("failed {} times, tried again then", self.failures),
+            (None, _) => "no policy; not backed up automatically".into(),
+            (_, Some(why)) => format!("waiting: {why}"),
+            _ if self.is_retry => format!(
+                "failed {}; retry scheduled",
+                count_of(self.failures.into(), "time")
+            ),
             _ if self.next.is_empty() => "no schedule".into(),
-            _ => "planned".into(),
+            _ => "scheduled".into(),
         };
         vec![
             self.source.to_string(),
@@ -203,7 +206,7 @@ impl TryFrom<v1::PlannedSnapshot> for FateRow {
 
 impl Row for FateRow {
     const LIST: &'static str = "RetentionPlan";
-    const COLUMNS: &'static [&'static str] = &["SNAPSHOT", "FINISHED", "PLAN", "WHY"];
+    const COLUMNS: &'static [&'static str] = &["SNAPSHOT", "FINISHED", "PLAN", "REASON"];
     const NARROW: usize = 4;
 
     fn name(&self) -> String {
@@ -212,7 +215,7 @@ impl Row for FateRow {
 
     fn cells(&self) -> Vec<String> {
         let (plan, why) = if self.goes {
-            ("delete", "no rule wants it".into())
+            ("delete", "no retention rule applies".into())
         } else {
             ("keep", self.stays.join(", "))
         };
@@ -262,7 +265,7 @@ impl From<v1::Task> for TaskRow {
 
 impl Row for TaskRow {
     const LIST: &'static str = "TaskList";
-    const COLUMNS: &'static [&'static str] = &["NAME", "STATE", "LAST DONE", "WHAT"];
+    const COLUMNS: &'static [&'static str] = &["NAME", "STATE", "LAST RUN", "RESULT"];
     const NARROW: usize = 4;
 
     fn name(&self) -> String {

@@ -3,7 +3,7 @@
 use super::{id, text};
 use crate::{
     error::Result,
-    output::{bytes, short_time, time},
+    output::{bytes, count_of, short_time, time},
 };
 use holdfast_core::{JobId, SnapshotId};
 use holdfast_net::Fault;
@@ -180,7 +180,7 @@ impl TestSummaryRow {
     pub(crate) fn short(&self) -> String {
         let mut cell = verdict_text(&self.verdict, self.findings);
         if !self.not_run.is_empty() {
-            let _ = write!(cell, ", not all run");
+            let _ = write!(cell, ", some checks skipped");
         }
         format!("{cell} {}", short_time(self.at_millis))
     }
@@ -188,7 +188,7 @@ impl TestSummaryRow {
 
 fn verdict_text(verdict: &str, findings: u64) -> String {
     match verdict {
-        "findings" => format!("{findings} findings"),
+        "findings" => count_of(findings, "finding"),
         verdict => verdict.to_owned(),
     }
 }
@@ -232,7 +232,7 @@ impl TestReportRow {
         } else {
             let _ = writeln!(
                 text,
-                "restored {} in {}, recovered in {}, looked through in {}; PostgreSQL {}",
+                "restored {} in {}, recovered in {}, checked in {}; PostgreSQL {}",
                 bytes(self.bytes),
                 seconds(self.restore_ms),
                 seconds(self.recover_ms),
@@ -252,12 +252,14 @@ impl TestReportRow {
                 .map_or_else(String::new, |why| format!(" ({why})"));
             let at = last_commit_at
                 .as_ref()
-                .map_or_else(String::new, |at| format!(", last transaction of {at}"));
+                .map_or_else(String::new, |at| format!(", last transaction at {at}"));
             let _ = writeln!(text, "recovered to {lsn} on timeline {timeline}{reason}{at}");
             let _ = writeln!(
                 text,
-                "{} databases, {} tables of users, {} rows",
-                self.databases, self.tables, self.rows
+                "{}, {}, {}",
+                count_of(self.databases.into(), "database"),
+                count_of(self.tables, "user table"),
+                count_of(self.rows, "row")
             );
         }
         for CheckRow { name, state, detail } in &self.checks {
@@ -289,7 +291,7 @@ mod tests {
         assert!(
             summary("ok", &["amcheck"])
                 .short()
-                .starts_with("ok, not all run ")
+                .starts_with("ok, some checks skipped ")
         );
         assert!(summary("findings", &[]).short().starts_with("3 findings "));
         assert!(summary("failed", &[]).short().starts_with("failed "));

@@ -46,7 +46,7 @@ fn restores_verify_and_the_scrub_heal() {
             .ctl(["verify", "--read-data"])
             .ok()
             .text()
-            .contains("healed")
+            .contains("repaired")
     );
     assert_eq!((&contents(&primary), &contents(&copy)), (&whole, &whole));
 

@@ -155,7 +155,7 @@ fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
     });
     assert_eq!(wait_for(&new, "copy", "ok")["deletions_waiting"], 1);
     let restored = new.restore(SOURCE, &new.dir().join("older")).ok();
-    assert!(restored.stderr.contains("later backups"), "{restored:?}");
+    assert!(restored.stderr.contains("newer backups"), "{restored:?}");
 
     // The later backup is imported from the claimed store, and repeating that changes nothing.
     let claimed = new.ctl(["store", "claim", "copy"]).ok().text();

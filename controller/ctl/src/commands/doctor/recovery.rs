@@ -29,7 +29,7 @@ pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
             return checks.fault(
                 CHECK,
                 &status.into(),
-                "look at the store's directory and at the controller's log",
+                "check the store's directory and the controller's log",
             );
         }
     };
@@ -37,17 +37,17 @@ pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
         checks.bad(
             CHECK,
             format!(
-                "lost or damaged in the store, and put back just now: {}",
+                "missing or corrupt in the store, and now repaired: {}",
                 found.repaired.join(", ")
             ),
-            "the disk may have lost more: holdfastctl verify --read-data",
+            "the disk may have lost more data: holdfastctl verify --read-data",
         );
     }
     if found.roots_missing > 0 || found.packs_missing > 0 {
         checks.bad(
             CHECK,
             format!(
-                "the store lacks {} and {}",
+                "the store is missing {} and {}",
                 count_of(found.roots_missing, "root"),
                 count_of(found.packs_missing, "pack")
             ),
@@ -56,7 +56,7 @@ pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
     } else {
         checks.good(
             CHECK,
-            "the store has every root and pack that the catalog knows, and keys and catalog twice",
+            "the store has every root object and pack in the catalog, and two copies of the keys and the catalog",
         );
     }
 }
@@ -64,11 +64,11 @@ pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
 /// The kit's half.
 pub(super) async fn kit(cluster: &Cluster, path: &Path, checks: &mut Checks) {
     match open_vaults(cluster, path).await {
-        Ok(count) => checks.good("recovery kit", format!("it opens every vault ({count})")),
+        Ok(count) => checks.good("recovery kit", format!("decrypts every vault ({count})")),
         Err(fault) => checks.fault(
             "recovery kit",
             &fault,
-            "look for the kit that `init` wrote for this cluster",
+            "use the recovery kit that `init` created for this cluster",
         ),
     }
 }
@@ -79,7 +79,7 @@ async fn open_vaults(cluster: &Cluster, path: &Path) -> Result<usize> {
         return Err(fault(
             ErrorKind::Denied,
             format!(
-                "it is that of another cluster, {} ({})",
+                "the kit belongs to another cluster, {} ({})",
                 kit.cluster_name, kit.cluster
             ),
         ));
@@ -97,7 +97,7 @@ async fn open_vaults(cluster: &Cluster, path: &Path) -> Result<usize> {
         .map_err(|error| {
             fault(
                 ErrorKind::Denied,
-                format!("it does not open vault {}: {error}", vault.name),
+                format!("the kit cannot decrypt vault {}: {error}", vault.name),
             )
         })?;
     }

@@ -45,7 +45,8 @@ pub(super) async fn journal(
     }
     if generation != current {
         message!(
-            "warning: the journal of {source} was reset after this backup; nothing that was archived since is recovered"
+            "warning: the journal of {source} was reset after this backup; WAL archived after the reset is not \
+             recovered"
         );
         let closed = summary
             .closed
@@ -53,7 +54,7 @@ pub(super) async fn journal(
             .find(|closed| closed.generation == generation.0);
         if let Some(closed) = closed.filter(|closed| closed.refused_at > 0) {
             let (since, until) = (short_time(closed.refused_at), short_time(closed.closed_at));
-            message!("warning: WAL was refused since {since}, until the reset at {until}");
+            message!("warning: WAL was refused from {since} until the reset at {until}");
         }
     } else if let Some(found) = summary.recoverable {
         if journal.files.is_empty() {
@@ -61,7 +62,7 @@ pub(super) async fn journal(
                 "warning: no WAL of {source} is archived: the restore ends with the backup, and later commits are missing"
             );
         } else if !found.remedy.is_empty() && time.is_none_or(|time| time > found.until) {
-            message!("warning: from its archive, {source} is {}", found.text);
+            message!("warning: according to its archive, {source} is {}", found.text);
         }
     }
     Ok((journal, generation))

@@ -53,7 +53,7 @@ impl Origin {
             ..
         } = self;
         print_line(
-            &format!("{source}@{snapshot} of {snapshot_finished_at}, to host {host}"),
+            &format!("{source}@{snapshot} from {snapshot_finished_at}, to host {host}"),
             format,
         );
     }
@@ -104,7 +104,8 @@ pub(super) async fn approve(plan: &Plan, origin: &Origin, asked: &FilesArgs, for
     let is_foreign = snapshot_host != host && !plan.is_target_empty;
     if is_foreign {
         message!(
-            "warning: these are files of {snapshot_host}, and they go to this machine, {host}; --agent {agent} restores them there"
+            "warning: these files are from {snapshot_host} but will be restored to this machine, {host}; use \
+             --agent {agent} to restore them to their original host"
         );
     }
     let is_person = matches!(format, Format::Table | Format::Wide)
@@ -114,7 +115,7 @@ pub(super) async fn approve(plan: &Plan, origin: &Origin, asked: &FilesArgs, for
     if asked.dry_run || asked.yes || !is_person || !(is_foreign || plan.is_risky()) {
         return true;
     }
-    output::report("Go on? [y/N] ");
+    output::report("Continue? [y/N] ");
     let (answer, answered) = oneshot::channel();
     // Not one of the runtime's, which would be waited for after Ctrl-C.
     std::thread::spawn(move || {

@@ -9,7 +9,7 @@ use crate::{
     cluster::{Cluster, bytes_of, job_id, request_id, retry},
     commands::{data::Opener, job, verify::test_restore},
     error::{Result, fault, invalid},
-    output::{self, Format, bytes},
+    output::{self, Format},
     rows::{Finding, JobRow},
 };
 use holdfast_core::{ErrorKind, Name, message};
@@ -39,9 +39,9 @@ pub(super) async fn run(
             if args.files.dry_run {
                 return Err(fault(
                     ErrorKind::Unsupported,
-                    "--dry-run of a cluster works for restores to this machine only",
+                    "--dry-run for a PostgreSQL cluster is supported only for restores to this machine",
                 )
-                .with_hint("leave --agent out to see what would be restored"));
+                .with_hint("omit --agent to see what would be restored"));
             }
             Origin::of(&chosen.snapshot, agent.to_string()).print(args.output.output);
             postgres::tell_partial(&chosen.snapshot, &backup);
@@ -57,28 +57,29 @@ pub(super) async fn run(
 /// Refuses what works for restores to this machine only.
 fn refuse_local(args: &RestoreArgs) -> Result<()> {
     let only_here = |option: &str, hint: &str| {
-        let text = format!("{option} works for restores to this machine only");
+        let text = format!("{option} is supported only for restores to this machine");
         Err(fault(ErrorKind::Unsupported, text).with_hint(hint))
     };
     if args.delete {
-        return only_here("--delete", "leave --delete out, or run holdfastctl on that host");
+        return only_here("--delete", "omit --delete, or run holdfastctl on that host");
     }
     // Agents do not take commands, settings or other servers from anybody who can ask them for a restore.
     if args.target.standby {
         return only_here(
             "--standby",
-            "run holdfastctl on that host; or restore with --action pause, and make a standby of it there",
+            "run holdfastctl on that host, or restore with --action pause and configure the standby there",
         );
     }
     if args.target.server_options.is_some() {
         return only_here(
             "--server-options",
-            "the server starts with the settings that were backed up; for others leave --start out, and start it on that host",
+            "the server starts with the backed-up settings; to use other settings, omit --start and start the \
+             server on that host",
         );
     }
     if args.to.as_ref().is_some_and(|to| !to.is_absolute()) {
         return Err(invalid(format!(
-            "{} is not absolute: an agent has no current directory",
+            "{} is not an absolute path, which --agent requires",
             args.dir().display()
         )));
     }
@@ -87,17 +88,20 @@ fn refuse_local(args: &RestoreArgs) -> Result<()> {
 
 fn text(path: &OsStr) -> Result<String> {
     path.to_str().map(str::to_owned).ok_or_else(|| {
-        invalid(format!("{} is not UTF-8, which agents need", path.display()))
-            .with_hint("restore the directory that holds it")
+        invalid(format!(
+            "{} is not valid UTF-8, which --agent requires",
+            path.display()
+        ))
+        .with_hint("restore its parent directory instead")
     })
 }
 
 fn cluster_spec(args: &RestoreArgs, chosen: &recovery::Chosen) -> Result<v1::ClusterRestoreSpec> {
     if args.files.numeric_owner {
         return Err(invalid(
-            "an agent gives a PostgreSQL cluster to the account that has its owner's name there",
+            "an agent always assigns a PostgreSQL cluster to the local account with the original owner's name",
         )
-        .with_hint("leave --numeric-owner out, or add --layout files"));
+        .with_hint("omit --numeric-owner, or add --layout files"));
     }
     let snapshot = chosen.snapshot.root().clear.snapshot;
     let recover_to = chosen.recover_to.as_ref();
@@ -149,12 +153,8 @@ pub(in super::super) fn finish(job: JobRow, format: Format) -> Result<()> {
     };
     if matches!(format, Format::Table | Format::Wide) {
         output::report(&format!(
-            "restored {} files ({}), {} directories, {} links, {} others to {} on {}\n",
-            stats.files,
-            bytes(stats.bytes),
-            stats.dirs,
-            stats.symlinks,
-            stats.others,
+            "restored {} to {} on {}\n",
+            super::report::summary(stats.files, stats.bytes, stats.dirs, stats.symlinks, stats.others),
             cluster.dir,
             job.agent
         ));
@@ -174,8 +174,8 @@ pub(in super::super) fn finish(job: JobRow, format: Format) -> Result<()> {
         .is_some_and(|server| server.state != "stopped")
     {
         message!(
-            "note: agent {} started the server, which no service of its own watches or starts again; stop it and let that service \
-             start it before anybody relies on it",
+            "note: agent {} started the server, so no service manager monitors or restarts it; before relying on \
+             it, stop it and start it through its normal service",
             job.agent
         );
     }
@@ -196,9 +196,9 @@ fn tell(job: &JobRow) {
 async fn files(cluster: &Cluster, address: &Address, args: &RestoreArgs, agent: &Name) -> Result<()> {
     if args.target.start || !args.files.tablespaces.is_empty() || recovery::aims(&args.target)? {
         return Err(invalid(
-            "--start, --tablespace and targets of a recovery are for whole PostgreSQL backups",
+            "--start, --tablespace and recovery targets apply only to complete PostgreSQL backups",
         )
-        .with_hint("leave them out; or leave out --path and --layout files"));
+        .with_hint("omit them, or omit --path and --layout files"));
     }
     let row = cluster.resolve(address).await?;
     // Only its root says whose it is.

@@ -1,5 +1,6 @@
 //! What is said of owners whom the host that was restored to does not know as the snapshot does.
 
+use crate::output::count_of;
 use holdfast_core::message;
 use holdfast_restore::{OwnerInDoubt, shown};
 use serde::Serialize;
@@ -41,7 +42,12 @@ pub(super) fn tell<T: ToString>(owners: &[T]) {
         message!("note: {}", owner.to_string());
     }
     if owners.len() > SHOWN {
-        message!("note: and {} users and groups more", owners.len() - SHOWN);
+        message!(
+            "note: and {}",
+            count_of((owners.len() - SHOWN) as u64, "more owner")
+        );
     }
-    message!("note: where that is wrong, create the missing accounts and restore again with --in-place");
+    message!(
+        "note: if this ownership is wrong, create the missing accounts and restore again with --in-place"
+    );
 }

@@ -43,7 +43,7 @@ pub(super) async fn backup_in(
         let fault = lift(error);
         if is_of_backup {
             fault.with_hint(
-                "--layout files restores the files of the backup as they are; or choose another snapshot",
+                "use --layout files to restore the backup's plain files, or choose another snapshot",
             )
         } else {
             fault
@@ -92,8 +92,8 @@ pub(super) fn tell_partial(snapshot: &Snapshot, backup: &Backup) {
     let clear = &snapshot.root().clear;
     if backup.manifest.lacks_files(clear.partial) {
         message!(
-            "warning: this snapshot is partial: files of the cluster could not be read when it was made, see \
-             holdfastctl describe snapshots {}",
+            "warning: this snapshot is partial because some of the cluster's files could not be read during the \
+             backup; see holdfastctl describe snapshots {}",
             clear.snapshot
         );
     }
@@ -129,7 +129,7 @@ pub(super) async fn start(
                 TELL_INTERVAL
             };
             if told.0.elapsed() >= interval {
-                message!("the server has replayed its WAL at least to {lsn}");
+                message!("the server has replayed WAL at least up to {lsn}");
                 told = (Instant::now(), Some(lsn));
             }
             !stopping.load(Ordering::Relaxed)
@@ -146,15 +146,18 @@ pub(super) async fn start(
     let started = started.map_err(|error| fault(ErrorKind::Internal, error.to_string()))?;
     let started = started.map_err(|error| match error {
         // Not the hint of a restore that was interrupted: this one is whole, and the server may go on.
-        RestoreError::Interrupted => fault(ErrorKind::Interrupted, "no longer followed; the server goes on")
-            .with_hint(format!(
-                "everything is restored; what the server does stands in {}/holdfast-start.log",
-                dir.display()
-            )),
+        RestoreError::Interrupted => fault(
+            ErrorKind::Interrupted,
+            "stopped waiting; the server continues to run",
+        )
+        .with_hint(format!(
+            "the restore is complete; the server logs to {}/holdfast-start.log",
+            dir.display()
+        )),
         error => {
             // Whoever typed this is on the server's host, and may read its log.
             if let RestoreError::Postgres(PostgresError::NotRecovered { said, .. }) = &error {
-                message!("the server said last:\n{said}");
+                message!("the server's last log lines:\n{said}");
             }
             lift(error)
         }

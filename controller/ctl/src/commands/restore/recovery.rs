@@ -80,7 +80,7 @@ pub(in super::super) async fn choose(
             format!("no WAL of {} is archived, so nothing after a backup can be recovered", address.source),
         )
         .with_hint(format!(
-            "leave the target out to restore the end of a backup; if this is a PostgreSQL source, set archive_command to: \
+            "omit the target to restore to the end of a backup; for a PostgreSQL source, set archive_command to: \
              holdfast-agent wal push --source {} %p",
             address.source.source
         )));
@@ -126,16 +126,17 @@ fn check_tail(source: &SourceRef, tail: &str, target: &RecoveryTarget, asked: &T
     if *target == RecoveryTarget::Latest && !asked.standby && !asked.accept_loss {
         return Err(fault(
             ErrorKind::Conflict,
-            format!("WAL of {source} may wait where it is not archived yet: {tail}"),
+            format!("{source} may have WAL that is not archived yet: {tail}"),
         )
         .with_hint(
             format!(
-                "start that agent and let it send what it has; or, to recover without that WAL: the same command with \
-                 --accept-loss; if its disk is lost for good: holdfastctl journal give-up {source} --agent AGENT"
+                "start that agent and wait until it has uploaded its spool; to recover without that WAL, repeat \
+                 the command with --accept-loss; if its disk is permanently lost: holdfastctl journal give-up \
+                 {source} --agent AGENT"
             ),
         ));
     }
-    message!("note: WAL of {source} may wait where it is not archived yet: {tail}");
+    message!("note: {source} may have WAL that is not archived yet: {tail}");
     Ok(())
 }
 
@@ -258,7 +259,8 @@ async fn begin_with(
     // Names need not be unique, and servers stop at the first: which one is meant, the backup before it says.
     if matches!(target, RecoveryTarget::Name(_)) && whole.len() > 1 && address.at == At::Latest {
         return Err(invalid(
-            "a name may stand in the WAL more than once, so the backup before it must be said",
+            "a restore point name can occur more than once in the WAL, so you must specify the backup that \
+             precedes it",
         )
         .with_hint(format!(
             "holdfastctl get snapshots {0}; then restore {0}@SNAPSHOT or {0}@TIME with --name",
@@ -316,12 +318,12 @@ async fn begin_with(
     let first = later.iter().map(|row| row.finished_millis).min();
     let first = first.and_then(output::time);
     let first = first.map_or_else(String::new, |at| {
-        format!("; the first one after it ended at {at}")
+        format!("; the first snapshot after the target finished at {at}")
     });
     Err(fault(
         ErrorKind::NotFound,
         format!(
-            "no whole snapshot of {} ends before the target on the timeline that is followed{first}",
+            "no complete snapshot of {} finished before the target on the selected timeline{first}",
             address.source
         ),
     )
@@ -379,7 +381,8 @@ fn warn_passed_over(mut snapshots: Vec<String>, followed: &TimelineHistory) {
     }
     if !snapshots.is_empty() {
         message!(
-            "warning: newer snapshots are passed over, since they are not on the way to timeline {}: {}; --timeline chooses another one",
+            "warning: skipping newer snapshots that are not in the history of timeline {}: {}; use --timeline to \
+             choose another timeline",
             followed.timeline(),
             snapshots.join(", ")
         );

@@ -80,6 +80,18 @@ impl Removals {
     }
 }
 
+/// What a restore wrote, for its summary line.
+pub(super) fn summary(files: u64, size: u64, dirs: u64, symlinks: u64, others: u64) -> String {
+    format!(
+        "{} ({}), {}, {}, {}",
+        count_of(files, "file"),
+        bytes(size),
+        count_of(dirs, "directory"),
+        count_of(symlinks, "link"),
+        count_of(others, "special file")
+    )
+}
+
 pub(super) fn finish(
     report: RestoreReport,
     origin: Origin,
@@ -155,17 +167,20 @@ pub(super) fn finish(
         Format::Table | Format::Wide | Format::Name => {
             let verb = if dry_run { "would restore" } else { "restored" };
             output::report(&format!(
-                "{verb} {files} files ({}), {dirs} directories, {symlinks} links, {others} others to {}\n",
-                bytes(size),
+                "{verb} {} to {}\n",
+                summary(files, size, dirs, symlinks, others),
                 restored.target
             ));
             if bytes_kept > 0 {
-                output::report(&format!("{} of it were there already\n", bytes(bytes_kept)));
+                output::report(&format!(
+                    "{} already matched and did not need to be fetched\n",
+                    bytes(bytes_kept)
+                ));
             }
             if removed > 0 {
                 let verb = if dry_run { "would delete" } else { "deleted" };
                 let removed = count_of(removed, "path");
-                output::report(&format!("{verb} {removed} that the snapshot does not have\n"));
+                output::report(&format!("{verb} {removed} not in the snapshot\n"));
             }
             for failed in &restored.problems {
                 message!("FAILED {}: {}", failed.path, failed.reason);
@@ -174,38 +189,40 @@ pub(super) fn finish(
     }
     if mounts_kept > 0 {
         message!(
-            "note: left alone: {}; --delete does not look into them",
+            "note: skipped {}; --delete does not cross mount points",
             count_of(mounts_kept, "mounted file system")
         );
     }
     if left_out_kept > 0 {
         message!(
-            "note: left alone: {} that the backup leaves out (excludes, other file systems, Holdfast's own)",
+            "note: kept {} that the backup omits (excluded paths, other file systems, Holdfast's own files)",
             count_of(left_out_kept, "path")
         );
     }
     if owners_kept > 0 {
         message!(
-            "note: you own {} of others now, because only root can give files away",
+            "note: you now own {} that belonged to other users, because only root can change ownership",
             count_of(owners_kept, "path")
         );
     }
     owners::tell(&owners_in_doubt);
     if attributes_left > 0 {
         message!(
-            "note: without extended attributes or flags: {}, because only root can set them or the target's file system has none",
+            "note: extended attributes or flags were not restored for {}, because only root can set them or the \
+             target file system does not support them",
             count_of(attributes_left, "path")
         );
     }
     if modes_left > 0 {
         message!(
-            "note: without their mode or time: {}, because the target refuses to set them",
+            "note: the mode or timestamps were not restored for {}, because the target does not allow setting them",
             count_of(modes_left, "path")
         );
     }
     if is_delete_withheld {
         message!(
-            "note: --delete removes nothing while something cannot be restored: what it would remove may be the only copy"
+            "note: --delete was skipped because some paths could not be restored; the files that it would delete \
+             may be the only copies"
         );
     }
     if let Some(cluster) = &restored.postgres {

@@ -20,19 +20,21 @@ pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -
     }
     let told = cluster.damaged.len().min(DAMAGED_SHOWN) as u64;
     if cluster.damaged_count > told {
-        message!("DAMAGED and {} blocks more", cluster.damaged_count - told);
+        message!(
+            "DAMAGED and {}",
+            count_of(cluster.damaged_count - told, "more block")
+        );
     }
     if problems > 0 {
         let what = format!(
-            "{} could not be restored, so global/pg_control is not there and no server starts",
+            "{} could not be restored, so global/pg_control was not written and the server cannot start",
             count_of(problems, "path")
         );
-        return Err(fault(ErrorKind::Partial, what).with_hint(
-            "remove the cause, and run the same command with --in-place; or choose another snapshot",
-        ));
+        return Err(fault(ErrorKind::Partial, what)
+            .with_hint("fix the cause and repeat the command with --in-place, or choose another snapshot"));
     }
     if !dry_run && !cluster.complete {
-        return Err(fault(ErrorKind::Internal, "the restore is not complete"));
+        return Err(fault(ErrorKind::Internal, "the restore is incomplete"));
     }
     if let Some(missing) = cluster
         .recovery
@@ -40,8 +42,8 @@ pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -
         .and_then(|recovery| recovery.missing.as_ref())
     {
         message!(
-            "warning: WAL is not archived from there on: {missing}. If the target lies behind it after all, the server says so \
-             and ends"
+            "warning: later WAL is not archived: {missing}. If the target turns out to be beyond that point, the \
+             server reports an error and exits"
         );
     }
     if let Some(ServerRow {
@@ -53,10 +55,11 @@ pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -
     }) = &cluster.server
     {
         let how = match state.as_str() {
-            "ready" => "takes writes",
+            "ready" => "accepts writes",
             "stopped" => "has stopped at its target",
             _ => {
-                "answers queries while it replays, and waits where its WAL or its target ends (at a target, pg_is_wal_replay_paused() tells when)"
+                "accepts read-only queries while it replays WAL, and waits at the end of the WAL or at its \
+                 target (pg_is_wal_replay_paused() shows when the target is reached)"
             }
         };
         let why = reason
@@ -68,22 +71,23 @@ pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -
         && cluster.complete
     {
         message!(
-            "note: the server recovers along timeline {} when it starts; {} files of WAL are in pg_wal",
+            "note: the server recovers along timeline {} when it starts; pg_wal contains {}",
             recovery.timeline,
-            recovery.wal_files
+            count_of(recovery.wal_files, "WAL file")
         );
     }
     if cluster.complete && cluster.is_standby {
         message!(
-            "note: the standby keeps its origin's archive_command and subscriptions, and uses them once it is promoted: its host needs an \
-             agent that is a member of the source. Before you promote it only for a test, set archive_mode = off and \
-             max_logical_replication_workers = 0, and restart it"
+            "note: the standby keeps the original server's archive_command and subscriptions, and uses them once \
+             it is promoted, so its host needs an agent that is a member of the source. Before promoting it for \
+             a test, set archive_mode = off and max_logical_replication_workers = 0, and restart it"
         );
     } else if cluster.complete {
         message!(
-            "note: the restored cluster archives no WAL and its subscriptions get nothing, so that it takes nothing from the one it came \
-             from (postgresql.auto.conf); if it takes that one's place: ALTER SYSTEM SET archive_mode = on, ALTER SYSTEM RESET \
-             max_logical_replication_workers, a restart, and a backup"
+            "note: archiving and subscriptions are disabled in postgresql.auto.conf, so that the restored \
+             cluster cannot interfere with the original; if it replaces the original, run ALTER SYSTEM SET \
+             archive_mode = on and ALTER SYSTEM RESET max_logical_replication_workers, restart it and take a \
+             backup"
         );
     }
     match cluster.damaged_count {
@@ -91,18 +95,17 @@ pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -
         count => Err(fault(
             ErrorKind::Partial,
             format!(
-                "everything was restored, but {count} blocks had wrong checksums in the cluster itself when it was \
-                 backed up"
+                "everything was restored, but {} already had checksum errors in the cluster when it was backed up", count_of(count, "block")
             ),
         )
-        .with_hint("pg_amcheck shows what they concern; an older snapshot may have them whole")),
+        .with_hint("use pg_amcheck to find the affected relations; an older snapshot may contain intact copies")),
     }
 }
 
 /// Says what is kept of the cluster that was replaced, however the restore ended.
 pub(super) fn tell_kept(cluster: &ClusterReportRow) {
     if let Some(path) = &cluster.wal_aside {
-        message!("note: the WAL that lay there before is kept in {path}; remove it when you do not need it");
+        message!("note: the previous WAL was moved to {path}; remove it when you no longer need it");
     }
     if let Some(recovery) = &cluster.recovery {
         tell_wal(recovery, cluster.wal_aside.as_deref());
@@ -111,18 +114,18 @@ pub(super) fn tell_kept(cluster: &ClusterReportRow) {
 
 /// Says what the archive lacks of the cluster that was replaced.
 fn tell_wal(recovery: &RecoveryRow, aside: Option<&str>) {
-    let place = aside.unwrap_or("its pg_wal, aside");
+    let place = aside.unwrap_or("its preserved pg_wal");
     if !recovery.taken_over.is_empty() {
         message!(
-            "note: WAL that is archived nowhere was taken over from the cluster that lay there: {}; until the next backup of \
-             what it recovers to, it is only here and in {place}, or in what an earlier restore put aside",
+            "note: using unarchived WAL from the replaced cluster: {}; until the recovered cluster is backed up, \
+             this WAL exists only here and in {place}, or in a directory preserved by an earlier restore",
             recovery.taken_over.join(", ")
         );
     }
     if !recovery.left_aside.is_empty() {
         message!(
-            "warning: WAL of the cluster that lay there is archived nowhere and no part of this recovery: {}; it is only in \
-             {place}",
+            "warning: the replaced cluster has unarchived WAL that this recovery does not use: {}; it exists \
+             only in {place}",
             recovery.left_aside.join(", ")
         );
     }
@@ -156,7 +159,7 @@ mod tests {
         assert!(damaged.message.contains("4 blocks"), "{damaged}");
         let gaps = finish(&cluster(false, 0), 2, false).unwrap_err();
         assert_eq!(gaps.kind.exit_code(), 3);
-        assert!(gaps.message.contains("no server starts"), "{gaps}");
+        assert!(gaps.message.contains("the server cannot start"), "{gaps}");
         let unfinished = finish(&cluster(false, 0), 0, false).unwrap_err();
         assert_ne!(unfinished.kind.exit_code(), 0);
     }

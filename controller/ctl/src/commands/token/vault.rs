@@ -26,11 +26,11 @@ impl Invited {
     pub(super) fn in_words(&self) -> String {
         let name = &self.name;
         match self.others.split_last() {
-            None => format!("It opens vault {name}, which no other agent uses."),
-            Some((only, [])) => format!("It opens vault {name}, which {only} uses too."),
+            None => format!("The token grants access to vault {name}, which no other agent uses."),
+            Some((only, [])) => format!("The token grants access to vault {name}, which {only} also uses."),
             Some((last, others)) => {
                 let others = others.join(", ");
-                format!("It opens vault {name}, which {others} and {last} use too.")
+                format!("The token grants access to vault {name}, which {others} and {last} also use.")
             }
         }
     }
@@ -104,8 +104,8 @@ async fn known(
     if signed.is_none() {
         if !notes.contains_key(&found.id) {
             message!(
-                "note: until now no admin had signed that these are the keys of vault {name}; this command does. Is it the vault that \
-                 you mean?"
+                "note: no administrator had signed these keys as belonging to vault {name}, so this command \
+                 signs them; check that this is the intended vault"
             );
         }
         let number = newest.map_or(0, |(header, ..)| header.number);
@@ -125,22 +125,19 @@ fn check(told: &Told<'_>, agent: &Name, notes: &VaultNotes) -> Result<()> {
     let of_agent = notes.iter().find(|(_, note)| note.agents.contains(agent));
     let why = match (other, same_name, of_agent) {
         (Some(other), ..) => {
-            format!("the cluster calls it vault {name}, but these are the keys of vault {other}")
+            format!("the cluster reports vault {name}, but the keys belong to vault {other}")
         }
         (_, Some((known, _)), _) => {
-            format!("the cluster shows {id} as vault {name}, which is {known} as far as this machine knows")
+            format!("the cluster reports ID {id} for vault {name}, but this machine recorded {known}")
         }
         (.., Some((known, note))) if told.is_of_agent && known != id => format!(
-            "the cluster says that {agent} uses vault {name}, but it was invited to vault {}",
+            "the cluster reports that {agent} uses vault {name}, but its token was created for vault {}",
             note.name
         ),
         _ => return Ok(()),
     };
-    Err(
-        fault(ErrorKind::Denied, format!("no token was made: {why}")).with_hint(
-            "a controller that says so may have been taken over: look into its host before any key is given out",
-        ),
-    )
+    Err(fault(ErrorKind::Denied, format!("no token was created: {why}"))
+        .with_hint("the controller may be compromised; inspect its host before distributing any keys"))
 }
 
 /// A new vault, or one that this machine knows and the cluster has lost.
@@ -151,7 +148,7 @@ async fn make(cluster: &Cluster, name: &Name) -> Result<VaultKeys> {
     let keys = match lost.map(|(id, _)| context.keys(*id)).transpose()?.flatten() {
         Some(keys) => keys,
         None => VaultKeys::generate(VaultId::generate())
-            .map_err(|e| fault(ErrorKind::Internal, format!("make a vault's keys: {e}")))?,
+            .map_err(|e| fault(ErrorKind::Internal, format!("generate vault keys: {e}")))?,
     };
     // Kept here before anyone hears of the vault: keys that exist nowhere cannot be asked for again.
     context.keep_keys(&keys)?;
@@ -235,7 +232,7 @@ mod tests {
             invited.in_words()
         };
         assert!(words(&[]).ends_with("which no other agent uses."));
-        assert!(words(&["db1"]).ends_with("which db1 uses too."));
-        assert!(words(&["db1", "db2", "db3"]).ends_with("which db1, db2 and db3 use too."));
+        assert!(words(&["db1"]).ends_with("which db1 also uses."));
+        assert!(words(&["db1", "db2", "db3"]).ends_with("which db1, db2 and db3 also use."));
     }
 }

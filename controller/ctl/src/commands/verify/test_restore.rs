@@ -86,10 +86,10 @@ pub(in super::super) fn finish(job: JobRow, format: Format) -> Result<()> {
     }
     job::outcome(&job)?;
     let Some(report) = &job.test else {
-        return Err(fault(ErrorKind::Internal, "the agent came to no verdict"));
+        return Err(fault(ErrorKind::Internal, "the agent reported no test result"));
     };
     for (name, why) in report.not_run() {
-        message!("warning: {name} was not run, or not to its end: {why}");
+        message!("warning: {name} was skipped or did not finish: {why}");
     }
     match report.findings {
         0 => Ok(()),
