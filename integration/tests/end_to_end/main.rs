@@ -56,6 +56,7 @@ mod recover_without_controller;
 mod redis;
 mod redis_deployments;
 mod redis_failures;
+mod reference;
 mod released_surface;
 mod restore_in_place;
 mod restore_stays_inside;

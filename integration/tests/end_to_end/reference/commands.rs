@@ -1,0 +1,124 @@
+//! Converts each program's `--help` into its command reference.
+
+use super::assert_current;
+use holdfast_integration::harness::{Binaries, Output};
+use std::{path::Path, process::Command};
+
+#[test]
+fn commands_are_current() {
+    let programs = Binaries::find();
+    for program in [programs.ctl(), programs.agent(), programs.controller()] {
+        let name = program.file_name().unwrap().to_str().unwrap();
+        let mut text = String::new();
+        document(&program, &[name], &mut text);
+        assert_current(&format!("{name}.md"), &text);
+    }
+}
+
+/// `words` starts with the program's name.
+fn help(program: &Path, words: &[&str], columns: usize) -> String {
+    let mut command = Command::new(program);
+    command
+        .args(&words[1..])
+        .arg("--help")
+        .env("COLUMNS", columns.to_string());
+    Output::of(command).ok().text()
+}
+
+/// Appends the section of one command, then those of its subcommands.
+fn document(program: &Path, words: &[&str], text: &mut String) {
+    let help = help(program, words, 100);
+    let (about, rest) = help.split_once("\nUsage: ").unwrap();
+    let (usage, rest) = rest.split_once("\n\n").unwrap();
+    if words.len() > 1 {
+        *text += &format!("{} {}\n\n", "#".repeat(words.len()), words[1..].join(" "));
+    }
+    for paragraph in about.split("\n\n") {
+        *text += &format!("{}\n\n", markdown(paragraph));
+    }
+    *text += &format!("```text\n{}\n```\n\n", usage.replace("\n       ", "\n"));
+
+    let mut subcommands = Vec::new();
+    for (heading, lines) in sections(rest) {
+        if heading.starts_with("Example") {
+            let lines: Vec<&str> = lines
+                .iter()
+                .map(|line| line.strip_prefix("  ").unwrap_or(line))
+                .collect();
+            *text += &format!("{heading}:\n\n```sh\n{}\n```\n\n", lines.join("\n").trim_end());
+            continue;
+        }
+        let mut rows = String::new();
+        for (name, description) in entries(&lines) {
+            let is_common = name.starts_with("--config-dir") && words.len() > 1;
+            if is_common || ["help", "-h, --help", "-V, --version"].contains(&name) {
+                continue;
+            }
+            let mut cell = format!("`{name}`");
+            if heading.to_lowercase().ends_with("commands") {
+                cell = format!("[{cell}](#{})", [&words[1..], &[name]].concat().join("-"));
+                subcommands.push(name);
+            }
+            rows += &format!("| {cell} | {} |\n", describe(name, &description));
+        }
+        if !rows.is_empty() {
+            *text += &format!("| {heading} | Description |\n| --- | --- |\n{rows}\n");
+        }
+    }
+    for name in subcommands {
+        document(program, &[words, &[name]].concat(), text);
+    }
+}
+
+/// Headings with their indented lines.
+fn sections(help: &str) -> Vec<(&str, Vec<&str>)> {
+    let mut sections: Vec<(&str, Vec<&str>)> = Vec::new();
+    for line in help.lines() {
+        match line.strip_suffix(':').filter(|_| !line.starts_with(' ')) {
+            Some(heading) => sections.push((heading, Vec::new())),
+            None => sections.last_mut().unwrap().1.push(line),
+        }
+    }
+    sections
+}
+
+/// Names with their descriptions, which start on the same line or on the next one.
+fn entries<'a>(lines: &[&'a str]) -> Vec<(&'a str, String)> {
+    let mut entries: Vec<(&str, String)> = Vec::new();
+    for line in lines.iter().filter(|line| !line.trim().is_empty()) {
+        let entry = line.trim_start();
+        let indent = line.len() - entry.len();
+        if indent == 2 || (indent == 6 && entry.starts_with("--")) {
+            let (name, description) = entry.split_once("  ").unwrap_or((entry, ""));
+            entries.push((name, description.to_owned()));
+        } else {
+            entries.last_mut().unwrap().1 += &format!(" {entry}");
+        }
+    }
+    entries
+}
+
+fn describe(name: &str, description: &str) -> String {
+    let text = markdown(description);
+    let Some((summary, values)) = text.split_once(" Possible values:") else {
+        return text;
+    };
+    let (values, default) = values.split_at(values.find(" [default: ").unwrap_or(values.len()));
+    // The page's introduction lists the output formats.
+    let values = if name.contains("--output") { "" } else { values };
+    format!("{summary}{default}{}", values.replace(" - ", "<br>• "))
+}
+
+/// Joins wrapped lines, and escapes markup outside code spans.
+fn markdown(text: &str) -> String {
+    let line = text
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ")
+        .replace('|', "\\|");
+    let parts = line.split('`').enumerate().map(|(index, part)| match index % 2 {
+        0 => part.replace('*', "\\*").replace('<', "\\<"),
+        _ => part.to_owned(),
+    });
+    parts.collect::<Vec<_>>().join("`")
+}
