@@ -4,6 +4,7 @@
 //! nor a mail header. What else it could mean to a service, `chat.rs` takes away.
 
 use crate::message::{Message, Problem};
+use holdfast_core::count_of;
 use std::collections::HashMap;
 
 /// Longest subject line, in characters: more than a phone shows.
@@ -98,11 +99,6 @@ fn lines(text: &str) -> String {
     };
     let text: Vec<String> = text.lines().map(clean).collect();
     text.join("\n").trim_matches('\n').to_owned()
-}
-
-fn count(number: usize, what: &str) -> String {
-    let plural = if number == 1 { "" } else { "s" };
-    format!("{number} {what}{plural}")
 }
 
 /// Problems that are the same for many things.
@@ -203,11 +199,11 @@ fn gist(message: &Message) -> String {
         ([], []) => goes_on.unwrap_or_else(|| "no problems".into()),
         ([one], []) => one.headline(1),
         ([], [one]) => format!("resolved: {}", one.headline(1)),
-        (_, []) => count(message.new.len(), "problem"),
-        ([], _) => format!("{} resolved", count(message.solved.len(), "problem")),
+        (_, []) => count_of(message.new.len(), "problem"),
+        ([], _) => format!("{} resolved", count_of(message.solved.len(), "problem")),
         _ => format!(
             "{}, {} resolved",
-            count(message.new.len(), "problem"),
+            count_of(message.new.len(), "problem"),
             message.solved.len()
         ),
     }
@@ -229,10 +225,7 @@ fn body(message: &Message, room: Room) -> String {
                 "other problem"
             };
             let verb = if open == 1 { "remains" } else { "remain" };
-            format!(
-                "{} {verb}.",
-                count(usize::try_from(open).unwrap_or(usize::MAX), other)
-            )
+            format!("{} {verb}.", count_of(open, other))
         }
     };
     let left = room.max.saturating_sub(room.price(&end));

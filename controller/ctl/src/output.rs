@@ -2,8 +2,8 @@
 
 use crate::error::{Result, io, lift_display};
 use clap::ValueEnum;
+pub(crate) use holdfast_core::{count_of, format_size as bytes, report};
 use holdfast_core::{escape, escape_lines};
-pub(crate) use holdfast_core::{format_size as bytes, report};
 use holdfast_restore::shown;
 use serde::Serialize;
 use std::io::Write as _;
@@ -120,15 +120,6 @@ fn table(columns: &[&str], shown: usize, rows: impl Iterator<Item = Vec<String>>
     text
 }
 
-/// A count with its noun, as in `1 path`, `2 paths` and `2 directories`.
-pub(crate) fn count_of(count: u64, what: &str) -> String {
-    match what.strip_suffix('y') {
-        _ if count == 1 => format!("1 {what}"),
-        Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{count} {stem}ies"),
-        _ => format!("{count} {what}s"),
-    }
-}
-
 /// A path's bytes, for programs, where its text is not exactly them: it is not UTF-8, or control characters are escaped in it.
 pub(crate) fn path_hex(path: &[u8]) -> Option<String> {
     (shown(path).as_bytes() != path).then(|| hex::encode(path))
@@ -218,14 +209,6 @@ mod tests {
         assert_eq!(time(1_732_127_400_123).unwrap(), "2024-11-20T18:30:00.123Z");
         assert_eq!(short_time(1_732_127_400_123), "2024-11-20T18:30:00Z");
         assert_eq!(short_time(u64::MAX), "-");
-        assert_eq!(
-            (count_of(1, "path"), count_of(2, "path")),
-            ("1 path".into(), "2 paths".into())
-        );
-        assert_eq!(
-            [count_of(0, "directory"), count_of(2, "day")],
-            ["0 directories", "2 days"]
-        );
     }
 
     #[test]

@@ -70,7 +70,7 @@ pub(super) async fn run(cluster: &Cluster, source: &SourceRef, format: Format) -
         0 => Ok(()),
         count => Err(fault(
             ErrorKind::Findings,
-            format!("{source}: {} to fix", count_of(count as u64, "problem")),
+            format!("{source}: {} to fix", count_of(count, "problem")),
         )),
     }
 }

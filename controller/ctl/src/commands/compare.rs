@@ -192,7 +192,7 @@ pub(super) async fn run(
         0 => Ok(()),
         count => Err(fault(
             ErrorKind::Findings,
-            format!("the snapshots differ in {}", count_of(count as u64, "path")),
+            format!("the snapshots differ in {}", count_of(count, "path")),
         )),
     }
 }

@@ -114,7 +114,7 @@ pub(super) async fn run(config_dir: PathBuf, kit: Option<&Path>, format: Format)
     } else {
         Err(fault(
             ErrorKind::Findings,
-            format!("{} found", output::count_of(problems as u64, "problem")),
+            format!("{} found", output::count_of(problems, "problem")),
         ))
     }
 }

@@ -151,7 +151,7 @@ pub(super) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
     if rows.is_empty() {
         let text = format!(
             "nothing in {} matches {}",
-            count_of(all.len() as u64, "snapshot"),
+            count_of(all.len(), "snapshot"),
             shown(args.name.as_bytes())
         );
         let hint = if all.is_empty() {

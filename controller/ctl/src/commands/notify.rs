@@ -54,7 +54,7 @@ pub(super) async fn test(cluster: &Cluster, channel: Option<&Name>, format: Form
             ErrorKind::Findings,
             format!(
                 "delivery failed for {count} of {}",
-                output::count_of(tested.len() as u64, "channel")
+                output::count_of(tested.len(), "channel")
             ),
         )),
     }

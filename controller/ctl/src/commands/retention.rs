@@ -24,7 +24,7 @@ pub(super) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) 
         message!(
             "policy {}: {going} of {} will be deleted automatically; each deletion can be undone for 7 days",
             answer.policy,
-            output::count_of(rows.len() as u64, "snapshot")
+            output::count_of(rows.len(), "snapshot")
         );
     }
     Ok(())

@@ -59,7 +59,7 @@ impl fmt::Display for LimitsRow {
             parts.extend(self.io_class.as_ref().map(|class| format!("io {class}")));
         }
         if !self.warnings.is_empty() {
-            parts.push(count_of(self.warnings.len() as u64, "warning"));
+            parts.push(count_of(self.warnings.len(), "warning"));
         }
         f.write_str(if parts.is_empty() { "-" } else { "" })?;
         f.write_str(&parts.join(", "))

@@ -150,10 +150,7 @@ impl Row for ScheduleRow {
         let state = match (&self.policy, &self.waits_for) {
             (None, _) => "no policy; not backed up automatically".into(),
             (_, Some(why)) => format!("waiting: {why}"),
-            _ if self.is_retry => format!(
-                "failed {}; retry scheduled",
-                count_of(self.failures.into(), "time")
-            ),
+            _ if self.is_retry => format!("failed {}; retry scheduled", count_of(self.failures, "time")),
             _ if self.next.is_empty() => "no schedule".into(),
             _ => "scheduled".into(),
         };

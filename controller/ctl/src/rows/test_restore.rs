@@ -257,7 +257,7 @@ impl TestReportRow {
             let _ = writeln!(
                 text,
                 "{}, {}, {}",
-                count_of(self.databases.into(), "database"),
+                count_of(self.databases, "database"),
                 count_of(self.tables, "user table"),
                 count_of(self.rows, "row")
             );

@@ -42,10 +42,7 @@ pub(super) fn tell<T: ToString>(owners: &[T]) {
         message!("note: {}", owner.to_string());
     }
     if owners.len() > SHOWN {
-        message!(
-            "note: and {}",
-            count_of((owners.len() - SHOWN) as u64, "more owner")
-        );
+        message!("note: and {}", count_of(owners.len() - SHOWN, "more owner"));
     }
     message!(
         "note: if this ownership is wrong, create the missing accounts and restore again with --in-place"
