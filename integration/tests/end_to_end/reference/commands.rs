@@ -15,6 +15,36 @@ fn commands_are_current() {
     }
 }
 
+#[test]
+fn help_wraps_to_the_terminal_up_to_100_columns() {
+    let programs = Binaries::find();
+    let commands = [
+        (programs.ctl(), "restore"),
+        (programs.agent(), "run"),
+        (programs.controller(), "join"),
+    ];
+    for (program, command) in commands {
+        for words in [&["program"][..], &["program", command]] {
+            for columns in [60, 300] {
+                let help = help(&program, words, columns);
+                // clap does not wrap the usage lines.
+                let (_, sections) = help
+                    .split_once("\nUsage: ")
+                    .unwrap()
+                    .1
+                    .split_once("\n\n")
+                    .unwrap();
+                assert!(
+                    sections
+                        .lines()
+                        .all(|line| line.chars().count() <= columns.min(100)),
+                    "{help}"
+                );
+            }
+        }
+    }
+}
+
 /// `words` starts with the program's name.
 fn help(program: &Path, words: &[&str], columns: usize) -> String {
     let mut command = Command::new(program);
