@@ -220,20 +220,13 @@ impl ObjectServer {
         log: SyncSender<String>,
         refuses: impl Fn(&str) -> bool + Send + 'static,
     ) -> u16 {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (own, port) = (listener.local_addr().unwrap().port(), self.port);
-        thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let mut head = [0; 512];
-                let len = client.peek(&mut head).unwrap_or(0);
-                let head = String::from_utf8_lossy(&head[..len]);
-                let Some(line) = head.lines().next() else { continue };
-                let fault = refuses(line).then_some(Fault::Status(403));
-                let _ = log.send(line.to_owned());
-                thread::spawn(move || relay(&client, port, fault));
-            }
-        });
-        own
+        let (port, refuses) = (self.port, Mutex::new(refuses));
+        http_mock::serve(move |request| {
+            let line = request.head.lines().next().unwrap_or_default();
+            let is_refused = refuses.lock().unwrap()(line);
+            let _ = log.send(line.to_owned());
+            relay(&request, port, is_refused.then_some(Fault::Status(403)))
+        })
     }
 }
 
