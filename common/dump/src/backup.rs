@@ -3,10 +3,10 @@
 use crate::{
     Client, Content, DumpError, Result, Settings,
     manifest::{self, Database, Manifest},
-    selection::{self, Relation},
+    selection::{self, RELATIONS, Relation},
     watch,
 };
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, HasKind as _, count_of};
 use serde::Deserialize;
 use std::{collections::BTreeSet, io::Read};
 
@@ -175,18 +175,21 @@ impl Plan {
         encoding: String,
         settings: &Settings,
     ) -> Result<BTreeSet<String>> {
-        let client = self.client.in_database(name);
-        let selection = selection::select(&client.query::<Vec<Relation>>(selection::RELATIONS)?, settings);
+        let large_objects = match settings.content {
+            Content::Schema => "SELECT 0",
+            Content::All | Content::Data => READ_LARGE_OBJECTS,
+        };
+        let query = format!("SELECT json_build_array(({RELATIONS}), ({IS_EMPTY}), ({large_objects}))");
+        let (relations, is_empty, _): (Vec<Relation>, bool, u64) =
+            self.client.in_database(name).query(&query)?;
+        let selection = selection::select(&relations, settings);
         for (description, remedy) in selection.problems {
             self.fatal(&format!("database {name:?}"), description, remedy);
-        }
-        if settings.content != Content::Schema {
-            client.query::<u64>(READ_LARGE_OBJECTS)?;
         }
         self.manifest.databases.push(Database {
             name: name.into(),
             encoding,
-            is_empty: client.query(IS_EMPTY)?,
+            is_empty,
             omitted_tables: selection.omitted,
         });
         Ok(selection.matched)
@@ -214,9 +217,10 @@ impl Plan {
             Content::All => {}
         }
         if omitted > 0 {
-            manifest
-                .notes
-                .push(format!("the rows of {omitted} tables were not dumped"));
+            manifest.notes.push(format!(
+                "the rows of {} were not dumped",
+                count_of(omitted, "table")
+            ));
         }
         if manifest.has_globals && !self.reads_passwords {
             manifest

@@ -14,7 +14,7 @@ use std::{
 };
 
 /// The longest interval between two checks of a running program.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a program may take to cancel its query before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The end of the standard error output that is retained. Warnings can precede the error.

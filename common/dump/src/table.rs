@@ -182,7 +182,7 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
     };
     if outcome.is_created && request.rename.is_none() && table.dependents > 0 {
         outcome.notes.push(format!(
-            "{} views, foreign keys or child tables depended on the table and are not restored with it",
+            "dependent views, foreign keys and child tables are not restored; the table had {}",
             table.dependents
         ));
     }

@@ -12,7 +12,7 @@ use crate::{
     restorer::{Report, RestoreJob, Restorer},
 };
 use archives::Dump;
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, count_of};
 use holdfast_dump::{Client, Content, DumpError, Server, database};
 use serde::{Deserialize, Serialize};
 use std::{ops::RangeInclusive, path::PathBuf, sync::Arc};
@@ -148,8 +148,10 @@ impl DumpRestorer {
         };
         Ok(Report {
             summary: format!(
-                "PostgreSQL {} {verb} {databases} databases with {rows} rows",
-                client.major
+                "PostgreSQL {} {verb} {} with {}",
+                client.major,
+                count_of(databases, "database"),
+                count_of(rows, "row")
             ),
             notes: dump.manifest.notes,
             counts: [("databases", databases), ("rows", rows)].into(),

@@ -122,14 +122,14 @@ fn a_dropped_table_and_deleted_rows_return_while_the_server_takes_writes() {
         .arg(cluster.store_dir())
         .arg("--kit")
         .arg(cluster.kit());
-    assert_reports(Output::of(recover), 0, "restored 1 of 1 rows");
+    assert_reports(Output::of(recover), 0, "restored 1 of 1 row");
     assert_eq!(server.query(DIGEST), expected.0);
 
     assert_reports(restore("shop.heartbeats", &[]), 11, "no primary key");
     assert_reports(
         restore("shop.heartbeats", &["--as", "old.heartbeats"]),
         0,
-        "with 1 rows",
+        "with 1 row",
     );
 
     // No scratch server has archived its timeline.

@@ -5,7 +5,7 @@ use crate::{
     Result,
     restorer::{Report, RestoreJob},
 };
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, HasKind as _, count_of};
 use holdfast_dump::{Client, Content, DumpError, database, manifest::Database, roles};
 
 /// PostgreSQL truncates longer names, which could then denote another database.
@@ -31,13 +31,14 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
     };
     let mut report = Report {
         summary: format!(
-            "{} {} databases and {roles} roles",
+            "{} {} and {}",
             if job.options.dry_run {
                 "would restore"
             } else {
                 "restored"
             },
-            steps.len()
+            count_of(steps.len(), "database"),
+            count_of(roles, "role")
         ),
         notes: Vec::new(),
         counts: [("databases", steps.len() as u64), ("roles", roles as u64)].into(),
@@ -70,8 +71,10 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
         let replaced = match restored {
             Err(error) if index > 0 => {
                 let notes: String = report.notes.iter().flat_map(|note| ["; ", note]).collect();
-                let message =
-                    format!("{error}; {index} databases were restored before, in alphabetical order{notes}");
+                let message = format!(
+                    "{error}; already restored, in alphabetical order: {}{notes}",
+                    count_of(index, "database")
+                );
                 return Err(DumpError::new(error.kind(), message).into());
             }
             restored => restored?,

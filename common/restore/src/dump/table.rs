@@ -6,7 +6,7 @@ use crate::{
     postgres::{Backup, RecoverTo, ScratchServer},
     restorer::{Report, RestoreJob, Restorer},
 };
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, HasKind as _, count_of};
 use holdfast_dump::{
     Client, Content, DumpError,
     table::{self, Table},
@@ -185,13 +185,14 @@ fn copy(
         notes,
     } = table::copy(source, target, &request, job.options.dry_run)?;
     let table = format!("{table} in database {:?}", target.database);
+    let rows = count_of(selected, "row");
     let summary = match (job.options.dry_run, is_created) {
-        (true, true) => format!("would create {table} with {selected} rows"),
-        (true, false) => format!("{selected} rows match; {table} exists"),
-        (false, true) => format!("created {table} with {written} rows"),
+        (true, true) => format!("would create {table} with {rows}"),
+        (true, false) => format!("would merge {rows} into {table}"),
+        (false, true) => format!("created {table} with {}", count_of(written, "row")),
         (false, false) => format!(
-            "restored {written} of {selected} rows into {table}; {} were skipped because they exist",
-            selected.saturating_sub(written)
+            "restored {written} of {rows} into {table}; skipped {}",
+            count_of(selected.saturating_sub(written), "existing row")
         ),
     };
     Ok(Report {
