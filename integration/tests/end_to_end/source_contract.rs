@@ -1,6 +1,7 @@
 //! The behaviour that every source kind must have. A kind implements [`Fixture`] and calls [`run`] from one test.
 
 mod command;
+mod git;
 mod postgres_dump;
 mod redis;
 
