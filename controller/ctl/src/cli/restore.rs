@@ -54,7 +54,7 @@ pub(crate) struct RedisArgs {
     pub(crate) into: Option<String>,
     /// Pass the data of a command snapshot to the standard input of this bash command, on this machine. The command starts after
     /// all data has been downloaded to TMPDIR and verified.
-    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["to", "into", "start", "in_place"], help_heading = "Commands")]
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["to", "into", "start", "in_place"], help_heading = "Command sources")]
     pub(crate) into_command: Option<String>,
     /// With --into: the keys to restore, as a SCAN pattern such as 'user:*'.
     #[arg(long, value_name = "PATTERN", conflicts_with = "to", help_heading = "Redis")]
