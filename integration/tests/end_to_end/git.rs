@@ -297,8 +297,8 @@ fn failures_are_reported_and_do_not_stop_other_repositories() {
     fs::remove_file(root.join(format!("damaged/.git/objects/{}/{}", &blob[..2], &blob[2..]))).unwrap();
     let _ = cluster.backup(SOURCE).ok();
     let tested = cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]);
-    assert_reports(tested.clone(), 4, "1 of 2 repositories failed");
-    assert_reports(tested, 4, &blob);
+    assert_reports(tested.clone(), 1, "1 of 2 repositories failed");
+    assert_reports(tested, 1, &blob);
 }
 
 /// A repository that receives pushes.
