@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 /// Pause between two looks at a condition that cannot be waited for otherwise.
 const POLL: Duration = Duration::from_millis(20);
 
+/// The longest pause of [`poll`].
+const POLL_MAX: Duration = Duration::from_millis(500);
+
 /// A deadline that only a hang reaches, on a machine that is busy with other tests.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -29,13 +32,15 @@ pub fn pause_for(time: Duration) {
 pub fn poll<T>(patience: Duration, mut look: impl FnMut() -> Option<T>) -> Option<T> {
     let end = Instant::now() + patience;
     loop {
+        let began = Instant::now();
         if let Some(found) = look() {
             return Some(found);
         }
         if Instant::now() >= end {
             return None;
         }
-        pause();
+        // Many checks start a process. Without a longer pause, they take the CPU from what they wait for.
+        pause_for((began.elapsed() * 2).clamp(POLL, POLL_MAX));
     }
 }
 
