@@ -10,7 +10,7 @@ use crate::{
     object::{self, Content, Object},
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_core::{ErrorKind, HasKind as _, VaultId, limits};
+use holdfast_core::{ErrorKind, VaultId, limits};
 use holdfast_repo::{
     Root,
     pack::{HEADER_LEN, pack_vault},
@@ -74,7 +74,7 @@ impl Gc {
             .map(|(id, len)| async move {
                 let kind = ObjectKind::Pack(id);
                 let header = match from.get_range(&kind.into(), 0, HEADER_LEN).await {
-                    Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
+                    Err(error) if error.is_outage() => return Err(error.into()),
                     header => header.unwrap_or_default(),
                 };
                 match pack_vault(&header) {
