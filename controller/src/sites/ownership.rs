@@ -62,9 +62,14 @@ impl Sites {
             );
             return Err(Error::refused(ErrorKind::Conflict, text));
         }
-        let recorded = replica
-            .record(&self.catalog.view())?
-            .and_then(|record| record.stamp);
+        // A catalog that used the store before stamps existed has issued none.
+        let unstamped = OwnerStamp {
+            instance: 0,
+            generation: 0,
+        };
+        let record = replica.record(&self.catalog.view())?;
+        let recorded =
+            record.and_then(|record| record.stamp.or((!record.marks.is_empty()).then_some(unstamped)));
         if is_from_clone(owner.stamp(), recorded) && !self.is_contested(replica)? {
             tracing::error!(store = %name, "another controller with this cluster's identity has used the store; deletion is disabled");
             self.note(ReplicaChange::Contested { id: replica.id }).await?;
