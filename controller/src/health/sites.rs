@@ -230,7 +230,7 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
     }
     if status.deletions_waiting > 0 && !store.is_away {
         let text = format!(
-            "the store has {} snapshots or WAL pages that are not in the catalog",
+            "the store has snapshots or WAL pages that are not in the catalog ({})",
             status.deletions_waiting
         );
         concerns.push(concern("prune", &text).helps(format!(

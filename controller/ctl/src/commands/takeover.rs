@@ -97,7 +97,7 @@ pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         0 => Ok(()),
         left => Err(fault(
             ErrorKind::Findings,
-            format!("{left} snapshots or WAL pages were not imported"),
+            format!("snapshots or WAL pages that were not imported: {left}"),
         )
         .with_hint("they remain in the store; keep the old kit to restore them with `holdfastctl recover`")),
     }
