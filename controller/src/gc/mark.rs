@@ -83,21 +83,21 @@ impl Live {
         self.damaged.get(&pack)?.as_ref()
     }
 
-    /// Notes an unreadable object below a root, or fails if the root's commit time is unknown.
-    fn note_unreadable(&mut self, whose: &str, why: String, committed_at: Option<UnixMillis>) -> Result<()> {
-        let Some(committed_at) = committed_at.filter(|_| self.skips_unreadable) else {
+    /// Notes an unreadable object below a root, or fails if the index of the root's commit is unknown.
+    fn note_unreadable(&mut self, whose: &str, why: String, committed_index: Option<u64>) -> Result<()> {
+        let Some(committed_index) = committed_index.filter(|_| self.skips_unreadable) else {
             return Err(stop(whose, &why));
         };
         if self
             .unreadable
             .as_ref()
-            .is_none_or(|known| known.committed_at < committed_at)
+            .is_none_or(|known| known.committed_index < committed_index)
         {
             let whose = whose.to_owned();
             self.unreadable = Some(Unreadable {
                 whose,
                 why,
-                committed_at,
+                committed_index,
             });
         }
         Ok(())
@@ -236,9 +236,8 @@ impl Gc {
     async fn mark_snapshot(&self, reader: &LinkReader, snapshot: &Snapshot, live: &mut Live) -> Result<()> {
         let whose = format!("snapshot {} of {}", snapshot.id, snapshot.source);
         let root = root_object(&*self.store, snapshot).await;
-        // An imported snapshot has the time of another catalog.
-        let committed_at = (snapshot.finished_counted > 0).then_some(snapshot.finished_at);
-        self.mark_root(reader, &whose, root, committed_at, live).await
+        let committed_index = Some(snapshot.committed_index).filter(|index| *index > 0);
+        self.mark_root(reader, &whose, root, committed_index, live).await
     }
 
     /// Every page of a journal is kept, whatever became of its files.
@@ -262,7 +261,7 @@ impl Gc {
                     continue;
                 }
                 let root = page_object(&*self.store, page).await;
-                self.mark_root(reader, &whose, root, Some(page.at), live).await?;
+                self.mark_root(reader, &whose, root, None, live).await?;
                 live.roots.insert(*id);
             }
             after = pages.next;
@@ -277,7 +276,7 @@ impl Gc {
         reader: &LinkReader,
         whose: &str,
         root: Result<bytes::Bytes>,
-        committed_at: Option<UnixMillis>,
+        committed_index: Option<u64>,
         live: &mut Live,
     ) -> Result<()> {
         let root = match root.and_then(|bytes| Ok(RootClear::decode(&bytes)?)) {
@@ -286,7 +285,7 @@ impl Gc {
                 return live.note_unreadable(
                     whose,
                     format!("its root cannot be read ({error})"),
-                    committed_at,
+                    committed_index,
                 );
             }
         };
@@ -299,7 +298,7 @@ impl Gc {
                 match links {
                     Some(links) => below.extend(links),
                     None => {
-                        live.note_unreadable(whose, format!("its node {id} cannot be read"), committed_at)?
+                        live.note_unreadable(whose, format!("its node {id} cannot be read"), committed_index)?
                     }
                 }
             }

@@ -300,6 +300,7 @@ impl Gc {
             is_brought_back: true,
             policy: None,
             finished_counted: 0,
+            committed_index: 0,
             deleted_counted: 0,
             job: JobId([0; 16]),
             problems: Vec::new(),

@@ -357,6 +357,7 @@ impl<'t> Run<'t> {
         let now = self.gc.catalog.both_clocks()?;
         let mut record = Snapshot {
             finished_counted: 0,
+            committed_index: 0,
             held_at: old.held_at.map(|_| now),
             ..(*old).clone()
         };

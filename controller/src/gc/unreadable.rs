@@ -6,6 +6,8 @@
 //! - A collection moved the chunk there. Such packs belong to no session.
 //! - The chunk was uploaded again and its damaged pack was deleted. That deletion is `VaultUse::last_repair_index` or earlier.
 //! - The chunk was uploaded again and its first pack, which may be damaged, still exists. The index then has several places for it.
+//!
+//! Earlier versions did not maintain these conditions. Their snapshots have no commit index, and stop the collection of the vault.
 
 use super::{Gc, mark::Live};
 use crate::{
@@ -13,13 +15,13 @@ use crate::{
     error::{Error, Result},
     index::sync,
 };
-use holdfast_core::{UnixMillis, VaultId, limits};
+use holdfast_core::{VaultId, limits};
 
-/// The newest snapshot or WAL page in which marking met an unreadable object.
+/// The newest snapshot in which marking met an unreadable object.
 pub(super) struct Unreadable {
     pub whose: String,
     pub why: String,
-    pub committed_at: UnixMillis,
+    pub committed_index: u64,
 }
 
 impl Unreadable {
@@ -52,24 +54,20 @@ impl Gc {
         vault: VaultId,
         unreadable: &Unreadable,
     ) -> Result<u64> {
-        let (mut last, mut after) = (view.vault_use(vault)?.last_repair_index, None);
+        let mut after = None;
         loop {
             let page = view.packs_of(vault, after.as_deref(), limits::LIST_PAGE)?;
-            let now = self.catalog.now();
             for pack in &page.items {
                 let id = pack.id;
                 // Without its contents, later copies of them cannot be recognised.
                 if !self.index.blocking(move |index| index.has_pack(id)).await? {
                     return Err(stop(&unreadable.whose, &unreadable.why));
                 }
-                // A date in the future is from a clock that was wrong.
-                if pack.registered_at <= unreadable.committed_at || pack.registered_at > now {
-                    last = last.max(pack.registered_index);
-                }
             }
             after = page.next;
             if after.is_none() {
-                return Ok(last);
+                let repaired = view.vault_use(vault)?.last_repair_index;
+                return Ok(repaired.max(unreadable.committed_index));
             }
         }
     }

@@ -99,6 +99,7 @@ pub(super) fn commit<R: Read>(
         is_brought_back: false,
         policy: cx.txn.job(session.job)?.as_ref().and_then(policies::of_job),
         finished_counted: cx.txn.counted_time()?,
+        committed_index: cx.index,
         deleted_counted: 0,
         job: session.job,
         problems: new

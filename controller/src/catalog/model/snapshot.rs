@@ -86,6 +86,9 @@ pub struct Snapshot {
     /// Counted time when it became visible; 0 = not known. See `Queries::counted_time`.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub finished_counted: u64,
+    /// Index of the entry that committed it; 0 if it was imported, or committed by an earlier version.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub committed_index: u64,
     /// Counted time when it was deleted; 0 = it is not, or not known.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub deleted_counted: u64,

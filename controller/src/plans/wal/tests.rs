@@ -30,6 +30,7 @@ fn snapshot(day: u64, timeline: u32, first: u32, last: u32) -> Snapshot {
         is_brought_back: false,
         policy: None,
         finished_counted: day * DAY,
+        committed_index: 0,
         deleted_counted: 0,
         job: JobId([0; 16]),
         problems: Vec::new(),
