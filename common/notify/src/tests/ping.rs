@@ -23,7 +23,7 @@ async fn healthchecks_hears_good_and_bad() {
     send(&config, &message()).await.unwrap();
     let got = receiver.next().await;
     assert!(
-        got.head.contains("/fail") && got.body.contains("What helps: free some space"),
+        got.head.contains("/fail") && got.body.contains("Next step: free some space"),
         "{got:?}"
     );
     send(&config, &Message::default()).await.unwrap();
