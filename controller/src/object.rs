@@ -9,7 +9,7 @@ use crate::{
     error::Result,
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, UnixMillis, VaultId, limits};
+use holdfast_core::{SnapshotId, UnixMillis, VaultId, limits};
 use holdfast_repo::Root;
 use holdfast_store::{Area, ObjectKind, ObjectName, Store};
 use std::collections::{HashMap, HashSet};
@@ -111,10 +111,10 @@ impl Object {
         }
     }
 
-    /// Fails if the store is unavailable or refuses the object. An archived object counts as damaged, since a new upload repairs it.
+    /// Fails if the store is unavailable. An object that an available store refuses counts as damaged, since it would not restore.
     pub async fn read(self, store: &dyn Store) -> Result<Content> {
         let bytes = match store.get(&self.name(), limits::PACK_MAX).await {
-            Err(error) if error.kind() == ErrorKind::Unavailable && !error.is_archived() => {
+            Err(error) if error.is_outage() => {
                 return Err(error.into());
             }
             bytes => bytes.unwrap_or_default(),

@@ -398,11 +398,14 @@ impl Upload for BucketUpload {
     }
 
     async fn replace(self: Box<Self>, name: &ObjectName) -> Result<(), StoreError> {
-        let answer = lock::upload(
-            &self.client,
-            upload_request(&self.client, name.as_str(), self.body()),
-        )
-        .await?;
+        let request = upload_request(&self.client, name.as_str(), self.body());
+        let mut answer = lock::upload(&self.client, request.clone()).await?;
+        // Azure does not overwrite an archived blob.
+        if answer.is_archived() {
+            let deletion = Request::object(Method::DELETE, name.as_str());
+            self.client.accept(self.client.send(deletion).await?)?;
+            answer = lock::upload(&self.client, request).await?;
+        }
         self.client.accept(answer).map(drop)
     }
 

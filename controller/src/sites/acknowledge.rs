@@ -2,7 +2,8 @@
 //! vault has so far, since it may rely on any of them, and the earlier roots, since WAL is of use only without gaps.
 
 use super::{
-    Sites, blocking, object,
+    Sites, blocking,
+    object::{self, Object},
     placement::{policy_of, primary_sites},
     replica::Replica,
     transfer::Transfer,
@@ -17,7 +18,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::{join_all, select_ok};
-use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, UnixMillis};
+use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, UnixMillis, VaultId};
 use holdfast_store::ObjectKind;
 use std::{sync::Arc, time::Duration};
 
@@ -155,6 +156,25 @@ impl Sites {
         Err(Error::refused(ErrorKind::Unavailable, text))
     }
 
+    /// A new root may rely on any pack of its vault, and an archived pack cannot be restored.
+    async fn check_not_archived(&self, replica: &Replica, vault: VaultId) -> Result<()> {
+        let (view, archived) = (self.catalog.view(), replica.state.lock().archived.clone());
+        if archived.is_empty() {
+            return Ok(());
+        }
+        let name = replica.document.name.clone();
+        blocking(move || {
+            for kind in archived {
+                if Object::find(&view, kind)?.is_some_and(|object| object.vault == vault) {
+                    let text = format!("store {name} has data in an archive tier; see `holdfastctl status`");
+                    return Err(Error::refused(ErrorKind::Unavailable, text));
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+
     /// False if the listing that the copy relied on is no longer valid.
     async fn try_copy(
         &self,
@@ -171,6 +191,7 @@ impl Sites {
             }
             state.epoch
         };
+        self.check_not_archived(replica, vault).await?;
         let kind = ObjectKind::Root(vault, pending.id);
         let mut earlier = Vec::new();
         if in_step_at != Some(epoch) {

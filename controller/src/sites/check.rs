@@ -4,6 +4,7 @@ use super::{
     Sites, blocking,
     object::{self, Object},
     replica::Replica,
+    report::describe_archived,
     transfer::Transfer,
 };
 use crate::{error::Result, verify::Verify};
@@ -53,7 +54,9 @@ impl Sites {
         for replica in self.replicas() {
             let store = format!("store {}", replica.document.name);
             let verified = self.verify_copy(&replica, read_data).await;
+            let archived = replica.state.lock().archived.len();
             match self.record_damage(&replica).await.and(verified) {
+                Ok((_, 0)) if archived > 0 => findings.push(finding(store, describe_archived(archived))),
                 Ok((checked, 0)) => notes.push(format!("{store}: {checked} objects checked")),
                 Ok((_, lost)) => findings.push(finding(
                     store,

@@ -170,7 +170,7 @@ impl Sites {
     }
 }
 
-fn describe_archived(count: usize) -> String {
+pub(super) fn describe_archived(count: usize) -> String {
     format!(
         "objects in an archive tier cannot be restored ({count} found); remove the lifecycle rule, then run \
          `holdfastctl verify --read-data` to upload them again"

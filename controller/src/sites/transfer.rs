@@ -2,7 +2,7 @@
 
 use super::{
     Sites, TRANSFERS, blocking,
-    object::{self, Object},
+    object::{self, Content, Object},
     replica::Replica,
 };
 use crate::{
@@ -211,6 +211,14 @@ impl<'a> Transfer<'a> {
         let was_damaged = self.replica.state.lock().damaged.contains(&object.kind);
         self.write(object.kind, object.vault, bytes).await?;
         if was_damaged {
+            // An upload does not repair an object that the service refuses to return.
+            if let Content::Damaged(_) = self.replica.examine(&*self.store, object).await? {
+                let text = format!(
+                    "{} is still unreadable after it was uploaded again",
+                    object.name()
+                );
+                return Err(Error::refused(ErrorKind::Unavailable, text));
+            }
             tracing::warn!(store = %self.replica.document.name, object = %object.name(), "repaired a corrupt copy");
             self.sites.healed.fetch_add(1, Ordering::Relaxed);
         }

@@ -255,6 +255,10 @@ async fn azure_accepts_tokens_and_reports_archived_blobs() {
     assert!(store.list(Area::Packs, None, 9).await.unwrap()[0].is_archived);
     let error = store.get(&pack(1), 4).await.unwrap_err();
     assert!(error.is_archived() && !error.is_outage(), "{error}");
+    let mut upload = store.begin_upload().await.unwrap();
+    upload.write("data".into()).await.unwrap();
+    upload.replace(&pack(1)).await.unwrap();
+    assert_eq!(store.get(&pack(1), 4).await.unwrap(), "data");
 }
 
 /// The mock is virtual-hosted, throttles once, lists in reverse order, and fails for two objects.

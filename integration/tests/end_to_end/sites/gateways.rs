@@ -21,6 +21,8 @@ struct Gateway {
     stalls: bool,
     /// This object is listed as archived and cannot be read until it is uploaded again.
     archived: Option<String>,
+    /// An upload does not make that object readable.
+    stays_unreadable: bool,
     /// The method and target of each request.
     log: Vec<String>,
 }
@@ -49,7 +51,7 @@ impl Gateway {
                     thread::park();
                 }
             }
-            "PUT" if is_archived => state.archived = None,
+            "PUT" if is_archived && !state.stays_unreadable => state.archived = None,
             "GET" if is_archived => {
                 return response(
                     403,
@@ -181,10 +183,18 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
             .text()
             .contains("archive tier")
     );
-    assert_eq!(
-        cluster.ctl(["verify", "--read-data", "-o", "json"]).ok().json()["healed"],
-        1
+    assert!(
+        cluster
+            .ctl(["verify"])
+            .expect_code(4)
+            .text()
+            .contains("archive tier")
     );
+    gateway.lock().unwrap().stays_unreadable = true;
+    let unrepaired = cluster.ctl(["verify", "--read-data"]).expect_code(4);
+    assert!(unrepaired.text().contains("still unreadable"), "{unrepaired:?}");
+    gateway.lock().unwrap().stays_unreadable = false;
+    let _ = cluster.ctl(["verify", "--read-data"]).ok();
     wait_for(cluster, "cloud", "ok");
     let restored = restored_root(&cluster.dir().join("partial"), scenario.root());
     assert!(restored.join("kept").exists() && !restored.join("blob").exists());
