@@ -26,7 +26,8 @@ pub fn replace_store(path: &Path) -> Result<()> {
     if path.join(REPLACE_FILE).exists() {
         return Ok(());
     }
-    if !DirStore::is_unused(path)? && !(path.join(MARKER).exists() && has_no_packs(path)) {
+    let is_empty = DirStore::is_unused(path)? || (path.join(MARKER).exists() && has_no_packs(path));
+    if !is_empty {
         let text = format!(
             "{} is not empty; mount an empty disk at the path of the lost store",
             path.display()
