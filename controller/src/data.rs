@@ -25,6 +25,7 @@ use crate::{
     index::ChunkIndex,
     ingest::{Announced, Ingest},
     raft::Catalog,
+    root_damage,
     session::Leases,
     sites::{Pending, Sites},
 };
@@ -152,6 +153,7 @@ impl Data {
                 // The agent then reads everything anew, which is also how such damage heals.
                 Err(error) => {
                     tracing::error!(snapshot = %parent.id, %error, "cannot read the root of the parent snapshot");
+                    root_damage::suspect(&self.parts.catalog, &*self.parts.store, parent.id).await;
                     Bytes::new()
                 }
             },
@@ -287,9 +289,12 @@ impl Data {
         if !reader.may_read(&view, snapshot.vault)? {
             return Err(unknown());
         }
-        let root = root_object(&*self.parts.store, &snapshot).await?;
+        let root = root_object(&*self.parts.store, &snapshot).await;
+        if root.is_err() {
+            root_damage::suspect(&self.parts.catalog, &*self.parts.store, id).await;
+        }
         Ok(pb::GetRootResponse {
-            root,
+            root: root?,
             snapshot: Some(wire::snapshot(&snapshot)),
             store: self.local_store(reader),
         })

@@ -2,6 +2,7 @@
 
 mod collect;
 mod retention;
+mod root_scrub;
 mod schedules;
 mod scrub;
 mod tell;
@@ -10,6 +11,7 @@ mod tick;
 
 pub use collect::Collect;
 pub use retention::Retention;
+pub use root_scrub::RootScrub;
 pub use schedules::Schedules;
 pub(crate) use schedules::why_waits;
 pub use scrub::Scrub;

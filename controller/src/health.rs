@@ -4,6 +4,7 @@ mod cluster;
 mod members;
 pub(crate) mod protection;
 mod recoverable;
+mod roots;
 mod sites;
 mod sources;
 mod unlisted;

@@ -36,6 +36,7 @@ mod object;
 pub mod open_store;
 pub mod plans;
 pub mod raft;
+mod root_damage;
 pub mod serve;
 pub mod session;
 pub mod sites;

@@ -11,7 +11,9 @@ use crate::{
     config::Config,
     copies::Copies,
     data::{Data, DataParts},
-    duties::{Channels, Collect, Retention, Schedules, Scrub, Tell, TestRestores, Tick, log_clock_steps},
+    duties::{
+        Channels, Collect, Retention, RootScrub, Schedules, Scrub, Tell, TestRestores, Tick, log_clock_steps,
+    },
     duty::{Board, Duty, carry_out},
     error::{Error, Result},
     gauges,
@@ -202,6 +204,7 @@ async fn assemble(
         Box::new(Retention::default()),
         Box::new(collect),
         Box::new(scrub),
+        Box::new(RootScrub::new(Arc::clone(&store))),
         Box::new(TestRestores::new(hub.clone())),
         Box::new(Tell::new(health.clone(), Arc::clone(&channels), reports)),
     ];

@@ -34,7 +34,7 @@ use crate::{
     raft::Catalog,
     verify::Verify,
 };
-use holdfast_core::{ErrorKind, Name, PackId};
+use holdfast_core::{ErrorKind, Name, PackId, VaultId};
 use holdfast_policy::StoreDocument;
 use holdfast_store::{ObjectKind, Store};
 use parking_lot::Mutex;
@@ -66,7 +66,7 @@ pub struct Sites {
     /// Objects that were replaced from another store since the start.
     healed: AtomicU64,
     /// Objects that the primary store lacks, while it is filled again.
-    to_refill: AtomicU64,
+    to_refill: Mutex<HashMap<VaultId, u64>>,
 }
 
 impl Sites {
@@ -85,7 +85,7 @@ impl Sites {
             bypassed: Mutex::default(),
             suspects: Mutex::default(),
             healed: AtomicU64::new(0),
-            to_refill: AtomicU64::new(0),
+            to_refill: Mutex::default(),
         };
         sites.reload()?;
         Ok(Arc::new(sites))

@@ -250,6 +250,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         Command::PauseRetention => policies::pause_retention(cx),
         Command::ResumeRetention => policies::resume_retention(cx),
         Command::NoteScrub { scrub } => policies::note_scrub(cx, scrub),
+        Command::NoteRootDamage { damaged, intact } => damage::note_roots(cx, damaged, intact),
         Command::TestPlanned {
             agent,
             job,

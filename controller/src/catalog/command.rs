@@ -273,6 +273,11 @@ pub enum Command {
     AcceptChange { source: SourceRef },
     /// Notes how far all stored data was read again.
     NoteScrub { scrub: Scrub },
+    /// Records which roots of snapshots or pages were found corrupt or missing, and which are intact again.
+    NoteRootDamage {
+        damaged: Vec<SnapshotId>,
+        intact: Vec<(VaultId, SnapshotId)>,
+    },
     /// Queues the test restore that a source's policy planned for that time.
     TestPlanned {
         /// Defaults to the source's own agent.

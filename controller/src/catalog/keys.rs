@@ -50,6 +50,7 @@ pub const SNAPSHOT_BY_SOURCE: Table = 0x71;
 pub const JOURNAL_PAGE: Table = 0x72;
 pub const JOURNAL_FILE: Table = 0x73;
 pub const ROOT_GONE: Table = 0x74;
+pub const ROOT_DAMAGE: Table = 0x75;
 pub const JOURNAL_CLOSED: Table = 0x78;
 pub const PACK: Table = 0x80;
 pub const PACK_PLACE: Table = 0x81;
@@ -292,6 +293,16 @@ pub fn pack_damage_prefix(vault: VaultId) -> Vec<u8> {
 #[must_use]
 pub fn pack_damage(vault: VaultId, id: PackId) -> Vec<u8> {
     key(PACK_DAMAGE, &[vault.as_bytes(), id.as_bytes()])
+}
+
+#[must_use]
+pub fn root_damage_prefix(source: &SourceRef) -> Vec<u8> {
+    key(ROOT_DAMAGE, &[source.to_string().as_bytes(), &[0]])
+}
+
+#[must_use]
+pub fn root_damage(source: &SourceRef, id: SnapshotId) -> Vec<u8> {
+    key(ROOT_DAMAGE, &[source.to_string().as_bytes(), &[0], id.as_bytes()])
 }
 
 #[must_use]

@@ -29,7 +29,7 @@ pub use roster::{
     Applicants, CLUSTER_LEVEL, Member, Peer, PendingRoot, Replication, Roster, RosterChange, VOTERS_MAX,
 };
 pub use shortfall::{Deadline, FileCount, Loss, Shortfall};
-pub use snapshot::{Now, Snapshot, SnapshotState, WalRange};
+pub use snapshot::{Now, RootDamage, Snapshot, SnapshotState, WalRange};
 pub use source_spec::{SourceRestoreSpec, SourceSpec};
 pub use test_restore::{
     Recovered, RecoverySpec, TableRows, TestCheck, TestReport, TestRestoreSpec, TestSummary, Verdict,

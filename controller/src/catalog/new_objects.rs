@@ -16,6 +16,10 @@ impl Command {
             Self::GcRegister { packs, .. } | Self::TakeBackPacks { packs } => {
                 packs.iter().map(|new| ObjectKind::Pack(new.pack)).collect()
             }
+            Self::NoteRootDamage { intact, .. } => intact
+                .iter()
+                .map(|(vault, id)| ObjectKind::Root(*vault, *id))
+                .collect(),
             Self::TakeBackSnapshot { snapshot, .. } => vec![ObjectKind::Root(snapshot.vault, snapshot.id)],
             Self::TakeOverPage { vault, page, .. } => vec![ObjectKind::Root(*vault, page.id)],
             Self::Roster(RosterChange::RootStored { vault, id }) => vec![ObjectKind::Root(*vault, *id)],

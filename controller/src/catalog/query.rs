@@ -5,8 +5,9 @@ use super::{
     kv::{Read, decode},
     model::{
         Admin, Agent, Applicants, Audit, ClockLeap, ClosedJournal, Degraded, GcRun, Job, JournalFile,
-        JournalPage, Meta, Pack, PendingRoot, PolicyRecord, ReplicaRecord, Retirement, Room, Roster, Scrub,
-        Session, Shortfall, Snapshot, SnapshotState, Source, SourcePlan, Store, Token, Told, Vault, VaultUse,
+        JournalPage, Meta, Pack, PendingRoot, PolicyRecord, ReplicaRecord, Retirement, Room, RootDamage,
+        Roster, Scrub, Session, Shortfall, Snapshot, SnapshotState, Source, SourcePlan, Store, Token, Told,
+        Vault, VaultUse,
     },
     store::CatalogStore,
 };
@@ -488,6 +489,24 @@ pub trait Queries: Read + Sized {
     /// Damaged packs of one vault or of all. A healthy store has none.
     fn damaged_packs(&self, vault: Option<VaultId>) -> Result<Vec<PackDamage>> {
         self.all(&vault.map_or_else(|| vec![keys::PACK_DAMAGE], keys::pack_damage_prefix))
+    }
+
+    /// Whether the root of a snapshot or page was found corrupt or missing.
+    fn root_damage(&self, source: &SourceRef, id: SnapshotId) -> Result<Option<RootDamage>> {
+        self.record(&keys::root_damage(source, id))
+    }
+
+    /// Damaged roots of a source's pages and visible snapshots, oldest first. A healthy source has none.
+    fn damaged_roots(&self, source: &SourceRef) -> Result<Vec<RootDamage>> {
+        let mut damaged = Vec::new();
+        for damage in self.all::<RootDamage>(&keys::root_damage_prefix(source))? {
+            // A deleted snapshot keeps its record, which applies again if it is undeleted.
+            let snapshot = self.snapshot(damage.id)?;
+            if snapshot.is_none_or(|snapshot| snapshot.state == SnapshotState::Visible) {
+                damaged.push(damage);
+            }
+        }
+        Ok(damaged)
     }
 
     /// Packs of one vault in the order of registration.

@@ -11,6 +11,7 @@ use crate::{
         model::{Journal, JournalFile, JournalOutcome, Session, Source},
     },
     error::{Error, Result},
+    root_damage,
     sites::Pending,
     wire::wire_postgres,
 };
@@ -310,7 +311,11 @@ impl Data {
         if !reader.may_read(&view, page.vault)? {
             return Ok(None);
         }
-        page_object(&*self.parts.store, &page).await.map(Some)
+        let root = page_object(&*self.parts.store, &page).await;
+        if root.is_err() {
+            root_damage::suspect(&self.parts.catalog, &*self.parts.store, id).await;
+        }
+        root.map(Some)
     }
 }
 

@@ -36,7 +36,7 @@ impl Unreadable {
     }
 }
 
-const REMEDY: &str = "Run `holdfastctl verify`, then back up the source again, restore the object from another store, or delete the snapshot";
+const REMEDY: &str = "Run `holdfastctl verify`, then back up the source again, restore the object from another store, or delete the snapshot. A deleted snapshot is removed after a day at the earliest, even with `--ignore-undo-period`";
 
 /// For damage that gives no bound on the packs that a repair needs.
 pub(super) fn stop(whose: &str, why: &str) -> Error {

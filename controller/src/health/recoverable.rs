@@ -15,6 +15,7 @@ use holdfast_postgres::{
     ServerState, TimelineHistory, TimelineId, recoverable,
 };
 use holdfast_proto::v1;
+use std::collections::HashSet;
 
 /// Timelines before the snapshot's in which an old primary that lives on is looked for.
 const EARLIER_TIMELINES: u32 = 4;
@@ -247,8 +248,11 @@ fn files_from(view: &CatalogView, source: &Source, segment: &str) -> Result<Vec<
     }
     files.extend(first);
     files.extend(view.journal_file(&source.source, source.generation(), segment)?);
+    let damaged = view.damaged_roots(&source.source)?;
+    let damaged: HashSet<_> = damaged.iter().map(|damage| damage.id).collect();
     Ok(files
         .into_iter()
+        .filter(|file| !damaged.contains(&file.page))
         .map(|file| ArchivedFile {
             name: file.name,
             len: file.len,

@@ -6,14 +6,17 @@ use crate::{
     error::Result,
     sites::{Demand, Placement, ReplicaReport, rule},
 };
-use holdfast_core::{Name, UnixMillis};
+use holdfast_core::{Name, UnixMillis, VaultId, count_of};
 use holdfast_policy::{Policy, words};
 use holdfast_store::ObjectKind;
+use std::collections::HashMap;
 
 /// The state of all stores, as evidence for the verdict on each source.
 pub(super) struct Storage {
     /// Why the primary store cannot be relied on.
     primary_fault: Option<String>,
+    /// How many objects of each vault the primary store lacks.
+    lacking: HashMap<VaultId, u64>,
     placement: Placement,
     stores: Vec<ReplicaReport>,
 }
@@ -32,6 +35,12 @@ impl Storage {
         let Some(newest) = newest else {
             return Ok(Copies::Awaited("there is no snapshot to copy".into()));
         };
+        if let Some(lacks @ 1..) = self.lacking.get(&newest.vault).copied() {
+            return Ok(Copies::Failing(format!(
+                "the primary store lacks {} of its vault",
+                count_of(lacks, "object")
+            )));
+        }
         if !view.damaged_packs(Some(newest.vault))?.is_empty() {
             return Ok(Copies::Failing("its vault has corrupt or missing packs".into()));
         }
@@ -121,13 +130,17 @@ impl Health {
         report.rule = rule::judge(view, &placement, &stores, is_sound, now)?;
         report.copies = stores.iter().map(|store| store.status.clone()).collect();
         report.healed = healed;
+        let lacking = self.sites.primary_lacks_by_vault();
         let primary_fault = match report.stores.iter().find(|store| store.state != "ok") {
             Some(store) => Some(format!("store {} is in state {}", store.location, store.state)),
             None if report.stores.is_empty() => Some("no store is configured".into()),
-            None => (lacks > 0).then(|| format!("the primary store lacks {lacks} objects")),
+            None => lacking
+                .is_none()
+                .then(|| format!("the primary store lacks {lacks} objects")),
         };
         Ok(Storage {
             primary_fault,
+            lacking: lacking.unwrap_or_default(),
             placement,
             stores,
         })

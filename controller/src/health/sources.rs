@@ -1,6 +1,8 @@
 //! What is wrong with sources: no backup in time, not all of it, WAL that waits.
 
-use super::{Concern, Counts, HOUR_MS, Health, Report, SourceHealth, protection::Evidence, sites::Storage};
+use super::{
+    Concern, Counts, HOUR_MS, Health, Report, SourceHealth, protection::Evidence, roots, sites::Storage,
+};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
@@ -39,6 +41,7 @@ impl Health {
                 defaults_to_utc |= policy
                     .is_some_and(|used| used.policy.time_zone.is_none() && used.record.time_zone == "UTC");
                 let first = report.concerns.len();
+                roots::damage(view, source, &mut report.concerns)?;
                 backups(view, source, outlook.as_ref(), &mut report.concerns)?;
                 report.concerns.extend(expires(
                     source,

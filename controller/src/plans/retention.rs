@@ -64,12 +64,25 @@ pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Res
             "an unusually large share of the data changed between two backups: nothing is deleted for a week";
         return Ok(Some(why.into()));
     }
+    let roots = view.damaged_roots(&latest.source)?;
+    // Without a time limit: the rules would keep this snapshot in place of an intact one.
+    if let Some(damage) = roots.iter().rfind(|damage| !damage.is_page) {
+        return Ok(Some(format!(
+            "snapshot {} is damaged: nothing is deleted until it is repaired or deleted",
+            damage.id
+        )));
+    }
+    // A page cannot be deleted by hand, so it must be able to expire.
+    let now = view.catalog_time()?;
+    if let Some(damage) = roots.iter().rfind(|damage| now < damage.noted_at + DAMAGE_MS) {
+        return Ok(Some(format!(
+            "WAL page {} is damaged: nothing is deleted for 30 days, or until it is repaired",
+            damage.id
+        )));
+    }
     let damaged = view.damaged_packs(Some(latest.vault))?;
     // What no backup has replaced by then never will be.
-    let is_recent = |damage: &&PackDamage| {
-        view.catalog_time()
-            .is_ok_and(|now| now < damage.noted_at + DAMAGE_MS)
-    };
+    let is_recent = |damage: &&PackDamage| now < damage.noted_at + DAMAGE_MS;
     let damaged = damaged.iter().filter(is_recent).count();
     Ok((damaged > 0).then(|| {
         format!(

@@ -5,10 +5,18 @@ use super::{
     object::{self, Content, Object},
     replica::Replica,
 };
-use crate::{catalog::Queries as _, error::Result, verify::Verify};
+use crate::{
+    catalog::{Queries as _, keys, model::RootDamage},
+    error::Result,
+    root_damage,
+    verify::Verify,
+};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use holdfast_core::VaultId;
+use holdfast_store::ObjectKind;
 use std::{
+    collections::HashMap,
     ops::Range,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -108,7 +116,11 @@ impl Sites {
             (object.at <= began && !object.is_in(&there)) || bypassed.contains_key(&object.kind)
         };
         let lacking = blocking(move || object::all(&view, is_lacking)).await?;
-        self.to_refill.store(lacking.len() as u64, Ordering::Relaxed);
+        let mut counts: HashMap<VaultId, u64> = HashMap::new();
+        for object in &lacking {
+            *counts.entry(object.vault).or_default() += 1;
+        }
+        *self.to_refill.lock() = counts;
         let replicas = self.replicas();
         let (packs, roots): (Vec<_>, Vec<_>) = lacking
             .into_iter()
@@ -116,15 +128,19 @@ impl Sites {
             .partition(|object| object.index.is_some());
         for objects in [packs, roots] {
             let mut reads = stream::iter(objects)
-                .map(|object| self.read_whole(object))
+                .map(|object| async move { (object.vault, self.read_whole(object).await) })
                 .buffer_unordered(TRANSFERS);
-            while let Some(read) = reads.next().await {
+            while let Some((vault, read)) = reads.next().await {
                 // It takes nothing: fetching the rest would be in vain.
                 if !self.bypassed.lock().is_empty() {
                     return Ok(());
                 }
-                self.to_refill
-                    .fetch_sub(u64::from(read?.is_some()), Ordering::Relaxed);
+                if read?.is_some() {
+                    self.to_refill
+                        .lock()
+                        .entry(vault)
+                        .and_modify(|count| *count = count.saturating_sub(1));
+                }
             }
         }
         let view = self.catalog.view();
@@ -135,14 +151,27 @@ impl Sites {
                 verify.examine(&pack).await?;
             }
         }
-        Ok(())
+        let mut copied = Vec::new();
+        for damage in view.all::<RootDamage>(&[keys::ROOT_DAMAGE])? {
+            if let Some(root) = Object::find(&view, ObjectKind::Root(damage.vault, damage.id))?
+                && replicas.iter().any(|replica| replica.has(&root))
+            {
+                copied.push(damage.id);
+            }
+        }
+        root_damage::examine(&self.catalog, &*verify.store, &copied).await
     }
 
     /// Objects that the primary store is known to lack.
     pub(crate) fn primary_lacks(&self) -> u64 {
-        self.to_refill
-            .load(Ordering::Relaxed)
-            .max(self.bypassed.lock().len() as u64)
+        let to_refill: u64 = self.to_refill.lock().values().sum();
+        to_refill.max(self.bypassed.lock().len() as u64)
+    }
+
+    /// The same for each vault. None while the primary store rejects repairs, which affects all vaults.
+    pub(crate) fn primary_lacks_by_vault(&self) -> Option<HashMap<VaultId, u64>> {
+        let accepts_repairs = self.bypassed.lock().is_empty();
+        accepts_repairs.then(|| self.to_refill.lock().clone())
     }
 
     /// Objects that were replaced from another store since the start.

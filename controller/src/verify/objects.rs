@@ -9,6 +9,7 @@ use crate::{
     data::{page_object, root_object},
     error::{Error, Result},
     gc::TAKEOVER,
+    root_damage,
 };
 use holdfast_core::{ErrorKind, HasKind, VaultId, limits};
 use holdfast_net::{
@@ -41,9 +42,14 @@ impl Verify {
         let mut after = None;
         loop {
             let page = view.snapshots(after.as_deref(), limits::LIST_PAGE)?;
+            let mut changed = Vec::new();
             for snapshot in &page.items {
                 report.summary.objects += 1;
-                if let Some(problem) = self.root_problem(snapshot).await? {
+                let problem = self.root_problem(snapshot).await?;
+                if problem.is_some() != view.root_damage(&snapshot.source, snapshot.id)?.is_some() {
+                    changed.push(snapshot.id);
+                }
+                if let Some(problem) = problem {
                     let name = ObjectName::root(&snapshot.vault, &snapshot.id);
                     let text = match snapshot.state {
                         SnapshotState::Visible => problem,
@@ -57,6 +63,7 @@ impl Verify {
                     }
                 }
             }
+            root_damage::examine(&self.catalog, &*self.store, &changed).await?;
             after = page.next;
             if after.is_none() {
                 break;
@@ -80,14 +87,20 @@ impl Verify {
         let mut after = None;
         loop {
             let pages = view.journal_pages(after.as_deref(), limits::LIST_PAGE)?;
+            let mut changed = Vec::new();
             for page in &pages.items {
                 report.summary.objects += 1;
-                if let Some(problem) = self.page_problem(page).await? {
+                let problem = self.page_problem(page).await?;
+                if problem.is_some() != view.root_damage(&page.source, page.id)?.is_some() {
+                    changed.push(page.id);
+                }
+                if let Some(problem) = problem {
                     let name = ObjectName::root(&page.vault, &page.id);
                     let text = format!("{problem} (a page of the journal of {})", page.source);
                     report.finding(name.as_str(), &text, &[]).await?;
                 }
             }
+            root_damage::examine(&self.catalog, &*self.store, &changed).await?;
             after = pages.next;
             if after.is_none() {
                 return Ok(());

@@ -1,8 +1,8 @@
 //! A pack that rotted in the store is found, and the next backup sends again what the host still has: it is whole, and older
-//! snapshots are whole again.
+//! snapshots are whole again. A damaged root cannot be sent again, so its source is at risk until it is repaired or replaced.
 
 use holdfast_integration::{
-    harness::{Cluster, Options},
+    harness::{Archiving, Cluster, Options, archiving},
     seed::{self, Rng},
     tree,
 };
@@ -53,4 +53,95 @@ fn the_next_backup_sends_again_what_rotted() {
     let _ = cluster.ctl(["gc"]).ok();
     let _ = cluster.ctl(["verify", "--read-data"]).ok();
     cluster.assert_restores(&format!("{SOURCE}@{}", first.0), &root, &first.1);
+}
+
+/// The root objects of the store, oldest first within each vault.
+fn roots(cluster: &Cluster) -> Vec<PathBuf> {
+    let vaults = fs::read_dir(cluster.store_dir().join("roots")).unwrap();
+    let roots = vaults.flat_map(|vault| fs::read_dir(vault.unwrap().path()).unwrap());
+    let mut roots: Vec<_> = roots.map(|root| root.unwrap().path()).collect();
+    roots.sort();
+    roots
+}
+
+#[test]
+fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
+    let mut world = Archiving::start("");
+    let files = world.cluster.dir().join("source");
+    fs::create_dir(&files).unwrap();
+    fs::write(files.join("note"), "text").unwrap();
+    let status = |cluster: &Cluster, code| {
+        cluster
+            .ctl(["status", "--check", "-o", "wide"])
+            .expect_code(code)
+            .text()
+    };
+
+    // A WAL page that was archived after the only backup.
+    let _ = world.cluster.backup(archiving::SOURCE).ok();
+    world.archive_all();
+    world.wait_drained();
+    world.archive_all();
+    world.wait_drained();
+    let page = roots(&world.cluster).pop().unwrap();
+    world.archive_all();
+    world.wait_drained();
+    let _ = status(&world.cluster, 0);
+    fs::write(&page, "").unwrap();
+    let _ = world.cluster.ctl(["verify"]).expect_code(4);
+    let text = status(&world.cluster, 4);
+    let id = page.file_name().unwrap().to_str().unwrap();
+    assert!(text.contains(&format!("cannot pass WAL page {id}")), "{text}");
+    assert!(text.contains("recoverable only until"), "{text}");
+    let _ = world.cluster.backup(archiving::SOURCE).ok();
+    world.archive_all();
+    world.wait_drained();
+    let text = status(&world.cluster, 0);
+    assert!(text.contains("later snapshots are not affected"), "{text}");
+    let _ = world.started_copy("copy", &["restore", archiving::SOURCE]);
+
+    // The newer of two snapshots, of which the policy keeps one.
+    let cluster = &mut world.cluster;
+    cluster.add_agent(AGENT, &[&files]);
+    cluster.apply("kind: Policy\nname: one\nschedule: 0 0 29 2 *\nkeep: {last: 1, manual: true}\n");
+    cluster.apply(&format!(
+        "kind: Source\nname: {SOURCE}\npolicy: one\nfiles: {{roots: [{files:?}]}}\n"
+    ));
+    let _ = cluster.backup(SOURCE).ok();
+    let _ = cluster.backup(SOURCE).ok();
+    let id = cluster.snapshots(SOURCE).into_iter().max().unwrap();
+    let root = roots(cluster)
+        .into_iter()
+        .find(|root| root.ends_with(&id))
+        .unwrap();
+    let intact = fs::read(&root).unwrap();
+    let assert_damaged = |cluster: &Cluster, is_damaged: bool| {
+        let text = status(cluster, if is_damaged { 4 } else { 0 });
+        assert_eq!(
+            text.contains(&format!("snapshot {id} cannot be restored")),
+            is_damaged,
+            "{text}"
+        );
+        let plan = cluster.ctl(["retention", "plan", SOURCE]).ok().text();
+        assert_eq!(
+            plan.contains(&format!("snapshot {id} is damaged")),
+            is_damaged,
+            "{plan}"
+        );
+    };
+    fs::remove_file(&root).unwrap();
+    assert_ne!(cluster.restore(SOURCE, &cluster.dir().join("restored")).code, 0);
+    assert_damaged(cluster, true);
+    fs::write(&root, intact).unwrap();
+    // The page is still damaged.
+    let _ = cluster.ctl(["verify"]).expect_code(4);
+    assert_damaged(cluster, false);
+
+    fs::write(&root, "corrupt").unwrap();
+    let _ = cluster.backup(SOURCE).ok();
+    assert_damaged(cluster, true);
+    let _ = cluster.ctl(["snapshot", "delete", &id]).ok();
+    assert_damaged(cluster, false);
+    let _ = cluster.ctl(["snapshot", "undelete", &id]).ok();
+    assert_damaged(cluster, true);
 }

@@ -139,6 +139,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::PauseRetention => ("retention.pause", String::new()),
         Command::ResumeRetention => ("retention.resume", String::new()),
         Command::NoteScrub { scrub } => ("store.scrub", format!("{} packs", scrub.done)),
+        Command::NoteRootDamage { damaged, .. } => ("store.damage", format!("{} roots", damaged.len())),
         Command::TestPlanned { source, snapshot, .. } => ("test-restore.run", format!("{source}@{snapshot}")),
         Command::NoteTold { told } => ("people.tell", told.len().to_string()),
         Command::Tick { .. } => ("clock.tick", String::new()),

@@ -1,13 +1,14 @@
-//! Damaged packs: noted once, until they are whole again or deleted.
+//! Damaged packs and roots: noted once, until they are whole again or deleted.
 
 use super::{Context, Outcome, refuse};
 use crate::catalog::{
+    command::Reply,
     keys,
     kv::Read,
-    model::VaultUse,
+    model::{RootDamage, VaultUse},
     query::{PackDamage, Queries},
 };
-use holdfast_core::{ErrorKind, PackId, limits};
+use holdfast_core::{ErrorKind, PackId, SnapshotId, SourceRef, VaultId, limits};
 
 pub(super) fn note<R: Read>(
     cx: &mut Context<'_, '_, R>,
@@ -44,4 +45,46 @@ pub(super) fn note<R: Read>(
         }
     }
     Ok(())
+}
+
+pub(super) fn note_roots<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    damaged: &[SnapshotId],
+    intact: &[(VaultId, SnapshotId)],
+) -> Outcome {
+    if damaged.len() + intact.len() > limits::LIST_PAGE {
+        return refuse(
+            ErrorKind::TooLarge,
+            format!("at most {} roots can be reported at once", limits::LIST_PAGE),
+        );
+    }
+    for id in damaged {
+        if let Some((source, damage)) = root_record(cx, *id)?
+            && cx.txn.root_damage(&source, *id)?.is_none()
+        {
+            cx.txn.put(keys::root_damage(&source, *id), &damage)?;
+        }
+    }
+    for (_, id) in intact {
+        if let Some((source, _)) = root_record(cx, *id)? {
+            cx.txn.delete(keys::root_damage(&source, *id));
+        }
+    }
+    Ok(Reply::Done)
+}
+
+/// The source of a snapshot or page, and the record for damage to its root. None if it was removed meanwhile.
+fn root_record<R: Read>(cx: &Context<'_, '_, R>, id: SnapshotId) -> Outcome<Option<(SourceRef, RootDamage)>> {
+    let (source, vault, is_page) = match (cx.txn.snapshot(id)?, cx.txn.journal_page(id)?) {
+        (Some(snapshot), _) => (snapshot.source, snapshot.vault, false),
+        (None, Some(page)) => (page.source, page.vault, true),
+        (None, None) => return Ok(None),
+    };
+    let damage = RootDamage {
+        id,
+        vault,
+        is_page,
+        noted_at: cx.now,
+    };
+    Ok(Some((source, damage)))
 }

@@ -61,6 +61,7 @@ pub(super) fn pages<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, ids: &[Sna
             continue;
         };
         cx.txn.delete(keys::journal_page(*id));
+        cx.txn.delete(keys::root_damage(&page.source, *id));
         super::replicas::note_forgotten(cx, *id)?;
         cx.txn.put(keys::root_gone(page.vault, *id), &(page.vault, *id))?;
         count += 1;

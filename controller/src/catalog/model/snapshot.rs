@@ -119,6 +119,19 @@ impl Now {
     }
 }
 
+/// A snapshot or journal page whose root object has no intact copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RootDamage {
+    /// The snapshot or page.
+    pub id: SnapshotId,
+    /// Its vault.
+    pub vault: VaultId,
+    /// Whether it is a journal page.
+    pub is_page: bool,
+    /// When the damage was recorded.
+    pub noted_at: UnixMillis,
+}
+
 impl Snapshot {
     /// Whether somebody wants it to stay. A clock that was set ahead ends no hold.
     #[must_use]

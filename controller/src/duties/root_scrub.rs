@@ -1,0 +1,77 @@
+//! Reads the root object of every snapshot and WAL page daily. Roots are small, and nothing restores without them.
+
+use crate::{
+    catalog::Queries as _,
+    duty::{Duty, Leading, Next},
+    error::Result,
+    root_damage,
+};
+use holdfast_core::UnixMillis;
+use holdfast_store::Store;
+use std::{sync::Arc, time::Duration};
+
+/// How often to check whether a round is due.
+const LOOK: Duration = Duration::from_secs(5);
+/// Delay of the first round, in which secondary stores and cluster members can connect.
+const FIRST_ROUND_MS: u64 = 60 * 1000;
+/// Time between rounds.
+const INTERVAL_MS: u64 = 24 * 3600 * 1000;
+/// Roots per step, and the pause that leaves the disk to other work.
+const AT_ONCE: usize = 64;
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Finds corrupt and missing roots, and roots that are intact again.
+pub struct RootScrub {
+    store: Arc<dyn Store>,
+    due_at: Option<UnixMillis>,
+    /// A round reads the snapshots, then the pages.
+    is_at_pages: bool,
+    after: Option<Vec<u8>>,
+}
+
+impl RootScrub {
+    /// The duty for this store.
+    #[must_use]
+    pub fn new(store: Arc<dyn Store>) -> Self {
+        Self {
+            store,
+            due_at: None,
+            is_at_pages: false,
+            after: None,
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl Duty for RootScrub {
+    fn name(&self) -> &'static str {
+        "root-scrub"
+    }
+
+    async fn step(&mut self, leading: &Leading) -> Result<Next> {
+        let (view, now) = (leading.view(), leading.now());
+        if now < *self.due_at.get_or_insert(now + FIRST_ROUND_MS) {
+            return Ok(Next::idle(LOOK));
+        }
+        let (ids, next): (Vec<_>, _) = if self.is_at_pages {
+            let list = view.journal_pages(self.after.as_deref(), AT_ONCE)?;
+            (list.items.iter().map(|page| page.id).collect(), list.next)
+        } else {
+            let list = view.snapshots(self.after.as_deref(), AT_ONCE)?;
+            (list.items.iter().map(|snapshot| snapshot.id).collect(), list.next)
+        };
+        root_damage::examine(leading.catalog(), &*self.store, &ids).await?;
+        self.after = next;
+        if self.after.is_none() {
+            self.is_at_pages = !self.is_at_pages;
+            if !self.is_at_pages {
+                self.due_at = Some(now + INTERVAL_MS);
+                return Ok(Next::did(
+                    LOOK,
+                    "checked the roots of all snapshots and WAL pages",
+                ));
+            }
+        }
+        Ok(Next::idle(PAUSE))
+    }
+}

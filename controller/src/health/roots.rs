@@ -1,0 +1,91 @@
+//! Snapshots and WAL pages whose root object is corrupt or missing.
+
+use super::Concern;
+use crate::{
+    catalog::{
+        CatalogView, Queries as _,
+        model::{RootDamage, Source, segment_of},
+    },
+    error::Result,
+};
+use holdfast_core::{SnapshotId, count_of, limits};
+use holdfast_store::ObjectName;
+use std::collections::HashSet;
+
+/// At most one concern for the source's snapshots, and one for its WAL.
+pub(super) fn damage(view: &CatalogView, source: &Source, concerns: &mut Vec<Concern>) -> Result<()> {
+    let name = &source.source;
+    let (pages, snapshots): (Vec<_>, Vec<_>) = view
+        .damaged_roots(name)?
+        .into_iter()
+        .partition(|damage| damage.is_page);
+    let concern = |kind: &str, damage: &RootDamage, text: String, remedy: String| {
+        let object = ObjectName::root(&damage.vault, &damage.id);
+        Concern {
+            since: damage.noted_at,
+            ..Concern::new(format!("{kind} {name}"), name.to_string(), text).helps(format!(
+                "{remedy}. If you have a copy of {object}, put it back and run `holdfastctl verify` instead"
+            ))
+        }
+    };
+    if let Some(newest) = snapshots.last() {
+        let id = newest.id;
+        let text = format!(
+            "snapshot {id} cannot be restored because its root object is corrupt or missing{}",
+            others(snapshots.len(), "other snapshot")
+        );
+        let remedy = format!(
+            "retention is paused; run `holdfastctl backup run {name}`, then `holdfastctl snapshot delete {id}`"
+        );
+        concerns.push(concern("root", newest, text, remedy).broken());
+    }
+    if let Some(newest) = pages.last() {
+        let text = format!(
+            "recovery cannot pass WAL page {} because its root object is corrupt or missing{}",
+            newest.id,
+            others(pages.len(), "other page")
+        );
+        let ids = pages.iter().map(|page| page.id).collect();
+        concerns.push(match remedy_for_pages(view, source, &ids)? {
+            Some(remedy) => concern("page", newest, text, remedy).broken(),
+            None => {
+                let remedy = "later snapshots are not affected, and this warning ends when the page expires";
+                concern("old page", newest, text, remedy.into())
+            }
+        });
+    }
+    Ok(())
+}
+
+fn others(count: usize, noun: &str) -> String {
+    match count {
+        0 | 1 => String::new(),
+        _ => format!("; `holdfastctl verify` lists {}", count_of(count - 1, noun)),
+    }
+}
+
+/// What makes the newest state recoverable again; none if that does not depend on these pages.
+fn remedy_for_pages(
+    view: &CatalogView,
+    source: &Source,
+    pages: &HashSet<SnapshotId>,
+) -> Result<Option<String>> {
+    let name = &source.source;
+    let newest = view.find_snapshot(name, |snapshot| !snapshot.partial)?;
+    let since = newest.map_or(0, |snapshot| snapshot.started_at);
+    let (mut after, mut is_needed) = (None, false);
+    loop {
+        let files = view.journal_files(name, source.generation(), after.as_deref(), limits::LIST_PAGE)?;
+        for file in files.items.iter().filter(|file| pages.contains(&file.page)) {
+            // Later backups need a timeline's history too.
+            if segment_of(&file.name).is_none() {
+                return Ok(Some(format!("run `holdfastctl journal reset {name}`")));
+            }
+            is_needed |= file.at >= since;
+        }
+        after = files.next;
+        if after.is_none() {
+            return Ok(is_needed.then(|| format!("take a backup: `holdfastctl backup run {name}`")));
+        }
+    }
+}
