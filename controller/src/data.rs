@@ -28,6 +28,7 @@ use crate::{
     root_damage,
     session::Leases,
     sites::{Pending, Sites},
+    verify::{PresenceChecks, Verify},
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
@@ -77,6 +78,7 @@ pub struct Data {
     sites: Option<Arc<Sites>>,
     uploads: Arc<Mutex<HashMap<SessionId, usize>>>,
     commits: Arc<Mutex<HashSet<SessionId>>>,
+    presence: Arc<PresenceChecks>,
 }
 
 impl Data {
@@ -88,6 +90,7 @@ impl Data {
             sites: None,
             uploads: Arc::default(),
             commits: Arc::default(),
+            presence: Arc::default(),
         }
     }
 
@@ -147,6 +150,12 @@ impl Data {
             )));
         };
         self.parts.leases.grant(session.id);
+        let verify = Verify {
+            catalog: catalog.clone(),
+            store: Arc::clone(&self.parts.store),
+            index: Arc::clone(&self.parts.index),
+        };
+        self.presence.before_backup(verify, session.vault).await;
         let parent_root = match &parent {
             Some(parent) => match root_object(&*self.parts.store, parent).await {
                 Ok(root) => root,

@@ -7,8 +7,10 @@ mod affected;
 mod damage;
 mod objects;
 mod packs;
+mod presence;
 
 pub(crate) use objects::admins;
+pub(crate) use presence::PresenceChecks;
 
 use crate::{
     error::{Error, Result},

@@ -51,6 +51,12 @@ fn the_next_backup_sends_again_what_rotted() {
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
     cluster.assert_restores(&format!("{SOURCE}@{}", first.0), &root, &first.1);
     let _ = cluster.ctl(["gc"]).ok();
+
+    // A pack disappears, and nothing reads it before the next backup of the unchanged files.
+    fs::remove_file(longest_pack(&cluster.store_dir()).0).unwrap();
+    let _ = cluster.backup(SOURCE).ok();
+    cluster.assert_restores(SOURCE, &root, &tree::read(&root));
+    let _ = cluster.ctl(["gc"]).ok();
     let _ = cluster.ctl(["verify", "--read-data"]).ok();
     cluster.assert_restores(&format!("{SOURCE}@{}", first.0), &root, &first.1);
 }

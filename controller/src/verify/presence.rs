@@ -1,0 +1,110 @@
+//! Checks that a vault's packs still exist when a backup starts, because deduplication consults only the index.
+//!
+//! The backup waits for the oldest packs only. Damage found later in the background makes the commit check request the data again,
+//! or puts the source at risk if the snapshot is already committed.
+
+use super::Verify;
+use crate::{
+    catalog::{Queries as _, model::Pack},
+    error::Result,
+};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_core::VaultId;
+use holdfast_store::ObjectName;
+use parking_lot::Mutex;
+use std::{collections::HashMap, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// Packs in one step of a check. A backup waits for the first step.
+const PACKS_PER_STEP: usize = 256;
+/// Concurrent lookups in one step.
+const LOOKUPS_AT_ONCE: usize = 8;
+/// Longest delay of a backup, reached only if the store is slow or packs need repair.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+/// Shortest time between two background checks of a vault.
+const BACKGROUND_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Schedules the existence checks.
+#[derive(Default)]
+pub(crate) struct PresenceChecks {
+    /// When the last background check of each vault was requested.
+    requested: Mutex<HashMap<VaultId, Instant>>,
+    /// Held by the background check that is running.
+    running: tokio::sync::Mutex<()>,
+}
+
+impl PresenceChecks {
+    /// Repairs missing or truncated packs of a vault, or records them as damaged. A failed check does not stop the backup.
+    pub async fn before_backup(self: &Arc<Self>, verify: Verify, vault: VaultId) {
+        let this = Arc::clone(self);
+        let first_step = tokio::spawn(async move {
+            match verify.check_presence(vault, None).await {
+                Ok(Some(next)) if this.claim_background_check(vault) => {
+                    tokio::spawn(async move {
+                        if let Err(error) = this.check_rest(&verify, vault, next).await {
+                            tracing::warn!(%vault, %error, "cannot finish checking for missing packs");
+                            this.requested.lock().remove(&vault);
+                        }
+                    });
+                }
+                Ok(_) => {}
+                Err(error) => tracing::warn!(%vault, %error, "cannot check for missing packs"),
+            }
+        });
+        if tokio::time::timeout(WAIT_MAX, first_step).await.is_err() {
+            tracing::info!(%vault, "the check for missing packs continues in the background");
+        }
+    }
+
+    fn claim_background_check(&self, vault: VaultId) -> bool {
+        let mut requested = self.requested.lock();
+        let is_due = requested
+            .get(&vault)
+            .is_none_or(|at| at.elapsed() >= BACKGROUND_INTERVAL);
+        if is_due {
+            requested.insert(vault, Instant::now());
+        }
+        is_due
+    }
+
+    async fn check_rest(&self, verify: &Verify, vault: VaultId, from: Vec<u8>) -> Result<()> {
+        let _alone = self.running.lock().await;
+        let mut next = Some(from);
+        while let Some(after) = next {
+            // Fails once this controller is no longer the leader.
+            verify.catalog.read().await?;
+            next = verify.check_presence(vault, Some(after)).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Verify {
+    /// Checks one page of a vault's packs, and returns the token of the next.
+    async fn check_presence(&self, vault: VaultId, after: Option<Vec<u8>>) -> Result<Option<Vec<u8>>> {
+        let view = self.catalog.view();
+        let page = view.packs_of(vault, after.as_deref(), PACKS_PER_STEP)?;
+        let found: Vec<(Pack, Option<u64>)> = stream::iter(page.items)
+            .map(|pack: Pack| {
+                let store = Arc::clone(&self.store);
+                async move {
+                    let len = store.head(&ObjectName::pack(&pack.id)).await;
+                    len.map(|len| (pack, len))
+                }
+            })
+            .buffer_unordered(LOOKUPS_AT_ONCE)
+            .try_collect()
+            .await?;
+        for (pack, len) in found {
+            // Garbage collection may have deleted the pack since the page was read.
+            if len != Some(pack.len)
+                && view.pack_exists(pack.id)?
+                && view.pack_damage(vault, pack.id)?.is_none()
+                && !self.store.heal(&ObjectName::pack(&pack.id)).await
+            {
+                self.examine(&pack).await?;
+            }
+        }
+        Ok(page.next)
+    }
+}
