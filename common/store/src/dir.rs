@@ -3,10 +3,12 @@
 mod foreign;
 pub(crate) mod marker;
 mod paths;
+mod suspects;
 mod upload;
 
 pub use foreign::is_foreign;
 pub use marker::{MARKER, marker_hint};
+pub use suspects::{record_suspect_pack, suspect_packs};
 
 use crate::{Area, Listed, ObjectName, Owner, Space, Store, StoreError, Upload, owner::OWNER};
 use async_trait::async_trait;

@@ -27,7 +27,7 @@ mod store;
 
 #[cfg(feature = "buckets")]
 pub use bucket::{BucketStore, is_world_accessible};
-pub use dir::{DirStore, MARKER, is_foreign, marker_hint};
+pub use dir::{DirStore, MARKER, is_foreign, marker_hint, record_suspect_pack, suspect_packs};
 pub use error::StoreError;
 pub use mem::MemStore;
 pub use name::{Area, ObjectKind, ObjectName};

@@ -12,11 +12,12 @@ use crate::{
     },
     copies::{CatalogCopy, repair_keys},
     error::{Error, Result},
+    verify::Verify,
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, VaultId, limits};
+use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, VaultId, count_of, limits};
 use holdfast_proto::v1::TakeOverResponse;
 use holdfast_repo::{Links, Root, RootClear};
-use holdfast_store::{ObjectName, Store};
+use holdfast_store::{ObjectName, Store, suspect_packs};
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
@@ -190,9 +191,38 @@ impl<'t> Run<'t> {
             }
         }
         gc.remove_refused(&imported).await?;
+        // After the roots: a snapshot with a damaged pack would be refused, although most of it can be restored.
+        self.examine_suspect_packs().await?;
         let unknown = gc.roots_to_take_back(&view).await?;
         gc.note_unknown(&view, &unknown, BTreeSet::new()).await?;
         Ok(self.report)
+    }
+
+    /// Records the damage that `recover --rebuild` found while it filled the store.
+    async fn examine_suspect_packs(&mut self) -> Result<()> {
+        let gc = self.gc;
+        let Some(directory) = gc.store.directory() else {
+            return Ok(());
+        };
+        let verify = Verify {
+            catalog: gc.catalog.clone(),
+            store: Arc::clone(&gc.store),
+            index: Arc::clone(&gc.index),
+        };
+        let mut damaged = 0_u64;
+        for id in suspect_packs(directory)? {
+            let Some(pack) = gc.catalog.view().pack(id)? else {
+                continue;
+            };
+            damaged += u64::from(verify.examine(&pack).await?);
+        }
+        if damaged > 0 {
+            self.report.reasons.push(format!(
+                "the store has {}; `holdfastctl verify --read-data` lists the affected snapshots",
+                count_of(damaged, "corrupt pack")
+            ));
+        }
+        Ok(())
     }
 
     async fn histories(&mut self) -> Result<BTreeMap<SourceRef, History<'t>>> {

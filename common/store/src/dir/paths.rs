@@ -3,6 +3,7 @@
 use super::{
     foreign::is_foreign,
     marker::{LOCK, Lock, MARKER, TMP, sync_dir},
+    suspects::SUSPECTS,
 };
 use crate::{Area, Listed, ObjectName, StoreError};
 use holdfast_core::StoreId;
@@ -262,7 +263,7 @@ impl Paths {
                 let known_file = [MARKER, LOCK, crate::owner::OWNER].contains(&&*path)
                     || path.parse::<ObjectName>().is_ok();
                 let leaf = path.rsplit('/').next().unwrap_or_default();
-                if path == TMP || is_foreign(leaf.as_ref()) || (!is_dir && known_file) {
+                if path == TMP || path == SUSPECTS || is_foreign(leaf.as_ref()) || (!is_dir && known_file) {
                     continue;
                 }
                 if is_dir && is_layout_dir(&path) {

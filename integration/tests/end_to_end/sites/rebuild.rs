@@ -120,6 +120,63 @@ fn a_bucket_and_the_kit_found_a_controller() {
 }
 
 #[test]
+fn a_rebuilt_controller_knows_of_corruption_in_its_origin() {
+    let (mut scenario, copy, id) = copied("corrupt origin");
+    let cluster = &mut scenario.cluster;
+    cluster.kill_agent("web1");
+    cluster.kill_controller();
+    let paths = objects(&copy).into_iter().map(|name| copy.join(name));
+    flip(
+        &paths.max_by_key(|path| path.metadata().unwrap().len()).unwrap(),
+        50,
+    );
+    let (dir, primary) = (cluster.controller_dir(), cluster.store_dir());
+    for lost in [
+        &primary,
+        &cluster.data_dir(),
+        &dir.join("identity"),
+        &cluster.config_dir(),
+    ] {
+        fs::remove_dir_all(lost).unwrap();
+    }
+    let rebuild = |kit| {
+        let dir = dir.to_str().unwrap();
+        recover(
+            cluster,
+            &["copy"],
+            &[
+                "--rebuild",
+                "--address",
+                cluster.address(),
+                "--new-kit",
+                kit,
+                "--controller-dir",
+                dir,
+            ],
+        )
+    };
+    // The first attempt copies the pack and then fails; the second does not read the pack again.
+    assert!(rebuild("kit.txt/new.txt").stderr.contains("is damaged"));
+    let _ = rebuild("new.txt").ok();
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    let takeover = [
+        "takeover",
+        "--kit",
+        "kit.txt",
+        "--from",
+        primary.to_str().unwrap(),
+    ];
+    let taken = cluster.ctl(takeover).ok();
+    assert!(taken.stderr.contains("1 corrupt pack"), "{taken:?}");
+    assert_eq!(cluster.snapshots(SOURCE), [id]);
+    let report = cluster.ctl(["status", "-o", "json"]).ok().json();
+    assert_eq!(report["protection"][0]["state"], "at-risk", "{report}");
+    let verified = cluster.ctl(["verify"]).expect_code(4);
+    assert!(!verified.text().contains("suspect-packs"), "{verified:?}");
+}
+
+#[test]
 fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
     let (mut old, copy, first) = copied("claim");
     let mut new = Cluster::init(Options::default());

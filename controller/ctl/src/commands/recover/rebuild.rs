@@ -15,7 +15,7 @@ use crate::{
 use holdfast_core::{ErrorKind, StoreId, limits, message};
 use holdfast_net::{client::with_port, kit::RecoveryKit};
 use holdfast_restore::Recovery;
-use holdfast_store::{Area, DirStore, Listed, ObjectKind, Store};
+use holdfast_store::{Area, DirStore, Listed, ObjectKind, Store, record_suspect_pack};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -167,14 +167,19 @@ async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Resu
             return Ok(false);
         }
     };
-    let is_damaged = matches!(listed.name.kind(), Some(ObjectKind::Pack(id)) if !is_whole_pack(id, &body));
-    if is_damaged {
+    let damaged = match listed.name.kind() {
+        Some(ObjectKind::Pack(id)) if !is_whole_pack(id, &body) => Some(id),
+        _ => None,
+    };
+    if let Some(id) = damaged {
         message!("warning: {} is damaged", listed.name);
+        // Recorded first, because a resumed rebuild skips the packs that are already stored.
+        record_suspect_pack(to.path(), id).map_err(lift)?;
     }
     let mut upload = to.begin_upload().await.map_err(lift)?;
     upload.write(body).await.map_err(lift)?;
     upload.replace(&listed.name).await.map_err(lift)?;
-    Ok(!is_damaged)
+    Ok(damaged.is_none())
 }
 
 /// As one word of a shell.
