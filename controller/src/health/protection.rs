@@ -71,6 +71,8 @@ pub(crate) struct Evidence {
     pub saved_at: Option<UnixMillis>,
     /// Whether any snapshot exists, restorable or not.
     pub has_snapshots: bool,
+    /// Whether a root was added after the newest restorable snapshot.
+    pub has_new_roots: bool,
     /// See [`Outlook`] for this field and the next two.
     pub fresh_until: Option<UnixMillis>,
     pub overdue_at: Option<UnixMillis>,
@@ -113,7 +115,12 @@ impl Evidence {
                     .map(|plan| format!("policy {} is invalid", plan.policy)),
             ),
         };
+        let has_new_roots = shortfall
+            .new_roots
+            .zip(newest.as_ref())
+            .is_some_and(|(roots, newest)| !roots.are_in(newest.sequence, newest.job));
         Ok(Self {
+            has_new_roots,
             is_retired: view.is_retired(source)?,
             saved_at: newest.map(|snapshot| snapshot.finished_at),
             has_snapshots: source.snapshots > 0,
@@ -153,8 +160,12 @@ impl Evidence {
             return (Protection::AtRisk, reason.clone());
         }
         let (state, reason) = match (self.saved_at, self.fresh_until, &self.copies) {
-            (Some(_), Some(until), Copies::Complete) if now <= until => (Protection::Protected, ""),
             (_, _, Copies::Failing(reason)) => (Protection::AtRisk, reason.as_str()),
+            _ if self.has_new_roots => (
+                Protection::Pending,
+                "waiting for the first backup of its new roots",
+            ),
+            (Some(_), Some(until), Copies::Complete) if now <= until => (Protection::Protected, ""),
             (None, ..) => (Protection::Pending, "waiting for the first backup"),
             (_, _, Copies::Awaited(reason)) => (Protection::Pending, reason.as_str()),
             (_, None, _) => (Protection::Manual, "no backup is scheduled"),

@@ -341,3 +341,35 @@ fn a_disk_that_is_forgotten_rotten_or_unreadable_is_not_called_ok() {
     });
     let _ = cluster.ctl(["status", "--check"]).expect_code(4);
 }
+
+#[test]
+fn a_source_is_pending_until_its_new_roots_are_backed_up() {
+    let scenario = scenario("new roots");
+    let cluster = &scenario.cluster;
+    let [old, new] = ["old", "new"].map(|name| scenario.root().join(name));
+    for root in [&old, &new] {
+        fs::create_dir(root).unwrap();
+        fs::write(root.join("file"), "content").unwrap();
+    }
+    let apply = |root: &Path, exclude: &[&str], keep: u32| {
+        let source = source_document(SOURCE, root, exclude);
+        cluster.apply(&format!(
+            "kind: Policy\nname: ours\nschedule: 0 0 29 2 *\nkeep: {{last: {keep}}}\n---\n{source}policy: ours\n"
+        ));
+    };
+    let verdict = || cluster.ctl(["status", "-o", "json"]).ok().json()["protection"][0].clone();
+    apply(&old, &[], 5);
+    let _ = cluster.backup(SOURCE).ok();
+    apply(&old, &["*.tmp"], 6);
+    assert_eq!(verdict()["state"], "protected");
+    apply(&new, &[], 6);
+    let pending = verdict();
+    assert_eq!(pending["state"], "pending");
+    assert!(pending["reason"].as_str().unwrap().contains("new roots"));
+    let _ = cluster.backup(SOURCE).ok();
+    assert_eq!(verdict()["state"], "protected");
+    let _ = cluster
+        .ctl(["snapshot", "delete", &cluster.snapshots(SOURCE)[0]])
+        .ok();
+    assert_eq!(verdict(), pending);
+}

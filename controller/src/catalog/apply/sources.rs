@@ -1,11 +1,11 @@
 //! Sources: what is to be protected.
 
-use super::{Context, Outcome, deleted_agents, policies, refuse, sessions};
+use super::{Context, Outcome, deleted_agents, policies, refuse, sessions, shortfalls};
 use crate::catalog::{
     command::Reply,
     keys,
     kv::Read,
-    model::{FilesSpec, Journal, PolicyChange, PostgresSpec, SessionState, Source, SourceSpec},
+    model::{FilesSpec, Journal, NewRoots, PolicyChange, PostgresSpec, SessionState, Source, SourceSpec},
     query::Queries,
 };
 use holdfast_core::{ErrorKind, HostLimits, Name, SessionId, SourceRef, VaultId, limits};
@@ -86,6 +86,18 @@ pub(super) fn put<R: Read>(
         || source.postgres != *postgres
         || source.spec.as_ref() != spec
         || source.limits != *limits;
+    let old_roots: BTreeSet<&String> = source.files.iter().flat_map(|old| &old.roots).collect();
+    let adds_root = files
+        .iter()
+        .flat_map(|new| &new.roots)
+        .any(|root| !old_roots.contains(root));
+    if adds_root && !created {
+        let new_roots = NewRoots {
+            sequence: source.next_sequence,
+            active_job: source.active_job,
+        };
+        shortfalls::update(cx, name, |shortfall| shortfall.new_roots = Some(new_roots))?;
+    }
     if changed {
         document.clone_into(&mut source.document);
         source.files.clone_from(files);

@@ -1,6 +1,6 @@
 //! Unresolved problems with the backups of a source.
 
-use holdfast_core::{SnapshotId, UnixMillis};
+use holdfast_core::{JobId, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 /// Stored apart from the source's plan, so that no policy change clears it.
@@ -12,6 +12,9 @@ pub struct Shortfall {
     pub deadline: Option<Deadline>,
     /// Files that have neither returned nor been accepted as deleted, oldest loss first.
     pub losses: Vec<Loss>,
+    /// The last change that added a root. It is kept after a backup, whose snapshot may be deleted again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_roots: Option<NewRoots>,
 }
 
 impl Shortfall {
@@ -21,6 +24,23 @@ impl Shortfall {
         self.deadline
             .filter(|deadline| sequence <= deadline.sequence)
             .map(|deadline| deadline.at)
+    }
+}
+
+/// Identifies the snapshots that were taken with the current roots of a file source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewRoots {
+    /// The first sequence number assigned after the change.
+    pub sequence: u64,
+    /// The backup that was active during the change. Its agent may have received the old roots.
+    pub active_job: Option<JobId>,
+}
+
+impl NewRoots {
+    /// Whether the snapshot with this sequence number and job was taken with the new roots.
+    #[must_use]
+    pub fn are_in(self, sequence: u64, job: JobId) -> bool {
+        sequence >= self.sequence && self.active_job != Some(job)
     }
 }
 
