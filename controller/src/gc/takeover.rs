@@ -126,6 +126,10 @@ impl<'t> Run<'t> {
     async fn all(mut self) -> Result<TakeOverResponse> {
         let (gc, takeover) = (self.gc, self.takeover);
         let view = gc.catalog.read().await?;
+        for root in &takeover.roots {
+            self.report.known_snapshots += u64::from(view.snapshot(root.id)?.is_some());
+            self.report.known_pages += u64::from(view.journal_page(root.id)?.is_some());
+        }
         let imported = match &takeover.from {
             Some(from) => gc.import(&**from, &takeover.roots).await?,
             None => Vec::new(),

@@ -212,9 +212,20 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
     }
     if store.contested_at > 0 {
         let text = "another controller with this cluster's identity has used the store, so deletion is disabled there";
-        let remedy = format!(
+        let mut remedy = format!(
             "stop any clone of this controller, then run `holdfastctl store claim {name}`; this is also needed after restoring an older controller state"
         );
+        if store.has_unknown_roots {
+            let credentials = if store.document.credentials.is_some() {
+                " --credentials FILE"
+            } else {
+                ""
+            };
+            remedy.push_str(&format!(
+                ". The store has backups that are not in the catalog; import them before any new backup runs: `holdfastctl takeover --from {}{credentials} --kit KIT`",
+                store.document.location
+            ));
+        }
         concerns.push(Concern {
             since: store.contested_at,
             ..concern("contested", text).broken().helps(remedy)

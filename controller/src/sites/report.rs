@@ -39,6 +39,8 @@ pub(crate) struct ReplicaReport {
     pub shares_disk: bool,
     /// Since when a clone of this controller is known to have used it; 0 if none has.
     pub contested_at: UnixMillis,
+    /// Whether its last listing had snapshots or WAL pages that the catalog lacks.
+    pub has_unknown_roots: bool,
     /// Why the last deletion there failed.
     pub delete_error: Option<String>,
 }
@@ -163,6 +165,7 @@ impl Sites {
                 lock_error: state.lock_error.clone().filter(|_| !state.is_foreign),
                 shares_disk: state.shares_disk,
                 contested_at: record.contested_at,
+                has_unknown_roots: !state.newest_unknown.is_empty(),
                 delete_error: state.prune_error.clone().or(state.cleanup_error.clone()),
             });
         }

@@ -30,6 +30,9 @@ struct Report<'a> {
     agents_to_join: &'a [String],
     sources_to_apply: &'a [String],
     stores: &'a [String],
+    /// How many of `snapshots` and `journal_pages` were in the catalog before.
+    known_snapshots: u64,
+    known_journal_pages: u64,
 }
 
 pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
@@ -83,6 +86,8 @@ pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         },
         sources_to_apply: &taken.bare_sources,
         stores: &taken.stores,
+        known_snapshots: taken.known_snapshots,
+        known_journal_pages: taken.known_pages,
     };
     output::report_as(&report, args.output.output, || report.text())?;
     // What this cluster wrote is not for the old kit.
@@ -191,9 +196,19 @@ impl Report<'_> {
     fn text(&self) -> String {
         let mut text = format!(
             "imported {} and {} of archived WAL; this cluster's recovery kit opens them\n",
-            count_of(self.snapshots, "snapshot"),
-            count_of(self.journal_pages, "page")
+            count_of(self.snapshots.saturating_sub(self.known_snapshots), "snapshot"),
+            count_of(
+                self.journal_pages.saturating_sub(self.known_journal_pages),
+                "page"
+            )
         );
+        if self.known_snapshots > 0 || self.known_journal_pages > 0 {
+            text.push_str(&format!(
+                "already in the catalog: {} and {}\n",
+                count_of(self.known_snapshots, "snapshot"),
+                count_of(self.known_journal_pages, "page")
+            ));
+        }
         if !self.agents_to_join.is_empty() {
             text.push_str("Next, move each agent's state directory aside and join its host again:\n");
         }

@@ -50,10 +50,16 @@ fn a_clone_is_detected_across_failovers_and_nothing_is_acknowledged_without_its_
     let clone = Process::start("clone", run, None);
     wait::until("the clone's stamp", || (owner(&copy) != before).then_some(()));
     clone.kill();
+    // A root that the catalog lacks stands for a backup taken by the clone.
+    let root = copy.join(objects(&copy).pop().unwrap());
+    let unknown = root.with_file_name(holdfast_core::SnapshotId::generate().to_string());
+    fs::copy(&root, &unknown).unwrap();
     restart(&mut scenario.cluster);
     wait::until("the alert", || {
-        status(&scenario.cluster).contains(ALERT).then_some(())
+        let text = status(&scenario.cluster);
+        (text.contains(ALERT) && text.contains("takeover --from")).then_some(())
     });
+    fs::remove_file(unknown).unwrap();
     let _ = scenario.cluster.ctl(["store", "claim", "copy"]).ok();
 
     // A new leader recognises the stamp of its predecessor.

@@ -169,6 +169,12 @@ fn a_rebuilt_controller_knows_of_corruption_in_its_origin() {
     ];
     let taken = cluster.ctl(takeover).ok();
     assert!(taken.stderr.contains("1 corrupt pack"), "{taken:?}");
+    assert!(taken.text().contains("imported 1 snapshot "), "{taken:?}");
+    let repeated = cluster.ctl(takeover).ok().text();
+    assert!(
+        repeated.contains("imported 0 snapshots") && repeated.contains("already in the catalog: 1 snapshot "),
+        "{repeated}"
+    );
     assert_eq!(cluster.snapshots(SOURCE), [id]);
     let report = cluster.ctl(["status", "-o", "json"]).ok().json();
     assert_eq!(report["protection"][0]["state"], "at-risk", "{report}");
