@@ -45,7 +45,7 @@ impl RootScrub {
 #[async_trait::async_trait]
 impl Duty for RootScrub {
     fn name(&self) -> &'static str {
-        "root-scrub"
+        "root scrub"
     }
 
     async fn step(&mut self, leading: &Leading) -> Result<Next> {

@@ -109,7 +109,8 @@ fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
     // The newer of two snapshots, of which the policy keeps one.
     let cluster = &mut world.cluster;
     cluster.add_agent(AGENT, &[&files]);
-    cluster.apply("kind: Policy\nname: one\nschedule: 0 0 29 2 *\nkeep: {last: 1, manual: true}\n");
+    cluster
+        .apply("kind: Policy\nname: one\nschedule: 0 0 29 2 *\nkeep: {last: 1, at_least: 1, manual: true}\n");
     cluster.apply(&format!(
         "kind: Source\nname: {SOURCE}\npolicy: one\nfiles: {{roots: [{files:?}]}}\n"
     ));
