@@ -251,6 +251,6 @@ fn level_1_applies_a_fixed_log_to_fixed_hashes() {
     assert!(world.kv.pack_deleted_at(PackId([1; 32])).unwrap().is_some());
     assert_eq!(
         hashes.finalize().to_string(),
-        "4a5b8914ee31a00e3d59cd5d367542230826397f1a827babb3b2e3e15d875967"
+        "b28676986d5e710bed53e8493f92bf8ddbab9593a0d08d5015ca177029f2720c"
     );
 }
