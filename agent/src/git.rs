@@ -43,7 +43,7 @@ impl GitRules {
         if self.is_alternate {
             return match split(path) {
                 (dir, None) => is_object_dir(dir),
-                (dir, Some(name)) => is_object_file(dir, name),
+                (dir, Some(name)) => is_object_file(dir, name) && has_object_name(dir, name),
             };
         }
         // Repositories can be nested, and the innermost one applies.
@@ -103,9 +103,33 @@ fn is_object_file(dir: &[u8], name: &[u8]) -> bool {
     !is_temporary && (dir != b"pack" || is_pack())
 }
 
+/// A repository's owner chooses its alternates and receives their files in a restore, so nothing but objects may be read there.
+fn has_object_name(dir: &[u8], name: &[u8]) -> bool {
+    /// The length of a SHA-1 or SHA-256 ID, less the two digits in the directory's name.
+    const LOOSE_NAME_LENS: [usize; 2] = [38, 62];
+    if dir == b"pack" {
+        return !name.contains(&b'/');
+    }
+    LOOSE_NAME_LENS.contains(&name.len()) && name.iter().all(u8::is_ascii_hexdigit)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_objects_are_read_from_an_alternate() {
+        let rules = GitRules {
+            is_alternate: true,
+            ..GitRules::default()
+        };
+        for path in [format!("db/{}", "a".repeat(38)), "pack/pack-1.pack".into()] {
+            assert!(rules.includes(path.as_bytes()), "{path}");
+        }
+        for path in ["db/passwords", "db/inner/file", "pack/inner/a.pack", "config"] {
+            assert!(!rules.includes(path.as_bytes()), "{path}");
+        }
+    }
 
     #[test]
     fn only_durable_parts_of_repositories_are_included() {

@@ -36,6 +36,12 @@ fn remotes_are_mirrored_and_fail_independently() {
         &dir,
         "clone -q --mirror work served/app.git; init -q --bare served/empty.git",
     );
+    commit(&dir.join("deep"), "a", "first");
+    commit(&dir.join("deep"), "a", "second");
+    git(
+        &dir,
+        "clone -q --bare --no-local --depth 1 deep served/shallow.git",
+    );
     let (port, silent) = (free_port(), TcpListener::bind("127.0.0.1:0").unwrap());
     let mut daemon = cluster.command(&Path::new(&git(&dir, "--exec-path")).join("git-daemon"));
     daemon.args(["--export-all", "--listen=127.0.0.1", &format!("--port={port}")]);
@@ -43,12 +49,16 @@ fn remotes_are_mirrored_and_fail_independently() {
     let _daemon = serve("git daemon", daemon, port);
     let section = |name: &str, port| format!("[git.{name}]\nurl = 'git://127.0.0.1:{port}/{name}.git'\n");
     let silent_port = silent.local_addr().unwrap().port();
-    cluster
-        .add_git_agent(&(section("app", port) + &section("empty", port) + &section("silent", silent_port)));
+    cluster.add_git_agent(
+        &(section("app", port)
+            + &section("empty", port)
+            + &section("shallow", port)
+            + &section("silent", silent_port)),
+    );
 
     cluster.apply_git("remotes: [unknown]");
     assert_reports(cluster.backup(SOURCE), 12, "[git.unknown]");
-    cluster.apply_git("remotes: [app, empty]");
+    cluster.apply_git("remotes: [app, empty, shallow]");
     assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
     let _ = cluster.backup(SOURCE).ok();
 
@@ -64,6 +74,10 @@ fn remotes_are_mirrored_and_fail_independently() {
     let _ = ctl(&cluster, &format!("restore {SOURCE} --to all")).ok();
     assert_eq!(checked_refs(&dir.join("all/app.git")), checked_refs(&app));
     assert_eq!(git(&dir.join("all/empty.git"), "for-each-ref"), "");
+    assert_eq!(
+        checked_refs(&dir.join("all/shallow.git")),
+        checked_refs(&dir.join("served/shallow.git"))
+    );
     let first = cluster.snapshots(SOURCE).pop().unwrap();
     let old = ctl(
         &cluster,

@@ -144,6 +144,8 @@ impl Mirrors {
             "fetch",
             "--quiet",
             "--prune",
+            // Without it, Git skips the refs of a shallow remote and still succeeds.
+            "--update-shallow",
             "--no-write-fetch-head",
             "origin",
             "+refs/*:refs/*",
