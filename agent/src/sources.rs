@@ -85,17 +85,15 @@ pub(crate) fn restorer(
     server: Option<&str>,
     options: &str,
 ) -> Result<Option<Box<dyn Restorer>>> {
-    let config = &context.config;
+    let (config, source) = (&context.config, &snapshot.root().clear.source);
     Ok(match snapshot.root().sealed.source_kind().map(Name::as_str) {
-        Some(holdfast_restore::command::KIND) => {
-            let source = &snapshot.root().clear.source;
-            Some(Box::new(command::restorer(context, source, server)?))
-        }
+        Some(holdfast_restore::command::KIND) => Some(Box::new(command::restorer(context, source, server)?)),
         None => None,
         Some(holdfast_restore::git::KIND) => Some(git::restorer(config, server, parse(options)?)?),
         Some(holdfast_redis::KIND) => Some(Box::new(redis::restorer(config, server, parse(options)?)?)),
         Some(holdfast_dump::KIND) => Some(Box::new(postgres_dump::restorer(
-            config,
+            context,
+            source,
             server,
             parse(options)?,
         )?)),

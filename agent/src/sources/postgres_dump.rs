@@ -98,8 +98,22 @@ impl Capture for Backup {
 }
 
 /// Addresses, credentials and programs come from `agent.toml`. A job cannot supply SQL.
-pub(super) fn restorer(config: &Config, server: Option<&str>, options: Options) -> Result<DumpRestorer> {
+pub(super) fn restorer(
+    context: &JobContext,
+    source: &SourceRef,
+    server: Option<&str>,
+    options: Options,
+) -> Result<DumpRestorer> {
+    let config = &context.config;
+    // A restore runs the dump's SQL, so a controller must not be able to choose arbitrary snapshots.
+    let accepts = |section: &ServerConfig| match &section.restore_from {
+        Some(sources) => sources.contains(source),
+        None => source.agent == context.state.membership.name,
+    };
     let into = server.map(|name| match section(config, name)? {
+        section if section.allow_restore && !accepts(section) => Err(AgentError::NotAllowed(format!(
+            "[postgres_dump.{name}] does not accept dumps of {source}; add it to `restore_from` in agent.toml and reload the agent"
+        ))),
         section if section.allow_restore => Ok(Server::new(section)?),
         _ => Err(AgentError::NotAllowed(format!(
             "restores into [postgres_dump.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"

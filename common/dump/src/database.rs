@@ -147,7 +147,10 @@ impl Archive<'_> {
     /// # Errors
     /// The first error of the server.
     pub fn load_rows(&self, name: &str) -> Result<()> {
-        self.load(&self.client.in_database(name), &["--single-transaction".into()])
+        let mut client = self.client.in_database(name);
+        // The target's triggers would otherwise change the restored rows.
+        client.server.options += " -c session_replication_role=replica";
+        self.load(&client, &["--single-transaction".into()])
     }
 
     /// On a scratch server, restores all definitions but only the rows of `table`.

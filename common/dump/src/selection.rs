@@ -106,7 +106,17 @@ pub(crate) fn select(relations: &[Relation], settings: &Settings) -> Selection {
     let dangling = dumped()
         .filter(|_| settings.content == Content::All)
         .find_map(|table| {
-            let referenced = by_oid.get(table.referenced.iter().find(|oid| omitted.contains(*oid))?)?;
+            // If both tables are partitioned, only the parent has constraints for the referenced partitions.
+            let parent = |table: &&Relation| {
+                by_oid
+                    .get(&table.parent?)
+                    .copied()
+                    .filter(|parent| parent.kind == 'p')
+            };
+            let mut keys = std::iter::successors(Some(table), parent)
+                .take(DEPTH_MAX)
+                .flat_map(|table| &table.referenced);
+            let referenced = by_oid.get(keys.find(|oid| omitted.contains(*oid))?)?;
             Some(format!(
                 "{} has a foreign key to {}, whose rows are not dumped, so the dump could not be restored",
                 table.quoted(),

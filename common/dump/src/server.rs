@@ -40,6 +40,8 @@ pub struct ServerConfig {
     pub bin_dir: Option<PathBuf>,
     /// Whether restores may write to this server.
     pub allow_restore: bool,
+    /// The sources whose dumps may be restored into this server. Defaults to those of this agent.
+    pub restore_from: Option<Vec<holdfast_core::SourceRef>>,
 }
 
 /// A validated [`ServerConfig`].
@@ -50,7 +52,7 @@ pub struct Server {
     /// The database that the connection string names.
     pub database: Option<String>,
     pub(crate) config: ServerConfig,
-    /// Session settings. Connection poolers reject them, so only scratch servers have any.
+    /// Session settings. Connection poolers reject them, so they are used only where they are essential.
     pub(crate) options: String,
     host: String,
     port: u16,

@@ -71,6 +71,8 @@ pub struct Table {
     sequences: Vec<Sequence>,
     /// The number of views, foreign keys and child tables that depend on it.
     dependents: u64,
+    /// Whether other tables inherit from it. Partitions do not count.
+    has_children: bool,
 }
 
 #[derive(Deserialize)]
@@ -185,6 +187,11 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
             "dependent views, foreign keys and child tables are not restored; the table had {}",
             table.dependents
         ));
+    }
+    if table.has_children {
+        outcome.notes.push(
+            "the rows of its child tables are not restored; restore each child table separately".into(),
+        );
     }
     if !dry_run {
         outcome.written = copy.run(target, selected)?;
@@ -416,13 +423,15 @@ impl TableCopy<'_> {
     }
 
     /// Moves the table's sequences to their values in the backup, unless they are already beyond them.
+    ///
+    /// It reads the sequence itself, because `pg_sequence_last_value` is null after `RESTART WITH`.
     fn advance_sequences(&self) -> String {
         let table = literal(&self.destination.quoted());
         let statements = self.table.sequences.iter().filter_map(|sequence| {
             let (value, behind) = (sequence.value?, if sequence.is_ascending { "<" } else { ">" });
             Some(format!(
-                "SELECT pg_catalog.setval(s::regclass, ({value})::int8) FROM pg_catalog.pg_get_serial_sequence({table}, {}) s \
-                 WHERE coalesce(pg_catalog.pg_sequence_last_value(s::regclass) {behind} {value}, true);\n",
+                "SELECT pg_catalog.format('SELECT pg_catalog.setval(%L, ({value})::int8) FROM %s WHERE last_value {behind}= ({value})', s, s) \
+                 FROM pg_catalog.pg_get_serial_sequence({table}, {}) s WHERE s IS NOT NULL \\gexec\n",
                 literal(&sequence.column)
             ))
         });

@@ -32,6 +32,7 @@ SELECT coalesce((SELECT json_build_object(
             FROM pg_depend d JOIN pg_sequence ON seqrelid = d.objid JOIN pg_class s ON s.oid = seqrelid
             JOIN pg_namespace n ON n.oid = s.relnamespace JOIN pg_attribute ON attrelid = r.oid AND attnum = d.refobjsubid
             WHERE d.classid = 'pg_class'::regclass AND d.refclassid = 'pg_class'::regclass AND d.refobjid = r.oid),
+        'has_children', r.relkind = 'r' AND EXISTS (SELECT FROM pg_inherits WHERE inhparent = r.oid),
         'dependents',
             (SELECT count(*) FROM pg_constraint WHERE confrelid = r.oid AND conrelid NOT IN (SELECT oid FROM tree))
             + (SELECT count(*) FROM pg_inherits WHERE inhparent = r.oid AND r.relkind = 'r')

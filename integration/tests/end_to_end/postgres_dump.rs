@@ -86,7 +86,8 @@ fn dumps_restore_servers_databases_and_tables() {
     );
     let into = &target.connection();
     cluster.add_dump_agent("db1", &format!(
-        "[postgres_dump.main]\nconnection = '{}'\n[postgres_dump.target]\nconnection = '{into}'\nallow_restore = true",
+        "[postgres_dump.main]\nconnection = '{}'\n[postgres_dump.target]\nconnection = '{into}'\nallow_restore = true\n\
+         [postgres_dump.other]\nconnection = '{into}'\nallow_restore = true\nrestore_from = ['db2/main']",
         server.connection()
     ));
     let cluster = &cluster;
@@ -155,6 +156,11 @@ fn dumps_restore_servers_databases_and_tables() {
         "allow_restore",
     );
     assert_reports(
+        restore(cluster, "other", "--agent db1 --database shop --as x"),
+        12,
+        "restore_from",
+    );
+    assert_reports(
         restore(cluster, "target", "--agent db1 --table t --where true"),
         2,
         "--where",
@@ -204,6 +210,52 @@ fn dumps_restore_servers_databases_and_tables() {
         ),
         "100|0"
     );
+}
+
+#[test]
+fn triggers_partitions_sequences_and_child_tables_do_not_corrupt_a_restore() {
+    let (mut cluster, base) = (Cluster::start(), Server::base());
+    let mut server = Server::init(base.path(), "main");
+    server.start();
+    for database in ["a", "b"] {
+        server.execute(&format!("CREATE DATABASE {database}"));
+        server.query_in(
+            database,
+            "CREATE TABLE t (id serial PRIMARY KEY, n int DEFAULT 1);
+             CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.n = NEW.n * 2; RETURN NEW; END';
+             CREATE TRIGGER f BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION f();
+             CREATE TABLE parent (id int PRIMARY KEY); CREATE TABLE child () INHERITS (parent);
+             CREATE TABLE o (id int PRIMARY KEY) PARTITION BY RANGE (id); CREATE TABLE o1 PARTITION OF o DEFAULT;
+             CREATE TABLE i (o int REFERENCES o) PARTITION BY RANGE (o); CREATE TABLE i1 PARTITION OF i DEFAULT",
+        );
+    }
+    server.query_in("a", "INSERT INTO t DEFAULT VALUES; INSERT INTO parent VALUES (1)");
+    let into = server.connection();
+    cluster.add_dump_agent("db1", &format!("[postgres_dump.main]\nconnection = '{into}'"));
+    let cluster = &cluster;
+
+    apply(cluster, "databases: [a], exclude_tables: [o1]");
+    let refused = cluster.backup(SOURCE);
+    assert!(
+        refused.code != 0 && refused.stderr.contains("has a foreign key"),
+        "{refused:?}"
+    );
+
+    apply(cluster, "databases: [a], content: data");
+    let _ = cluster.backup(SOURCE).ok();
+    let _ = restore(cluster, &into, "--database a --as b").ok();
+    assert_eq!(server.query_in("b", "SELECT n FROM t"), "2");
+
+    apply(cluster, "databases: [a]");
+    let _ = cluster.backup(SOURCE).ok();
+    server.query_in(
+        "a",
+        "DELETE FROM t; DELETE FROM parent; ALTER SEQUENCE t_id_seq RESTART WITH 11",
+    );
+    let into = format!("{into} dbname=a");
+    let _ = restore(cluster, &into, "--table t").ok();
+    assert_eq!(server.query_in("a", "SELECT nextval('t_id_seq')"), "11");
+    assert_reports(restore(cluster, &into, "--table parent"), 0, "child tables");
 }
 
 #[test]
