@@ -106,7 +106,7 @@ mod tests {
         );
         let mut before = snapshot(1);
         before.unused_excludes = vec!["*.bak".into()];
-        assert!(lines(&now, Some(&before))[2].ends_with("effect: #recycle"));
+        assert!(lines(&now, Some(&before))[2].ends_with("nothing: #recycle"));
         before.unused_excludes = now.unused_excludes.clone();
         assert_eq!(lines(&now, Some(&before)).len(), 2);
     }
