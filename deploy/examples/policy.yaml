@@ -22,6 +22,8 @@ keep:
   at_least: 3    # minimum number of complete snapshots
   recovery: 14d  # PostgreSQL point-in-time recovery window; older archived WAL is deleted
 # Manual snapshots (`backup run`) are retained until deleted. Set `manual: true` in `keep` to apply the rules to them too.
+# Sites whose secondary stores receive copies. See docs/operate/stores.md.
+# sites: [standby]
 # Schedule for test restores of the newest snapshot, in the `scratch` directory of agent.toml.
 # test_restore: "0 6 * * 0"
 # Channels to notify of problems: [notify.NAME] sections of controller.toml. Defaults to all.
