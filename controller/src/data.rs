@@ -28,11 +28,10 @@ use crate::{
     root_damage,
     session::Leases,
     sites::{Pending, Sites},
-    verify::{PresenceChecks, Verify},
 };
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
-use holdfast_core::{ErrorKind, PackId, SessionId, SnapshotId, limits};
+use futures::{Stream, StreamExt, future::BoxFuture};
+use holdfast_core::{ErrorKind, PackId, SessionId, SnapshotId, VaultId, limits};
 use holdfast_net::{
     status::{from_status, to_status},
     trace::current_traceparent,
@@ -78,8 +77,11 @@ pub struct Data {
     sites: Option<Arc<Sites>>,
     uploads: Arc<Mutex<HashMap<SessionId, usize>>>,
     commits: Arc<Mutex<HashSet<SessionId>>>,
-    presence: Arc<PresenceChecks>,
+    check_packs: Option<PackCheck>,
 }
+
+/// Checks that the packs of a vault exist.
+type PackCheck = Arc<dyn Fn(VaultId) -> BoxFuture<'static, ()> + Send + Sync>;
 
 impl Data {
     /// A service over these parts.
@@ -90,7 +92,7 @@ impl Data {
             sites: None,
             uploads: Arc::default(),
             commits: Arc::default(),
-            presence: Arc::default(),
+            check_packs: None,
         }
     }
 
@@ -99,6 +101,18 @@ impl Data {
     pub fn with_sites(self, sites: Arc<Sites>) -> Self {
         Self {
             sites: Some(sites),
+            ..self
+        }
+    }
+
+    /// Runs `check` at the start of each backup, before the agent deduplicates against the vault.
+    #[must_use]
+    pub fn with_pack_check(
+        self,
+        check: impl Fn(VaultId) -> BoxFuture<'static, ()> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            check_packs: Some(Arc::new(check)),
             ..self
         }
     }
@@ -150,12 +164,9 @@ impl Data {
             )));
         };
         self.parts.leases.grant(session.id);
-        let verify = Verify {
-            catalog: catalog.clone(),
-            store: Arc::clone(&self.parts.store),
-            index: Arc::clone(&self.parts.index),
-        };
-        self.presence.before_backup(verify, session.vault).await;
+        if let Some(check_packs) = &self.check_packs {
+            check_packs(session.vault).await;
+        }
         let parent_root = match &parent {
             Some(parent) => match root_object(&*self.parts.store, parent).await {
                 Ok(root) => root,

@@ -26,7 +26,7 @@ use crate::{
     session::{Leases, expire_leases},
     sites::Sites,
     upkeep::Upkeep,
-    verify::Verify,
+    verify::{PresenceChecks, Verify},
 };
 use holdfast_core::{SystemClock, limits};
 use holdfast_net::{metrics::Metrics, notify, server::ServerHandle, shutdown, telemetry};
@@ -144,6 +144,12 @@ async fn assemble(
     ));
     let leases = Leases::new(Arc::new(SystemClock));
     let hub = Hub::new(Arc::new(SystemClock));
+    let verify = Verify {
+        catalog: catalog.clone(),
+        store: Arc::clone(&store),
+        index: Arc::clone(&index),
+    };
+    let (presence, checker) = (Arc::new(PresenceChecks::default()), verify.clone());
     let data = Data::new(DataParts {
         catalog: catalog.clone(),
         leases: leases.clone(),
@@ -152,7 +158,8 @@ async fn assemble(
         ingest: Arc::clone(&ingest),
         fleet: hub.clone(),
     })
-    .with_sites(Arc::clone(&sites));
+    .with_sites(Arc::clone(&sites))
+    .with_pack_check(move |vault| Box::pin(Arc::clone(&presence).before_backup(checker.clone(), vault)));
     let gc = Gc::new(catalog.clone(), Arc::clone(&store), Arc::clone(&index));
     // Backups are refused until a collection that a crash broke off has ended.
     gc.resume().await?;
@@ -160,11 +167,6 @@ async fn assemble(
     if !member.is_clustered() {
         gc.take_back().await?;
     }
-    let verify = Verify {
-        catalog: catalog.clone(),
-        store: Arc::clone(&store),
-        index: Arc::clone(&index),
-    };
     let collect = Collect::new(gc.clone());
     let scrub = Scrub::new(verify.clone());
     let copies = Copies::new(catalog.clone(), Arc::clone(&store));

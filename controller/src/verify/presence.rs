@@ -35,15 +35,14 @@ pub(crate) struct PresenceChecks {
 
 impl PresenceChecks {
     /// Repairs missing or truncated packs of a vault, or records them as damaged. A failed check does not stop the backup.
-    pub async fn before_backup(self: &Arc<Self>, verify: Verify, vault: VaultId) {
-        let this = Arc::clone(self);
+    pub async fn before_backup(self: Arc<Self>, verify: Verify, vault: VaultId) {
         let first_step = tokio::spawn(async move {
             match verify.check_presence(vault, None).await {
-                Ok(Some(next)) if this.claim_background_check(vault) => {
+                Ok(Some(next)) if self.claim_background_check(vault) => {
                     tokio::spawn(async move {
-                        if let Err(error) = this.check_rest(&verify, vault, next).await {
+                        if let Err(error) = self.check_rest(&verify, vault, next).await {
                             tracing::warn!(%vault, %error, "cannot finish checking for missing packs");
-                            this.requested.lock().remove(&vault);
+                            self.requested.lock().remove(&vault);
                         }
                     });
                 }
