@@ -303,7 +303,7 @@ impl Run<'_> {
         let signer = &self.context.state.signing;
         match root.encode(keys, signer) {
             Err(RepoError::TooLarge { .. }) if self.kind.is_none() => {
-                tracing::warn!("a root of so many trees has no room for the directories above them");
+                tracing::warn!("the source has too many roots to record their parent directories");
                 root.sealed.shorten();
                 Ok(root.encode(keys, signer)?)
             }
