@@ -1,4 +1,4 @@
-//! The source kind `postgres-dump`: logical backups with `pg_dump`.
+//! The source kind `postgres_dump`: logical backups with `pg_dump`.
 //!
 //! The programs run as the agent's user and write no files, as the sandbox of its service requires.
 

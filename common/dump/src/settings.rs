@@ -4,7 +4,7 @@ use holdfast_core::Name;
 use serde::{Deserialize, Serialize};
 
 /// The name of this source kind in the catalog and in snapshots.
-pub const KIND: &str = "postgres-dump";
+pub const KIND: &str = "postgres_dump";
 
 /// Settings of a dump source. Addresses and credentials are set in `agent.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -38,6 +38,9 @@ pub(crate) fn run<F: Fixture>() {
     let (cluster, source) = (&cluster, F::SOURCE);
     let document = format!("kind: Source\nname: {source}\n{}\n", fixture.settings());
     cluster.apply(&document);
+    let listed = cluster.ctl(["get", "sources", "-o", "yaml"]).ok().text();
+    std::fs::write(cluster.dir().join("listed.yaml"), listed).unwrap();
+    let _ = cluster.ctl(["diff", "-f", "listed.yaml"]).ok();
 
     let first = fixture.change();
     assert_reports(cluster.ctl(["check", source]), 0, "no problems found");
