@@ -115,7 +115,7 @@ impl Table {
             .table
             .filter(|table| matches!(table.kind, 'r' | 'p'));
         table.ok_or_else(|| {
-            let message = format!("the backup has no table {name:?} at that time; check --database, or select an earlier time with --at");
+            let message = format!("the backup has no table {name:?} at that time; check its schema and --database, or select an earlier time with --at");
             DumpError::new(ErrorKind::NotFound, message)
         })
     }

@@ -258,7 +258,9 @@ fn find_ref(git: &Git, name: &str) -> Result<Ref> {
         )),
         (None, _) => Err(error(
             ErrorKind::NotFound,
-            format!("the repository has no ref {name:?} in this snapshot"),
+            format!(
+                "the repository has no ref {name:?} in this snapshot; if it was deleted, select an earlier one with --at"
+            ),
         )),
     }
 }
