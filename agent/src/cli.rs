@@ -5,14 +5,17 @@ use crate::{
     config::Config,
     daemon,
     error::{AgentError, Result},
-    install_unit::Units,
+    install_unit::{STATE_DIR, Units},
     join::{Join, join, remove_token},
     restore_service::{self, RestoreService},
     wal,
 };
 use clap::{Parser, Subcommand};
 use holdfast_core::{HasKind as _, message, report};
-use std::{path::PathBuf, process::ExitCode};
+use std::{
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
 /// Back up this host to a Holdfast cluster.
 #[derive(Debug, Parser)]
@@ -39,7 +42,7 @@ enum Command {
         #[arg(long, default_value = "/etc/holdfast/agent.toml")]
         config: PathBuf,
         /// Directory for the identity, keys and caches.
-        #[arg(long, default_value = "/var/lib/holdfast-agent")]
+        #[arg(long, default_value = STATE_DIR)]
         state_dir: PathBuf,
         /// Also install and start the agent's systemd service.
         #[arg(long)]
@@ -259,6 +262,11 @@ async fn run(command: Command) -> Result<()> {
             let absolute =
                 |path: PathBuf| std::path::absolute(&path).map_err(AgentError::io("resolve", &path));
             let allow = allow.into_iter().map(absolute).collect::<Result<Vec<_>>>()?;
+            // The agent will look for its identity where an existing configuration specifies.
+            let state_dir = match Config::load(&config) {
+                Ok(existing) if state_dir == Path::new(STATE_DIR) => existing.state_dir,
+                _ => state_dir,
+            };
             let request = Join {
                 token_file,
                 allow,

@@ -30,7 +30,7 @@ const UNITS: [(&str, &str); 3] = [
 /// Where the units expect the program, and what else they name.
 const PROGRAM: &str = "/usr/bin/holdfast-agent";
 const CONFIG: &str = "/etc/holdfast/agent.toml";
-const STATE_DIR: &str = "/var/lib/holdfast-agent";
+pub(crate) const STATE_DIR: &str = "/var/lib/holdfast-agent";
 
 /// Units that can be installed here.
 #[derive(Debug)]

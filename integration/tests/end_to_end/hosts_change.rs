@@ -275,3 +275,19 @@ fn copy_tree(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap();
     assert!(copied.success());
 }
+
+#[test]
+fn join_uses_the_state_directory_of_an_existing_configuration() {
+    let cluster = Cluster::start();
+    let state = cluster.dir().join("elsewhere");
+    fs::write(
+        cluster.dir().join("agent.toml"),
+        format!("state_dir = {state:?}\n"),
+    )
+    .unwrap();
+    let _ = cluster.ctl(["token", "create", "web1", "--out", "token"]).ok();
+    let mut join = cluster.command(&cluster.binaries().agent());
+    join.args(["join", "--token-file", "token", "--config", "agent.toml"]);
+    let _ = holdfast_integration::harness::Output::of(join).ok();
+    assert!(state.join("identity").is_dir());
+}
