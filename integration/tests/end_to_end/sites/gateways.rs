@@ -187,12 +187,12 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
         cluster
             .ctl(["verify"])
             .expect_code(4)
-            .text()
+            .stderr
             .contains("archive tier")
     );
     gateway.lock().unwrap().stays_unreadable = true;
     let unrepaired = cluster.ctl(["verify", "--read-data"]).expect_code(4);
-    assert!(unrepaired.text().contains("still unreadable"), "{unrepaired:?}");
+    assert!(unrepaired.stderr.contains("still unreadable"), "{unrepaired:?}");
     gateway.lock().unwrap().stays_unreadable = false;
     let _ = cluster.ctl(["verify", "--read-data"]).ok();
     wait_for(cluster, "cloud", "ok");
