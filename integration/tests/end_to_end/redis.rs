@@ -178,6 +178,8 @@ fn an_in_place_restore_requires_a_stopped_compatible_server_and_keeps_the_old_fi
     let (cluster, server) = setup("--appendonly yes");
     let _ = cluster.backup(SOURCE).ok();
     let digest = server.digest();
+    // The server notices that its replication child has exited only at its next timer tick.
+    server.wait_for("rdb_bgsave_in_progress", "0");
     server.run("SET later value; SAVE");
     let later = server.digest();
     let restore = |options: &str| ctl(&cluster, &format!("restore {SOURCE} {options}"));

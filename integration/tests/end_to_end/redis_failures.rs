@@ -148,6 +148,7 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
 
     // The child process dies, which leaves the previous RDB file in place.
     cluster.apply_redis(SOURCE, "method: bgsave");
+    server.wait_for("rdb_bgsave_in_progress", "0");
     server.run("SAVE; CONFIG SET rdb-key-save-delay 100000");
     let backup = cluster.ctl_beside(&["backup", "run", SOURCE, "--wait"]);
     let child = wait::until("BGSAVE to start", || {
