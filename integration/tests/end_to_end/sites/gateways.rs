@@ -219,7 +219,7 @@ fn one_file_is_recovered_without_reading_the_wal_archive() {
     ));
     let _ = world.cluster.backup(archiving::SOURCE).ok();
     let id = world.cluster.snapshots(archiving::SOURCE).remove(0);
-    // The archiver handles one segment at a time, so each becomes a root and a pack.
+    // The agent combines waiting segments into one page, so there are fewer objects than segments.
     for done in (0..segments).step_by(50) {
         let switch = "SELECT pg_create_restore_point('p'); SELECT pg_switch_wal();";
         world
@@ -231,6 +231,7 @@ fn one_file_is_recovered_without_reading_the_wal_archive() {
         (row(&world.cluster, "cloud")["state"] == "ok").then_some(())
     })
     .unwrap();
+    assert!(world.kept().len() >= segments);
     world.server.kill();
     world.cluster.kill_controller();
 
@@ -254,10 +255,7 @@ fn one_file_is_recovered_without_reading_the_wal_archive() {
     );
     let requests = gateway.lock().unwrap().log.len();
     println!("one file among {segments} WAL segments ({stored} objects): {elapsed:.1?}, {requests} requests");
-    assert!(
-        stored >= 2 * segments && requests < 300,
-        "{stored} objects, {requests} requests"
-    );
+    assert!(requests < 300, "{stored} objects, {requests} requests");
 
     // A recovery must not stop silently at a page that cannot be read.
     let newest = objects(&world.cluster.store_dir()).pop().unwrap();
