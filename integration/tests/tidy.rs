@@ -23,6 +23,7 @@ const FLOORS: &[(&str, &[&str])] = &[
     ("holdfast-core", &[]),
     ("holdfast-dump", &["holdfast-core", "holdfast-net"]),
     ("holdfast-fs", &[]),
+    ("holdfast-kubernetes", &["holdfast-core"]),
     ("holdfast-repo", &["holdfast-core"]),
     ("holdfast-store", &["holdfast-core", "holdfast-repo"]),
     ("holdfast-net", &["holdfast-core", "holdfast-proto"]),
@@ -35,6 +36,7 @@ const FLOORS: &[(&str, &[&str])] = &[
         &[
             "holdfast-core",
             "holdfast-dump",
+            "holdfast-kubernetes",
             "holdfast-redis",
             "holdfast-fs",
             "holdfast-postgres",
@@ -50,6 +52,7 @@ const FLOORS: &[(&str, &[&str])] = &[
         &[
             "holdfast-core",
             "holdfast-dump",
+            "holdfast-kubernetes",
             "holdfast-redis",
             "holdfast-fs",
             "holdfast-repo",
@@ -78,6 +81,7 @@ const FLOORS: &[(&str, &[&str])] = &[
         &[
             "holdfast-core",
             "holdfast-dump",
+            "holdfast-kubernetes",
             "holdfast-redis",
             "holdfast-repo",
             "holdfast-store",

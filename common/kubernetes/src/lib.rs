@@ -1,0 +1,3 @@
+//! Backup and restore of Kubernetes API objects.
+
+#![forbid(unsafe_code)]
