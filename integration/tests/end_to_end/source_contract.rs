@@ -73,13 +73,12 @@ pub(crate) fn run<F: Fixture>() {
     // The bandwidth limit keeps a backup running until the limit is removed.
     let start_slow_backup = || {
         cluster.apply(&format!("{document}limits: {{bandwidth: 1KiB/s}}\n"));
-        let leader = members.process(&cluster.wait_in_sync());
         let (agent, mark) = (cluster.agent_process(agent), cluster.agent_process(agent).mark());
         let job = cluster.start_backup(source);
         agent.wait_for_phase(mark, "upload");
-        (job, leader)
+        job
     };
-    let (job, _) = start_slow_backup();
+    let job = start_slow_backup();
     let _ = cluster.ctl(["job", "cancel", &job]).ok();
     cluster.wait_for_job(&job, "cancelled", |job| job["state"] == "cancelled");
     assert_eq!(
@@ -89,9 +88,9 @@ pub(crate) fn run<F: Fixture>() {
     );
 
     let second = fixture.change();
-    let (job, leader) = start_slow_backup();
+    let job = start_slow_backup();
     let old_leader = cluster.wait_in_sync();
-    leader.kill();
+    members.process(&old_leader).kill();
     cluster.wait_for_members("led by another member", |rows| {
         rows.iter()
             .any(|row| row["role"] == "leader" && row["name"] != old_leader.as_str())

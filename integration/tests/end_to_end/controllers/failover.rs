@@ -49,20 +49,23 @@ fn killing_the_leader_loses_nothing() {
     let (mut snapshots, mut outages) = (vec![back_up(0)], Vec::new());
 
     for round in 0..seed::count(3, 50) {
-        let leader = cluster.wait_in_sync();
-        let (process, loses_disk, seed) = (members.process(&leader), round % 3 == 1, rng.bits());
+        cluster.wait_in_sync();
+        let (loses_disk, seed) = (round % 3 == 1, rng.bits());
         let phase = PHASES[rng.index(PHASES.len())];
-        process.arm(Trap {
+        let trap = Trap {
             delay: Duration::from_millis(rng.below(20)),
             ..Trap::at(phase)
-        });
+        };
+        // Only the leader enters these phases, but on a busy machine it can change before the backup starts.
+        let processes = || members.all.keys().map(|name| (name, members.process(name)));
+        processes().for_each(|(_, process)| process.arm(trap.clone()));
         let until_killed = |work: &dyn Fn()| {
             wait::until("the kill", || {
                 work();
-                process.exited()
+                processes().find_map(|(name, process)| process.exited().map(|_| name.clone()))
             })
         };
-        let snapshot = std::thread::scope(|scope| {
+        let (leader, snapshot) = std::thread::scope(|scope| {
             let (previous, expected) = snapshots.last().unwrap();
             let backup = scope.spawn(|| back_up(seed));
             scope.spawn(|| until_killed(&|| cluster.assert_restores(previous, &root, expected)));
@@ -74,8 +77,11 @@ fn killing_the_leader_loses_nothing() {
                     world.archive_all();
                 })
             });
-            until_killed(&|| {});
+            let leader = until_killed(&|| {});
             let killed_at = Instant::now();
+            for (name, process) in processes() {
+                assert_eq!(process.disarm(), *name == leader, "{name} and its trap");
+            }
             if loses_disk {
                 fs::remove_dir_all(&members.all[&leader].data_dir).unwrap();
                 fs::remove_dir_all(&members.all[&leader].store_dir).unwrap();
@@ -88,7 +94,7 @@ fn killing_the_leader_loses_nothing() {
                     .then_some(())
             });
             outages.push(killed_at.elapsed());
-            backup.join().unwrap()
+            (leader, backup.join().unwrap())
         });
         println!(
             "{round}: {leader} killed at {phase}, disk lost: {loses_disk}; next write after {:.1?}",
@@ -128,13 +134,14 @@ fn clients_leave_a_frozen_leader_and_schedules_continue() {
     let mut scenario = Scenario::start(Options::with_test_clock(), seed::of_run("frozen_leader"), 20);
     let members = Members::three(&mut scenario.cluster);
     scenario.rewrite_blob(FILE_LEN);
-    let (cluster, process) = (
-        &scenario.cluster,
-        members.process(&scenario.cluster.wait_in_sync()),
-    );
-    let mark = process.mark();
+    let cluster = &scenario.cluster;
+    cluster.wait_in_sync();
+    let processes = members.all.keys().map(|name| members.process(name));
+    let marks: Vec<_> = processes.map(|process| (process, process.mark())).collect();
     let backup = cluster.ctl_beside(&["backup", "run", scenario::SOURCE, "--wait"]);
-    process.wait_for_phase(mark, "upload");
+    let (process, _) = wait::until("an upload to the leader", || {
+        (marks.iter()).find(|(process, mark)| process.announced(*mark, "upload"))
+    });
     process.suspend();
     let frozen_at = Instant::now();
     let _ = backup.join().unwrap().ok();
