@@ -4,6 +4,7 @@
 pub mod archiving;
 mod binaries;
 mod cluster;
+pub mod console;
 mod ctl;
 mod dump;
 pub mod git;

@@ -23,7 +23,7 @@ pub(crate) use restore::{
 };
 pub(crate) use snapshots::{RetentionCommand, SnapshotCommand};
 pub(crate) use stores::{ProtectArgs, StoreCommand};
-pub(crate) use watch::{NotifyCommand, StatusArgs};
+pub(crate) use watch::{ConsoleArgs, NotifyCommand, StatusArgs};
 
 use crate::{
     commands::{GcArgs, RenewArgs},
@@ -193,6 +193,12 @@ pub(crate) enum Command {
     /// Show a summary of the cluster's health.
     #[command(after_help = examples::STATUS)]
     Status(StatusArgs),
+    /// Serve the web console on this machine.
+    ///
+    /// Prints a link that signs one browser in. The console acts with your identity and keys, and runs until you stop
+    /// it. To use it from another machine, forward its port with SSH.
+    #[command(after_help = examples::CONSOLE)]
+    Console(ConsoleArgs),
     /// Test notification channels.
     #[command(subcommand)]
     Notify(NotifyCommand),

@@ -220,6 +220,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Status(args) => {
             status::run(&connect(config_dir).await?, args.check, args.output.output).await
         }
+        Command::Console(args) => crate::console::run(connect(config_dir).await?, args.listen).await,
         Command::Notify(NotifyCommand::Test { channel, output }) => {
             notify::test(&connect(config_dir).await?, channel.as_ref(), output.output).await
         }

@@ -18,6 +18,7 @@ pub mod address;
 mod cli;
 mod cluster;
 mod commands;
+mod console;
 mod context;
 pub mod document;
 mod error;

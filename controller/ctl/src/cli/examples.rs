@@ -104,6 +104,10 @@ examples! {
         "holdfastctl status -o wide",
         "holdfastctl status --check",
     ]
+    CONSOLE: [
+        "holdfastctl console",
+        "holdfastctl console --listen 127.0.0.1:7480",
+    ]
     NOTIFY_TEST: [
         "holdfastctl notify test",
         "holdfastctl notify test slack",

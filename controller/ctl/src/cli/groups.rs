@@ -9,7 +9,9 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Restore commands", &["restore", "ls", "find", "cat", "diff"]),
     (
         "Monitoring commands",
-        &["status", "get", "describe", "doctor", "verify", "audit", "notify"],
+        &[
+            "status", "console", "get", "describe", "doctor", "verify", "audit", "notify",
+        ],
     ),
     ("Storage commands", &["snapshot", "retention", "store", "gc"]),
     ("Cluster commands", &["cluster", "address", "admin"]),

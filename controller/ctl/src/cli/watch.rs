@@ -3,6 +3,24 @@
 use super::{OutputArgs, examples};
 use clap::{Args, Subcommand};
 use holdfast_core::Name;
+use std::net::SocketAddr;
+
+#[derive(Debug, Args)]
+pub(crate) struct ConsoleArgs {
+    /// Loopback address and port to listen on; port 0 selects a free port.
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0", value_parser = loopback)]
+    pub(crate) listen: SocketAddr,
+}
+
+fn loopback(text: &str) -> Result<SocketAddr, &'static str> {
+    match text.parse::<SocketAddr>() {
+        Ok(address) if address.ip().is_loopback() => Ok(address),
+        Ok(_) => {
+            Err("the console listens only on loopback; use an SSH tunnel to reach it from another machine")
+        }
+        Err(_) => Err("use an IP address and a port, such as 127.0.0.1:7480"),
+    }
+}
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {

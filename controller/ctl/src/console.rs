@@ -1,0 +1,52 @@
+//! `holdfastctl console`: a web interface on loopback that acts with the operator's identity and keys.
+//!
+//! Pages are rendered on the server and use no JavaScript. Every request passes [`guard`] before it reaches a route.
+//! To add a page, write a handler that takes a [`page::Page`], add its route here and its template to [`templates`].
+//! A `GET` handler must not change anything.
+
+mod failure;
+mod format;
+mod guard;
+mod overview;
+mod page;
+mod server;
+mod session;
+mod templates;
+mod theme;
+
+use crate::{
+    cluster::Cluster,
+    error::{Result, io, lift},
+};
+use axum::{
+    Router,
+    routing::{get, post},
+};
+use holdfast_core::message;
+use page::Console;
+use std::{net::SocketAddr, sync::Arc};
+use tokio::net::TcpListener;
+
+/// Serves the console until the process receives SIGINT or SIGTERM.
+pub(crate) async fn run(cluster: Cluster, listen: SocketAddr) -> Result<()> {
+    let stop = holdfast_net::shutdown::on_signals().map_err(lift)?;
+    let listener = TcpListener::bind(listen)
+        .await
+        .map_err(io(format!("listen on {listen}")))?;
+    let address = listener.local_addr().map_err(io("read the listening address"))?;
+    let console = Arc::new(Console::new(cluster, address)?);
+    message!("Open this link in a browser. It signs in once. Press Ctrl-C to stop the console.");
+    crate::output::print(&format!("{}\n", console.session.link()))?;
+    tokio::select! {
+        () = server::serve(listener, console, routes()) => {}
+        () = stop.cancelled() => {}
+    }
+    Ok(())
+}
+
+/// The routes, relative to the session's base path.
+fn routes() -> Router {
+    Router::new()
+        .route("/", get(overview::show))
+        .route("/theme", post(theme::switch))
+}

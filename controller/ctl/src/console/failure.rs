@@ -1,0 +1,64 @@
+//! The error type of handlers. The guard renders it as an error page.
+
+use axum::{
+    http::StatusCode,
+    response::{IntoResponse, Response},
+};
+use holdfast_core::ErrorKind;
+use holdfast_net::Fault;
+use minijinja::{Value, context};
+use std::sync::Arc;
+
+/// What a handler returns.
+pub(super) type Reply = Result<Response, Failure>;
+
+/// A [`Fault`] that can become a response; `?` converts to it.
+#[derive(Clone)]
+pub(super) struct Failure(Arc<Fault>);
+
+impl From<Fault> for Failure {
+    fn from(fault: Fault) -> Self {
+        Self(Arc::new(fault))
+    }
+}
+
+impl Failure {
+    pub(super) fn status(&self) -> StatusCode {
+        self.classify().0
+    }
+
+    /// The argument of the `failure` macro, for a whole page or for one section of it.
+    pub(super) fn view(&self) -> Value {
+        context! {
+            title => self.classify().1,
+            message => self.0.message.clone(),
+            hint => self.0.hint.clone(),
+            is_denied => self.0.kind == ErrorKind::Denied,
+        }
+    }
+
+    fn classify(&self) -> (StatusCode, &'static str) {
+        match self.0.kind {
+            ErrorKind::Invalid | ErrorKind::Unsupported => (StatusCode::BAD_REQUEST, "Request not accepted"),
+            ErrorKind::NotFound => (StatusCode::NOT_FOUND, "Not found"),
+            ErrorKind::Conflict => (StatusCode::CONFLICT, "Not possible now"),
+            ErrorKind::Denied => (StatusCode::FORBIDDEN, "Not permitted"),
+            ErrorKind::Unauthenticated => (StatusCode::FORBIDDEN, "Not signed in"),
+            ErrorKind::ApprovalNeeded => (StatusCode::FORBIDDEN, "Approval required"),
+            ErrorKind::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "Too large"),
+            ErrorKind::Unavailable | ErrorKind::NoQuorum => {
+                (StatusCode::SERVICE_UNAVAILABLE, "Cluster unavailable")
+            }
+            ErrorKind::Timeout => (StatusCode::GATEWAY_TIMEOUT, "No answer in time"),
+            _ => (StatusCode::INTERNAL_SERVER_ERROR, "Request failed"),
+        }
+    }
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        let mut response = self.status().into_response();
+        response.extensions_mut().insert(self);
+        response
+    }
+}

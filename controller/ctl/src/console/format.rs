@@ -1,0 +1,81 @@
+//! Template filters for sizes, times and counts. A time is Unix milliseconds or RFC 3339 text; a missing value is a dash.
+
+use holdfast_core::{count_of, escape_lines, format_size};
+use jiff::Timestamp;
+use minijinja::{Environment, Value};
+
+const MISSING: &str = "–";
+
+pub(super) fn add_filters(environment: &mut Environment<'static>) {
+    let mut add = |name: &'static str, filter: fn(&Value) -> Option<String>| {
+        environment.add_filter(name, move |value: Value| {
+            filter(&value).unwrap_or_else(|| MISSING.to_owned())
+        });
+    };
+    add("bytes", |value| number(value).map(format_size));
+    add("number", |value| number(value).map(grouped));
+    add("duration", |value| number(value).map(duration));
+    add("time", |value| {
+        instant(value).map(|at| date(at, "%Y-%m-%d %H:%M:%S UTC"))
+    });
+    add("date", |value| instant(value).map(|at| date(at, "%Y-%m-%d")));
+    add("ago", |value| instant(value).map(|at| relative(at, now())));
+    // Makes control characters and bidirectional overrides in foreign text visible.
+    add("text", |value| value.as_str().map(escape_lines));
+    environment.add_filter("count", |count: u64, noun: String| {
+        count_of(grouped(count), &noun)
+    });
+}
+
+/// The current time in Unix milliseconds.
+pub(super) fn now() -> u64 {
+    holdfast_core::unix_millis(holdfast_core::now())
+}
+
+/// Formats Unix milliseconds in UTC with a `strftime` pattern.
+pub(super) fn date(millis: u64, pattern: &str) -> String {
+    let time = i64::try_from(millis)
+        .ok()
+        .and_then(|millis| Timestamp::from_millisecond(millis).ok());
+    time.map_or_else(|| MISSING.to_owned(), |time| time.strftime(pattern).to_string())
+}
+
+/// Parses RFC 3339 text into Unix milliseconds.
+pub(super) fn millis(text: &str) -> Option<u64> {
+    u64::try_from(text.parse::<Timestamp>().ok()?.as_millisecond()).ok()
+}
+
+pub(super) fn duration(millis: u64) -> String {
+    match millis {
+        0..1000 => format!("{millis} ms"),
+        1000..10_000 => format!("{}.{} s", millis / 1000, millis % 1000 / 100),
+        10_000..120_000 => format!("{} s", millis / 1000),
+        _ => holdfast_policy::words(millis),
+    }
+}
+
+fn number(value: &Value) -> Option<u64> {
+    u64::try_from(value.clone()).ok()
+}
+
+fn instant(value: &Value) -> Option<u64> {
+    value
+        .as_str()
+        .map_or_else(|| number(value), millis)
+        .filter(|at| *at != 0)
+}
+
+fn relative(at: u64, now: u64) -> String {
+    match now.checked_sub(at) {
+        Some(0..1000) => "just now".to_owned(),
+        Some(age) => format!("{} ago", holdfast_policy::words(age)),
+        None => format!("in {}", holdfast_policy::words(at - now)),
+    }
+}
+
+fn grouped(number: u64) -> String {
+    match number {
+        0..1000 => number.to_string(),
+        _ => format!("{},{:03}", grouped(number / 1000), number % 1000),
+    }
+}

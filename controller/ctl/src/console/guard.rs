@@ -1,0 +1,206 @@
+//! The checks that every request passes, and the headers that every response carries.
+
+use super::{
+    failure::Failure,
+    page::{Console, Page, Theme},
+    session::COOKIE,
+};
+use crate::error::{fault, invalid};
+use axum::{
+    Router,
+    body::{Body, to_bytes},
+    extract::Request,
+    http::{HeaderMap, HeaderValue, Method, StatusCode, header, uri::Authority},
+    response::{IntoResponse as _, Redirect, Response},
+};
+use holdfast_core::{ErrorKind, message, report};
+use std::{net::IpAddr, sync::Arc, time::Duration};
+use tower::ServiceExt as _;
+
+/// Size of a submitted form.
+const FORM_MAX: usize = 64 * 1024;
+/// Time until a response begins. The body of a download is not limited.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How much of axum's explanation for a rejected request is shown.
+const REJECTION_MAX: usize = 4096;
+
+const SECURITY_HEADERS: &[(&str, &str)] = &[
+    (
+        "content-security-policy",
+        "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    ),
+    ("cache-control", "no-store"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    // With `no-referrer`, browsers would send `Origin: null` with forms.
+    ("referrer-policy", "same-origin"),
+    ("x-content-type-options", "nosniff"),
+];
+
+pub(super) async fn handle(console: Arc<Console>, routes: Router, request: Request) -> Response {
+    let theme = cookies(request.headers(), Theme::COOKIE).find_map(Theme::parse);
+    let theme = theme.unwrap_or_default();
+    let mut response = match admit(&console, theme, routes, request).await {
+        Ok(response) => response,
+        Err(failure) => console.refusal(theme, &failure),
+    };
+    for &(name, value) in SECURITY_HEADERS {
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+/// Fails if the request does not come from the signed-in browser. Such a failure is shown without any secret.
+async fn admit(
+    console: &Arc<Console>,
+    theme: Theme,
+    routes: Router,
+    mut request: Request,
+) -> Result<Response, Failure> {
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    check_origin(request.headers(), is_read)?;
+    let asset =
+        |kind: &'static str, text: &str| ([(header::CONTENT_TYPE, kind)], text.to_owned()).into_response();
+    match request.uri().path() {
+        "/console.css" if is_read => {
+            return Ok(asset("text/css; charset=utf-8", &console.templates.stylesheet));
+        }
+        "/icon.svg" if is_read => return Ok(asset("image/svg+xml", include_str!("templates/icon.svg"))),
+        "/login" if request.method() == Method::GET => return sign_in(console, request.uri().query()),
+        _ => {}
+    }
+    let session = &console.session;
+    let has_cookie = cookies(request.headers(), COOKIE).any(|value| session.is_cookie(value));
+    let target = request
+        .uri()
+        .path_and_query()
+        .map_or("", |target| target.as_str());
+    let Some(target) = session
+        .below_base(target)
+        .filter(|_| has_cookie)
+        .map(str::to_owned)
+    else {
+        return Err(signed_out("This browser is not signed in to the console."));
+    };
+    *request.uri_mut() = target.parse().map_err(|_| invalid("The address is not valid."))?;
+    let page = Page::new(console.clone(), theme, is_read.then_some(target));
+    request.extensions_mut().insert(page.clone());
+
+    let routed = async {
+        let request = if is_read {
+            request
+        } else {
+            check_form(console, request).await?
+        };
+        let Ok(response) = routes.oneshot(request).await;
+        Ok::<_, Failure>(response)
+    };
+    Ok(match tokio::time::timeout(RESPONSE_TIMEOUT, routed).await {
+        Ok(response) => explain(&page, response?).await,
+        Err(_) => page.failure(
+            &fault(ErrorKind::Timeout, "The request did not finish in time.")
+                .with_hint("An action that you submitted may still take effect. Check the jobs before you repeat it.")
+                .into(),
+        ),
+    })
+}
+
+/// The `Host` check defeats DNS rebinding. Any port is accepted, because an SSH tunnel may use another one.
+fn check_origin(headers: &HeaderMap, is_read: bool) -> Result<(), Failure> {
+    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    let Some(host) = host.filter(|host| is_loopback(host)) else {
+        return Err(denied(
+            "The console answers only at a loopback address, such as 127.0.0.1.",
+        ));
+    };
+    match headers.get(header::ORIGIN) {
+        None if is_read => Ok(()),
+        Some(origin) if origin.as_bytes().strip_prefix(b"http://") == Some(host.as_bytes()) => Ok(()),
+        _ => Err(denied("The request did not come from a page of this console.")),
+    }
+}
+
+fn is_loopback(host: &str) -> bool {
+    !host.contains('@')
+        && host.parse::<Authority>().is_ok_and(|authority| {
+            let name = authority.host().trim_matches(['[', ']']);
+            name == "localhost" || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+        })
+}
+
+fn sign_in(console: &Console, query: Option<&str>) -> Result<Response, Failure> {
+    let token = query.and_then(|query| query.strip_prefix("token="));
+    let Some(cookie) = console.session.sign_in(token.unwrap_or_default())? else {
+        return Err(signed_out(
+            "This link has already been used, or belongs to an earlier launch.",
+        ));
+    };
+    message!("A browser signed in. To sign in another one, open this link:");
+    report(&format!("{}\n", console.session.link()));
+    let overview = Redirect::to(&format!("{}/", console.session.base));
+    Ok(([(header::SET_COOKIE, cookie)], overview).into_response())
+}
+
+/// Reads a form and requires its `csrf` field. The value is hexadecimal, so it needs no decoding.
+async fn check_form(console: &Console, request: Request) -> Result<Request, Failure> {
+    let (head, body) = request.into_parts();
+    let form = to_bytes(body, FORM_MAX)
+        .await
+        .map_err(|_| fault(ErrorKind::TooLarge, "The form is too large or incomplete."))?;
+    let offered = form
+        .split(|byte| *byte == b'&')
+        .find_map(|field| field.strip_prefix(b"csrf="));
+    if !offered.is_some_and(|offered| console.session.is_csrf(offered)) {
+        return Err(denied(
+            "The form did not come from a page of this console. Reload the page and try again.",
+        ));
+    }
+    Ok(Request::from_parts(head, Body::from(form)))
+}
+
+/// Turns a handler's failure, or axum's plain-text rejection, into an error page.
+async fn explain(page: &Page, mut response: Response) -> Response {
+    if let Some(failure) = response.extensions_mut().remove::<Failure>() {
+        return page.failure(&failure);
+    }
+    let status = response.status();
+    let kind = response.headers().get(header::CONTENT_TYPE);
+    if !status.is_client_error() || kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
+        return response;
+    }
+    let text = to_bytes(response.into_body(), REJECTION_MAX)
+        .await
+        .unwrap_or_default();
+    let failure = match status {
+        StatusCode::NOT_FOUND => fault(ErrorKind::NotFound, "This page does not exist."),
+        StatusCode::METHOD_NOT_ALLOWED => invalid("This address does not accept that kind of request."),
+        _ => invalid(String::from_utf8_lossy(&text)),
+    };
+    (status, page.failure(&failure.into())).into_response()
+}
+
+/// The values of all cookies with this name. A server on another port can add cookies of the same name.
+fn cookies<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let lines = headers.get_all(header::COOKIE).iter();
+    lines
+        .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'))
+        .filter_map(move |pair| {
+            str::from_utf8(pair)
+                .ok()?
+                .trim()
+                .strip_prefix(name)?
+                .strip_prefix('=')
+        })
+}
+
+fn denied(message: &str) -> Failure {
+    fault(ErrorKind::Denied, message).into()
+}
+
+fn signed_out(message: &str) -> Failure {
+    fault(ErrorKind::Unauthenticated, message)
+        .with_hint("Open the newest link that holdfastctl console printed in your terminal.")
+        .into()
+}

@@ -1,0 +1,141 @@
+//! The state that requests share, and the extractor through which a handler uses it.
+
+use super::{
+    failure::{Failure, Reply},
+    session::Session,
+    templates::Templates,
+};
+use crate::{
+    cluster::Cluster,
+    error::{Result, fault},
+};
+use axum::{
+    extract::FromRequestParts,
+    http::request::Parts,
+    response::{Html, IntoResponse as _, Redirect, Response},
+};
+use holdfast_core::ErrorKind;
+use minijinja::{Value, context};
+use std::{net::SocketAddr, sync::Arc};
+
+/// The state of one launch.
+pub(super) struct Console {
+    pub(super) cluster: Cluster,
+    pub(super) session: Session,
+    pub(super) templates: Templates,
+}
+
+impl Console {
+    pub(super) fn new(cluster: Cluster, address: SocketAddr) -> Result<Self> {
+        Ok(Self {
+            cluster,
+            session: Session::new(address)?,
+            templates: Templates::load()?,
+        })
+    }
+
+    /// The error page for a request that was not admitted. It reveals neither the base path nor the cluster.
+    pub(super) fn refusal(&self, theme: Theme, failure: &Failure) -> Response {
+        let values = context! { theme => theme.name(), failure => failure.view() };
+        error_page(failure, self.templates.render("refused.html", values))
+    }
+}
+
+/// The colour scheme that the browser's user chose.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) enum Theme {
+    #[default]
+    System,
+    Light,
+    Dark,
+}
+
+impl Theme {
+    pub(super) const COOKIE: &str = "holdfast_theme";
+
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        [Self::System, Self::Light, Self::Dark]
+            .into_iter()
+            .find(|theme| theme.name() == name)
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::System => "system",
+            Self::Light => "light",
+            Self::Dark => "dark",
+        }
+    }
+}
+
+/// An admitted request. It is cheap to clone, and may be moved into a task.
+#[derive(Clone)]
+pub(super) struct Page {
+    pub(super) console: Arc<Console>,
+    theme: Theme,
+    /// Path and query below the base path, if the request can be repeated safely.
+    here: Option<String>,
+}
+
+impl Page {
+    pub(super) fn new(console: Arc<Console>, theme: Theme, here: Option<String>) -> Self {
+        Self { console, theme, here }
+    }
+
+    pub(super) fn cluster(&self) -> &Cluster {
+        &self.console.cluster
+    }
+
+    /// Renders a template. Besides `values`, it sees `base` (the prefix of every link), `csrf`, `here` and `now`. A
+    /// value named `refresh` reloads the page after that many seconds.
+    pub(super) fn render(&self, template: &str, values: Value) -> Reply {
+        Ok(Html(self.html(template, values)?).into_response())
+    }
+
+    /// Redirects to a path below the base path, such as `/jobs`. The path must already be URL-encoded.
+    pub(super) fn redirect(&self, path: &str) -> Reply {
+        Ok(Redirect::to(&format!("{}{path}", self.console.session.base)).into_response())
+    }
+
+    pub(super) fn failure(&self, failure: &Failure) -> Response {
+        error_page(
+            failure,
+            self.html("error.html", context! { failure => failure.view() }),
+        )
+    }
+
+    fn html(&self, template: &str, values: Value) -> Result<String> {
+        let Console {
+            cluster,
+            session,
+            templates,
+        } = &*self.console;
+        let values = context! {
+            base => session.base.clone(),
+            csrf => session.csrf.clone(),
+            here => self.here.clone(),
+            now => super::format::now(),
+            theme => self.theme.name(),
+            cluster_name => cluster.context.cluster_name.to_string(),
+            identity => cluster.context.tls.identity().name.to_string(),
+            ..values
+        };
+        templates.render(template, values)
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Page {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
+        let page = parts.extensions.get::<Self>().cloned();
+        page.ok_or_else(|| fault(ErrorKind::Internal, "the request bypassed the guard").into())
+    }
+}
+
+fn error_page(failure: &Failure, html: Result<String>) -> Response {
+    match html {
+        Ok(html) => (failure.status(), Html(html)).into_response(),
+        Err(fault) => (failure.status(), fault.message).into_response(),
+    }
+}

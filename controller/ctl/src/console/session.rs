@@ -1,0 +1,82 @@
+//! The secrets of one launch of the console.
+//!
+//! Browsers send a host's cookies to all of its ports, so another local user's server could receive a cookie that was set
+//! for `/`. The pages therefore live below a random base path, and the cookie is limited to that path. A request needs
+//! both: an address copied from the browser is useless without the cookie.
+
+use crate::error::{Result, fault};
+use holdfast_core::ErrorKind;
+use parking_lot::Mutex;
+use std::net::SocketAddr;
+
+/// Name of the session cookie.
+pub(super) const COOKIE: &str = "holdfast_session";
+
+pub(super) struct Session {
+    address: SocketAddr,
+    /// The token in the current sign-in link.
+    token: Mutex<String>,
+    /// Prefix of every page's path, with a leading slash and no trailing one.
+    pub(super) base: String,
+    cookie: String,
+    /// The value that every form must carry in its `csrf` field.
+    pub(super) csrf: String,
+}
+
+impl Session {
+    pub(super) fn new(address: SocketAddr) -> Result<Self> {
+        Ok(Self {
+            address,
+            token: Mutex::new(random()?),
+            base: format!("/{}", random()?),
+            cookie: random()?,
+            csrf: random()?,
+        })
+    }
+
+    /// The link that signs the next browser in.
+    pub(super) fn link(&self) -> String {
+        format!("http://{}/login?token={}", self.address, self.token.lock())
+    }
+
+    /// Exchanges the current token for a `Set-Cookie` value. A token works once, because a link can end up in a
+    /// browser's history or arguments.
+    pub(super) fn sign_in(&self, offered: &str) -> Result<Option<String>> {
+        let mut token = self.token.lock();
+        if !equal(offered.as_bytes(), &token) {
+            return Ok(None);
+        }
+        *token = random()?;
+        Ok(Some(format!(
+            "{COOKIE}={}; Path={}/; HttpOnly; SameSite=Lax",
+            self.cookie, self.base
+        )))
+    }
+
+    /// The part of a request target after the base path, starting with a slash.
+    pub(super) fn below_base<'a>(&self, target: &'a str) -> Option<&'a str> {
+        let (base, rest) = target.split_at_checked(self.base.len())?;
+        (equal(base.as_bytes(), &self.base) && rest.starts_with('/')).then_some(rest)
+    }
+
+    pub(super) fn is_cookie(&self, offered: &str) -> bool {
+        equal(offered.as_bytes(), &self.cookie)
+    }
+
+    pub(super) fn is_csrf(&self, offered: &[u8]) -> bool {
+        equal(offered, &self.csrf)
+    }
+}
+
+/// 128 random bits in hexadecimal.
+fn random() -> Result<String> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes)
+        .map_err(|e| fault(ErrorKind::Internal, format!("generate random bytes: {e}")))?;
+    Ok(hex::encode(bytes))
+}
+
+/// Compares without revealing the length of the common prefix through timing.
+fn equal(offered: &[u8], secret: &str) -> bool {
+    blake3::hash(offered) == blake3::hash(secret.as_bytes())
+}

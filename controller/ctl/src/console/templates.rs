@@ -1,0 +1,74 @@
+//! The embedded templates and stylesheet. Every value is HTML-escaped; no template uses the `safe` filter.
+
+use super::format;
+use crate::error::{Result, fault};
+use holdfast_core::ErrorKind;
+use holdfast_net::Fault;
+use minijinja::{AutoEscape, Environment, Value, escape_formatter};
+
+macro_rules! embedded {
+    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("templates/", $name)))),*] };
+}
+
+const TEMPLATES: &[(&str, &str)] = embedded![
+    "base.html",
+    "error.html",
+    "overview.html",
+    "refused.html",
+    "ui.html",
+];
+
+pub(super) struct Templates {
+    environment: Environment<'static>,
+    pub(super) stylesheet: String,
+}
+
+impl Templates {
+    pub(super) fn load() -> Result<Self> {
+        let mut environment = Environment::new();
+        environment.set_auto_escape_callback(|_| AutoEscape::Html);
+        // `None` is shown as nothing.
+        environment.set_formatter(|out, state, value| {
+            escape_formatter(
+                out,
+                state,
+                if value.is_none() { &Value::UNDEFINED } else { value },
+            )
+        });
+        format::add_filters(&mut environment);
+        for &(name, text) in TEMPLATES {
+            environment
+                .add_template_owned(name, source(name, text))
+                .map_err(defect)?;
+        }
+        Ok(Self {
+            environment,
+            stylesheet: source("console.css", include_str!("templates/console.css")),
+        })
+    }
+
+    pub(super) fn render(&self, name: &str, values: Value) -> Result<String> {
+        let template = self.environment.get_template(name).map_err(defect)?;
+        template.render(values).map_err(defect)
+    }
+}
+
+/// Debug builds prefer the files in the directory `HOLDFAST_TEST_TEMPLATES`, so that they can be edited without a rebuild.
+fn source(name: &str, embedded: &str) -> String {
+    #[cfg(debug_assertions)]
+    if let Some(dir) = std::env::var_os("HOLDFAST_TEST_TEMPLATES")
+        && let Ok(text) = std::fs::read_to_string(std::path::Path::new(&dir).join(name))
+    {
+        return text;
+    }
+    let _ = name;
+    embedded.to_owned()
+}
+
+fn defect(error: minijinja::Error) -> Fault {
+    let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
+    fault(
+        ErrorKind::Internal,
+        format!("render a page: {error}{}", cause.unwrap_or_default()),
+    )
+}
