@@ -77,8 +77,19 @@ const FLOORS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "holdfast-client",
+        &[
+            "holdfast-core",
+            "holdfast-repo",
+            "holdfast-net",
+            "holdfast-restore",
+            "holdfast-proto",
+        ],
+    ),
+    (
         "holdfastctl",
         &[
+            "holdfast-client",
             "holdfast-core",
             "holdfast-dump",
             "holdfast-kubernetes",
@@ -131,6 +142,7 @@ const ABSENT: &[(&str, &[&str])] = &[
     ("holdfast-notify", &["tonic", "prost", "sled", "openraft"]),
     ("holdfast-restore", &["sled", "openraft"]),
     ("holdfast-agent", &["sled", "openraft"]),
+    ("holdfast-client", &["clap", "axum", "sled", "openraft"]),
     ("holdfastctl", &["sled", "openraft"]),
 ];
 

@@ -9,7 +9,6 @@ mod browse;
 mod certificates;
 mod check;
 mod compare;
-mod data;
 mod doctor;
 mod find;
 mod gather;
@@ -47,6 +46,7 @@ use crate::{
     error::{Result, lift_display},
     selector::Selector,
 };
+use holdfast_client::data;
 use holdfast_core::SourceRef;
 use std::path::PathBuf;
 
@@ -245,5 +245,6 @@ async fn locate(config_dir: Option<PathBuf>, text: &str) -> Result<(Cluster, Add
 }
 
 async fn connect(config_dir: Option<PathBuf>) -> Result<Cluster> {
-    Cluster::connect(Context::load(context::directory(config_dir)?)?).await
+    let context = Context::load(context::directory(config_dir)?)?;
+    Cluster::connect(context, crate::report::notices()).await
 }

@@ -14,22 +14,19 @@
     )
 )]
 
-pub mod address;
 mod cli;
-mod cluster;
 mod commands;
 mod console;
-mod context;
 pub mod document;
-mod error;
-mod keyring;
-mod latest;
-mod origins;
 mod output;
 mod progress;
+mod report;
 mod rows;
 mod selector;
 
+pub use holdfast_client::address;
+
+use holdfast_client::{cluster, context, error, keyring};
 use holdfast_core::ErrorKind;
 use holdfast_net::telemetry::{self, TelemetryConfig};
 use std::process::ExitCode;
@@ -61,7 +58,7 @@ pub fn run() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(e) => {
-            error::report(&error::io("start")(e));
+            report::fault(&error::io("start")(e));
             return ExitCode::FAILURE;
         }
     };
@@ -79,7 +76,7 @@ pub fn run() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(fault) => {
-            error::report(&fault);
+            report::fault(&fault);
             ExitCode::from(fault.kind.exit_code())
         }
     }

@@ -2,9 +2,9 @@
 
 use crate::error::{Result, io, lift_display};
 use clap::ValueEnum;
+pub(crate) use holdfast_client::format::{path_hex, short_time, time};
 pub(crate) use holdfast_core::{count_of, format_size as bytes, report};
 use holdfast_core::{escape, escape_lines};
-use holdfast_restore::shown;
 use serde::Serialize;
 use std::io::Write as _;
 
@@ -118,27 +118,6 @@ fn table(columns: &[&str], shown: usize, rows: impl Iterator<Item = Vec<String>>
         text.push('\n');
     }
     text
-}
-
-/// A path's bytes, for programs, where its text is not exactly them: it is not UTF-8, or control characters are escaped in it.
-pub(crate) fn path_hex(path: &[u8]) -> Option<String> {
-    (shown(path).as_bytes() != path).then(|| hex::encode(path))
-}
-
-/// A catalog time as text, `None` for never.
-pub(crate) fn time(millis: u64) -> Option<String> {
-    let millis = i64::try_from(millis).ok().filter(|millis| *millis != 0)?;
-    jiff::Timestamp::from_millisecond(millis)
-        .ok()
-        .map(|time| format!("{time:.3}"))
-}
-
-/// A time for a table: to the second, `-` for never.
-pub(crate) fn short_time(millis: u64) -> String {
-    let millis = i64::try_from(millis).ok().filter(|millis| *millis != 0);
-    millis
-        .and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok())
-        .map_or_else(|| "-".into(), |time| format!("{time:.0}"))
 }
 
 #[cfg(test)]

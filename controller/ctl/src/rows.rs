@@ -4,81 +4,21 @@ mod agent;
 mod cluster;
 mod cluster_report;
 mod job;
-mod journal;
 mod limits;
 mod policy;
-mod snapshot;
 mod source;
 mod store;
-mod test_restore;
+mod tables;
 
 pub(crate) use agent::AgentRow;
-pub(crate) use cluster::{AuditRow, MemberRow, VaultRow};
+pub(crate) use cluster::{AuditRow, MemberRow};
 pub(crate) use cluster_report::{ClusterReportRow, DamagedRow, RecoveryRow, ServerRow};
 pub(crate) use job::{Finding, JobRow};
-pub(crate) use journal::{JournalDescription, JournalFileRow, TailRow, TimelineRow};
 pub(crate) use policy::{FateRow, PolicyRow, ScheduleRow, TaskRow};
-pub(crate) use snapshot::{ProblemRow, SnapshotRow, Stats};
 pub(crate) use source::SourceRow;
 pub(crate) use store::{Rule, StoreRow};
-pub(crate) use test_restore::{TestReportRow, TestSummaryRow};
 
-use crate::error::{Result, fault};
-use holdfast_core::{ErrorKind, Name, SourceRef};
-use holdfast_proto::v1;
-
-/// An id from its wire form.
-pub(crate) fn id<'a, T>(raw: &'a [u8]) -> Result<T>
-where
-    T: TryFrom<&'a [u8]>,
-    T::Error: std::fmt::Display,
-{
-    T::try_from(raw).map_err(|e| {
-        fault(
-            ErrorKind::Internal,
-            format!("invalid response from the controller: {e}"),
-        )
-    })
-}
-
-/// An id that may be absent.
-pub(crate) fn optional_id<'a, T>(raw: &'a [u8]) -> Result<Option<T>>
-where
-    T: TryFrom<&'a [u8]>,
-    T::Error: std::fmt::Display,
-{
-    if raw.is_empty() {
-        Ok(None)
-    } else {
-        id(raw).map(Some)
-    }
-}
-
-/// A source from its wire form.
-pub(crate) fn source(wire: Option<v1::SourceRef>) -> Result<SourceRef> {
-    let v1::SourceRef { agent, source } = wire.ok_or_else(|| {
-        fault(
-            ErrorKind::Internal,
-            "the controller sent a record without its source",
-        )
-    })?;
-    let name = |text: String| -> Result<Name> {
-        text.parse().map_err(|e| {
-            fault(
-                ErrorKind::Internal,
-                format!("the controller sent an invalid name: {e}"),
-            )
-        })
-    };
-    Ok(SourceRef {
-        agent: name(agent)?,
-        source: name(source)?,
-    })
-}
-
-fn text(text: String) -> Option<String> {
-    Some(text).filter(|text| !text.is_empty())
-}
+pub(crate) use holdfast_client::rows::*;
 
 fn or_dash(text: &Option<impl ToString>) -> String {
     text.as_ref().map_or_else(|| "-".into(), ToString::to_string)
@@ -88,26 +28,10 @@ fn or_dash(text: &Option<impl ToString>) -> String {
 pub(crate) mod tests {
     use super::*;
     use crate::output::{Format, Row as _, rows};
+    use holdfast_core::ErrorKind;
+    use holdfast_proto::v1;
 
-    pub(crate) fn snapshot(number: u8) -> SnapshotRow {
-        let wire = v1::Snapshot {
-            id: vec![number; 16].into(),
-            source: Some(v1::SourceRef {
-                agent: "web1".into(),
-                source: "a".into(),
-            }),
-            vault: vec![9; 16].into(),
-            sequence: number.into(),
-            finished_at: u64::from(number) * 1000,
-            state: "visible".into(),
-            problems: vec![v1::Problem {
-                path: vec![b'a', 0xff].into(),
-                reason: "denied".into(),
-            }],
-            ..v1::Snapshot::default()
-        };
-        wire.try_into().unwrap()
-    }
+    pub(crate) use holdfast_client::rows::tests::snapshot;
 
     #[test]
     fn snapshots_in_json_begin_with_id_and_source() {

@@ -47,6 +47,6 @@ async fn put(cluster: &Cluster, address: String, remove: bool) -> Result<Vec<Str
     })
     .await?;
     let addresses = answer.into_inner().addresses;
-    cluster.context.learn_addresses(&addresses);
+    cluster.context.learn_addresses(&addresses, &cluster.notices);
     Ok(addresses)
 }

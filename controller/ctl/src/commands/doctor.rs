@@ -84,7 +84,7 @@ impl Checks {
 pub(super) async fn run(config_dir: PathBuf, kit: Option<&Path>, format: Format) -> Result<()> {
     let mut checks = Checks::default();
     if let Some(context) = local(config_dir, &mut checks) {
-        match Cluster::connect(context).await {
+        match Cluster::connect(context, crate::report::notices()).await {
             Ok(cluster) => {
                 checks.good("connection", cluster.context.addresses.join(", "));
                 if let Err(fault) = remote(&cluster, &mut checks).await {

@@ -4,15 +4,16 @@ use super::apply;
 use crate::{
     address::{Address, At},
     cli::{DescribeArgs, GetArgs, Kind},
-    cluster::{Cluster, pages, retry, wire_source},
+    cluster::{Cluster, pages, wire_source},
     error::{Result, fault, invalid, lift_display},
     output::{self, Format, Row},
     rows::{
-        AgentRow, JobRow, JournalDescription, JournalFileRow, MemberRow, ScheduleRow, SnapshotRow, TailRow,
-        TaskRow, TimelineRow, VaultRow,
+        AgentRow, JobRow, JournalDescription, MemberRow, ScheduleRow, SnapshotRow, TaskRow, TimelineRow,
+        VaultRow,
     },
     selector::resolve_id,
 };
+pub(super) use holdfast_client::journal::{Journal, journal, journal_summary};
 use holdfast_core::{ErrorKind, SourceRef, message};
 use holdfast_proto::v1;
 use holdfast_restore::postgres::{Generation, contents};
@@ -226,76 +227,6 @@ pub(super) async fn vaults(cluster: &Cluster) -> Result<Vec<VaultRow>> {
         .await?
         .into_inner();
     answer.vaults.into_iter().map(VaultRow::try_from).collect()
-}
-
-/// A source's journal.
-pub(super) struct Journal {
-    /// Every file.
-    pub(super) files: Vec<JournalFileRow>,
-    /// Agents whose spools may hold more, asked before the files were listed.
-    pub(super) tails: Vec<TailRow>,
-    /// First and last name of what the policy deleted.
-    deleted: Vec<(String, String)>,
-}
-
-impl Journal {
-    /// Where WAL may wait that is not listed, in words.
-    pub(super) fn open_tail(&self) -> Option<String> {
-        let open = self.tails.iter().filter(|tail| tail.open);
-        let texts: Vec<String> = open
-            .map(|tail| format!("agent {}: {}", tail.agent, tail.why))
-            .collect();
-        (!texts.is_empty()).then(|| texts.join("; "))
-    }
-}
-
-/// What the controllers say of a source's journals, without their files.
-pub(super) async fn journal_summary(
-    cluster: &Cluster,
-    source: &SourceRef,
-) -> Result<v1::ListJournalResponse> {
-    let request = v1::ListJournalRequest {
-        source: Some(wire_source(source)),
-        limit: 1,
-        ..v1::ListJournalRequest::default()
-    };
-    Ok(
-        retry(|| async { cluster.control().list_journal(request.clone()).await })
-            .await?
-            .into_inner(),
-    )
-}
-
-/// One generation of a source's journal, all of it; the current one unless named.
-pub(super) async fn journal(
-    cluster: &Cluster,
-    source: &SourceRef,
-    generation: Option<Generation>,
-) -> Result<Journal> {
-    let tails = std::cell::RefCell::new(Vec::new());
-    let deleted = std::cell::RefCell::new(Vec::new());
-    let found = pages(|after| async {
-        let request = v1::ListJournalRequest {
-            source: Some(wire_source(source)),
-            after,
-            generation: generation.map(|generation| generation.0),
-            limit: 0,
-        };
-        let answer = cluster.control().list_journal(request).await?.into_inner();
-        tails
-            .borrow_mut()
-            .extend(answer.tails.into_iter().map(TailRow::from));
-        let ranges = answer.deleted.into_iter().map(|range| (range.first, range.last));
-        deleted.borrow_mut().extend(ranges);
-        Ok((answer.files, answer.next))
-    })
-    .await?;
-    let files = found.into_iter().map(JournalFileRow::try_from);
-    Ok(Journal {
-        files: files.collect::<Result<_>>()?,
-        tails: tails.into_inner(),
-        deleted: deleted.into_inner(),
-    })
 }
 
 async fn jobs(cluster: &Cluster) -> Result<Vec<JobRow>> {

@@ -56,7 +56,7 @@ pub(super) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
         );
     }
     start(CONTROLLER_UNIT)?;
-    let cluster = Cluster::connect(Context::load(config_dir)?).await?;
+    let cluster = Cluster::connect(Context::load(config_dir)?, crate::report::notices()).await?;
     if has_joined {
         message!("Using the existing {AGENT_CONFIG}. Edit `allow` there to permit other directories.");
     } else {

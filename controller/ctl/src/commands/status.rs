@@ -264,7 +264,9 @@ impl TryFrom<v1::StoreStatus> for Store {
 pub(super) async fn ask(cluster: &Cluster) -> Result<Status> {
     let answer = retry(|| async { cluster.control().status(v1::StatusRequest {}).await }).await?;
     let status: Status = answer.into_inner().try_into()?;
-    cluster.context.learn_addresses(&status.addresses);
+    cluster
+        .context
+        .learn_addresses(&status.addresses, &cluster.notices);
     Ok(status)
 }
 

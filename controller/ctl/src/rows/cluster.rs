@@ -1,12 +1,7 @@
 //! Members, vaults and audit records.
 
-use super::id;
-use crate::{
-    error::Result,
-    output::{Row, bytes, count_of, short_time, time},
-};
-use holdfast_core::VaultId;
-use holdfast_net::Fault;
+use super::VaultRow;
+use crate::output::{Row, bytes, count_of, short_time, time};
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -102,40 +97,6 @@ impl Row for MemberRow {
             bytes(self.missing_bytes),
             format!("{} ms", self.log_sync_ms),
         ]
-    }
-}
-
-/// A vault.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct VaultRow {
-    pub(crate) name: String,
-    pub(crate) id: VaultId,
-    key_object_len: usize,
-    #[serde(skip)]
-    pub(crate) key_object: Vec<u8>,
-    /// This one, and others that may be better.
-    #[serde(skip)]
-    pub(crate) key_objects: Vec<Vec<u8>>,
-}
-
-impl TryFrom<v1::Vault> for VaultRow {
-    type Error = Fault;
-    fn try_from(
-        v1::Vault {
-            id: raw,
-            name,
-            key_object,
-            key_objects,
-        }: v1::Vault,
-    ) -> Result<Self> {
-        let objects = std::iter::once(&key_object).chain(&key_objects);
-        Ok(Self {
-            key_objects: objects.map(|object| object.to_vec()).collect(),
-            name,
-            id: id(&raw)?,
-            key_object_len: key_object.len(),
-            key_object: key_object.to_vec(),
-        })
     }
 }
 

@@ -248,7 +248,7 @@ async fn begin_with(
     if let Some(newest) = all.first() {
         cluster
             .context
-            .note_head(&address.source.to_string(), newest.sequence)?;
+            .note_head(&address.source.to_string(), newest.sequence, &cluster.notices)?;
     }
     let all = all
         .into_iter()

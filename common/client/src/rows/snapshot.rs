@@ -3,7 +3,7 @@
 use super::{TestSummaryRow, id, optional_id, source, text};
 use crate::{
     error::Result,
-    output::{Row, bytes, path_hex, time},
+    format::{path_hex, time},
 };
 use holdfast_core::{JobId, SnapshotId, SourceRef, VaultId};
 use holdfast_net::Fault;
@@ -13,22 +13,22 @@ use serde::Serialize;
 
 /// Counts of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Stats {
-    pub(crate) files: u64,
-    pub(crate) dirs: u64,
-    pub(crate) symlinks: u64,
-    pub(crate) others: u64,
-    skipped: u64,
-    pub(crate) bytes: u64,
-    files_unchanged: u64,
-    bytes_read: u64,
-    chunks_new: u64,
-    bytes_new: u64,
-    bytes_stored: u64,
-    files_vanished: u64,
-    files_changing: u64,
-    pub(crate) unreadable: u64,
-    packs: u64,
+pub struct Stats {
+    pub files: u64,
+    pub dirs: u64,
+    pub symlinks: u64,
+    pub others: u64,
+    pub skipped: u64,
+    pub bytes: u64,
+    pub files_unchanged: u64,
+    pub bytes_read: u64,
+    pub chunks_new: u64,
+    pub bytes_new: u64,
+    pub bytes_stored: u64,
+    pub files_vanished: u64,
+    pub files_changing: u64,
+    pub unreadable: u64,
+    pub packs: u64,
 }
 
 impl From<v1::RunStats> for Stats {
@@ -72,12 +72,12 @@ impl From<v1::RunStats> for Stats {
 
 /// Something that could not be backed up, or was left out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct ProblemRow {
-    pub(crate) path: String,
+pub struct ProblemRow {
+    pub path: String,
     /// The path's bytes where `path` is not exactly them.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) path_hex: Option<String>,
-    pub(crate) reason: String,
+    pub path_hex: Option<String>,
+    pub reason: String,
 }
 
 impl From<v1::Problem> for ProblemRow {
@@ -93,36 +93,36 @@ impl From<v1::Problem> for ProblemRow {
 
 /// A snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct SnapshotRow {
-    pub(crate) id: SnapshotId,
-    pub(crate) source: SourceRef,
-    pub(crate) sequence: u64,
-    pub(crate) state: String,
-    pub(crate) partial: bool,
-    pub(crate) vault: VaultId,
-    started_at: Option<String>,
-    finished_at: Option<String>,
-    deleted_at: Option<String>,
-    undo_until: Option<String>,
-    hold: Option<String>,
+pub struct SnapshotRow {
+    pub id: SnapshotId,
+    pub source: SourceRef,
+    pub sequence: u64,
+    pub state: String,
+    pub partial: bool,
+    pub vault: VaultId,
+    pub started_at: Option<String>,
+    pub finished_at: Option<String>,
+    pub deleted_at: Option<String>,
+    pub undo_until: Option<String>,
+    pub hold: Option<String>,
     /// When the hold ends; none when somebody has to release it.
-    hold_until: Option<String>,
+    pub hold_until: Option<String>,
     /// By whose schedule it was taken; none when somebody asked for it.
-    policy: Option<String>,
-    job: Option<JobId>,
-    root_hash: String,
-    root_len: u64,
+    pub policy: Option<String>,
+    pub job: Option<JobId>,
+    pub root_hash: String,
+    pub root_len: u64,
     /// None of a snapshot that a controller took back from its store: only its agent knew.
-    pub(crate) stats: Option<Stats>,
-    pub(crate) problems: Vec<ProblemRow>,
+    pub stats: Option<Stats>,
+    pub problems: Vec<ProblemRow>,
     /// Where other file systems are mounted that its source's settings leave out.
-    pub(crate) left_out: Vec<ProblemRow>,
+    pub left_out: Vec<ProblemRow>,
     /// Exclude patterns that had no effect.
-    pub(crate) unused_excludes: Vec<String>,
+    pub unused_excludes: Vec<String>,
     /// Its last test restore that came to a verdict.
-    last_test: Option<TestSummaryRow>,
+    pub last_test: Option<TestSummaryRow>,
     #[serde(skip)]
-    pub(crate) finished_millis: u64,
+    pub finished_millis: u64,
 }
 
 impl TryFrom<v1::Snapshot> for SnapshotRow {
@@ -175,54 +175,5 @@ impl TryFrom<v1::Snapshot> for SnapshotRow {
             last_test: last_test.map(TestSummaryRow::try_from).transpose()?,
             finished_millis: finished_at,
         })
-    }
-}
-
-impl Row for SnapshotRow {
-    const LIST: &'static str = "SnapshotList";
-    const COLUMNS: &'static [&'static str] = &[
-        "ID",
-        "SOURCE",
-        "FINISHED",
-        "STATE",
-        "SIZE",
-        "FILES",
-        "SEQUENCE",
-        "STORED",
-        "UNREADABLE",
-        "VAULT",
-        "TESTED",
-    ];
-    const NARROW: usize = 6;
-
-    fn name(&self) -> String {
-        self.id.to_string()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let mut state = self.state.clone();
-        if self.partial {
-            state.push_str(", partial");
-        }
-        if self.hold.is_some() {
-            state.push_str(", held");
-        }
-        let counted = |show: fn(&Stats) -> String| self.stats.as_ref().map_or_else(|| "?".into(), show);
-        vec![
-            self.id.to_string(),
-            self.source.to_string(),
-            // Exact, since people copy it into SOURCE@TIME.
-            time(self.finished_millis).unwrap_or_else(|| "-".into()),
-            state,
-            counted(|stats| bytes(stats.bytes)),
-            counted(|stats| stats.files.to_string()),
-            self.sequence.to_string(),
-            counted(|stats| bytes(stats.bytes_stored)),
-            counted(|stats| stats.unreadable.to_string()),
-            self.vault.to_string(),
-            self.last_test
-                .as_ref()
-                .map_or_else(|| "-".into(), TestSummaryRow::short),
-        ]
     }
 }

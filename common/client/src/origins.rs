@@ -2,10 +2,11 @@
 //! snapshots under any name, and a controller that was taken over can show them.
 
 use crate::{
+    Notices,
     context::Context,
     error::{Result, fault, invalid, lift, lift_display},
 };
-use holdfast_core::{ErrorKind, VaultId, message};
+use holdfast_core::{ErrorKind, VaultId};
 use holdfast_net::durable;
 use holdfast_repo::RootClear;
 use serde::{Deserialize, Serialize};
@@ -30,7 +31,7 @@ impl Context {
     ///
     /// # Errors
     /// `Denied` for one of a vault that the source was never in, unless it was named.
-    pub(crate) fn note_origin(&self, root: &RootClear, is_named: bool) -> Result<()> {
+    pub fn note_origin(&self, root: &RootClear, is_named: bool, notices: &Notices) -> Result<()> {
         let path = self.dir.join(FILE);
         let mut origins: Origins = match durable::read(&path, FILE_MAX) {
             Ok(bytes) => serde_json::from_slice(&bytes)
@@ -44,11 +45,11 @@ impl Context {
         let is_first = vaults.is_empty();
         match vaults.get(&root.vault) {
             Some(signers) if signers.public_keys.contains(&signer) => return Ok(()),
-            Some(_) => message!(
-                "note: snapshot {} of {source} was created by a different host than earlier ones; the host was \
+            Some(_) => notices.note(format!(
+                "snapshot {} of {source} was created by a different host than earlier ones; the host was \
                  rebuilt, or several hosts back up this source",
                 root.snapshot
-            ),
+            )),
             None if is_first || is_named || self.has_invited(root.vault, &source.agent)? => {}
             None => {
                 let before: Vec<String> = vaults.keys().map(ToString::to_string).collect();
@@ -106,7 +107,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
         context.save().unwrap();
-        let note = |root: &RootClear, is_named| context.note_origin(root, is_named);
+        let note = |root: &RootClear, is_named| context.note_origin(root, is_named, &Notices::default());
         note(&root(1, 1), false).unwrap();
         // A rebuilt host.
         note(&root(1, 2), false).unwrap();

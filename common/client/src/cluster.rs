@@ -1,6 +1,7 @@
 //! The connection to the cluster, and questions that several commands ask.
 
 use crate::{
+    Notice, Notices,
     address::{Address, At},
     context::Context,
     error::{Result, fault, lift},
@@ -8,7 +9,7 @@ use crate::{
     rows::{SnapshotRow, VaultRow, id},
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, RequestId, SnapshotId, SourceRef, VaultId, limits, message};
+use holdfast_core::{ErrorKind, RequestId, SnapshotId, SourceRef, VaultId, limits};
 use holdfast_net::{
     Fault,
     client::{ADDRESSES_MAX, Addresses, ClientTls, ConnectOptions, Connection, connect, merged},
@@ -17,7 +18,7 @@ use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
 use holdfast_repo::VaultKeys;
 use holdfast_restore::latest::Wanted;
 use parking_lot::Mutex;
-use std::{collections::BTreeSet, future::Future, time::Duration};
+use std::{collections::BTreeSet, future::Future, sync::Arc, time::Duration};
 
 /// Most pages of one list; a page has up to `limits::LIST_PAGE` rows.
 const PAGES_MAX: usize = 10_000;
@@ -26,23 +27,23 @@ const ATTEMPTS: u32 = 5;
 /// First pause between attempts; doubled each time.
 const PAUSE: Duration = Duration::from_millis(200);
 
-pub(crate) type Control = ControlServiceClient<Connection>;
+pub type Control = ControlServiceClient<Connection>;
 
 /// A connected admin.
-pub(crate) struct Cluster {
-    pub(crate) context: Context,
-    pub(crate) connection: Connection,
+pub struct Cluster {
+    pub context: Arc<Context>,
+    pub connection: Connection,
     /// Shared by all connections of this command; the one that answered last comes first.
-    pub(crate) addresses: Addresses,
-    /// What was said of snapshots: commands that look for one twice say it once.
-    said: Mutex<BTreeSet<String>>,
-    /// Snapshots that the user named by their ids.
-    named: Mutex<BTreeSet<SnapshotId>>,
+    pub addresses: Addresses,
+    /// Receives the warnings and notes of every operation.
+    pub notices: Notices,
+    /// Snapshots that the user named by their ids. `None` if an ID is no statement of trust.
+    named: Option<Mutex<BTreeSet<SnapshotId>>>,
 }
 
 impl Cluster {
     /// Connects with the admin's certificate.
-    pub(crate) async fn connect(context: Context) -> Result<Self> {
+    pub async fn connect(context: Context, notices: Notices) -> Result<Self> {
         if context.tls.expires_at().map_err(lift)? <= holdfast_core::now() {
             return Err(fault(
                 ErrorKind::Unauthenticated,
@@ -59,11 +60,11 @@ impl Cluster {
             .await
             .map_err(lift)?;
         let cluster = Self {
-            context,
+            context: Arc::new(context),
             connection,
             addresses,
-            said: Mutex::default(),
-            named: Mutex::default(),
+            notices,
+            named: Some(Mutex::default()),
         };
         // Every command learns the members' addresses. It reports other errors at its own first call.
         match cluster.members().await {
@@ -72,31 +73,46 @@ impl Cluster {
         }
     }
 
+    /// The same connection with separate notices, for one request of a long-running program.
+    ///
+    /// Snapshot IDs in such requests come from lists that the controller supplied, so they do not override the check of a
+    /// snapshot's origin.
+    #[must_use]
+    pub fn for_request(&self) -> Self {
+        Self {
+            context: Arc::clone(&self.context),
+            connection: self.connection.clone(),
+            addresses: self.addresses.clone(),
+            notices: Notices::default(),
+            named: None,
+        }
+    }
+
     /// The address of the controller that answered.
-    pub(crate) fn address(&self) -> String {
+    pub fn address(&self) -> String {
         self.addresses.in_order().into_iter().next().unwrap_or_default()
     }
 
     /// Lists the controllers, and remembers their addresses.
-    pub(crate) async fn members(&self) -> Result<Vec<v1::Member>> {
+    pub async fn members(&self) -> Result<Vec<v1::Member>> {
         let answer = retry(|| async { self.control().list_members(v1::ListRequest::default()).await })
             .await?
             .into_inner();
         let known = self.addresses.in_order();
         if let Some(all) = merged(&answer.addresses, &known, ADDRESSES_MAX) {
             self.addresses.replace(&all).map_err(lift)?;
-            self.context.learn_addresses(&answer.addresses);
+            self.context.learn_addresses(&answer.addresses, &self.notices);
         }
         Ok(answer.members)
     }
 
     /// The operators' service.
-    pub(crate) fn control(&self) -> Control {
+    pub fn control(&self) -> Control {
         ControlServiceClient::new(self.connection.clone()).max_decoding_message_size(limits::MESSAGE_MAX)
     }
 
     /// All snapshots, of one source or of every one, newest first.
-    pub(crate) async fn snapshots(
+    pub async fn snapshots(
         &self,
         source: Option<&SourceRef>,
         include_deleted: bool,
@@ -110,7 +126,7 @@ impl Cluster {
         };
         let found = pages(|after| async {
             let answer = self.control().list_snapshots(request(after)).await?.into_inner();
-            warn_stores_ahead(&answer);
+            warn_stores_ahead(&answer, &self.notices);
             Ok((answer.snapshots, answer.next))
         })
         .await?;
@@ -118,7 +134,7 @@ impl Cluster {
     }
 
     /// One snapshot by its id, deleted or not.
-    pub(crate) async fn snapshot(&self, wanted: SnapshotId) -> Result<SnapshotRow> {
+    pub async fn snapshot(&self, wanted: SnapshotId) -> Result<SnapshotRow> {
         let request = v1::ListSnapshotsRequest {
             source: None,
             include_deleted: true,
@@ -142,11 +158,7 @@ impl Cluster {
     }
 
     /// The newest snapshots, of one source or of all, newest first, at most so many (0: a page).
-    pub(crate) async fn newest_snapshots(
-        &self,
-        source: Option<&SourceRef>,
-        limit: u32,
-    ) -> Result<Vec<SnapshotRow>> {
+    pub async fn newest_snapshots(&self, source: Option<&SourceRef>, limit: u32) -> Result<Vec<SnapshotRow>> {
         let request = v1::ListSnapshotsRequest {
             source: source.map(wire_source),
             limit,
@@ -155,17 +167,17 @@ impl Cluster {
         let answer = retry(|| async { self.control().list_snapshots(request.clone()).await })
             .await?
             .into_inner();
-        warn_stores_ahead(&answer);
+        warn_stores_ahead(&answer, &self.notices);
         rows_of(source, answer.snapshots)
     }
 
-    /// The snapshot that an address means. What is to be known of the choice goes to standard error.
-    pub(crate) async fn resolve(&self, address: &Address) -> Result<SnapshotRow> {
+    /// The snapshot that an address means. What is to be known of the choice becomes a notice.
+    pub async fn resolve(&self, address: &Address) -> Result<SnapshotRow> {
         self.resolve_for(address, false).await
     }
 
     /// The same for who needs to know everything that was there: `is_whole`.
-    pub(crate) async fn resolve_for(&self, address: &Address, is_whole: bool) -> Result<SnapshotRow> {
+    pub async fn resolve_for(&self, address: &Address, is_whole: bool) -> Result<SnapshotRow> {
         if let At::Snapshot(wanted) = address.at {
             let found = self.snapshot(wanted).await?;
             if found.source != address.source {
@@ -184,30 +196,25 @@ impl Cluster {
                 )
                 .with_hint(format!("holdfastctl snapshot undelete {wanted}")));
             }
-            self.named.lock().insert(wanted);
+            if let Some(named) = &self.named {
+                named.lock().insert(wanted);
+            }
             return Ok(found);
         }
         let all = self.snapshots(Some(&address.source), false).await?;
         if let Some(newest) = all.first() {
             self.context
-                .note_head(&address.source.to_string(), newest.sequence)?;
+                .note_head(&address.source.to_string(), newest.sequence, &self.notices)?;
         }
         let Choice { snapshot, note } = self.latest(address, is_whole, &all).await?;
-        if let Some(note) = note
-            && self.said.lock().insert(note.clone())
-        {
-            message!("note: using {note}");
+        if let Some(note) = note {
+            self.notices.once(Notice::Note(format!("using {note}")));
         }
         Ok(snapshot)
     }
 
     /// The one of a source's snapshots, newest first, that counts as its latest at that time.
-    pub(crate) async fn latest(
-        &self,
-        address: &Address,
-        is_whole: bool,
-        all: &[SnapshotRow],
-    ) -> Result<Choice> {
+    pub async fn latest(&self, address: &Address, is_whole: bool, all: &[SnapshotRow]) -> Result<Choice> {
         let Address { source, at } = address;
         let files = if is_whole {
             Wanted::WholeFiles
@@ -228,12 +235,12 @@ impl Cluster {
     }
 
     /// Whether a source is one of files.
-    pub(crate) async fn has_files(&self, source: &SourceRef) -> Result<bool> {
+    pub async fn has_files(&self, source: &SourceRef) -> Result<bool> {
         Ok(self.excludes(source).await?.is_some())
     }
 
     /// What a source of files excludes; none for any other.
-    pub(crate) async fn excludes(&self, source: &SourceRef) -> Result<Option<Vec<String>>> {
+    pub async fn excludes(&self, source: &SourceRef) -> Result<Option<Vec<String>>> {
         let wanted = Some(wire_source(source));
         let sources = pages(|after| async {
             let request = v1::ListRequest { after, limit: 0 };
@@ -248,12 +255,14 @@ impl Cluster {
     }
 
     /// Whether the user named this very snapshot.
-    pub(crate) fn is_named(&self, snapshot: SnapshotId) -> bool {
-        self.named.lock().contains(&snapshot)
+    pub fn is_named(&self, snapshot: SnapshotId) -> bool {
+        self.named
+            .as_ref()
+            .is_some_and(|named| named.lock().contains(&snapshot))
     }
 
     /// A vault's keys: from the keyring, or from the key object that the cluster keeps.
-    pub(crate) async fn vault_keys(&self, vault: VaultId) -> Result<VaultKeys> {
+    pub async fn vault_keys(&self, vault: VaultId) -> Result<VaultKeys> {
         if let Some(keys) = self.context.keys(vault)? {
             return Ok(keys);
         }
@@ -304,7 +313,7 @@ fn no_snapshot(wanted: &str) -> Fault {
 }
 
 /// Fetches a list to its end.
-pub(crate) async fn pages<T, F, R>(mut page: F) -> Result<Vec<T>>
+pub async fn pages<T, F, R>(mut page: F) -> Result<Vec<T>>
 where
     F: FnMut(String) -> R,
     R: Future<Output = Result<(Vec<T>, String)>>,
@@ -326,7 +335,7 @@ where
 }
 
 /// Repeats a call while the cluster is away for a moment. The call must carry the same request id each time.
-pub(crate) async fn retry<T, E: Into<Fault>, F, R>(mut call: F) -> Result<T>
+pub async fn retry<T, E: Into<Fault>, F, R>(mut call: F) -> Result<T>
 where
     F: FnMut() -> R,
     R: Future<Output = Result<T, E>>,
@@ -347,17 +356,17 @@ where
 }
 
 /// A fresh request id in wire form.
-pub(crate) fn request_id() -> Bytes {
+pub fn request_id() -> Bytes {
     bytes_of(RequestId::generate().as_bytes())
 }
 
 /// Raw bytes in wire form.
-pub(crate) fn bytes_of(raw: &[u8]) -> Bytes {
+pub fn bytes_of(raw: &[u8]) -> Bytes {
     Bytes::copy_from_slice(raw)
 }
 
 /// A source in wire form.
-pub(crate) fn wire_source(source: &SourceRef) -> v1::SourceRef {
+pub fn wire_source(source: &SourceRef) -> v1::SourceRef {
     v1::SourceRef {
         agent: source.agent.to_string(),
         source: source.source.to_string(),
@@ -365,21 +374,18 @@ pub(crate) fn wire_source(source: &SourceRef) -> v1::SourceRef {
 }
 
 /// A job's id from an answer.
-pub(crate) fn job_id(raw: &[u8]) -> Result<holdfast_core::JobId> {
+pub fn job_id(raw: &[u8]) -> Result<holdfast_core::JobId> {
     id(raw)
 }
 
 /// Once for each command.
-fn warn_stores_ahead(answer: &v1::ListSnapshotsResponse) {
-    static WARNED: std::sync::Once = std::sync::Once::new();
+fn warn_stores_ahead(answer: &v1::ListSnapshotsResponse, notices: &Notices) {
     if !answer.stores_ahead.is_empty() {
         let stores = answer.stores_ahead.join(", ");
-        WARNED.call_once(|| {
-            holdfast_core::message!(
-                "warning: newer backups or WAL of this host, which are missing from the catalog, are stored in \
-                 {stores}; restore them with `holdfastctl recover --from`"
-            );
-        });
+        notices.once(Notice::Warning(format!(
+            "newer backups or WAL of this host, which are missing from the catalog, are stored in {stores}; \
+             restore them with `holdfastctl recover --from`"
+        )));
     }
 }
 

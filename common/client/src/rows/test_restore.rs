@@ -3,7 +3,7 @@
 use super::{id, text};
 use crate::{
     error::Result,
-    output::{bytes, count_of, short_time, time},
+    format::{bytes, count_of, short_time, time},
 };
 use holdfast_core::{JobId, SnapshotId};
 use holdfast_net::Fault;
@@ -13,8 +13,8 @@ use std::fmt::Write as _;
 
 /// How a test restore ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct TestReportRow {
-    pub(crate) verdict: String,
+pub struct TestReportRow {
+    pub verdict: String,
     recovered: Option<RecoveredRow>,
     checks: Vec<CheckRow>,
     databases: u32,
@@ -22,7 +22,7 @@ pub(crate) struct TestReportRow {
     rows: u64,
     /// Tables with most rows.
     largest: Vec<TableRow>,
-    pub(crate) findings: u64,
+    pub findings: u64,
     bytes: u64,
     restore_ms: u64,
     recover_ms: u64,
@@ -58,22 +58,22 @@ struct TableRow {
 
 /// What is remembered of a test restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct TestSummaryRow {
-    verdict: String,
-    at: Option<String>,
-    snapshot: SnapshotId,
-    job: JobId,
-    agent: String,
-    duration_ms: u64,
+pub struct TestSummaryRow {
+    pub verdict: String,
+    pub at: Option<String>,
+    pub snapshot: SnapshotId,
+    pub job: JobId,
+    pub agent: String,
+    pub duration_ms: u64,
     recovered: Option<RecoveredRow>,
-    databases: u32,
-    tables: u64,
-    rows: u64,
-    findings: u64,
+    pub databases: u32,
+    pub tables: u64,
+    pub rows: u64,
+    pub findings: u64,
     /// Checks that could not be run.
-    not_run: Vec<String>,
+    pub not_run: Vec<String>,
     #[serde(skip)]
-    at_millis: u64,
+    pub at_millis: u64,
 }
 
 impl From<v1::Recovered> for RecoveredRow {
@@ -177,7 +177,7 @@ impl TryFrom<v1::TestSummary> for TestSummaryRow {
 
 impl TestSummaryRow {
     /// For a cell of a table.
-    pub(crate) fn short(&self) -> String {
+    pub fn short(&self) -> String {
         let mut cell = verdict_text(&self.verdict, self.findings);
         if !self.not_run.is_empty() {
             let _ = write!(cell, ", some checks skipped");
@@ -195,23 +195,23 @@ fn verdict_text(verdict: &str, findings: u64) -> String {
 
 impl TestReportRow {
     /// For a cell of a table; none where all is well.
-    pub(crate) fn trouble(&self) -> Option<String> {
+    pub fn trouble(&self) -> Option<String> {
         (self.verdict != "ok").then(|| verdict_text(&self.verdict, self.findings))
     }
 
     /// Checks that could not be run, or not to their end, with the reasons.
-    pub(crate) fn not_run(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn not_run(&self) -> impl Iterator<Item = (&str, &str)> {
         let not_run = self.checks.iter().filter(|check| check.state == "not-run");
         not_run.map(|check| (check.name.as_str(), check.detail.as_str()))
     }
 
     /// What was not as isolated, or as thorough, as it could be.
-    pub(crate) fn notes(&self) -> &[String] {
+    pub fn notes(&self) -> &[String] {
         &self.notes
     }
 
     /// For people.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         let mut text = String::new();
         let seconds = |millis: u64| format!("{}.{} s", millis / 1000, millis % 1000 / 100);
         if self.checks.iter().any(|check| check.name == "load") {

@@ -27,16 +27,16 @@ const NOTE: &str = "json";
 
 /// What is known of a vault on this machine, whatever controllers say.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct VaultNote {
+pub struct VaultNote {
     /// Its name.
-    pub(crate) name: Name,
+    pub name: Name,
     /// Agents that were invited to it from here.
     #[serde(default)]
-    pub(crate) agents: BTreeSet<Name>,
+    pub agents: BTreeSet<Name>,
 }
 
 /// The same of all vaults.
-pub(crate) type VaultNotes = BTreeMap<VaultId, VaultNote>;
+pub type VaultNotes = BTreeMap<VaultId, VaultNote>;
 
 impl Context {
     fn key_file(&self, vault: VaultId) -> PathBuf {
@@ -44,7 +44,7 @@ impl Context {
     }
 
     /// A vault's keys from the keyring, if they are there.
-    pub(crate) fn keys(&self, vault: VaultId) -> Result<Option<VaultKeys>> {
+    pub fn keys(&self, vault: VaultId) -> Result<Option<VaultKeys>> {
         let path = self.key_file(vault);
         if !path.exists() {
             return Ok(None);
@@ -55,7 +55,7 @@ impl Context {
     }
 
     /// What is known of vaults here. Of those that were last used with an earlier version nothing is.
-    pub(crate) fn vault_notes(&self) -> Result<VaultNotes> {
+    pub fn vault_notes(&self) -> Result<VaultNotes> {
         let dir = self.keyring_dir();
         let listing = || io(format!("list {}", dir.display()));
         let mut notes = VaultNotes::new();
@@ -73,7 +73,7 @@ impl Context {
     }
 
     /// Remembers a vault's name, and that an agent was invited to it; then no other vault is that agent's.
-    pub(crate) fn note_vault(&self, vault: VaultId, name: &Name, agent: Option<&Name>) -> Result<()> {
+    pub fn note_vault(&self, vault: VaultId, name: &Name, agent: Option<&Name>) -> Result<()> {
         let mut notes = self.vault_notes()?;
         let before = notes.clone();
         let noted = notes.entry(vault).or_insert_with(|| VaultNote {
@@ -101,21 +101,18 @@ impl Context {
     }
 
     /// Whether an agent was invited to that vault from here.
-    pub(crate) fn has_invited(&self, vault: VaultId, agent: &Name) -> Result<bool> {
+    pub fn has_invited(&self, vault: VaultId, agent: &Name) -> Result<bool> {
         let notes = self.vault_notes()?;
         Ok(notes.get(&vault).is_some_and(|note| note.agents.contains(agent)))
     }
 
     /// The newest keys of a vault that an admin signed, and the name that was signed with them.
-    pub(crate) fn newest_keys<'a>(
-        &self,
-        vault: &'a VaultRow,
-    ) -> Option<(SealedHeader, Option<Name>, &'a [u8])> {
+    pub fn newest_keys<'a>(&self, vault: &'a VaultRow) -> Option<(SealedHeader, Option<Name>, &'a [u8])> {
         sealed::newest_keys(&vault.key_objects, &self.admin_public_keys, vault.id)
     }
 
     /// Puts keys into the keyring.
-    pub(crate) fn keep_keys(&self, keys: &VaultKeys) -> Result<()> {
+    pub fn keep_keys(&self, keys: &VaultKeys) -> Result<()> {
         durable::write(
             &self.key_file(keys.vault()),
             &keys.encode(),
@@ -125,12 +122,12 @@ impl Context {
     }
 
     /// Opens a vault's newest key object, and keeps what is inside.
-    pub(crate) fn open_keys(&self, vault: &VaultRow) -> Result<VaultKeys> {
+    pub fn open_keys(&self, vault: &VaultRow) -> Result<VaultKeys> {
         self.open_keys_with(&self.sealing, vault)
     }
 
     /// The same with another key that they are sealed to.
-    pub(crate) fn open_keys_with(&self, key: &SealingKey, vault: &VaultRow) -> Result<VaultKeys> {
+    pub fn open_keys_with(&self, key: &SealingKey, vault: &VaultRow) -> Result<VaultKeys> {
         let trusted = &self.admin_public_keys;
         // Where none is genuine, opening the first says why.
         let object = self.newest_keys(vault).map(|(.., object)| object);
@@ -142,7 +139,7 @@ impl Context {
     }
 
     /// A vault's key object: sealed to the recovery recipient and to us, signed by us.
-    pub(crate) fn seal_keys(&self, keys: &VaultKeys, name: &Name, number: u32) -> Result<Vec<u8>> {
+    pub fn seal_keys(&self, keys: &VaultKeys, name: &Name, number: u32) -> Result<Vec<u8>> {
         let recipients = [self.recovery_recipient.clone(), self.sealing.recipient()];
         let header = SealedHeader {
             kind: SealedKind::VaultKeys,
@@ -154,7 +151,7 @@ impl Context {
 }
 
 /// Reads a vault's keys, and makes sure that they are that vault's.
-pub(crate) fn decode(bytes: &[u8], vault: VaultId) -> Result<VaultKeys> {
+pub fn decode(bytes: &[u8], vault: VaultId) -> Result<VaultKeys> {
     let keys =
         VaultKeys::decode(bytes).map_err(|e| fault(ErrorKind::Corrupt, format!("read vault keys: {e}")))?;
     if keys.vault() == vault {

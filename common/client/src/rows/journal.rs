@@ -1,10 +1,7 @@
 //! Files of a source's journal, and what they make up.
 
 use super::id;
-use crate::{
-    error::Result,
-    output::{Row, bytes, short_time, time},
-};
+use crate::{error::Result, format::time};
 use holdfast_core::SnapshotId;
 use holdfast_net::Fault;
 use holdfast_proto::v1;
@@ -13,15 +10,15 @@ use serde::Serialize;
 
 /// A file that is kept.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct JournalFileRow {
-    pub(crate) name: String,
-    pub(crate) bytes: u64,
-    kept_at: Option<String>,
-    pub(crate) page: SnapshotId,
+pub struct JournalFileRow {
+    pub name: String,
+    pub bytes: u64,
+    pub kept_at: Option<String>,
+    pub page: SnapshotId,
     /// Other contents that were handed in under its name.
-    divergent: usize,
+    pub divergent: usize,
     #[serde(skip)]
-    pub(crate) kept_millis: u64,
+    pub kept_millis: u64,
 }
 
 impl TryFrom<v1::JournalFile> for JournalFileRow {
@@ -46,33 +43,9 @@ impl TryFrom<v1::JournalFile> for JournalFileRow {
     }
 }
 
-impl Row for JournalFileRow {
-    const LIST: &'static str = "JournalFileList";
-    const COLUMNS: &'static [&'static str] = &["NAME", "SIZE", "ARCHIVED", "DIVERGENT", "PAGE"];
-    const NARROW: usize = 4;
-
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            bytes(self.bytes),
-            short_time(self.kept_millis),
-            if self.divergent == 0 {
-                "-".into()
-            } else {
-                self.divergent.to_string()
-            },
-            self.page.to_string(),
-        ]
-    }
-}
-
 /// What a journal holds of one timeline.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct TimelineRow {
+pub struct TimelineRow {
     timeline: u32,
     segments: u64,
     first: Option<String>,
@@ -119,7 +92,7 @@ impl From<TimelineContents> for TimelineRow {
 
 /// A journal in its stable JSON form.
 #[derive(Debug, Serialize)]
-pub(crate) struct JournalDescription<'a> {
+pub struct JournalDescription<'a> {
     kind: &'static str,
     items: &'a [TimelineRow],
     /// Agents whose spools may hold more of it.
@@ -128,7 +101,7 @@ pub(crate) struct JournalDescription<'a> {
 }
 
 impl<'a> JournalDescription<'a> {
-    pub(crate) fn new(items: &'a [TimelineRow], tails: &'a [TailRow]) -> Self {
+    pub fn new(items: &'a [TimelineRow], tails: &'a [TailRow]) -> Self {
         Self {
             kind: "JournalTimelineList",
             items,
@@ -139,11 +112,11 @@ impl<'a> JournalDescription<'a> {
 
 /// An agent whose spool may hold WAL that the journal lacks.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct TailRow {
-    pub(crate) agent: String,
+pub struct TailRow {
+    pub agent: String,
     /// False when the agent just said that there is none.
-    pub(crate) open: bool,
-    pub(crate) why: String,
+    pub open: bool,
+    pub why: String,
     since: Option<String>,
 }
 

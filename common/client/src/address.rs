@@ -64,13 +64,13 @@ pub fn parse_at(text: &str) -> Result<At> {
 }
 
 /// Whether the text is a date or time that is valid except for its missing time zone.
-pub(crate) fn lacks_zone(text: &str) -> bool {
+pub fn lacks_zone(text: &str) -> bool {
     parse_time(text).is_none()
         && (text.parse::<jiff::civil::DateTime>().is_ok() || text.parse::<jiff::civil::Date>().is_ok())
 }
 
 /// Parses a time with an offset, a bracketed zone, or a trailing `UTC` or `Area/City`. Other abbreviations are ambiguous.
-pub(crate) fn parse_time(text: &str) -> Option<jiff::Timestamp> {
+pub fn parse_time(text: &str) -> Option<jiff::Timestamp> {
     let zoned = match text.rsplit_once(' ') {
         Some((time, zone)) if zone == "UTC" || (zone.contains('/') && !zone.contains('[')) => {
             format!("{time}[{zone}]")

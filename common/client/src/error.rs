@@ -3,24 +3,24 @@
 //! There is no advice for all errors of a kind: a full disk is another one for a store than for the target of a restore. Who makes an
 //! error knows what helps, and says so with `with_hint`, or in `HasKind::hint` of its type.
 
-use holdfast_core::{ErrorKind, HasKind, message};
+use holdfast_core::{ErrorKind, HasKind};
 use holdfast_net::Fault;
 
 /// Result of everything here.
 pub type Result<T, E = Fault> = std::result::Result<T, E>;
 
 /// A fault of the given kind.
-pub(crate) fn fault(kind: ErrorKind, message: impl Into<String>) -> Fault {
+pub fn fault(kind: ErrorKind, message: impl Into<String>) -> Fault {
     Fault::new(kind, message)
 }
 
 /// The caller wrote something that makes no sense.
-pub(crate) fn invalid(message: impl Into<String>) -> Fault {
+pub fn invalid(message: impl Into<String>) -> Fault {
     fault(ErrorKind::Invalid, message)
 }
 
 /// Takes over an error of another crate: its kind, its text and what it says to do.
-pub(crate) fn lift<E: HasKind>(error: E) -> Fault {
+pub fn lift<E: HasKind>(error: E) -> Fault {
     Fault {
         kind: error.kind(),
         message: error.to_string(),
@@ -30,21 +30,12 @@ pub(crate) fn lift<E: HasKind>(error: E) -> Fault {
 }
 
 /// Takes over an operating system error.
-pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Fault {
+pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Fault {
     let what = what.into();
     move |error| Fault::new(ErrorKind::of_io(&error), format!("{what}: {error}"))
 }
 
-/// Prints an error as the last thing a command says.
-pub(crate) fn report(fault: &Fault) {
-    // Indentation keeps quoted text from posing as a separate message.
-    message!("error: {}", fault.message.trim_end().replace('\n', "\n       "));
-    if let Some(hint) = &fault.hint {
-        message!("  next: {hint}");
-    }
-}
-
 /// Takes over an error that says that the caller wrote something wrong.
-pub(crate) fn lift_display<E: std::fmt::Display>(error: E) -> Fault {
+pub fn lift_display<E: std::fmt::Display>(error: E) -> Fault {
     invalid(error.to_string())
 }

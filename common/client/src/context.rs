@@ -1,7 +1,10 @@
 //! The admin's context: who we are, which cluster, whom we trust. In `$HOLDFAST_CONFIG_DIR`, readable by us alone.
 
-use crate::error::{Result, fault, invalid, io, lift, lift_display};
-use holdfast_core::{ClusterId, ErrorKind, Name, message};
+use crate::{
+    Notices,
+    error::{Result, fault, invalid, io, lift, lift_display},
+};
+use holdfast_core::{ClusterId, ErrorKind, Name};
 use holdfast_net::{
     client::merged,
     durable,
@@ -33,17 +36,17 @@ const VERSION: u32 = 1;
 const ADDRESSES_KEPT: usize = 16;
 
 /// Everything in the directory, loaded.
-pub(crate) struct Context {
-    pub(crate) dir: PathBuf,
-    pub(crate) cluster: ClusterId,
-    pub(crate) cluster_name: Name,
-    pub(crate) addresses: Vec<String>,
-    pub(crate) recovery_recipient: SealingRecipient,
-    pub(crate) admin_public_keys: Vec<PublicKey>,
-    pub(crate) tls: TlsIdentity,
-    pub(crate) root: CertificateDer<'static>,
-    pub(crate) signing: SigningKey,
-    pub(crate) sealing: SealingKey,
+pub struct Context {
+    pub dir: PathBuf,
+    pub cluster: ClusterId,
+    pub cluster_name: Name,
+    pub addresses: Vec<String>,
+    pub recovery_recipient: SealingRecipient,
+    pub admin_public_keys: Vec<PublicKey>,
+    pub tls: TlsIdentity,
+    pub root: CertificateDer<'static>,
+    pub signing: SigningKey,
+    pub sealing: SealingKey,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -61,7 +64,7 @@ struct ContextFile {
 const DIRECTORY: &str = "HOLDFAST_CONFIG_DIR";
 
 /// The directory that is meant, existing or not.
-pub(crate) fn directory(given: Option<PathBuf>) -> Result<PathBuf> {
+pub fn directory(given: Option<PathBuf>) -> Result<PathBuf> {
     match given {
         Some(dir) if !dir.as_os_str().is_empty() => return Ok(dir),
         Some(_) if std::env::var_os(DIRECTORY).is_none_or(|dir| !dir.is_empty()) => {
@@ -83,12 +86,12 @@ pub(crate) fn directory(given: Option<PathBuf>) -> Result<PathBuf> {
 
 impl Context {
     /// Whether a directory holds a context.
-    pub(crate) fn exists(dir: &Path) -> bool {
+    pub fn exists(dir: &Path) -> bool {
         dir.join(CONTEXT).exists()
     }
 
     /// Writes everything.
-    pub(crate) fn save(&self) -> Result<()> {
+    pub fn save(&self) -> Result<()> {
         durable::create_private_dir(&self.dir).map_err(lift)?;
         durable::create_private_dir(&self.keyring_dir()).map_err(lift)?;
         let write = |name: &str, bytes: &[u8]| {
@@ -120,17 +123,17 @@ impl Context {
 
     /// Remembers where the controllers say that they are or will be, before the addresses that are known. A context that cannot be
     /// written goes on with what it has.
-    pub(crate) fn learn_addresses(&self, told: &[String]) {
+    pub fn learn_addresses(&self, told: &[String], notices: &Notices) {
         if let Some(addresses) = merged(told, &self.addresses, ADDRESSES_KEPT)
             && !told.is_empty()
             && let Err(error) = self.save_file(addresses)
         {
-            message!("warning: cannot save the controllers' new addresses: {error}");
+            notices.warn(format!("cannot save the controllers' new addresses: {error}"));
         }
     }
 
     /// Reads everything.
-    pub(crate) fn load(dir: PathBuf) -> Result<Self> {
+    pub fn load(dir: PathBuf) -> Result<Self> {
         // An error is no answer: what cannot be looked at may well be there.
         if let Ok(false) = dir.join(CONTEXT).try_exists() {
             return Err(fault(
@@ -180,13 +183,13 @@ impl Context {
         })
     }
 
-    pub(crate) fn keyring_dir(&self) -> PathBuf {
+    pub fn keyring_dir(&self) -> PathBuf {
         self.dir.join(KEYRING)
     }
 
     /// Compares a snapshot's sequence with the highest one seen of its source, and remembers it. An older newest
     /// snapshot than before means that someone took some away, or shows us an old state.
-    pub(crate) fn note_head(&self, source: &str, newest: u64) -> Result<()> {
+    pub fn note_head(&self, source: &str, newest: u64, notices: &Notices) -> Result<()> {
         let path = self.dir.join(HEADS);
         let mut heads: BTreeMap<String, u64> = match durable::read(&path, HEADS_MAX) {
             Ok(bytes) => serde_json::from_slice(&bytes)
@@ -196,11 +199,11 @@ impl Context {
         };
         let seen = heads.get(source).copied().unwrap_or_default();
         if newest < seen {
-            message!(
-                "warning: the newest snapshot of {source} has sequence number {newest}, but this machine has \
+            notices.warn(format!(
+                "the newest snapshot of {source} has sequence number {newest}, but this machine has \
                  already seen number {seen}; either that snapshot was deleted or the cluster reports an outdated \
                  state"
-            );
+            ));
         }
         if newest > seen {
             heads.insert(source.to_owned(), newest);
@@ -212,7 +215,7 @@ impl Context {
 }
 
 /// Refuses secrets that others can read, as ssh does: they may be known already.
-pub(crate) fn check_private(path: &Path) -> Result<()> {
+pub fn check_private(path: &Path) -> Result<()> {
     let mode = fs::metadata(path)
         .map_err(io(format!("check the permissions of {}", path.display())))?
         .permissions()
@@ -231,12 +234,13 @@ pub(crate) fn check_private(path: &Path) -> Result<()> {
     .with_hint(format!("chmod 600 {}", path.display())))
 }
 
-#[cfg(test)]
-pub(crate) mod tests {
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+pub mod tests {
     use super::*;
     use holdfast_net::{Identity, Role, keys::TlsKey, pki::RootCa};
 
-    pub(crate) fn context(dir: &Path) -> Context {
+    pub fn context(dir: &Path) -> Context {
         let (cluster, now) = (ClusterId::generate(), holdfast_core::now());
         let root = RootCa::generate(cluster, now).unwrap();
         let key = TlsKey::generate().unwrap();
@@ -304,10 +308,10 @@ pub(crate) mod tests {
             let bytes = fs::read(context.dir.join(HEADS)).unwrap();
             serde_json::from_slice::<BTreeMap<String, u64>>(&bytes).unwrap()["web1/a"]
         };
-        context.note_head("web1/a", 5).unwrap();
-        context.note_head("web1/a", 3).unwrap();
+        context.note_head("web1/a", 5, &Notices::default()).unwrap();
+        context.note_head("web1/a", 3, &Notices::default()).unwrap();
         assert_eq!(stored(), 5);
-        context.note_head("web1/a", 6).unwrap();
+        context.note_head("web1/a", 6, &Notices::default()).unwrap();
         assert_eq!(stored(), 6);
     }
 }

@@ -15,19 +15,19 @@ use std::sync::Arc;
 const CONNECTIONS: usize = 4;
 
 /// Opens the snapshot that an address means.
-pub(super) async fn open_address(cluster: &Cluster, address: &Address) -> Result<Snapshot> {
+pub async fn open_address(cluster: &Cluster, address: &Address) -> Result<Snapshot> {
     let row = cluster.resolve(address).await?;
     Opener::new(cluster).await?.open(&row).await
 }
 
 /// Opens any number of snapshots over the same connections.
-pub(super) struct Opener<'c> {
+pub struct Opener<'c> {
     cluster: &'c Cluster,
     connections: Vec<Connection>,
 }
 
 impl<'c> Opener<'c> {
-    pub(super) async fn new(cluster: &'c Cluster) -> Result<Self> {
+    pub async fn new(cluster: &'c Cluster) -> Result<Self> {
         let tls = ClientTls::new(&cluster.context.tls, &cluster.context.root).map_err(lift)?;
         let addresses = &cluster.addresses;
         let connections = connect_pool(addresses, &tls, &ConnectOptions::default(), CONNECTIONS)
@@ -37,12 +37,7 @@ impl<'c> Opener<'c> {
     }
 
     /// Opens a page of a source's journal, and makes sure that it is that page.
-    pub(super) async fn page(
-        &self,
-        source: &SourceRef,
-        vault: VaultId,
-        page: SnapshotId,
-    ) -> Result<Snapshot> {
+    pub async fn page(&self, source: &SourceRef, vault: VaultId, page: SnapshotId) -> Result<Snapshot> {
         let keys = Arc::new(self.cluster.vault_keys(vault).await?);
         let (root, store) = GrpcSource::root(self.cluster.connection.clone(), page)
             .await
@@ -64,7 +59,7 @@ impl<'c> Opener<'c> {
 
     /// Opens one snapshot, and makes sure that it is the one that was asked for: a controller could hand out the
     /// genuine root of another.
-    pub(super) async fn open(&self, row: &SnapshotRow) -> Result<Snapshot> {
+    pub async fn open(&self, row: &SnapshotRow) -> Result<Snapshot> {
         let keys = Arc::new(self.cluster.vault_keys(row.vault).await?);
         let (root, store) = GrpcSource::root(self.cluster.connection.clone(), row.id)
             .await
@@ -81,7 +76,7 @@ impl<'c> Opener<'c> {
         if same {
             self.cluster
                 .context
-                .note_origin(clear, self.cluster.is_named(row.id))?;
+                .note_origin(clear, self.cluster.is_named(row.id), &self.cluster.notices)?;
             Ok(snapshot)
         } else {
             Err(fault(

@@ -3,7 +3,7 @@
 use crate::{
     address::At,
     error::{Result, fault},
-    output::{count_of, short_time},
+    format::{count_of, short_time},
     rows::SnapshotRow,
 };
 use holdfast_core::{ErrorKind, SourceRef};
@@ -11,14 +11,14 @@ use holdfast_restore::latest::{Candidate, Wanted, latest};
 
 /// The snapshot that was chosen.
 #[derive(Debug)]
-pub(crate) struct Choice {
-    pub(crate) snapshot: SnapshotRow,
+pub struct Choice {
+    pub snapshot: SnapshotRow,
     /// The same in words, where people should know something before they rely on it: behind "taking …".
-    pub(crate) note: Option<String>,
+    pub note: Option<String>,
 }
 
 /// Chooses among a source's snapshots, which are sorted newest first.
-pub(crate) fn choose(source: &SourceRef, at: At, wanted: Wanted, all: &[SnapshotRow]) -> Result<Choice> {
+pub fn choose(source: &SourceRef, at: At, wanted: Wanted, all: &[SnapshotRow]) -> Result<Choice> {
     let is_in_time = |row: &SnapshotRow| match at {
         At::Latest => true,
         At::Time(time) => row.finished_millis <= time,

@@ -1,0 +1,76 @@
+//! Lists a source's journal of archived WAL.
+
+use crate::{
+    cluster::{Cluster, pages, retry, wire_source},
+    error::Result,
+    rows::{JournalFileRow, TailRow},
+};
+use holdfast_core::SourceRef;
+use holdfast_proto::v1;
+use holdfast_restore::postgres::Generation;
+use parking_lot::Mutex;
+
+/// A source's journal.
+pub struct Journal {
+    /// Every file.
+    pub files: Vec<JournalFileRow>,
+    /// Agents whose spools may hold more, asked before the files were listed.
+    pub tails: Vec<TailRow>,
+    /// First and last name of what the policy deleted.
+    pub deleted: Vec<(String, String)>,
+}
+
+impl Journal {
+    /// Where WAL may wait that is not listed, in words.
+    pub fn open_tail(&self) -> Option<String> {
+        let open = self.tails.iter().filter(|tail| tail.open);
+        let texts: Vec<String> = open
+            .map(|tail| format!("agent {}: {}", tail.agent, tail.why))
+            .collect();
+        (!texts.is_empty()).then(|| texts.join("; "))
+    }
+}
+
+/// What the controllers say of a source's journals, without their files.
+pub async fn journal_summary(cluster: &Cluster, source: &SourceRef) -> Result<v1::ListJournalResponse> {
+    let request = v1::ListJournalRequest {
+        source: Some(wire_source(source)),
+        limit: 1,
+        ..v1::ListJournalRequest::default()
+    };
+    Ok(
+        retry(|| async { cluster.control().list_journal(request.clone()).await })
+            .await?
+            .into_inner(),
+    )
+}
+
+/// One generation of a source's journal, all of it; the current one unless named.
+pub async fn journal(
+    cluster: &Cluster,
+    source: &SourceRef,
+    generation: Option<Generation>,
+) -> Result<Journal> {
+    let tails = Mutex::new(Vec::new());
+    let deleted = Mutex::new(Vec::new());
+    let found = pages(|after| async {
+        let request = v1::ListJournalRequest {
+            source: Some(wire_source(source)),
+            after,
+            generation: generation.map(|generation| generation.0),
+            limit: 0,
+        };
+        let answer = cluster.control().list_journal(request).await?.into_inner();
+        tails.lock().extend(answer.tails.into_iter().map(TailRow::from));
+        let ranges = answer.deleted.into_iter().map(|range| (range.first, range.last));
+        deleted.lock().extend(ranges);
+        Ok((answer.files, answer.next))
+    })
+    .await?;
+    let files = found.into_iter().map(JournalFileRow::try_from);
+    Ok(Journal {
+        files: files.collect::<Result<_>>()?,
+        tails: tails.into_inner(),
+        deleted: deleted.into_inner(),
+    })
+}

@@ -1,0 +1,29 @@
+//! The operator's side of a cluster: identity, keyring, connection and verified access to snapshots.
+//!
+//! The command line and the console share this library. It prints nothing: warnings are passed to [`Notices`].
+
+#![forbid(unsafe_code)]
+#![cfg_attr(
+    test,
+    allow(
+        clippy::unwrap_used,
+        clippy::expect_used,
+        clippy::panic,
+        reason = "tests fail by panicking"
+    )
+)]
+
+pub mod address;
+pub mod cluster;
+pub mod context;
+pub mod data;
+pub mod error;
+pub mod format;
+pub mod journal;
+pub mod keyring;
+pub mod latest;
+mod notice;
+mod origins;
+pub mod rows;
+
+pub use notice::{Notice, Notices};

@@ -1,0 +1,95 @@
+//! Catalog records in their stable JSON form, converted from the wire.
+
+mod journal;
+mod snapshot;
+mod test_restore;
+mod vault;
+
+pub use journal::{JournalDescription, JournalFileRow, TailRow, TimelineRow};
+pub use snapshot::{ProblemRow, SnapshotRow, Stats};
+pub use test_restore::{TestReportRow, TestSummaryRow};
+pub use vault::VaultRow;
+
+use crate::error::{Result, fault};
+use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_proto::v1;
+
+/// An id from its wire form.
+pub fn id<'a, T>(raw: &'a [u8]) -> Result<T>
+where
+    T: TryFrom<&'a [u8]>,
+    T::Error: std::fmt::Display,
+{
+    T::try_from(raw).map_err(|e| {
+        fault(
+            ErrorKind::Internal,
+            format!("invalid response from the controller: {e}"),
+        )
+    })
+}
+
+/// An id that may be absent.
+pub fn optional_id<'a, T>(raw: &'a [u8]) -> Result<Option<T>>
+where
+    T: TryFrom<&'a [u8]>,
+    T::Error: std::fmt::Display,
+{
+    if raw.is_empty() {
+        Ok(None)
+    } else {
+        id(raw).map(Some)
+    }
+}
+
+/// A source from its wire form.
+pub fn source(wire: Option<v1::SourceRef>) -> Result<SourceRef> {
+    let v1::SourceRef { agent, source } = wire.ok_or_else(|| {
+        fault(
+            ErrorKind::Internal,
+            "the controller sent a record without its source",
+        )
+    })?;
+    let name = |text: String| -> Result<Name> {
+        text.parse().map_err(|e| {
+            fault(
+                ErrorKind::Internal,
+                format!("the controller sent an invalid name: {e}"),
+            )
+        })
+    };
+    Ok(SourceRef {
+        agent: name(agent)?,
+        source: name(source)?,
+    })
+}
+
+/// Text that may be absent.
+pub fn text(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+pub mod tests {
+    use super::*;
+
+    pub fn snapshot(number: u8) -> SnapshotRow {
+        let wire = v1::Snapshot {
+            id: vec![number; 16].into(),
+            source: Some(v1::SourceRef {
+                agent: "web1".into(),
+                source: "a".into(),
+            }),
+            vault: vec![9; 16].into(),
+            sequence: number.into(),
+            finished_at: u64::from(number) * 1000,
+            state: "visible".into(),
+            problems: vec![v1::Problem {
+                path: vec![b'a', 0xff].into(),
+                reason: "denied".into(),
+            }],
+            ..v1::Snapshot::default()
+        };
+        wire.try_into().unwrap()
+    }
+}

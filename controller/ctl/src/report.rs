@@ -1,0 +1,19 @@
+//! Prints errors and the client library's notices on standard error.
+
+use holdfast_client::Notices;
+use holdfast_core::message;
+use holdfast_net::Fault;
+
+/// Prints an error as the last thing a command says.
+pub(crate) fn fault(fault: &Fault) {
+    // Indentation keeps quoted text from posing as a separate message.
+    message!("error: {}", fault.message.trim_end().replace('\n', "\n       "));
+    if let Some(hint) = &fault.hint {
+        message!("  next: {hint}");
+    }
+}
+
+/// Prints each notice when it occurs.
+pub(crate) fn notices() -> Notices {
+    Notices::new(|notice| message!("{notice}"))
+}
