@@ -24,6 +24,7 @@ pub mod keyring;
 pub mod latest;
 mod notice;
 mod origins;
+pub mod restore;
 pub mod rows;
 
 pub use notice::{Notice, Notices};

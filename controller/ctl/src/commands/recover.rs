@@ -10,6 +10,7 @@ use crate::{
     error::{Result, fault, invalid, lift},
     output::{self, Format, Row, bytes, short_time, time},
 };
+use holdfast_client::restore::{LocalRestore, partial_warning};
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, VaultId, message};
 use holdfast_net::{Fault, kit::RecoveryKit};
 use holdfast_restore::{
@@ -121,7 +122,8 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
     })?;
     let mut recovery = Recovery::open_one(store, &kit, wanted).await.map_err(lift)?;
     let found = recovery.snapshot(wanted).await;
-    let target = restore::recovery::asked(&args.target)?.or_else(|| restore::recovery::implied(&args.target));
+    let options = restore::request::recovery_options(&args.target);
+    let target = options.target()?.or_else(|| options.implied_target());
     if let Ok(found) = &found
         && (target.is_some() || (args.files.paths.is_empty() && is_postgres(found)))
     {
@@ -135,17 +137,17 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
     if let Some(restore) = request.prepare_with_recovery(&found, recover_to.as_ref()).await? {
         return restore.run_locally().await;
     }
-    let plan = restore::Plan {
-        to: args.to.as_deref().ok_or_else(|| invalid("--to is required"))?,
-        delete: false,
-        excludes: Vec::new(),
-        files: &args.files,
-        recover_to,
-        accept_loss: args.target.accept_loss,
-        checks_space: !args.target.no_space_check,
-        start: args.target.start.then_some(args.target.server_options.as_deref()),
-    };
-    restore::here(&found, &plan, args.output.output).await
+    let to = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
+    let files = restore::request::file_options(&args.files, &args.target);
+    let local = LocalRestore::new(found, to, &files, &options, recover_to).await?;
+    if let Some(warning) = local
+        .backup
+        .as_ref()
+        .and_then(|backup| partial_warning(&local.snapshot, backup))
+    {
+        message!("{warning}");
+    }
+    restore::here(&local, &args.files, args.output.output).await
 }
 
 fn is_postgres(snapshot: &Snapshot) -> bool {
@@ -170,7 +172,7 @@ fn recover_to(
         }
         return Ok(None);
     };
-    let replay = restore::recovery::recovery(target, &args.target)?;
+    let replay = restore::request::recovery_options(&args.target).recovery(target)?;
     if replay.target == RecoveryTarget::Latest && !args.target.accept_loss {
         findings::check_later_roots(recovery, snapshot)?;
         message!(

@@ -3,7 +3,7 @@
 use super::{
     command,
     confirm::{self, Origin},
-    dump, git, recovery, redis,
+    dump, git, redis, request,
 };
 use crate::{
     cli::{
@@ -140,7 +140,10 @@ impl<'a> Request<'a> {
                 "a PostgreSQL option",
                 kind.as_str() != holdfast_dump::KIND && *self.dump != DumpArgs::default(),
             ),
-            ("a recovery target", recovery::aims(self.target)?),
+            (
+                "a recovery target",
+                request::recovery_options(self.target).has_target()?,
+            ),
         ];
         if let Some((option, _)) = inapplicable.iter().find(|(_, is_given)| *is_given) {
             return Err(invalid(format!("{option} does not apply to a {kind} snapshot")));

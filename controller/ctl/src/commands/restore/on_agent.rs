@@ -1,148 +1,53 @@
 //! `restore --agent`: onto an agent's host, by its agent. No key leaves this machine.
 
-use super::{
-    beside_tail, by_kind, check_files_args, confirm::Origin, is_whole, owners, postgres, recovery, told,
-};
+use super::{owners, told};
 use crate::{
-    address::Address,
-    cli::{Action, RestoreArgs},
-    cluster::{Cluster, bytes_of, job_id, request_id, retry},
-    commands::{data::Opener, job, verify::test_restore},
-    error::{Result, fault, invalid},
+    cli::RestoreArgs,
+    cluster::Cluster,
+    commands::job,
+    error::Result,
     output::{self, Format},
     rows::{Finding, JobRow},
 };
-use holdfast_core::{ErrorKind, Name, message};
-use holdfast_proto::v1;
-use std::ffi::OsStr;
+use holdfast_client::restore::{AgentRestore, RestorePlan};
+use holdfast_core::message;
 
-/// Has it done, and waits for it.
+/// Submits the restore and waits for it.
 pub(super) async fn run(
     cluster: &Cluster,
-    address: &Address,
+    restore: &AgentRestore,
+    plan: &RestorePlan,
     args: &RestoreArgs,
-    agent: &Name,
 ) -> Result<()> {
-    refuse_local(args)?;
-    if is_whole(args) {
-        let chosen = recovery::choose(cluster, address, true, false, &args.target).await?;
-        if let Some(restore) = by_kind::Request::from(args)
-            .prepare_with_recovery(&chosen.snapshot, None)
-            .await?
-        {
-            return restore.run_on_agent(cluster, agent).await;
-        }
-        if let Some(backup) =
-            postgres::backup_in(&chosen.snapshot, &args.files.paths, args.files.layout).await?
-        {
-            check_files_args(&args.files, true)?;
+    let format = args.output.output;
+    let ended = job::follow(cluster, restore.submit(cluster).await?).await?;
+    if plan.is_postgres {
+        return finish(ended, format);
+    }
+    let done = ended.state == "succeeded";
+    for finding in ended.findings.iter().filter(|finding| finding.what == "plan") {
+        super::confirm::print_line(
+            &format!("  {}", holdfast_restore::shown(finding.why.as_bytes())),
+            format,
+        );
+    }
+    tell(&ended);
+    job::finish(ended, format)?;
+    if done {
+        message!(
+            "{} {}@{} to {} on {}",
             if args.files.dry_run {
-                return Err(fault(
-                    ErrorKind::Unsupported,
-                    "--dry-run for a PostgreSQL cluster is supported only for restores to this machine",
-                )
-                .with_hint("omit --agent to see what would be restored"));
-            }
-            Origin::of(&chosen.snapshot, agent.to_string()).print(args.output.output);
-            postgres::tell_partial(&chosen.snapshot, &backup);
-            let spec = cluster_spec(args, &chosen)?;
-            let done = whole(cluster, spec, agent, args.output.output).await;
-            return done.map_err(|fault| beside_tail(fault, chosen.open_tail));
-        }
-    }
-    super::redis::reject_options(&args.redis)?;
-    files(cluster, address, args, agent).await
-}
-
-/// Refuses what works for restores to this machine only.
-fn refuse_local(args: &RestoreArgs) -> Result<()> {
-    let only_here = |option: &str, hint: &str| {
-        let text = format!("{option} is supported only for restores to this machine");
-        Err(fault(ErrorKind::Unsupported, text).with_hint(hint))
-    };
-    if args.delete {
-        return only_here("--delete", "omit --delete, or run holdfastctl on that host");
-    }
-    // Agents do not take commands, settings or other servers from anybody who can ask them for a restore.
-    if args.target.standby {
-        return only_here(
-            "--standby",
-            "run holdfastctl on that host, or restore with --action pause and configure the standby there",
+                "would restore"
+            } else {
+                "restored"
+            },
+            plan.source,
+            plan.snapshot,
+            args.dir().display(),
+            restore.agent
         );
-    }
-    if args.target.server_options.is_some() {
-        return only_here(
-            "--server-options",
-            "the server starts with the backed-up settings; to use other settings, omit --start and start the \
-             server on that host",
-        );
-    }
-    if args.to.as_ref().is_some_and(|to| !to.is_absolute()) {
-        return Err(invalid(format!(
-            "{} is not an absolute path, which --agent requires",
-            args.dir().display()
-        )));
     }
     Ok(())
-}
-
-fn text(path: &OsStr) -> Result<String> {
-    path.to_str().map(str::to_owned).ok_or_else(|| {
-        invalid(format!(
-            "{} is not valid UTF-8, which --agent requires",
-            path.display()
-        ))
-        .with_hint("restore its parent directory instead")
-    })
-}
-
-fn cluster_spec(args: &RestoreArgs, chosen: &recovery::Chosen) -> Result<v1::ClusterRestoreSpec> {
-    if args.files.numeric_owner {
-        return Err(invalid(
-            "an agent always assigns a PostgreSQL cluster to the local account with the original owner's name",
-        )
-        .with_hint("omit --numeric-owner, or add --layout files"));
-    }
-    let snapshot = chosen.snapshot.root().clear.snapshot;
-    let recover_to = chosen.recover_to.as_ref();
-    Ok(v1::ClusterRestoreSpec {
-        snapshot: bytes_of(snapshot.as_bytes()),
-        target: text(args.dir().as_os_str())?,
-        in_place: args.files.in_place,
-        tablespaces: args
-            .files
-            .tablespaces
-            .iter()
-            .map(|to| text(to))
-            .collect::<Result<_>>()?,
-        recovery: recover_to.map(|to| test_restore::wire(&to.recovery)),
-        exclusive: args.target.exclusive,
-        action: match args.target.action {
-            Action::Promote => "promote",
-            Action::Pause => "pause",
-            Action::Shutdown => "shutdown",
-        }
-        .into(),
-        accept_loss: args.target.accept_loss,
-        no_space_check: args.target.no_space_check,
-        start: args.target.start,
-    })
-}
-
-/// A whole PostgreSQL backup.
-async fn whole(cluster: &Cluster, spec: v1::ClusterRestoreSpec, agent: &Name, format: Format) -> Result<()> {
-    let request = v1::RunClusterRestoreRequest {
-        request_id: request_id(),
-        agent: agent.to_string(),
-        restore: Some(spec),
-    };
-    let answer = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.run_cluster_restore(request).await }
-    })
-    .await?
-    .into_inner();
-    finish(job::follow(cluster, job_id(&answer.job)?).await?, format)
 }
 
 /// Shows what became of a PostgreSQL cluster, and turns that into the command's outcome: the one that a restore to this machine has.
@@ -192,84 +97,10 @@ fn tell(job: &JobRow) {
     }
 }
 
-/// Files, as they are.
-async fn files(cluster: &Cluster, address: &Address, args: &RestoreArgs, agent: &Name) -> Result<()> {
-    if args.target.start || !args.files.tablespaces.is_empty() || recovery::aims(&args.target)? {
-        return Err(invalid(
-            "--start, --tablespace and recovery targets apply only to complete PostgreSQL backups",
-        )
-        .with_hint("omit them, or omit --path and --layout files"));
-    }
-    let row = cluster.resolve(address).await?;
-    // Only its root says whose it is.
-    let snapshot = Opener::new(cluster).await?.open(&row).await?;
-    let (asked, format) = (&args.files, args.output.output);
-    check_files_args(asked, false)?;
-    Origin::of(&snapshot, agent.to_string()).print(format);
-    let options = v1::RestoreOptions {
-        dry_run: asked.dry_run,
-        keep_newer: asked.keep_newer,
-        only_missing: asked.only_missing,
-        overwrite: asked.overwrite,
-        no_space_check: args.target.no_space_check,
-        strip_prefix: text(asked.strip_prefix.clone().unwrap_or_default().as_os_str())?,
-    };
-    let has_options = options != v1::RestoreOptions::default();
-    let spec = v1::RestoreSpec {
-        snapshot: bytes_of(row.id.as_bytes()),
-        target: text(args.dir().as_os_str())?,
-        paths: args
-            .files
-            .paths
-            .iter()
-            .map(|path| text(path))
-            .collect::<Result<_>>()?,
-        in_place: args.files.in_place,
-        numeric_owner: args.files.numeric_owner,
-        options: has_options.then_some(options),
-    };
-    let request = v1::RunRestoreRequest {
-        request_id: request_id(),
-        agent: agent.to_string(),
-        restore: (!has_options).then(|| spec.clone()),
-        restore_with_options: has_options.then_some(spec),
-        source_restore: None,
-    };
-    let answer = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.run_restore(request).await }
-    })
-    .await?
-    .into_inner();
-    let ended = job::follow(cluster, job_id(&answer.job)?).await?;
-    let done = ended.state == "succeeded";
-    for finding in ended.findings.iter().filter(|finding| finding.what == "plan") {
-        super::confirm::print_line(
-            &format!("  {}", holdfast_restore::shown(finding.why.as_bytes())),
-            format,
-        );
-    }
-    tell(&ended);
-    job::finish(ended, args.output.output)?;
-    if done {
-        message!(
-            "{} {}@{} to {} on {agent}",
-            if asked.dry_run {
-                "would restore"
-            } else {
-                "restored"
-            },
-            row.source,
-            row.id,
-            args.dir().display()
-        );
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_proto::v1;
 
     fn ended(
         state: &str,

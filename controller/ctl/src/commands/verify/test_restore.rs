@@ -1,18 +1,17 @@
 //! `verify --test-restore`: an agent brings a PostgreSQL cluster back in a scratch directory, starts a server on it and looks
 //! through it; or restores files there and compares them.
 
-use super::super::{job, restore::recovery};
+use super::super::job;
 use crate::{
     address::Address,
-    cli::TargetArgs,
     cluster::{Cluster, bytes_of, job_id, request_id, retry},
     error::{Result, fault},
     output::{self, Format, count_of},
     rows::{Finding, JobRow},
 };
+use holdfast_client::restore::{RecoveryOptions, choose, recovery_spec};
 use holdfast_core::{ErrorKind, JobId, Name, message};
 use holdfast_proto::v1;
-use holdfast_restore::postgres::{Recovery, RecoveryTarget};
 use serde::Serialize;
 
 #[derive(Serialize)]
@@ -28,17 +27,17 @@ pub(in super::super) async fn run(
     format: Format,
 ) -> Result<()> {
     // What is tried is what is archived; how far that reaches is part of the result.
-    let target = TargetArgs {
+    let target = RecoveryOptions {
         accept_loss: true,
-        ..TargetArgs::default()
+        ..RecoveryOptions::default()
     };
-    let chosen = recovery::choose(cluster, address, true, false, &target).await?;
+    let chosen = choose(cluster, address, true, false, &target).await?;
     let snapshot = chosen.snapshot.root().clear.snapshot;
     let request = v1::RunTestRestoreRequest {
         request_id: request_id(),
         snapshot: bytes_of(snapshot.as_bytes()),
         agent: agent.map(Name::to_string).unwrap_or_default(),
-        recovery: chosen.recover_to.map(|to| wire(&to.recovery)),
+        recovery: chosen.recover_to.map(|to| recovery_spec(&to.recovery)),
     };
     let answer = retry(|| {
         let (mut control, request) = (cluster.control(), request.clone());
@@ -58,23 +57,6 @@ pub(in super::super) async fn run(
         }
     }
     Ok(())
-}
-
-/// What a recovery aims at, for the wire.
-pub(in super::super) fn wire(recovery: &Recovery) -> v1::RecoverySpec {
-    let (target, value) = match &recovery.target {
-        RecoveryTarget::Latest => ("latest", String::new()),
-        RecoveryTarget::Immediate => ("immediate", String::new()),
-        RecoveryTarget::Time(time) => ("time", time.to_string()),
-        RecoveryTarget::Xid(xid) => ("xid", xid.to_string()),
-        RecoveryTarget::Lsn(lsn) => ("lsn", lsn.to_string()),
-        RecoveryTarget::Name(name) => ("name", name.clone()),
-    };
-    v1::RecoverySpec {
-        target: target.into(),
-        value,
-        timeline: recovery.timeline.to_string(),
-    }
 }
 
 /// Shows what a test restore came to, and turns that into the command's outcome.

@@ -1,14 +1,14 @@
 //! Which generation of a source's journal a restore reads, and what it must say about commits that are in none.
 
-use super::super::get;
 use crate::{
     address::{Address, At},
     cluster::Cluster,
     error::Result,
-    output::short_time,
+    format::short_time,
+    journal::{self, Journal},
     rows::SnapshotRow,
 };
-use holdfast_core::{UnixMillis, message};
+use holdfast_core::UnixMillis;
 use holdfast_restore::postgres::{Generation, RecoveryTarget};
 
 /// The journal for an address and the target that options name. Only snapshots of its generation recover through it.
@@ -16,9 +16,9 @@ pub(super) async fn journal(
     cluster: &Cluster,
     address: &Address,
     target: Option<&RecoveryTarget>,
-) -> Result<(get::Journal, Generation)> {
+) -> Result<(Journal, Generation)> {
     let source = &address.source;
-    let summary = get::journal_summary(cluster, source).await?;
+    let summary = journal::journal_summary(cluster, source).await?;
     let current = Generation(summary.current_generation);
     let time = time(address, target);
     let base = match address.at {
@@ -35,7 +35,7 @@ pub(super) async fn journal(
         }
     };
     let generation = base.map_or(current, |row| Generation::of_snapshot(row.sequence));
-    let journal = get::journal(cluster, source, Some(generation)).await?;
+    let journal = journal::journal(cluster, source, Some(generation)).await?;
     let ends_with_backup = match target {
         Some(target) => *target == RecoveryTarget::Immediate,
         None => matches!(address.at, At::Snapshot(_)),
@@ -44,25 +44,29 @@ pub(super) async fn journal(
         return Ok((journal, generation));
     }
     if generation != current {
-        message!(
-            "warning: the journal of {source} was reset after this backup; WAL archived after the reset is not \
+        cluster.notices.warn(format!(
+            "the journal of {source} was reset after this backup; WAL archived after the reset is not \
              recovered"
-        );
+        ));
         let closed = summary
             .closed
             .iter()
             .find(|closed| closed.generation == generation.0);
         if let Some(closed) = closed.filter(|closed| closed.refused_at > 0) {
             let (since, until) = (short_time(closed.refused_at), short_time(closed.closed_at));
-            message!("warning: WAL was refused from {since} until the reset at {until}");
+            cluster
+                .notices
+                .warn(format!("WAL was refused from {since} until the reset at {until}"));
         }
     } else if let Some(found) = summary.recoverable {
         if journal.files.is_empty() {
-            message!(
-                "warning: no WAL of {source} is archived: the restore ends with the backup, and later commits are missing"
-            );
+            cluster.notices.warn(format!(
+                "no WAL of {source} is archived: the restore ends with the backup, and later commits are missing"
+            ));
         } else if !found.remedy.is_empty() && time.is_none_or(|time| time > found.until) {
-            message!("warning: according to its archive, {source} is {}", found.text);
+            cluster
+                .notices
+                .warn(format!("according to its archive, {source} is {}", found.text));
         }
     }
     Ok((journal, generation))

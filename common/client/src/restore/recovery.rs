@@ -1,24 +1,22 @@
 //! Where a restored PostgreSQL cluster recovers to: which snapshot it begins with, and the WAL after it.
 
-use super::super::{data::Opener, get};
+use super::RecoveryOptions;
 use crate::{
-    address::{Address, At, parse_at, parse_time},
-    cli::{Action, TargetArgs, Timeline},
+    Notices,
+    address::{Address, At},
     cluster::Cluster,
+    data::Opener,
     error::{Result, fault, invalid, lift},
-    output,
+    format,
     rows::SnapshotRow,
 };
 use async_trait::async_trait;
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, UnixMillis, message};
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef, UnixMillis};
 use holdfast_net::client::Connection;
 use holdfast_repo::{Root, VaultKeys};
 use holdfast_restore::{
     GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, Snapshot, open_root,
-    postgres::{
-        Backup, Generation, Lsn, NO_ARCHIVE, RecoverTo, Recovery, RecoveryMode, RecoveryTarget, TargetAction,
-        TargetTimeline, TimelineHistory, followed, way,
-    },
+    postgres::{Backup, Generation, RecoverTo, Recovery, RecoveryTarget, TimelineHistory, followed, way},
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -28,39 +26,41 @@ const PASSED_OVER_NAMED: usize = 5;
 const COMPARED_MAX: usize = 32;
 
 /// A snapshot, and where its cluster recovers to.
-pub(in super::super) struct Chosen {
-    pub(in super::super) snapshot: Snapshot,
+pub struct Chosen {
+    pub snapshot: Snapshot,
     /// None: the end of the backup.
-    pub(in super::super) recover_to: Option<RecoverTo>,
+    pub recover_to: Option<RecoverTo>,
     /// Where WAL may wait that is not archived, in words.
-    pub(in super::super) open_tail: Option<String>,
+    pub open_tail: Option<String>,
 }
 
 /// Chooses the snapshot that an address and a target mean together.
 /// `is_whole`: the cluster, and not files of it. `deletes`: what the snapshot lacks is to be removed, so that it must know
 /// everything.
-pub(in super::super) async fn choose(
+pub async fn choose(
     cluster: &Cluster,
     address: &Address,
     is_whole: bool,
     deletes: bool,
-    args: &TargetArgs,
+    args: &RecoveryOptions,
 ) -> Result<Chosen> {
     let opener = Opener::new(cluster).await?;
     let archive = if is_whole {
-        Some(super::archive::journal(cluster, address, asked(args)?.as_ref()).await?)
+        Some(super::archive::journal(cluster, address, args.target()?.as_ref()).await?)
     } else {
         None
     };
     let (journal, generation) = archive.unzip();
-    let open_tail = journal.as_ref().and_then(get::Journal::open_tail);
+    let open_tail = journal.as_ref().and_then(crate::journal::Journal::open_tail);
     let journal = journal.map(|journal| journal.files).unwrap_or_default();
-    let target = match asked(args)? {
+    let target = match args.target()? {
         Some(target) => Some(target),
         None => match meant(address, !journal.is_empty() || open_tail.is_some())? {
             Some(target) => Some(target),
             // As a recovery it ends on a timeline of its own: on the old one, what the server archives would have names that are taken.
-            None => implied(args).or((!journal.is_empty()).then_some(RecoveryTarget::Immediate)),
+            None => args
+                .implied_target()
+                .or((!journal.is_empty()).then_some(RecoveryTarget::Immediate)),
         },
     };
     let Some(target) = target else {
@@ -72,7 +72,7 @@ pub(in super::super) async fn choose(
         });
     };
     if let Some(tail) = open_tail.as_ref().filter(|_| target != RecoveryTarget::Immediate) {
-        check_tail(&address.source, tail, &target, args)?;
+        check_tail(&cluster.notices, &address.source, tail, &target, args)?;
     }
     if journal.is_empty() {
         return Err(fault(
@@ -85,7 +85,7 @@ pub(in super::super) async fn choose(
             address.source.source
         )));
     }
-    let recovery = recovery(target, args)?;
+    let recovery = args.recovery(target)?;
     let files = journal.into_iter().map(|row| {
         let file = JournalFile {
             len: row.bytes,
@@ -111,7 +111,13 @@ pub(in super::super) async fn choose(
         && let Some(backup) = Backup::find(&snapshot).await.map_err(lift)?
         && way(&to, &backup).await.is_ok_and(|way| way.is_open_ended)
     {
-        check_tail(&address.source, tail, &RecoveryTarget::Latest, args)?;
+        check_tail(
+            &cluster.notices,
+            &address.source,
+            tail,
+            &RecoveryTarget::Latest,
+            args,
+        )?;
     }
     Ok(Chosen {
         snapshot,
@@ -122,7 +128,13 @@ pub(in super::super) async fn choose(
 
 /// All WAL that there is can only be recovered to when it is known that there is no more. Every other target is looked for by
 /// the server itself, which says when it does not find it; and a standby goes on to what its primary has.
-fn check_tail(source: &SourceRef, tail: &str, target: &RecoveryTarget, asked: &TargetArgs) -> Result<()> {
+fn check_tail(
+    notices: &Notices,
+    source: &SourceRef,
+    tail: &str,
+    target: &RecoveryTarget,
+    asked: &RecoveryOptions,
+) -> Result<()> {
     if *target == RecoveryTarget::Latest && !asked.standby && !asked.accept_loss {
         return Err(fault(
             ErrorKind::Conflict,
@@ -136,37 +148,8 @@ fn check_tail(source: &SourceRef, tail: &str, target: &RecoveryTarget, asked: &T
             ),
         ));
     }
-    message!("note: {source} may have WAL that is not archived yet: {tail}");
+    notices.note(format!("{source} may have WAL that is not archived yet: {tail}"));
     Ok(())
-}
-
-/// What options ask for.
-pub(in super::super) fn asked(asked: &TargetArgs) -> Result<Option<RecoveryTarget>> {
-    if let Some(text) = &asked.at {
-        return time(text).map(Some);
-    }
-    if let Some(xid) = asked.xid {
-        return Ok(Some(RecoveryTarget::Xid(xid)));
-    }
-    if let Some(lsn) = &asked.lsn {
-        let lsn: Lsn = lsn.parse().map_err(|error| invalid(format!("--lsn: {error}")))?;
-        return Ok(Some(RecoveryTarget::Lsn(lsn)));
-    }
-    if let Some(name) = &asked.name {
-        return Ok(Some(RecoveryTarget::Name(name.clone())));
-    }
-    Ok(if asked.immediate {
-        Some(RecoveryTarget::Immediate)
-    } else if asked.latest || asked.standby {
-        Some(RecoveryTarget::Latest)
-    } else {
-        None
-    })
-}
-
-/// Whether options say anything of where a cluster recovers to.
-pub(super) fn aims(args: &TargetArgs) -> Result<bool> {
-    Ok(asked(args)?.or_else(|| implied(args)).is_some())
 }
 
 /// What an address means by itself; none where it is the end of a backup.
@@ -183,50 +166,6 @@ fn meant(address: &Address, has_journal: bool) -> Result<Option<RecoveryTarget>>
         }
         _ => None,
     })
-}
-
-/// What is said without a target, but makes no sense where nothing is recovered, stands for all WAL that there is.
-pub(in super::super) fn implied(asked: &TargetArgs) -> Option<RecoveryTarget> {
-    let is_said = asked.timeline.is_some() || asked.action != Action::Promote;
-    is_said.then_some(RecoveryTarget::Latest)
-}
-
-/// With all its digits: servers know microseconds.
-fn time(text: &str) -> Result<RecoveryTarget> {
-    // In words for people where it has no zone.
-    parse_at(text)?;
-    let at = parse_time(text).ok_or_else(|| invalid(format!("--at {text:?} is not a valid time")))?;
-    Ok(RecoveryTarget::Time(at))
-}
-
-/// The whole recovery to a target.
-pub(in super::super) fn recovery(target: RecoveryTarget, asked: &TargetArgs) -> Result<Recovery> {
-    let timeline = match (&asked.timeline, &target) {
-        (_, RecoveryTarget::Immediate) | (Some(Timeline::Current), _) => TargetTimeline::Current,
-        (Some(Timeline::Is(timeline)), _) => TargetTimeline::Is(*timeline),
-        (Some(Timeline::Latest) | None, _) => TargetTimeline::Latest,
-    };
-    let recovery = Recovery {
-        mode: if asked.standby {
-            RecoveryMode::Standby
-        } else {
-            RecoveryMode::Primary
-        },
-        primary: asked.primary.clone(),
-        restore_command: asked.restore_command.clone().unwrap_or_else(|| NO_ARCHIVE.into()),
-        target,
-        inclusive: !asked.exclusive,
-        action: match asked.action {
-            Action::Promote => TargetAction::Promote,
-            Action::Pause => TargetAction::Pause,
-            Action::Shutdown => TargetAction::Shutdown,
-        },
-        timeline,
-        keeps_archiving: asked.standby,
-    };
-    // What contradicts itself is refused before anything is read.
-    recovery.settings().map_err(|error| invalid(error.to_string()))?;
-    Ok(recovery)
 }
 
 /// The newest whole snapshot that ends before the target, on the timeline that is followed; and the journal, read with its keys.
@@ -295,11 +234,11 @@ async fn begin_with(
                     "{} (timeline {}, {})",
                     row.id,
                     backup.manifest.timeline,
-                    output::short_time(row.finished_millis)
+                    format::short_time(row.finished_millis)
                 ));
                 continue;
             }
-            warn_passed_over(passed_over, history);
+            warn_passed_over(&cluster.notices, passed_over, history);
         }
         let fits = |other: &Backup| {
             precedes(other, target)
@@ -309,14 +248,14 @@ async fn begin_with(
                         other.is_on(history)
                     })
         };
-        let further = further_than(opener, &backup, &whole[at + 1..], fits).await;
+        let further = further_than(&cluster.notices, opener, &backup, &whole[at + 1..], fits).await;
         return Ok((further.unwrap_or(snapshot), journal.clone()));
     }
     if let Some((_, Some(history))) = &chosen {
-        warn_passed_over(passed_over, history);
+        warn_passed_over(&cluster.notices, passed_over, history);
     }
     let first = later.iter().map(|row| row.finished_millis).min();
-    let first = first.and_then(output::time);
+    let first = first.and_then(format::time);
     let first = first.map_or_else(String::new, |at| {
         format!("; the first snapshot after the target finished at {at}")
     });
@@ -341,6 +280,7 @@ fn precedes(backup: &Backup, target: &RecoveryTarget) -> bool {
 
 /// An earlier snapshot that goes further in the WAL than that of a standby, which may lag by hours. An unreadable one is skipped with a warning.
 async fn further_than(
+    notices: &Notices,
     opener: &Opener<'_>,
     newest: &Backup,
     earlier: &[SnapshotRow],
@@ -364,28 +304,27 @@ async fn further_than(
                 }
             }
             Ok(_) => {}
-            Err(fault) => message!(
-                "warning: skipping unreadable snapshot {}, which may contain newer data than the standby's backup: {}",
-                row.id,
-                fault.message
-            ),
+            Err(fault) => notices.warn(format!(
+                "skipping unreadable snapshot {}, which may contain newer data than the standby's backup: {}",
+                row.id, fault.message
+            )),
         }
     }
     best
 }
 
-fn warn_passed_over(mut snapshots: Vec<String>, followed: &TimelineHistory) {
+fn warn_passed_over(notices: &Notices, mut snapshots: Vec<String>, followed: &TimelineHistory) {
     if snapshots.len() > PASSED_OVER_NAMED {
         let more = snapshots.split_off(PASSED_OVER_NAMED).len();
         snapshots.push(format!("and {more} more"));
     }
     if !snapshots.is_empty() {
-        message!(
-            "warning: skipping newer snapshots that are not in the history of timeline {}: {}; use --timeline to \
+        notices.warn(format!(
+            "skipping newer snapshots that are not in the history of timeline {}: {}; use --timeline to \
              choose another timeline",
             followed.timeline(),
             snapshots.join(", ")
-        );
+        ));
     }
 }
 

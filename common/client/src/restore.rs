@@ -1,0 +1,218 @@
+//! Restore planning: from a [`RestoreRequest`] to a [`RestorePlan`] and the work that executes it.
+//!
+//! [`select`] chooses the snapshot and the WAL. [`prepare`] validates the options against that snapshot. Between the two, a caller
+//! may hand the snapshot to the restorer of its source kind. Neither step changes the target.
+
+mod agent;
+mod archive;
+mod local;
+mod recovery;
+mod request;
+
+pub use agent::{AgentRestore, recovery_spec};
+pub use local::{LocalOutcome, LocalRestore};
+pub use recovery::{Chosen, choose};
+pub use request::{FileOptions, RecoveryOptions, RestoreRequest};
+
+use crate::{
+    Notice,
+    address::{Address, At, parse_at},
+    cluster::Cluster,
+    data::Opener,
+    error::{Result, invalid, lift},
+    format,
+};
+use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef};
+use holdfast_net::Fault;
+use holdfast_restore::{RestoreError, Snapshot, postgres::Backup, shown};
+use serde::Serialize;
+use std::os::unix::ffi::OsStrExt as _;
+
+/// What a restore will do.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RestorePlan {
+    pub source: SourceRef,
+    pub snapshot: SnapshotId,
+    pub snapshot_finished_at: Option<String>,
+    /// The host that the snapshot was taken on.
+    pub snapshot_host: String,
+    /// `None` restores to this machine.
+    pub agent: Option<Name>,
+    pub target: String,
+    /// Whether the target becomes a PostgreSQL data directory.
+    pub is_postgres: bool,
+    /// `None` restores the state at the end of the backup.
+    pub recovery: Option<RecoveryPlan>,
+    /// The warnings and notes that were reported during planning.
+    pub notices: Vec<Notice>,
+}
+
+/// Where a PostgreSQL cluster recovers to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RecoveryPlan {
+    /// `latest`, `immediate`, `time`, `xid`, `lsn` or `name`.
+    pub target: String,
+    /// The time, transaction, position or name; otherwise empty.
+    pub value: String,
+    pub timeline: String,
+}
+
+/// A plan, and the work that executes exactly that plan.
+pub struct Prepared {
+    pub plan: RestorePlan,
+    pub work: Work,
+    /// Describes WAL that may not be archived yet; see [`beside_tail`].
+    pub open_tail: Option<String>,
+}
+
+/// Where a restore runs.
+pub enum Work {
+    Local(Box<LocalRestore>),
+    Agent(Box<AgentRestore>),
+}
+
+/// Chooses the snapshot and the recovery. If the time in `request.recovery` only selects a snapshot, it is moved to the address.
+pub async fn select(cluster: &Cluster, request: &mut RestoreRequest) -> Result<Chosen> {
+    let is_whole = request.files.is_whole();
+    if let Some(at) = &request.recovery.at
+        && (!is_whole || is_of_files(cluster, &request.address).await?)
+    {
+        if request.address.at != At::Latest {
+            return Err(
+                invalid("--at cannot be combined with SOURCE@SNAPSHOT or SOURCE@TIME")
+                    .with_hint("specify only one of them"),
+            );
+        }
+        request.address.at = parse_at(at)?;
+        request.recovery.at = None;
+    }
+    if request.agent.is_some() {
+        agent::refuse_local(request)?;
+        if !is_whole {
+            agent::refuse_cluster_options(request)?;
+        }
+    }
+    choose(
+        cluster,
+        &request.address,
+        is_whole,
+        request.delete,
+        &request.recovery,
+    )
+    .await
+}
+
+/// Plans the restore of a selected snapshot as files or as a PostgreSQL data directory.
+pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen) -> Result<Prepared> {
+    let Chosen {
+        snapshot,
+        recover_to,
+        open_tail,
+    } = chosen;
+    let spec = recover_to.as_ref().map(|to| recovery_spec(&to.recovery));
+    let (work, backup) = match &request.agent {
+        Some(agent) => {
+            let backup = backup_in(&snapshot, &request.files).await?;
+            let restore = AgentRestore::new(agent, request, &snapshot, backup.is_some(), spec.clone())?;
+            (Work::Agent(Box::new(restore)), backup)
+        }
+        None => {
+            let RestoreRequest {
+                to, files, recovery, ..
+            } = request;
+            let mut restore = LocalRestore::new(snapshot.clone(), to, files, recovery, recover_to).await?;
+            if request.delete {
+                let excludes = cluster.excludes(&request.address.source).await?;
+                restore.delete_except(excludes.unwrap_or_default());
+            }
+            let backup = restore.backup.clone();
+            (Work::Local(Box::new(restore)), backup)
+        }
+    };
+    if let Some(warning) = backup
+        .as_ref()
+        .and_then(|backup| partial_warning(&snapshot, backup))
+    {
+        cluster.notices.once(warning);
+    }
+    let root = snapshot.root();
+    let plan = RestorePlan {
+        source: root.clear.source.clone(),
+        snapshot: root.clear.snapshot,
+        snapshot_finished_at: format::time(root.clear.finished_at),
+        snapshot_host: shown(&root.sealed.hostname),
+        agent: request.agent.clone(),
+        target: shown(request.to.as_os_str().as_bytes()),
+        is_postgres: backup.is_some(),
+        recovery: spec.filter(|_| backup.is_some()).map(|spec| RecoveryPlan {
+            target: spec.target,
+            value: spec.value,
+            timeline: spec.timeline,
+        }),
+        notices: cluster.notices.recorded(),
+    };
+    Ok(Prepared {
+        plan,
+        work,
+        open_tail,
+    })
+}
+
+/// An error, where WAL may wait that is not archived yet: what was not found may be there.
+pub fn beside_tail(fault: Fault, open_tail: Option<String>) -> Fault {
+    match open_tail {
+        Some(tail) if fault.kind == ErrorKind::NotFound => {
+            let hint = format!(
+                "start the agent that may hold the WAL ({tail}), and try again after it has uploaded its spool"
+            );
+            fault.with_hint(hint)
+        }
+        _ => fault,
+    }
+}
+
+/// The warning for a snapshot that lacks files of its cluster.
+pub fn partial_warning(snapshot: &Snapshot, backup: &Backup) -> Option<Notice> {
+    let clear = &snapshot.root().clear;
+    backup.manifest.lacks_files(clear.partial).then(|| {
+        Notice::Warning(format!(
+            "this snapshot is partial because some of the cluster's files could not be read during the backup; \
+             see holdfastctl describe snapshots {}",
+            clear.snapshot
+        ))
+    })
+}
+
+/// Whether a source is one of files. Of one that was deleted only its snapshots tell.
+async fn is_of_files(cluster: &Cluster, address: &Address) -> Result<bool> {
+    if cluster.has_files(&address.source).await? {
+        return Ok(true);
+    }
+    let Some(newest) = cluster.newest_snapshots(Some(&address.source), 1).await?.pop() else {
+        return Ok(false);
+    };
+    // What is wrong with the newest one keeps nobody from an older one.
+    let Ok(snapshot) = Opener::new(cluster).await?.open(&newest).await else {
+        return Ok(false);
+    };
+    Ok(matches!(Backup::find(&snapshot).await, Ok(None)))
+}
+
+/// The backup that is restored as a cluster; none where files are.
+async fn backup_in(snapshot: &Snapshot, files: &FileOptions) -> Result<Option<Backup>> {
+    if !files.is_whole() {
+        return Ok(None);
+    }
+    Backup::find(snapshot).await.map_err(|error| {
+        // What helps with a broken line is not another form of the result.
+        let is_of_backup = !matches!(error, RestoreError::Fetch(_));
+        let fault = lift(error);
+        if is_of_backup {
+            fault.with_hint(
+                "use --layout files to restore the backup's plain files, or choose another snapshot",
+            )
+        } else {
+            fault
+        }
+    })
+}

@@ -1,0 +1,217 @@
+//! The request for a restore on an agent's host. No key leaves this machine.
+
+use super::RestoreRequest;
+use crate::{
+    cluster::{Cluster, bytes_of, job_id, request_id, retry},
+    error::{Result, fault, invalid},
+};
+use bytes::Bytes;
+use holdfast_core::{ErrorKind, JobId, Name};
+use holdfast_proto::v1;
+use holdfast_restore::{
+    Snapshot,
+    postgres::{Recovery, RecoveryTarget, TargetAction},
+};
+use std::ffi::{OsStr, OsString};
+
+/// A validated restore of one snapshot by an agent.
+pub struct AgentRestore {
+    pub agent: Name,
+    spec: Spec,
+}
+
+enum Spec {
+    Files(v1::RestoreSpec),
+    Cluster(v1::ClusterRestoreSpec),
+}
+
+impl AgentRestore {
+    pub(super) fn new(
+        agent: &Name,
+        request: &RestoreRequest,
+        snapshot: &Snapshot,
+        is_cluster: bool,
+        recovery: Option<v1::RecoverySpec>,
+    ) -> Result<Self> {
+        let snapshot = bytes_of(snapshot.root().clear.snapshot.as_bytes());
+        let spec = if is_cluster {
+            Spec::Cluster(cluster_spec(request, snapshot, recovery)?)
+        } else {
+            Spec::Files(files_spec(request, snapshot)?)
+        };
+        Ok(Self {
+            agent: agent.clone(),
+            spec,
+        })
+    }
+
+    /// Creates the job. Each call is a new request.
+    pub async fn submit(&self, cluster: &Cluster) -> Result<JobId> {
+        let (request_id, agent) = (request_id(), self.agent.to_string());
+        match &self.spec {
+            Spec::Cluster(spec) => {
+                let request = v1::RunClusterRestoreRequest {
+                    request_id,
+                    agent,
+                    restore: Some(spec.clone()),
+                };
+                let answer = retry(|| {
+                    let (mut control, request) = (cluster.control(), request.clone());
+                    async move { control.run_cluster_restore(request).await }
+                });
+                job_id(&answer.await?.into_inner().job)
+            }
+            Spec::Files(spec) => {
+                // Older peers reject the second field instead of ignoring the options.
+                let has_options = spec.options.is_some();
+                let request = v1::RunRestoreRequest {
+                    request_id,
+                    agent,
+                    restore: (!has_options).then(|| spec.clone()),
+                    restore_with_options: has_options.then(|| spec.clone()),
+                    source_restore: None,
+                };
+                let answer = retry(|| {
+                    let (mut control, request) = (cluster.control(), request.clone());
+                    async move { control.run_restore(request).await }
+                });
+                job_id(&answer.await?.into_inner().job)
+            }
+        }
+    }
+}
+
+/// What a recovery aims at, for the wire.
+pub fn recovery_spec(recovery: &Recovery) -> v1::RecoverySpec {
+    let (target, value) = match &recovery.target {
+        RecoveryTarget::Latest => ("latest", String::new()),
+        RecoveryTarget::Immediate => ("immediate", String::new()),
+        RecoveryTarget::Time(time) => ("time", time.to_string()),
+        RecoveryTarget::Xid(xid) => ("xid", xid.to_string()),
+        RecoveryTarget::Lsn(lsn) => ("lsn", lsn.to_string()),
+        RecoveryTarget::Name(name) => ("name", name.clone()),
+    };
+    v1::RecoverySpec {
+        target: target.into(),
+        value,
+        timeline: recovery.timeline.to_string(),
+    }
+}
+
+/// Refuses what works for restores to this machine only.
+pub(super) fn refuse_local(request: &RestoreRequest) -> Result<()> {
+    let only_here = |option: &str, hint: &str| {
+        let text = format!("{option} is supported only for restores to this machine");
+        Err(fault(ErrorKind::Unsupported, text).with_hint(hint))
+    };
+    if request.delete {
+        return only_here("--delete", "omit --delete, or run holdfastctl on that host");
+    }
+    // Agents do not take commands, settings or other servers from anybody who can ask them for a restore.
+    if request.recovery.standby {
+        return only_here(
+            "--standby",
+            "run holdfastctl on that host, or restore with --action pause and configure the standby there",
+        );
+    }
+    if request.recovery.server_options.is_some() {
+        return only_here(
+            "--server-options",
+            "the server starts with the backed-up settings; to use other settings, omit --start and start the \
+             server on that host",
+        );
+    }
+    if !request.to.as_os_str().is_empty() && !request.to.is_absolute() {
+        return Err(invalid(format!(
+            "{} is not an absolute path, which --agent requires",
+            request.to.display()
+        )));
+    }
+    Ok(())
+}
+
+fn text(path: &OsStr) -> Result<String> {
+    path.to_str().map(str::to_owned).ok_or_else(|| {
+        invalid(format!(
+            "{} is not valid UTF-8, which --agent requires",
+            path.display()
+        ))
+        .with_hint("restore its parent directory instead")
+    })
+}
+
+/// Refuses PostgreSQL options for a restore of files.
+pub(super) fn refuse_cluster_options(request: &RestoreRequest) -> Result<()> {
+    if request.recovery.start || !request.files.tablespaces.is_empty() || request.recovery.has_target()? {
+        return Err(invalid(
+            "--start, --tablespace and recovery targets apply only to complete PostgreSQL backups",
+        )
+        .with_hint("omit them, or omit --path and --layout files"));
+    }
+    Ok(())
+}
+
+fn texts(paths: &[OsString]) -> Result<Vec<String>> {
+    paths.iter().map(|path| text(path)).collect()
+}
+
+fn cluster_spec(
+    request: &RestoreRequest,
+    snapshot: Bytes,
+    recovery: Option<v1::RecoverySpec>,
+) -> Result<v1::ClusterRestoreSpec> {
+    let (files, options) = (&request.files, &request.recovery);
+    files.check(true)?;
+    if files.dry_run {
+        return Err(fault(
+            ErrorKind::Unsupported,
+            "--dry-run for a PostgreSQL cluster is supported only for restores to this machine",
+        )
+        .with_hint("omit --agent to see what would be restored"));
+    }
+    if files.numeric_owner {
+        return Err(invalid(
+            "an agent always assigns a PostgreSQL cluster to the local account with the original owner's name",
+        )
+        .with_hint("omit --numeric-owner, or add --layout files"));
+    }
+    Ok(v1::ClusterRestoreSpec {
+        snapshot,
+        target: text(request.to.as_os_str())?,
+        in_place: files.in_place,
+        tablespaces: texts(&files.tablespaces)?,
+        recovery,
+        exclusive: options.exclusive,
+        action: match options.target_action() {
+            TargetAction::Promote => "promote",
+            TargetAction::Pause => "pause",
+            TargetAction::Shutdown => "shutdown",
+        }
+        .into(),
+        accept_loss: options.accept_loss,
+        no_space_check: files.no_space_check,
+        start: options.start,
+    })
+}
+
+fn files_spec(request: &RestoreRequest, snapshot: Bytes) -> Result<v1::RestoreSpec> {
+    refuse_cluster_options(request)?;
+    let files = &request.files;
+    files.check(false)?;
+    let options = v1::RestoreOptions {
+        dry_run: files.dry_run,
+        keep_newer: files.keep_newer,
+        only_missing: files.only_missing,
+        overwrite: files.overwrite,
+        no_space_check: files.no_space_check,
+        strip_prefix: text(files.strip_prefix.clone().unwrap_or_default().as_os_str())?,
+    };
+    Ok(v1::RestoreSpec {
+        snapshot,
+        target: text(request.to.as_os_str())?,
+        paths: texts(&files.paths)?,
+        in_place: files.in_place,
+        numeric_owner: files.numeric_owner,
+        options: (options != v1::RestoreOptions::default()).then_some(options),
+    })
+}

@@ -1,0 +1,149 @@
+//! A restore to this machine, as files or as a PostgreSQL data directory.
+
+use super::{FileOptions, RecoveryOptions, backup_in};
+use crate::error::{Result, invalid, io, lift};
+use holdfast_proto::v1;
+use holdfast_restore::{
+    Layout, Owners, RestoreOptions, RestoreReport, Snapshot,
+    plan::IfExists,
+    postgres::{self, Backup, Network, Note, RecoverTo, RecoveryMode, Start, Until},
+    restore,
+};
+use std::{
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+};
+
+/// A validated restore of one snapshot. It needs no controller, apart from the one that the snapshot reads from.
+pub struct LocalRestore {
+    pub snapshot: Snapshot,
+    /// Set if the target becomes a PostgreSQL data directory.
+    pub backup: Option<Backup>,
+    /// An absolute path.
+    pub target: PathBuf,
+    files: FileOptions,
+    recovery: RecoveryOptions,
+    recover_to: Option<RecoverTo>,
+    /// Set if files that are not in the snapshot are deleted: the patterns of those that are kept.
+    delete_except: Option<Vec<String>>,
+}
+
+/// What a restore did, or what a dry run would do.
+pub struct LocalOutcome {
+    pub report: RestoreReport,
+    /// Set for a PostgreSQL cluster.
+    pub cluster: Option<v1::ClusterReport>,
+    pub is_standby: bool,
+    pub notes: Vec<Note>,
+}
+
+impl LocalRestore {
+    /// Validates the options against the snapshot.
+    pub async fn new(
+        snapshot: Snapshot,
+        to: &Path,
+        files: &FileOptions,
+        recovery: &RecoveryOptions,
+        recover_to: Option<RecoverTo>,
+    ) -> Result<Self> {
+        let target = std::path::absolute(to).map_err(io(format!("resolve {}", to.display())))?;
+        let backup = backup_in(&snapshot, files).await?;
+        if backup.is_none() && recovery.start {
+            return Err(invalid(
+                "--start applies only to complete PostgreSQL backups and Redis snapshots",
+            ));
+        }
+        if backup.is_none() && !files.tablespaces.is_empty() {
+            return Err(
+                invalid("--tablespace applies only to complete PostgreSQL backups")
+                    .with_hint("omit --path and --layout files, or omit --tablespace"),
+            );
+        }
+        files.check(backup.is_some())?;
+        Ok(Self {
+            snapshot,
+            backup,
+            target,
+            files: files.clone(),
+            recovery: recovery.clone(),
+            recover_to,
+            delete_except: None,
+        })
+    }
+
+    pub(super) fn delete_except(&mut self, excludes: Vec<String>) {
+        self.delete_except = Some(excludes);
+    }
+
+    /// The options for [`Self::run`], with new progress counters and a new cancellation flag. The caller may add listeners.
+    pub fn options(&self) -> RestoreOptions {
+        let files = &self.files;
+        RestoreOptions {
+            paths: files.paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
+            layout: files.strip_prefix.as_ref().map_or(Layout::Paths, |prefix| {
+                Layout::Below(prefix.as_os_str().as_bytes().to_vec())
+            }),
+            if_exists: IfExists::of(files.keep_newer, files.only_missing),
+            overwrite: files.overwrite,
+            no_space_check: files.no_space_check,
+            in_place: files.in_place,
+            delete: self.delete_except.is_some(),
+            excludes: self.delete_except.clone().unwrap_or_default(),
+            owners: if files.numeric_owner {
+                Owners::ByNumber
+            } else {
+                Owners::ByName
+            },
+            dry_run: files.dry_run,
+            ..RestoreOptions::default()
+        }
+    }
+
+    /// Restores the snapshot, or with `options.dry_run` only examines the target.
+    pub async fn run(&self, options: RestoreOptions) -> Result<LocalOutcome> {
+        let Some(backup) = &self.backup else {
+            return Ok(LocalOutcome {
+                report: restore(&self.snapshot, &self.target, options)
+                    .await
+                    .map_err(lift)?,
+                cluster: None,
+                is_standby: false,
+                notes: Vec::new(),
+            });
+        };
+        let request = postgres::Request {
+            dir: self.target.clone(),
+            tablespaces: self.files.tablespaces.clone(),
+            in_place: self.files.in_place,
+            recover_to: self.recover_to.clone(),
+            guards_tablespaces: true,
+            accept_loss: self.recovery.accept_loss,
+            checks_space: !self.files.no_space_check,
+            allowed: None,
+        };
+        let done = postgres::restore(&self.snapshot, backup, request, options)
+            .await
+            .map_err(lift)?;
+        Ok(LocalOutcome {
+            cluster: Some(done.told(backup)),
+            is_standby: done
+                .way
+                .is_some_and(|way| way.recovery.mode == RecoveryMode::Standby),
+            report: done.report,
+            notes: done.notes,
+        })
+    }
+
+    /// How to start the server on the restored cluster, if that was requested.
+    pub fn server(&self) -> Option<Start> {
+        let backup = self.backup.as_ref().filter(|_| self.recovery.start)?;
+        Some(Start {
+            dir: self.target.clone(),
+            major: backup.manifest.version,
+            options: self.recovery.server_options.clone(),
+            until: self.recover_to.as_ref().map_or(Until::Ready, RecoverTo::until),
+            network: Network::Shared,
+            for_others: false,
+        })
+    }
+}

@@ -1,0 +1,63 @@
+//! Converts the arguments of `restore` and `recover` to the client library's request.
+
+use crate::{
+    address::Address,
+    cli::{Action, FilesArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline},
+};
+use holdfast_client::restore::{FileOptions, RecoveryOptions, RestoreRequest};
+use holdfast_restore::postgres::{TargetAction, TargetTimeline};
+
+pub(super) fn from_args(address: Address, args: &RestoreArgs) -> RestoreRequest {
+    RestoreRequest {
+        address,
+        agent: args.agent.clone(),
+        to: args.dir().to_path_buf(),
+        delete: args.delete,
+        files: file_options(&args.files, &args.target),
+        recovery: recovery_options(&args.target),
+    }
+}
+
+pub(in super::super) fn file_options(files: &FilesArgs, target: &TargetArgs) -> FileOptions {
+    FileOptions {
+        paths: files.paths.clone(),
+        tablespaces: files.tablespaces.clone(),
+        as_files: files.layout == RestoreLayout::Files,
+        in_place: files.in_place,
+        numeric_owner: files.numeric_owner,
+        strip_prefix: files.strip_prefix.clone(),
+        keep_newer: files.keep_newer,
+        only_missing: files.only_missing,
+        overwrite: files.overwrite,
+        dry_run: files.dry_run,
+        no_space_check: target.no_space_check,
+    }
+}
+
+pub(in super::super) fn recovery_options(target: &TargetArgs) -> RecoveryOptions {
+    RecoveryOptions {
+        at: target.at.clone(),
+        xid: target.xid,
+        lsn: target.lsn.clone(),
+        name: target.name.clone(),
+        immediate: target.immediate,
+        latest: target.latest,
+        accept_loss: target.accept_loss,
+        exclusive: target.exclusive,
+        action: Some(match target.action {
+            Action::Promote => TargetAction::Promote,
+            Action::Pause => TargetAction::Pause,
+            Action::Shutdown => TargetAction::Shutdown,
+        }),
+        timeline: target.timeline.map(|timeline| match timeline {
+            Timeline::Latest => TargetTimeline::Latest,
+            Timeline::Current => TargetTimeline::Current,
+            Timeline::Is(timeline) => TargetTimeline::Is(timeline),
+        }),
+        standby: target.standby,
+        primary: target.primary.clone(),
+        restore_command: target.restore_command.clone(),
+        start: target.start,
+        server_options: target.server_options.clone(),
+    }
+}
