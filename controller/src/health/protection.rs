@@ -71,7 +71,7 @@ pub(crate) struct Evidence {
     pub saved_at: Option<UnixMillis>,
     /// Whether any snapshot exists, restorable or not.
     pub has_snapshots: bool,
-    /// Whether a root was added after the newest restorable snapshot.
+    /// Whether the source was extended, for example by a root, after the newest restorable snapshot.
     pub has_new_roots: bool,
     /// See [`Outlook`] for this field and the next two.
     pub fresh_until: Option<UnixMillis>,
@@ -163,7 +163,7 @@ impl Evidence {
             (_, _, Copies::Failing(reason)) => (Protection::AtRisk, reason.as_str()),
             _ if self.has_new_roots => (
                 Protection::Pending,
-                "waiting for the first backup of its new roots",
+                "waiting for the first backup of its new roots or settings",
             ),
             (Some(_), Some(until), Copies::Complete) if now <= until => (Protection::Protected, ""),
             (None, ..) => (Protection::Pending, "waiting for the first backup"),

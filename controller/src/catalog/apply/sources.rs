@@ -86,25 +86,21 @@ pub(super) fn put<R: Read>(
         || source.postgres != *postgres
         || source.spec.as_ref() != spec
         || source.limits != *limits;
-    let old_roots: BTreeSet<&String> = source.files.iter().flat_map(|old| &old.roots).collect();
-    let adds_root = files
-        .iter()
-        .flat_map(|new| &new.roots)
-        .any(|root| !old_roots.contains(root));
-    if adds_root && !created {
-        let new_roots = NewRoots {
-            sequence: source.next_sequence,
-            active_job: source.active_job,
-        };
-        shortfalls::update(cx, name, |shortfall| shortfall.new_roots = Some(new_roots))?;
-    }
     if changed {
+        let before = source.clone();
         document.clone_into(&mut source.document);
         source.files.clone_from(files);
         source.postgres.clone_from(postgres);
         source.spec = spec.cloned();
         source.limits = *limits;
         source.changed_at = cx.now;
+        if !created && may_cover_more(&source, &before) {
+            let new_roots = NewRoots {
+                sequence: source.next_sequence,
+                active_job: source.active_job,
+            };
+            shortfalls::update(cx, name, |shortfall| shortfall.new_roots = Some(new_roots))?;
+        }
         cx.txn.put(keys::source(name), &source)?;
         end_others(cx, &source)?;
         deleted_agents::restart_retirement(cx, &source)?;
@@ -114,6 +110,26 @@ pub(super) fn put<R: Read>(
         created,
         changed: changed || has_other_policy,
     })
+}
+
+/// Whether a backup with the settings of `new` may contain data that one with those of `old` lacks.
+pub(super) fn may_cover_more(new: &Source, old: &Source) -> bool {
+    if let (Some(new), Some(old)) = (&new.files, &old.files) {
+        let is_new_negation = |pattern: &String| pattern.starts_with('!') && !old.exclude.contains(pattern);
+        return new.roots.iter().any(|root| !old.roots.contains(root))
+            || old
+                .exclude
+                .iter()
+                .any(|pattern| !pattern.starts_with('!') && !new.exclude.contains(pattern))
+            || new.exclude.iter().any(is_new_negation)
+            || (new.cross_mounts && !old.cross_mounts);
+    }
+    match ((&new.postgres, &old.postgres), (&new.spec, &old.spec)) {
+        ((Some(new), Some(old)), _) => new.cluster != old.cluster,
+        // Controllers do not interpret these settings, so every change counts.
+        (_, (Some(new), Some(old))) => new.kind != old.kind || new.settings != old.settings,
+        _ => true,
+    }
 }
 
 /// Members write into the source's vault, so they must hold its keys already: these come with the token of a host that joins.

@@ -12,7 +12,7 @@ pub struct Shortfall {
     pub deadline: Option<Deadline>,
     /// Files that have neither returned nor been accepted as deleted, oldest loss first.
     pub losses: Vec<Loss>,
-    /// The last change that added a root. It is kept after a backup, whose snapshot may be deleted again.
+    /// The last change that may have added data to the source, such as a root. It is kept after a backup, whose snapshot may be deleted again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new_roots: Option<NewRoots>,
 }
@@ -27,7 +27,7 @@ impl Shortfall {
     }
 }
 
-/// Identifies the snapshots that were taken with the current roots of a file source.
+/// Identifies the snapshots that were taken with the current roots or settings of a source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewRoots {
     /// The first sequence number assigned after the change.

@@ -4,7 +4,7 @@ mod histories;
 
 use super::*;
 use crate::{
-    catalog::model::{FileCount, Now, PolicyChange, PostgresSpec, Snapshot, Source},
+    catalog::model::{FileCount, Now, PolicyChange, PostgresSpec, Snapshot, Source, SourceSpec},
     health::{
         Protection::{self, *},
         protection::{Copies, Evidence},
@@ -210,6 +210,51 @@ fn only_a_restorable_snapshot_protects() {
         assert_eq!(scene.state(), Pending);
         scene.back_up(run, 0);
         assert_eq!(scene.state(), expected, "{is_database} {run:?}");
+    }
+}
+
+#[test]
+fn an_edit_that_may_add_data_needs_a_backup() {
+    let files = |exclude: &[&str], cross_mounts| Command::PutSource {
+        source: source(),
+        document: "{}".into(),
+        files: Some(FilesSpec {
+            roots: vec!["/etc".into()],
+            exclude: exclude.iter().map(ToString::to_string).collect(),
+            cross_mounts,
+            ..FilesSpec::default()
+        }),
+        postgres: None,
+        limits: HostLimits::default(),
+        policy: PolicyChange::Keep,
+    };
+    let other = |kind, settings: &str, document: &str| Command::PutSourceSpec {
+        source: source(),
+        document: document.into(),
+        spec: SourceSpec {
+            kind: name(kind),
+            settings: settings.into(),
+            members: Vec::new(),
+        },
+        limits: HostLimits::default(),
+        policy: PolicyChange::Keep,
+    };
+    let mut scene = Scene::new(false, DAILY);
+    for (edit, expected) in [
+        (files(&["*.log"], false), Protected),
+        (files(&["*.log", "!a.log"], false), Pending),
+        (files(&["*.log"], false), Protected),
+        (files(&[], false), Pending),
+        (files(&[], true), Pending),
+        (other("command", "{}", "{}"), Pending),
+        (other("redis", "{}", "{}"), Pending),
+        (other("redis", "{}", r#"{"limits":{}}"#), Protected),
+        (other("redis", r#"{"instance":"b"}"#, "{}"), Pending),
+    ] {
+        scene.back_up(Run::Complete, 0);
+        assert_eq!(scene.state(), Protected);
+        scene.world.ok(edit.clone());
+        assert_eq!(scene.state(), expected, "{edit:?}");
     }
 }
 
