@@ -386,7 +386,8 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             is_retired,
             source,
             policy,
-        } => takeover::source(cx, (agent, *is_retired), source, policy.as_ref()),
+            findings,
+        } => takeover::source(cx, (agent, *is_retired), source, policy.as_ref(), findings),
         Command::TakeOverPage {
             source,
             vault,

@@ -1,9 +1,10 @@
 //! What can be asked of the catalog, and what it answers. Each command is one Raft entry.
 
 use super::model::{
-    Admin, AdminKey, Agent, Deadline, FileCount, FilesSpec, Job, JobOutcome, JobWork, JournalOutcome, Meta,
-    Peer, PolicyChange, PostgresSpec, Problem, RecoverySpec, ReplicaChange, Replication, RosterChange,
-    RunStats, Scrub, Session, Snapshot, Source, SourceSpec, Token, TokenRole, Told, WalRange, is_zero,
+    Admin, AdminKey, Agent, Deadline, FileCount, FilesSpec, Findings, Job, JobOutcome, JobWork,
+    JournalOutcome, Meta, Peer, PolicyChange, PostgresSpec, Problem, RecoverySpec, ReplicaChange,
+    Replication, RosterChange, RunStats, Scrub, Session, Snapshot, Source, SourceSpec, Token, TokenRole,
+    Told, WalRange, is_zero,
 };
 use holdfast_core::{
     ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
@@ -405,13 +406,15 @@ pub enum Command {
         as_of_index: u64,
         snapshot: Box<Snapshot>,
     },
-    /// Makes a source of an earlier controller known, and its host; what is known already stays as it is. Refused where a host of that
-    /// name has another vault.
+    /// Makes a source of an earlier controller known, and its host. A known source keeps its settings, and receives the
+    /// sequence numbers and findings of later backups. Refused where a host of that name has another vault.
     TakeOverSource {
         agent: Box<Agent>,
         is_retired: bool,
         source: Box<Source>,
         policy: Option<Name>,
+        #[serde(default)]
+        findings: Box<Findings>,
     },
     /// Keeps the files of a page that an earlier controller kept at that time.
     TakeOverPage {

@@ -28,7 +28,7 @@ pub use restore::{RestoreOptions, RestoreSpec};
 pub use roster::{
     Applicants, CLUSTER_LEVEL, Member, Peer, PendingRoot, Replication, Roster, RosterChange, VOTERS_MAX,
 };
-pub use shortfall::{Deadline, FileCount, Loss, NewRoots, Shortfall};
+pub use shortfall::{Deadline, FileCount, Findings, Loss, NewRoots, Shortfall};
 pub use snapshot::{Now, RootDamage, Snapshot, SnapshotState, WalRange};
 pub use source_spec::{SourceRestoreSpec, SourceSpec};
 pub use test_restore::{

@@ -3,12 +3,12 @@
 use crate::{
     catalog::{
         CatalogView, Page, Queries as _,
-        model::{Agent, Meta, PolicyRecord, ReplicaRecord, Snapshot, Source, Vault},
+        model::{Agent, Findings, Meta, PolicyRecord, ReplicaRecord, Snapshot, Source, Vault, Verdict},
     },
     check::lift,
     error::{Error, Result},
 };
-use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis, VaultId, limits::LIST_PAGE};
+use holdfast_core::{Name, PackId, SnapshotId, SourceRef, UnixMillis, VaultId, limits::LIST_PAGE};
 use holdfast_net::catalog_copy::{self, pack_mark};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -47,6 +47,10 @@ pub struct CatalogCopy {
     pub plans: Vec<(SourceRef, Name)>,
     /// The further stores.
     pub replicas: Vec<ReplicaRecord>,
+    /// What was found about each source's backups.
+    pub findings: Vec<(SourceRef, Findings)>,
+    /// The packs that were corrupt or missing in the primary store.
+    pub damaged_packs: Vec<PackId>,
     /// Pages that hold the archived WAL of each source.
     pages: Vec<(SourceRef, Vec<SnapshotId>)>,
     contents: Vec<VaultContent>,
@@ -72,13 +76,14 @@ impl CatalogCopy {
             written_at: now,
             policies: view.policies()?,
             replicas: view.replicas()?,
+            damaged_packs: damaged_packs(view)?,
             ..Self::default()
         };
         for Source { source, journal, .. } in &copy.sources {
-            copy.plans.extend(
-                view.source_plan(source)?
-                    .map(|plan| (source.clone(), plan.policy)),
-            );
+            let (shortfall, plan) = (view.shortfall(source)?, view.source_plan(source)?);
+            copy.plans
+                .extend(plan.as_ref().map(|plan| (source.clone(), plan.policy.clone())));
+            copy.findings.push((source.clone(), Findings { shortfall, plan }));
             if let Some(current) = journal {
                 let (closed, mut pages) = (view.closed_journals(source)?, Vec::new());
                 for journal in closed.iter().map(|closed| &closed.journal).chain([current]) {
@@ -167,9 +172,11 @@ impl Fingerprint {
             view.vault_use(vault.id)?.bytes.hash(&mut routine);
         }
         hash_settings(view, &mut urgent)?;
+        damaged_packs(view)?.hash(&mut urgent);
         for source in collect(|after| view.sources(after, LIST_PAGE), identity)? {
             let policy = view.source_plan(&source.source)?.map(|plan| plan.policy);
             (source.changed_at, source.latest, source.snapshots, policy).hash(&mut urgent);
+            hash_findings(view, &source, &mut urgent)?;
             if let Some(journal) = source.journal {
                 (journal.system_id, journal.tails.len()).hash(&mut urgent);
                 (journal.next_page, journal.files).hash(&mut routine);
@@ -188,7 +195,7 @@ impl Fingerprint {
 pub(super) struct PartialFingerprint {
     /// Keys, settings and holds.
     pub settings: u64,
-    /// Which snapshots exist, and which are deleted.
+    /// Which snapshots exist, which are deleted, and the findings against their sources.
     pub snapshots: u64,
     /// Packs and WAL.
     routine: u64,
@@ -223,9 +230,11 @@ impl PartialFingerprint {
             (source.changed_at, policy).hash(&mut settings);
             let host = &source.source.agent;
             let agent = view.agent(host)?.or(view.deleted_agent(host)?);
-            if let Some(journal) = source.journal
-                && agent.is_none_or(|agent| vaults.contains(&agent.vault))
-            {
+            if agent.is_some_and(|agent| !vaults.contains(&agent.vault)) {
+                continue;
+            }
+            hash_findings(view, &source, &mut snapshots)?;
+            if let Some(journal) = source.journal {
                 (journal.system_id, journal.tails.len()).hash(&mut settings);
                 (journal.next_page, journal.files).hash(&mut routine);
             }
@@ -251,6 +260,34 @@ fn hash_settings(view: &CatalogView, hasher: &mut DefaultHasher) -> Result<()> {
     }
     collect(|after| view.agents(after, LIST_PAGE), |agent| agent.signing_key)?.hash(hasher);
     Ok(())
+}
+
+/// Hashes the findings that put a source at risk or pause its retention. Successful backups do not change them.
+fn hash_findings(view: &CatalogView, source: &Source, hasher: &mut DefaultHasher) -> Result<()> {
+    let (shortfall, plan) = (view.shortfall(&source.source)?, view.source_plan(&source.source)?);
+    shortfall
+        .deadline
+        .map(|deadline| (deadline.sequence, deadline.at))
+        .hash(hasher);
+    for loss in &shortfall.losses {
+        loss.path.hash(hasher);
+    }
+    plan.map(|plan| (plan.lost_since, plan.usual.surged_at))
+        .hash(hasher);
+    let has_failed_test = source
+        .last_test
+        .as_ref()
+        .is_some_and(|test| test.verdict != Verdict::Ok);
+    let refused = source
+        .journal
+        .as_ref()
+        .and_then(|journal| journal.refused.as_ref());
+    (has_failed_test, refused.map(|file| &file.name)).hash(hasher);
+    Ok(())
+}
+
+fn damaged_packs(view: &CatalogView) -> Result<Vec<PackId>> {
+    Ok(view.damaged_packs(None)?.iter().map(|damage| damage.id).collect())
 }
 
 /// A part of each record of a list.

@@ -202,19 +202,20 @@ impl<'t> Run<'t> {
         Ok(self.report)
     }
 
-    /// Records the damage that `recover --rebuild` found while it filled the store.
+    /// Records the damage that the old catalog knew, and that `recover --rebuild` found while it filled the store.
     async fn examine_suspect_packs(&mut self) -> Result<()> {
         let gc = self.gc;
-        let Some(directory) = gc.store.directory() else {
-            return Ok(());
-        };
+        let mut suspects: BTreeSet<_> = self.takeover.copy.damaged_packs.iter().copied().collect();
+        if let Some(directory) = gc.store.directory() {
+            suspects.extend(suspect_packs(directory)?);
+        }
         let verify = Verify {
             catalog: gc.catalog.clone(),
             store: Arc::clone(&gc.store),
             index: Arc::clone(&gc.index),
         };
         let mut damaged = 0_u64;
-        for id in suspect_packs(directory)? {
+        for id in suspects {
             let Some(pack) = gc.catalog.view().pack(id)? else {
                 continue;
             };
@@ -270,6 +271,10 @@ impl<'t> Run<'t> {
         let (copy, view, now) = (&self.takeover.copy, self.gc.catalog.view(), self.gc.catalog.now());
         let copied = copy.sources.iter().find(|source| source.source == *name);
         let mut source = copied.cloned().unwrap_or_else(|| bare_source(name, history, now));
+        // The copy is unsigned, so only genuine roots advance a known source.
+        if view.source(name)?.is_some() {
+            source.next_sequence = 0;
+        }
         // Also the numbers of snapshots that stay out are not given out again.
         let snapshots = history.iter().filter(|(found, _)| !found.root.is_journal);
         source.next_sequence = snapshots
@@ -309,12 +314,15 @@ impl<'t> Run<'t> {
             policy = None;
         }
         let (had_agent, had_source) = (view.agent(&name.agent)?.is_some(), view.source(name)?.is_some());
+        let findings = copy.findings.iter().find(|(source, _)| source == name);
+        let findings = findings.map(|(_, findings)| findings.clone()).unwrap_or_default();
         let is_taken = self
             .propose(Command::TakeOverSource {
                 agent: Box::new(agent),
                 is_retired,
                 source: Box::new(source),
                 policy,
+                findings: Box::new(findings),
             })
             .await?;
         if !had_agent && view.agent(&name.agent)?.is_some() {

@@ -11,6 +11,10 @@ mod healing;
 mod locks;
 mod rebuild;
 
+use crate::{
+    commands::random_bytes,
+    one_store_and_the_kit::{found_anew, with_kit},
+};
 use holdfast_integration::{
     harness::{Cluster, Options, Output, free_port, restored_root, source_document},
     scenario::{SOURCE, Scenario},
@@ -344,12 +348,12 @@ fn a_disk_that_is_forgotten_rotten_or_unreadable_is_not_called_ok() {
 
 #[test]
 fn a_source_is_pending_until_its_new_roots_are_backed_up() {
-    let scenario = scenario("new roots");
+    let mut scenario = scenario("new roots");
     let cluster = &scenario.cluster;
     let [old, new] = ["old", "new"].map(|name| scenario.root().join(name));
     for root in [&old, &new] {
         fs::create_dir(root).unwrap();
-        fs::write(root.join("file"), "content").unwrap();
+        fs::write(root.join("file"), random_bytes(1, 1 << 20)).unwrap();
     }
     let apply = |root: &Path, exclude: &[&str], keep: u32| {
         let source = source_document(SOURCE, root, exclude);
@@ -372,4 +376,20 @@ fn a_source_is_pending_until_its_new_roots_are_backed_up() {
         .ctl(["snapshot", "delete", &cluster.snapshots(SOURCE)[0]])
         .ok();
     assert_eq!(verdict(), pending);
+
+    // A takeover forgets neither that nor a corrupt pack. `doctor` waits for the catalog copy.
+    let store = cluster.store_dir();
+    let paths = objects(&store).into_iter().map(|name| store.join(name));
+    let pack = paths.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    flip(&pack, 50);
+    let _ = cluster.ctl(["verify", "--read-data"]).expect_code(4);
+    let _ = cluster.ctl(["doctor"]).expect_code(4);
+    let cluster = &mut scenario.cluster;
+    let old_kit = found_anew(cluster);
+    let _ = with_kit(cluster, &old_kit, &["takeover"]).ok();
+    let verdict = || cluster.ctl(["status", "-o", "json"]).ok().json()["protection"][0].clone();
+    assert_eq!(verdict()["state"], "at-risk");
+    flip(&pack, 50);
+    let _ = cluster.ctl(["verify", "--read-data"]).ok();
+    assert_eq!(verdict()["reason"], pending["reason"]);
 }

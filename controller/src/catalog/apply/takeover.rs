@@ -1,13 +1,13 @@
 //! Sources, hosts and archived WAL of an earlier controller, whose store this one has taken over.
 
-use super::{Context, Outcome, journal::is_name, journal_reset, policies, refuse};
+use super::{Context, Outcome, journal::is_name, journal_reset, policies, refuse, shortfalls, sources};
 use crate::catalog::{
     command::{NewPage, Reply},
     keys,
     kv::Read,
     model::{
-        Agent, ClosedJournal, Divergent, Journal, JournalFile, JournalOutcome, JournalPage, PolicyChange,
-        Source,
+        Agent, ClosedJournal, Deadline, Divergent, Findings, Journal, JournalFile, JournalOutcome,
+        JournalPage, NewRoots, PolicyChange, Source, SourcePlan,
     },
     query::Queries,
 };
@@ -19,6 +19,7 @@ pub(super) fn source<R: Read>(
     (agent, is_retired): (&Agent, bool),
     old: &Source,
     policy: Option<&Name>,
+    findings: &Findings,
 ) -> Outcome {
     let name = &old.source;
     if cx.txn.vault(agent.vault)?.is_none() {
@@ -41,7 +42,10 @@ pub(super) fn source<R: Read>(
         None if is_retired => cx.txn.put(keys::agent_deleted(&agent.name), agent)?,
         None => cx.txn.put(keys::agent(&agent.name), agent)?,
     }
-    if cx.txn.source(name)?.is_some() {
+    if let Some(known) = cx.txn.source(name)? {
+        if old.next_sequence > known.next_sequence {
+            catch_up(cx, known, old, findings)?;
+        }
         return Ok(Reply::Done);
     }
     // Snapshots and pages are counted as they come in. A spool still may hold WAL, and what was pruned is not the end of the archive.
@@ -74,7 +78,74 @@ pub(super) fn source<R: Read>(
     if let Some(policy) = policy {
         policies::assign(cx, name, &PolicyChange::Is(policy.clone()), true)?;
     }
+    add_findings(cx, &source, findings)?;
     Ok(Reply::Done)
+}
+
+/// Prepares a known source for later snapshots of the earlier controller, which will be its newest ones.
+fn catch_up<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    mut known: Source,
+    old: &Source,
+    findings: &Findings,
+) -> Outcome<()> {
+    journal_reset::advance(cx, &mut known, old.generation())?;
+    known.next_sequence = old.next_sequence;
+    let tested_at = |source: &Source| source.last_test.as_ref().map(|test| test.at);
+    if tested_at(old) > tested_at(&known) {
+        known.last_test.clone_from(&old.last_test);
+    }
+    cx.txn.put(keys::source(&known.source), &known)?;
+    add_findings(cx, &known, findings)?;
+    if sources::may_cover_more(&known, old) {
+        let new_roots = NewRoots {
+            sequence: known.next_sequence,
+            active_job: known.active_job,
+        };
+        shortfalls::update(cx, &known.source, |shortfall| {
+            shortfall.new_roots = Some(new_roots)
+        })?;
+    }
+    Ok(())
+}
+
+/// Adds what the earlier controller had found. Sequence numbers are capped, so that the next backup can resolve them.
+fn add_findings<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source, findings: &Findings) -> Outcome<()> {
+    let (name, next, old) = (&source.source, source.next_sequence, &findings.shortfall);
+    shortfalls::update(cx, name, |shortfall| {
+        shortfall.error.clone_from(&old.error);
+        let deadline = old.deadline.map(|deadline| Deadline {
+            sequence: deadline.sequence.min(next.saturating_sub(1)),
+            ..deadline
+        });
+        let deadlines = shortfall.deadline.into_iter().chain(deadline);
+        shortfall.deadline = deadlines.max_by_key(|deadline| deadline.sequence);
+        let new_roots = old.new_roots.map(|roots| NewRoots {
+            sequence: roots.sequence.min(next),
+            ..roots
+        });
+        let changes = shortfall.new_roots.into_iter().chain(new_roots);
+        shortfall.new_roots = changes.max_by_key(|roots| roots.sequence);
+        for loss in old.losses.iter().take(limits::FILE_COUNTS_MAX) {
+            if shortfall.losses.iter().all(|known| known.path != loss.path) {
+                shortfall.losses.push(loss.clone());
+            }
+        }
+        shortfall.losses.truncate(limits::FILE_COUNTS_MAX);
+    })?;
+    if let (Some(plan), Some(old)) = (cx.txn.source_plan(name)?, &findings.plan) {
+        let plan = SourcePlan {
+            files: old.files,
+            lost_since: old.lost_since,
+            meant: old.meant,
+            usual: old.usual,
+            saved_at: old.saved_at,
+            whole_at: old.whole_at,
+            ..plan
+        };
+        cx.txn.put(keys::source_plan(name), &plan)?;
+    }
+    Ok(())
 }
 
 /// Pages come in their order, but with gaps: policies have deleted some.

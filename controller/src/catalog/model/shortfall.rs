@@ -1,5 +1,6 @@
 //! Unresolved problems with the backups of a source.
 
+use super::SourcePlan;
 use holdfast_core::{JobId, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,16 @@ impl Shortfall {
     }
 }
 
+/// The results of a source's backups that its snapshots do not show. A takeover needs them to judge the source.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Findings {
+    /// Its unresolved problems.
+    pub shortfall: Shortfall,
+    /// Its plan, which records lost files and unusual amounts of change.
+    pub plan: Option<SourcePlan>,
+}
+
 /// Identifies the snapshots that were taken with the current roots or settings of a source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewRoots {
@@ -40,7 +51,9 @@ impl NewRoots {
     /// Whether the snapshot with this sequence number and job was taken with the new roots.
     #[must_use]
     pub fn are_in(self, sequence: u64, job: JobId) -> bool {
-        sequence >= self.sequence && self.active_job != Some(job)
+        // A snapshot that was imported without its catalog record has no job.
+        let is_other_job = |active| active != job && job != JobId([0; 16]);
+        sequence >= self.sequence && self.active_job.is_none_or(is_other_job)
     }
 }
 

@@ -4,7 +4,7 @@ mod histories;
 
 use super::*;
 use crate::{
-    catalog::model::{FileCount, Now, PolicyChange, PostgresSpec, Snapshot, Source, SourceSpec},
+    catalog::model::{FileCount, Findings, Now, PolicyChange, PostgresSpec, Snapshot, Source, SourceSpec},
     health::{
         Protection::{self, *},
         protection::{Copies, Evidence},
@@ -186,6 +186,29 @@ impl Scene {
         });
     }
 
+    /// Imports the source of another catalog and its snapshots.
+    fn take_over(&mut self, old: &Self) {
+        let kv = &old.world.kv;
+        self.world.time = old.world.time;
+        self.world.ok(Command::TakeOverSource {
+            agent: Box::new(kv.agent(&name("web1")).unwrap().unwrap()),
+            is_retired: false,
+            source: Box::new(old.source()),
+            policy: Some(name("p")),
+            findings: Box::new(Findings {
+                shortfall: kv.shortfall(&source()).unwrap(),
+                plan: kv.source_plan(&source()).unwrap(),
+            }),
+        });
+        for snapshot in old.snapshots() {
+            self.world.ok(Command::TakeBackSnapshot {
+                as_of_index: self.world.index,
+                snapshot: Box::new(snapshot),
+            });
+        }
+        self.jobs = old.jobs;
+    }
+
     fn state(&self) -> Protection {
         let (kv, source, now) = (&self.world.kv, self.source(), self.world.time);
         let policies = Policies::read(kv).unwrap();
@@ -256,6 +279,34 @@ fn an_edit_that_may_add_data_needs_a_backup() {
         scene.world.ok(edit.clone());
         assert_eq!(scene.state(), expected, "{edit:?}");
     }
+}
+
+#[test]
+fn a_takeover_resolves_no_problem() {
+    let unmount: fn(&mut Scene) = |old| old.back_up(Run::Unmounted, 1);
+    let delay: fn(&mut Scene) = |old| {
+        old.pass(31);
+        old.policy(r#""schedule":"@yearly""#);
+    };
+    for (problem, is_known) in [(unmount, false), (unmount, true), (delay, false), (delay, true)] {
+        let mut old = Scene::new(false, DAILY);
+        old.back_up(Run::Complete, 1);
+        problem(&mut old);
+        let mut new = Scene::new(false, r#""schedule":"@yearly""#);
+        if !is_known {
+            new.world.ok(Command::DeleteSource { source: source() });
+        }
+        new.take_over(&old);
+        assert_eq!([old.state(), new.state()], [AtRisk, AtRisk]);
+        new.back_up(Run::Complete, 1);
+        assert_eq!(new.state(), Protected);
+    }
+
+    // Later snapshots of the old controller lack data that the source has here.
+    let (mut old, mut new) = (Scene::new(true, DAILY), Scene::new(false, DAILY));
+    old.back_up(Run::Complete, 1);
+    new.take_over(&old);
+    assert_eq!(new.state(), Pending);
 }
 
 #[test]
