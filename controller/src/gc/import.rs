@@ -1,7 +1,11 @@
 //! Copies the snapshots that only a secondary store has into the primary store, so that a takeover can add them to the catalog.
+//!
+//! Roots are copied before their packs are registered. After an interruption they stop the collection of their vault, which would
+//! otherwise delete those packs for good, until the takeover is repeated.
 
 use super::{
     Gc, GenuineRoot,
+    take_back::Found,
     unknown::{RootId, has_record, name},
 };
 use crate::{
@@ -12,7 +16,7 @@ use crate::{
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_core::{ErrorKind, VaultId, limits};
 use holdfast_repo::{
-    Root,
+    Root, RootClear,
     pack::{HEADER_LEN, pack_vault},
 };
 use holdfast_store::{ObjectKind, Store};
@@ -22,38 +26,63 @@ use std::collections::HashSet;
 const TRANSFERS: usize = 4;
 
 impl Gc {
-    /// Copies those of the roots that the catalog has never known, after the unknown packs of their vaults, and returns them.
-    /// The caller keeps sessions and collections out until the packs are registered.
-    pub(super) async fn import(&self, from: &dyn Store, roots: &[GenuineRoot]) -> Result<Vec<RootId>> {
+    /// Reads those of the roots that the catalog has never known.
+    pub(super) async fn find_importable<'t>(
+        &self,
+        from: &dyn Store,
+        roots: &'t [GenuineRoot],
+    ) -> Result<Vec<(Found, &'t GenuineRoot)>> {
         let (view, mut wanted) = (self.catalog.view(), Vec::new());
-        for root in roots {
-            if !has_record(&view, root.id)? && view.root_forgotten_at(root.id)?.is_none() {
-                wanted.push(root);
+        for genuine in roots {
+            if has_record(&view, genuine.id)? || view.root_forgotten_at(genuine.id)?.is_some() {
+                continue;
+            }
+            let bytes = from
+                .get(&name(&(genuine.vault, genuine.id)), limits::ROOT_MAX)
+                .await?;
+            if Root::hash(&bytes) == genuine.hash {
+                let found = Found {
+                    root: RootClear::decode(&bytes)?,
+                    hash: genuine.hash,
+                    len: bytes.len() as u64,
+                };
+                wanted.push((found, genuine));
             }
         }
+        Ok(wanted)
+    }
+
+    /// Copies the roots after the unknown packs of their vaults, and returns those that the primary store lacked.
+    /// The caller keeps sessions and collections out until the packs are registered.
+    pub(super) async fn import(&self, from: &dyn Store, wanted: &[&Found]) -> Result<HashSet<RootId>> {
+        let mut copied = HashSet::new();
         if wanted.is_empty() {
-            return Ok(Vec::new());
+            return Ok(copied);
         }
-        self.import_packs(from, &wanted.iter().map(|root| root.vault).collect())
+        self.import_packs(from, &wanted.iter().map(|found| found.root.vault).collect())
             .await?;
-        let mut copied = Vec::new();
-        for root in wanted {
-            let id = (root.vault, root.id);
+        for found in wanted {
+            let id = (found.root.vault, found.root.snapshot);
             let bytes = from.get(&name(&id), limits::ROOT_MAX).await?;
-            if Root::hash(&bytes) == root.hash && self.store.head(&name(&id)).await?.is_none() {
+            if Root::hash(&bytes) == found.hash && self.store.head(&name(&id)).await?.is_none() {
                 self.store.put(&name(&id), bytes).await?;
-                copied.push(id);
+                copied.insert(id);
             }
         }
         Ok(copied)
     }
 
-    /// Removes imported roots that the catalog refused. An incomplete one would stop the collection of its vault.
-    pub(super) async fn remove_refused(&self, imported: &[RootId]) -> Result<()> {
+    /// Removes the refused roots that this attempt copied, and incomplete ones of an earlier attempt, which would stop the collection
+    /// of their vault. The secondary store keeps them.
+    pub(super) async fn remove_refused(&self, wanted: &[&Found], copied: &HashSet<RootId>) -> Result<()> {
         let view = self.catalog.read().await?;
-        for root in imported {
-            if !has_record(&view, root.1)? {
-                self.store.delete(&name(root)).await?;
+        for Found { root, .. } in wanted {
+            let id = (root.vault, root.snapshot);
+            if !has_record(&view, root.snapshot)?
+                && (copied.contains(&id)
+                    || (view.vault(root.vault)?.is_some() && !self.is_whole(root, None).await?))
+            {
+                self.store.delete(&name(&id)).await?;
             }
         }
         Ok(())

@@ -366,7 +366,8 @@ fn older_than_its_store(vault: &Vault, name: &ObjectName) -> Error {
     Error::refused(
         ErrorKind::Conflict,
         format!(
-            "the store has {name} of vault {}, but the catalog lacks it and some of its content. The controller was probably \
+            "the store has {name} of vault {}, but the catalog lacks it and some of its content. If a takeover was \
+             interrupted, repeat it to finish the import. Otherwise the controller was probably \
              restored from an older state, or took over an incomplete store. Nothing is deleted from that vault, so \
              `holdfastctl recover` can still restore from it. If that data is no longer needed, run `holdfastctl gc --discard-unknown`",
             vault.name

@@ -19,7 +19,7 @@ use holdfast_proto::v1::TakeOverResponse;
 use holdfast_repo::{Links, Root, RootClear};
 use holdfast_store::{ObjectName, Store, suspect_packs};
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::Arc,
 };
 
@@ -130,9 +130,11 @@ impl<'t> Run<'t> {
             self.report.known_snapshots += u64::from(view.snapshot(root.id)?.is_some());
             self.report.known_pages += u64::from(view.journal_page(root.id)?.is_some());
         }
-        let imported = match &takeover.from {
-            Some(from) => gc.import(&**from, &takeover.roots).await?,
-            None => Vec::new(),
+        let later = self.reserve_sequence_numbers().await?;
+        let wanted: Vec<&Found> = later.values().flatten().map(|(found, _)| found).collect();
+        let copied = match &takeover.from {
+            Some(from) => gc.import(&**from, &wanted).await?,
+            None => HashSet::new(),
         };
         let mut histories = self.histories().await?;
         for vault in &takeover.vaults {
@@ -194,12 +196,39 @@ impl<'t> Run<'t> {
                 self.report.left += 1;
             }
         }
-        gc.remove_refused(&imported).await?;
+        gc.remove_refused(&wanted, &copied).await?;
         // After the roots: a snapshot with a damaged pack would be refused, although most of it can be restored.
         self.examine_suspect_packs().await?;
         let unknown = gc.roots_to_take_back(&view).await?;
         gc.note_unknown(&view, &unknown, BTreeSet::new()).await?;
         Ok(self.report)
+    }
+
+    /// Returns the roots to import from a secondary store. Their numbers are reserved before the slow copy: if it is interrupted,
+    /// backups resume and would take them.
+    async fn reserve_sequence_numbers(&mut self) -> Result<BTreeMap<SourceRef, History<'t>>> {
+        let (gc, takeover) = (self.gc, self.takeover);
+        let mut later: BTreeMap<_, History<'t>> = BTreeMap::new();
+        let Some(from) = &takeover.from else {
+            return Ok(later);
+        };
+        for (found, genuine) in gc.find_importable(&**from, &takeover.roots).await? {
+            later
+                .entry(found.root.source.clone())
+                .or_default()
+                .push((found, genuine));
+        }
+        let view = gc.catalog.view();
+        for (source, history) in &mut later {
+            history.sort_by_key(|(found, _)| (found.root.is_journal, found.root.sequence));
+            if let Some(vault) = history.last().map(|(found, _)| found.root.vault)
+                && view.source(source)?.is_some()
+                && view.vault(vault)?.is_some()
+            {
+                self.source(source, vault, history).await?;
+            }
+        }
+        Ok(later)
     }
 
     /// Records the damage that the old catalog knew, and that `recover --rebuild` found while it filled the store.

@@ -56,7 +56,8 @@ impl Health {
             };
             let text = format!(
                 "the store contains snapshots or archived WAL pages that are not in the catalog ({} in \
-                 total{of}): the controller's state was probably rolled back. They are retained, and \
+                 total{of}). If a takeover was interrupted, repeat it to finish the import. Otherwise \
+                 the controller's state was probably rolled back. They are retained, and \
                  `holdfastctl recover --from STORE --kit KIT --list` can restore them. Hosts that joined since \
                  then must join again",
                 unknown.count

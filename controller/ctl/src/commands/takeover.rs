@@ -13,7 +13,7 @@ use crate::{
     output::{self, count_of},
 };
 use holdfast_core::{ErrorKind, Name, StoreId, limits, message};
-use holdfast_net::kit::RecoveryKit;
+use holdfast_net::{Fault, kit::RecoveryKit};
 use holdfast_proto::v1;
 use holdfast_restore::{Cause, RecoveredVault, Recovery};
 use serde::Serialize;
@@ -63,7 +63,15 @@ pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     let taken = cluster
         .control()
         .take_over(tonic::codegen::tokio_stream::iter(parts))
-        .await?
+        .await
+        .map_err(|status| {
+            let mut fault = Fault::from(status);
+            let is_refusal = matches!(fault.kind, ErrorKind::Invalid | ErrorKind::Denied | ErrorKind::TooLarge);
+            if fault.hint.is_none() && !is_refusal {
+                fault.hint = Some("the takeover may be incomplete; fix the cause, then repeat the same command to finish it".into());
+            }
+            fault
+        })?
         .into_inner();
     for reason in &taken.reasons {
         message!("warning: {reason}");

@@ -41,8 +41,8 @@ pub(super) fn snapshot<R: Read>(
         return refuse(
             ErrorKind::Conflict,
             format!(
-                "another snapshot of {} already has number {}",
-                snapshot.source, snapshot.sequence
+                "snapshot {} cannot be imported, because another snapshot of {} already has number {}",
+                snapshot.id, snapshot.source, snapshot.sequence
             ),
         );
     }

@@ -182,9 +182,8 @@ fn a_rebuilt_controller_knows_of_corruption_in_its_origin() {
     assert!(!verified.text().contains("suspect-packs"), "{verified:?}");
 }
 
-#[test]
-fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
-    let (mut old, copy, first) = copied("claim");
+/// A new cluster that has taken over a copy of the old one's primary store. The old cluster keeps running.
+fn successor(old: &mut Scenario) -> Cluster {
     let mut new = Cluster::init(Options::default());
     let mut cp = std::process::Command::new("cp");
     cp.arg("-aT").arg(old.cluster.store_dir()).arg(new.store_dir());
@@ -208,6 +207,68 @@ fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
 
     old.cluster.wait_ready();
     old.cluster.wait_connected("web1");
+    new
+}
+
+#[test]
+fn an_interrupted_import_is_finished_by_repeating_it() {
+    let (mut old, copy, first) = copied("import");
+    let mut new = successor(&mut old);
+    let [(second, second_objects), (_, lost_objects)] = [(); 2].map(|()| {
+        let before = objects(&old.cluster.store_dir());
+        old.rewrite_blob(1 << 16);
+        let id = old.backup();
+        let mut added = objects(&old.cluster.store_dir());
+        added.retain(|name| !before.contains(name));
+        (id, added)
+    });
+    wait_for(&old.cluster, "copy", "ok");
+    old.cluster.stop_controller();
+    let (lost_root, lost_packs) = lost_objects.split_last().unwrap();
+    for pack in lost_packs {
+        fs::remove_file(copy.join(pack)).unwrap();
+    }
+    let _ = new.ctl(["store", "claim", "copy"]).ok();
+    let (primary, kit) = (new.store_dir(), old.cluster.kit());
+    let import = [
+        "takeover",
+        "--from",
+        copy.to_str().unwrap(),
+        "--kit",
+        kit.to_str().unwrap(),
+    ];
+
+    // A directory in the place of a pack interrupts the copy, and a backup runs before the next attempt.
+    let obstacle = primary.join(&second_objects[0]);
+    fs::create_dir_all(&obstacle).unwrap();
+    let failed = new.ctl(import);
+    assert!(failed.stderr.contains("repeat the same command"), "{failed:?}");
+    fs::remove_dir(obstacle).unwrap();
+    let _ = new
+        .ctl(["token", "create", "web1", "--replace", "--out", "again.token"])
+        .ok();
+    new.rejoin_agent("web1", &new.dir().join("again.token"), &[old.root()]);
+    new.start_agent("web1", None);
+    new.wait_connected("web1");
+    let _ = new.backup(SOURCE).ok();
+    let newest = new.snapshots(SOURCE).remove(0);
+
+    // A later interruption leaves roots, here one of an incomplete snapshot.
+    fs::copy(copy.join(lost_root), primary.join(lost_root)).unwrap();
+    let stopped = new.ctl(["gc"]);
+    assert!(stopped.stderr.contains("repeat it to finish"), "{stopped:?}");
+    let finished = new.ctl(import).expect_code(4);
+    assert!(finished.stderr.contains("not imported: 1"), "{finished:?}");
+    assert_eq!(new.snapshots(SOURCE), [newest, second.clone(), first]);
+    let _ = new.ctl(["gc"]).ok();
+    new.assert_restores(&format!("{SOURCE}@{second}"), old.root(), old.expected(&second));
+    new.assert_restores(SOURCE, old.root(), &tree::read(old.root()));
+}
+
+#[test]
+fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
+    let (mut old, copy, first) = copied("claim");
+    let (mut new, kit) = (successor(&mut old), old.cluster.kit());
     old.change();
     let second = old.backup();
     wait_for(&old.cluster, "copy", "ok");
