@@ -139,6 +139,11 @@ impl Gc {
         Ok(!deleted.forgettable.is_empty())
     }
 
+    /// Whether a collection or a takeover is running in this process.
+    pub(crate) fn is_running(&self) -> bool {
+        self.running.try_lock().is_err()
+    }
+
     /// Ends a run that an earlier process began. Called at the start, after the index was synced.
     ///
     /// # Errors

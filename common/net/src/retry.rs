@@ -80,7 +80,8 @@ impl Backoff {
         now.duration_since(refused_at) < REFUSAL_MAX
     }
 
-    fn next_pause(&mut self, now: Instant) -> Option<Duration> {
+    /// The time to wait before the next attempt, for callers that wait by themselves; none once there is no more time.
+    pub fn next_pause(&mut self, now: Instant) -> Option<Duration> {
         let left = self
             .deadline
             .checked_duration_since(now)

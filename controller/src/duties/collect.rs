@@ -6,8 +6,10 @@ use crate::{
     error::{Error, Result},
     gc::{Gc, GcOptions},
 };
-use holdfast_core::{Clock as _, ErrorKind, SystemClock, UnixMillis, count_of};
+use holdfast_core::{Clock as _, ErrorKind, HasKind as _, SystemClock, UnixMillis, count_of};
+use holdfast_net::retry::Backoff;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// How often it is looked whether there is something to free.
 const LOOK: Duration = Duration::from_secs(2);
@@ -19,6 +21,8 @@ const BETWEEN_MS: u64 = 24 * 3600 * 1000;
 const ANYWAY_MS: u64 = 7 * BETWEEN_MS;
 /// Disks are for backups first: of the time at most this part is taken for collections.
 const SHARE: u64 = 10;
+/// A conflict that lasts longer than this is a failure. Most end with the next attempt, such as one with an undeletion.
+const CONFLICT_MAX: Duration = Duration::from_secs(60);
 
 /// Collects garbage once a day, if there is any.
 pub struct Collect {
@@ -29,6 +33,8 @@ pub struct Collect {
     anyway_at: Option<UnixMillis>,
     /// Why the last collection failed.
     failure: Option<String>,
+    /// Set while consecutive attempts end in a conflict.
+    conflicts: Option<Backoff>,
 }
 
 impl Collect {
@@ -40,7 +46,24 @@ impl Collect {
             next_at: 0,
             anyway_at: None,
             failure: None,
+            conflicts: None,
         }
+    }
+
+    /// Retries a conflict with growing pauses. Any other error, or a lasting conflict, is reported and waits for the next day.
+    fn after_error(&mut self, error: Error, now: UnixMillis, instant: Instant) -> Result<Next> {
+        if error.kind() == ErrorKind::Conflict {
+            let backoff = self
+                .conflicts
+                .get_or_insert_with(|| Backoff::within(CONFLICT_MAX));
+            if let Some(pause) = backoff.next_pause(instant) {
+                return Ok(Next::idle(pause.max(LOOK)));
+            }
+        }
+        self.conflicts = None;
+        self.next_at = now + BETWEEN_MS;
+        self.failure = Some(error.to_string());
+        Err(error)
     }
 }
 
@@ -56,7 +79,8 @@ impl Duty for Collect {
 
     async fn step(&mut self, leading: &Leading) -> Result<Next> {
         let now = leading.now();
-        if now < self.next_at || leading.view().retention_paused_at()?.is_some() {
+        let conflicts = self.conflicts.take();
+        if now < self.next_at || self.gc.is_running() || leading.view().retention_paused_at()?.is_some() {
             return Ok(Next::idle(LOOK));
         }
         let anyway_at = *self.anyway_at.get_or_insert(now + BETWEEN_MS);
@@ -71,14 +95,9 @@ impl Duty for Collect {
         let began = SystemClock.boot();
         let report = match self.gc.run(Actor::System, options).await {
             Ok(report) => report,
-            // An operator collects.
-            Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
-                return Ok(Next::idle(LOOK));
-            }
             Err(error) => {
-                self.next_at = now + BETWEEN_MS;
-                self.failure = Some(error.to_string());
-                return Err(error);
+                self.conflicts = conflicts;
+                return self.after_error(error, now, Instant::now());
             }
         };
         self.failure = None;
@@ -94,5 +113,28 @@ impl Duty for Collect {
                 report.bytes_freed >> 20
             ),
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data::fixture::World;
+
+    #[tokio::test]
+    async fn a_lasting_conflict_is_retried_with_growing_pauses_and_then_reported() {
+        let world = World::new().await;
+        let mut duty = Collect::new(world.gc.clone());
+        let conflict = || Error::refused(ErrorKind::Conflict, "an unknown root");
+        let (mut instant, mut pauses) = (Instant::now(), Vec::new());
+        while let Ok(next) = duty.after_error(conflict(), 0, instant) {
+            assert_eq!(duty.failure(), None);
+            instant += next.pause;
+            pauses.push(next.pause);
+            assert!(pauses.len() < 15, "{pauses:?}");
+        }
+        assert!(pauses.iter().any(|pause| *pause > 4 * LOOK), "{pauses:?}");
+        assert!(duty.failure().unwrap().contains("an unknown root"));
+        assert_eq!(duty.next_at, BETWEEN_MS);
     }
 }
