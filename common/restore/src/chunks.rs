@@ -122,6 +122,11 @@ impl BlobOpener {
             .collect())
     }
 
+    /// The error for a chunk that the source did not return.
+    pub(crate) fn why_missing(&self, id: ChunkId) -> RestoreError {
+        self.reader.source.why_missing(id)
+    }
+
     /// One blob, however long.
     fn fetch_one(&self, id: ChunkId) -> Result<Option<Fetched>> {
         Ok(self.fetch_within([id], usize::MAX)?.remove(&id))
@@ -142,7 +147,7 @@ impl BlobOpener {
         loop {
             let Some((blob, pack)) = fetched else {
                 raw.clear();
-                return Err(last.map_or(RestoreError::Missing { id }, |reason| given_up(id, bad, reason)));
+                return Err(last.map_or_else(|| self.why_missing(id), |reason| given_up(id, bad, reason)));
             };
             let error = match self.opener.open(id, &blob, raw) {
                 Ok(header) => return Ok(header),

@@ -4,7 +4,7 @@ use crate::{path::shown, postgres::PostgresError};
 use holdfast_core::{ChunkId, ErrorKind, HasKind, PackId, SnapshotId};
 use holdfast_net::{Fault, NetError};
 use holdfast_repo::RepoError;
-use holdfast_store::StoreError;
+use holdfast_store::{ObjectName, StoreError};
 use std::io;
 
 /// Errors of restores, reads and verification. Paths are of the snapshot unless said otherwise.
@@ -26,6 +26,16 @@ pub enum RestoreError {
     Missing {
         /// The chunk.
         id: ChunkId,
+    },
+    /// A chunk is in no readable pack, and the store refuses one that may contain it.
+    #[error("chunk {id} is in no readable pack; the store refused to serve {pack}: {reason}")]
+    Unreadable {
+        /// The chunk.
+        id: ChunkId,
+        /// The refused pack.
+        pack: ObjectName,
+        /// The service's response.
+        reason: String,
     },
     /// Every copy of a chunk is damaged.
     #[error("chunk {id} is damaged in every copy (copies tried: {}; {reason}; packs: {})", packs.len().max(1), list(packs))]
@@ -184,6 +194,7 @@ impl RestoreError {
         use rustix::io::Errno;
         match self.cause() {
             Self::Missing { .. }
+            | Self::Unreadable { .. }
             | Self::Damaged { .. }
             | Self::BadTree(_)
             | Self::Repo(_)
@@ -224,6 +235,7 @@ impl HasKind for RestoreError {
             Self::Fetch(fault) => fault.kind,
             Self::Store(error) => error.kind(),
             Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) => ErrorKind::Corrupt,
+            Self::Unreadable { .. } => ErrorKind::Unavailable,
             Self::Command(error) => error.kind,
             Self::Repo(error) => error.kind(),
             Self::Dump(error) => error.kind(),
@@ -252,6 +264,7 @@ Self::Store(error) if error.is_denied() => Some(crate::Cause::Unreadable.hint().
                 "run `holdfastctl verify --read-data` to find other damage; the data may be intact in another \
                  snapshot".into(),
             ),
+            Self::Unreadable { .. } => Some("have the provider make that object readable, or use another store".into()),
             Self::Io { source, .. } => refusal_of_target(source).map(str::to_owned),
             Self::NotAllowed { .. } => Some(
                 "add it to `restore_targets` in agent.toml on that host, and restart the agent. If the path \

@@ -7,7 +7,7 @@ pub use grpc::GrpcSource;
 pub(crate) use store::Candidate;
 pub use store::StoreSource;
 
-use crate::Result;
+use crate::{RestoreError, Result};
 use async_trait::async_trait;
 use bytes::Bytes;
 use holdfast_core::{ChunkId, PackId};
@@ -30,4 +30,9 @@ pub trait BlobSource: Send + Sync {
 
     /// Another copy of a blob whose copies in these packs are bad; `None` when there is none.
     async fn fetch_avoiding(&self, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>>;
+
+    /// The error for a blob that this source did not return.
+    fn why_missing(&self, id: ChunkId) -> RestoreError {
+        RestoreError::Missing { id }
+    }
 }

@@ -307,10 +307,7 @@ impl Surveyor<'_> {
         let missing = opener.missing(&waiting.iter().flat_map(ids).collect::<Vec<_>>())?;
         for write in waiting {
             let lost = ids(&write).into_iter().find(|id| missing.contains(id));
-            self.note(
-                &write,
-                lost.map_or(Ok(()), |id| Err(RestoreError::Missing { id })),
-            )?;
+            self.note(&write, lost.map_or(Ok(()), |id| Err(opener.why_missing(id))))?;
         }
         Ok(())
     }
@@ -334,7 +331,7 @@ impl Surveyor<'_> {
                         .as_ref()
                         .is_some_and(|file| file.holds(offset, &segment, asker.keys(), &mut self.raw))
                 {
-                    return Err(RestoreError::Missing { id });
+                    return Err(asker.why_missing(id));
                 }
             }
             self.check()

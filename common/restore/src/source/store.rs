@@ -362,6 +362,28 @@ impl BlobSource for StoreSource {
     async fn fetch_avoiding(&self, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>> {
         self.fetch_one(id, bad).await
     }
+
+    fn why_missing(&self, id: ChunkId) -> RestoreError {
+        let listed_in: Vec<PackId> = self
+            .index
+            .read()
+            .all(&id)
+            .map(|at| self.packs[at.pack as usize].id)
+            .collect();
+        let faults = self.faults.lock();
+        // The directory of a refused pack is usually unknown, so any of them may hold a blob that no other pack lists.
+        let refused = faults
+            .unreadable
+            .iter()
+            .find(|(pack, _)| listed_in.is_empty() || listed_in.contains(pack));
+        refused.map_or(RestoreError::Missing { id }, |(pack, reason)| {
+            RestoreError::Unreadable {
+                id,
+                pack: ObjectName::pack(pack),
+                reason: reason.clone(),
+            }
+        })
+    }
 }
 
 fn joins(run: &Run, next: Location) -> bool {

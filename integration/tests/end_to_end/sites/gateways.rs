@@ -144,6 +144,11 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
         partial.code != 0 && expected.iter().all(|text| partial.stderr.contains(text)),
         "{partial:?}"
     );
+    let output = partial.text() + &partial.stderr;
+    assert!(
+        output.contains(&format!("refused to serve {pack}")) && !output.contains("not stored"),
+        "{output}"
+    );
     let listed = recover(cluster, &from, &["--list", "-o", "json"]).expect_code(4);
     let incomplete: Vec<_> = listed
         .rows()
