@@ -224,6 +224,7 @@ fn hello(state: &State, config: &Config, boot_id: u64) -> AgentHello {
             .collect(),
         boot_id,
         jobs: Vec::new(),
+        hooks: config.hooks.keys().cloned().collect(),
     }
 }
 

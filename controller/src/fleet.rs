@@ -15,6 +15,10 @@ pub trait Fleet: Send + Sync {
     fn is_connected(&self, agent: &Name) -> bool;
     /// Agents whose identity two machines use at the same time.
     fn doubles(&self) -> Vec<Name>;
+    /// The `[hooks.NAME]` sections of all connected agents, as agent and `NAME`.
+    fn hooks(&self) -> Vec<(Name, String)> {
+        Vec::new()
+    }
     /// When it was last heard of; 0 = not since this controller started.
     fn last_seen(&self, agent: &Name) -> UnixMillis;
     /// How many are connected.

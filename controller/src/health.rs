@@ -1,6 +1,7 @@
 //! What is wrong, asked by `status`, by messages to people and by metrics alike: one list, so that none of them says something else.
 
 mod cluster;
+mod hooks;
 mod members;
 pub(crate) mod protection;
 mod recoverable;
@@ -203,6 +204,7 @@ impl Health {
         let storage = self.copies(&view, now, &mut report).await?;
         self.sources(&view, &policies, &storage, now, &mut report)?;
         report.concerns.extend(members::concerns(&self.member.statuses()));
+        report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
         count_agents(&view, &mut report.counts)?;
         report.counts.scrubbed_at = view.scrub()?.finished_at;
         report.counts.failed_last_day = failed_jobs(&view, now)?;

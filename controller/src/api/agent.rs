@@ -41,6 +41,8 @@ const NOT_VALID: &str = crate::catalog::apply::TOKEN_NOT_VALID;
 /// Longest text that an agent may say of itself, and most paths.
 const TEXT_MAX: usize = 256;
 const ALLOW_MAX: usize = 256;
+/// The most hook sections of an agent that are compared with its sources.
+const HOOKS_MAX: usize = 256;
 /// Most sources, and most alerts of one, in an agent's word on its queues.
 const QUEUES_MAX: usize = 256;
 const ALERTS_MAX: usize = 8;
@@ -221,11 +223,14 @@ impl Agents {
                 Some(DOUBLE_HINT),
             ));
         }
+        let hooks = hello.hooks.iter().take(HOOKS_MAX);
+        let hooks = hooks.map(|name| name.chars().take(TEXT_MAX).collect()).collect();
         self.learn(&identity, hello)
             .await
             .map_err(|error| to_status(&error))?;
         let agent = &identity.name;
         let registration = self.hub.register(agent, boot_id, messages.clone());
+        self.hub.set_hooks(agent, hooks);
         tracing::info!(%agent, "connected");
         self.welcome(&messages)?;
         self.settle(agent, &carried)
@@ -265,6 +270,7 @@ impl Agents {
             allow,
             boot_id: _,
             jobs: _,
+            hooks: _,
         } = hello;
         let version: String = version.chars().take(TEXT_MAX).collect();
         let allow: Vec<String> = allow

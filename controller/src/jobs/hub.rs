@@ -29,6 +29,8 @@ struct Stream {
     boot_id: u64,
     /// What the agent last said of its queues on this stream.
     queues: Option<QueueReport>,
+    /// The names of its hook sections.
+    hooks: Vec<String>,
     /// Cancelled when a newer stream of the same agent takes its place.
     replaced: CancellationToken,
     messages: mpsc::Sender<ControllerMessage>,
@@ -104,6 +106,7 @@ impl Hub {
             number,
             boot_id,
             queues: None,
+            hooks: Vec::new(),
             replaced: replaced.clone(),
             messages,
         };
@@ -141,6 +144,13 @@ impl Hub {
             .streams
             .get(agent)
             .is_some_and(|stream| stream.messages.try_send(message).is_ok())
+    }
+
+    /// Records the hook sections of a connected agent.
+    pub fn set_hooks(&self, agent: &Name, hooks: Vec<String>) {
+        if let Some(stream) = self.state.lock().streams.get_mut(agent) {
+            stream.hooks = hooks;
+        }
     }
 
     /// An agent was heard of.
@@ -240,6 +250,14 @@ impl Fleet for Hub {
             .doubles
             .retain(|_, seen| now.saturating_sub(*seen) < DOUBLE_TERM);
         state.doubles.keys().cloned().collect()
+    }
+
+    fn hooks(&self) -> Vec<(Name, String)> {
+        let state = self.state.lock();
+        let streams = state.streams.iter();
+        streams
+            .flat_map(|(agent, stream)| stream.hooks.iter().map(|name| (agent.clone(), name.clone())))
+            .collect()
     }
 
     fn is_connected(&self, agent: &Name) -> bool {

@@ -14,7 +14,7 @@ fn the_post_hook_always_runs_and_its_failure_is_reported() {
     add_agent(
         &mut cluster,
         &format!(
-            "[hooks.site]\npre = '. DIR/pre'\nenv = {{ TOKEN = '{SECRET}' }}\n\
+            "[hooks.stie]\npre = 'false'\n[hooks.site]\npre = '. DIR/pre'\nenv = {{ TOKEN = '{SECRET}' }}\n\
              post = 'echo $HOLDFAST_SOURCE $HOLDFAST_RESULT $HOLDFAST_SNAPSHOT >> DIR/calls; . DIR/post'"
         ),
     );
@@ -28,6 +28,13 @@ fn the_post_hook_always_runs_and_its_failure_is_reported() {
     };
     let calls = || fs::read_to_string(dir.join("calls")).unwrap();
     let status = |cluster: &Cluster| ctl(cluster, "status").text();
+
+    wait::until("the misspelled section to be reported", || {
+        let text = ctl(&cluster, "doctor").text();
+        assert!(!text.contains("[hooks.site]"), "{text}");
+        text.contains("[hooks.stie] in agent.toml matches no source")
+            .then_some(())
+    });
 
     set_hooks("echo $TOKEN; exit 3", "echo $TOKEN >&2; exit 4");
     let failed = cluster.backup(SOURCE);
