@@ -299,6 +299,7 @@ impl Gc {
             // Who asked for it, and whether it was held, only the newer catalog knew: no rule deletes it.
             is_brought_back: true,
             policy: None,
+            is_on_change: false,
             finished_counted: 0,
             committed_index: 0,
             deleted_counted: 0,

@@ -10,7 +10,7 @@ use crate::{
     error::{Error, Result},
 };
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis, count_of, limits};
-use holdfast_policy::{Known, Taken, plan, words};
+use holdfast_policy::{Known, Rules, Taken, plan, words};
 use std::collections::HashSet;
 
 /// A snapshot of the plan.
@@ -43,6 +43,8 @@ impl RetentionPlan {
 const DAMAGE_MS: u64 = 30 * 24 * 3600 * 1000;
 /// A date that leapt by more than this may be wrong, and all that is dated by it.
 const LEAP_MS: u64 = 7 * 24 * 3600 * 1000;
+/// On-change snapshots that are retained in addition to those that the rules select.
+const ON_CHANGE_LAST: u32 = 100;
 
 /// Why nothing of a source is deleted by any rule now.
 pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Result<Option<String>> {
@@ -160,30 +162,39 @@ pub fn retention(
         .filter(|kept| !kept.is_over(now));
     let waits = why_nothing_goes(view, &visible)?;
     let takes_all = policy.policy.keep.as_ref().is_some_and(|keep| keep.manual);
-    let is_ruled =
-        |snapshot: &Snapshot| !snapshot.is_brought_back && (takes_all || snapshot.policy.is_some());
+    let is_ruled = |snapshot: &Snapshot| {
+        !snapshot.is_brought_back && (takes_all || snapshot.policy.is_some() || snapshot.is_on_change)
+    };
     let meant = view.source_plan(source)?.and_then(|plan| plan.meant);
     let lost = lost(&visible, meant);
     let losses = view.shortfall(source)?.losses;
-    let taken: Vec<Taken> = visible
-        .iter()
-        .filter(|snapshot| is_ruled(snapshot))
-        .map(|snapshot| {
-            let took = match snapshot.started_at {
-                0 => 0,
-                started_at => snapshot.finished_at.saturating_sub(started_at),
-            };
-            let lacks_files =
-                lost.contains(&snapshot.id) || losses.iter().any(|loss| loss.since <= snapshot.finished_at);
-            Taken {
-                at: snapshot.finished_at - took,
-                counted: (snapshot.finished_counted > 0)
-                    .then(|| snapshot.finished_counted.saturating_sub(took)),
-                is_whole: !snapshot.partial && !lacks_files,
-            }
-        })
-        .collect();
-    let mut reasons = plan(&taken, &rules, policy.timetable.zone()).into_iter();
+    let taken = |snapshot: &Snapshot| {
+        let took = match snapshot.started_at {
+            0 => 0,
+            started_at => snapshot.finished_at.saturating_sub(started_at),
+        };
+        let lacks_files =
+            lost.contains(&snapshot.id) || losses.iter().any(|loss| loss.since <= snapshot.finished_at);
+        Taken {
+            at: snapshot.finished_at - took,
+            counted: (snapshot.finished_counted > 0).then(|| snapshot.finished_counted.saturating_sub(took)),
+            is_whole: !snapshot.partial && !lacks_files,
+        }
+    };
+    // On-change snapshots form a separate series, so that they never displace scheduled ones.
+    let series = |is_on_change: bool, rules: Rules| {
+        let members = visible
+            .iter()
+            .filter(|snapshot| is_ruled(snapshot) && snapshot.is_on_change == is_on_change);
+        plan(
+            &members.map(&taken).collect::<Vec<_>>(),
+            &rules,
+            policy.timetable.zone(),
+        )
+        .into_iter()
+    };
+    let last = rules.last.max(ON_CHANGE_LAST);
+    let (mut scheduled, mut on_change) = (series(false, rules), series(true, Rules { last, ..rules }));
     let fates = visible.into_iter().map(|snapshot| {
         let mut stays: Vec<String> = if is_retired && is_ruled(&snapshot) {
             match retirement {
@@ -192,7 +203,12 @@ pub fn retention(
                 None => vec!["its host was deleted: kept until deleted manually".into()],
             }
         } else if is_ruled(&snapshot) {
-            let reasons = reasons.next().unwrap_or_default();
+            let series = if snapshot.is_on_change {
+                &mut on_change
+            } else {
+                &mut scheduled
+            };
+            let reasons = series.next().unwrap_or_default();
             reasons
                 .into_iter()
                 .map(|reason| reason.as_str().to_owned())

@@ -62,6 +62,9 @@ fn changes_start_backups_and_diff_hides_secrets() {
     cluster.wait_ready();
     let second = wait_for_snapshot(&cluster, 2);
 
+    let plan = ctl(&cluster, &format!("retention plan {SOURCE}")).ok().text();
+    assert!(plan.contains("newest") && !plan.contains("manual"), "{plan}");
+
     let diff = |options: &str| {
         ctl(&cluster, &format!("diff {first} {second} {options}"))
             .expect_code(4)

@@ -2,7 +2,7 @@
 
 use super::{Context, Outcome, gc, policies, refuse, sessions, shortfalls};
 use crate::catalog::{
-    command::{NewSnapshot, Reply},
+    command::{Actor, NewSnapshot, Reply},
     keys,
     kv::Read,
     model::{Now, RunStats, SessionState, Snapshot, SnapshotState, Source},
@@ -78,6 +78,8 @@ pub(super) fn commit<R: Read>(
             format!("source {} no longer exists", session.source),
         );
     };
+    let job = cx.txn.job(session.job)?;
+    let by_agent = Actor::Agent(session.agent.clone()).to_string();
     let snapshot = Snapshot {
         id: session.snapshot,
         source: session.source.clone(),
@@ -97,7 +99,8 @@ pub(super) fn commit<R: Read>(
         hold_until: 0,
         held_at: None,
         is_brought_back: false,
-        policy: cx.txn.job(session.job)?.as_ref().and_then(policies::of_job),
+        policy: job.as_ref().and_then(policies::of_job),
+        is_on_change: job.is_some_and(|job| job.requested_by == by_agent),
         finished_counted: cx.txn.counted_time()?,
         committed_index: cx.index,
         deleted_counted: 0,

@@ -83,6 +83,9 @@ pub struct Snapshot {
     /// By whose schedule it was taken; none when somebody asked for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<Name>,
+    /// Its agent requested it because files had changed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_on_change: bool,
     /// Counted time when it became visible; 0 = not known. See `Queries::counted_time`.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub finished_counted: u64,

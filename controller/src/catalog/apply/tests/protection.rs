@@ -420,6 +420,31 @@ fn the_last_copy_of_an_unmounted_disk_is_retained_until_the_loss_is_accepted() {
 }
 
 #[test]
+fn on_change_snapshots_expire_and_displace_no_scheduled_one() {
+    for manual in [false, true] {
+        let mut scene = Scene::new(false, &format!(r#""keep":{{"last":3,"manual":{manual}}}"#));
+        for _ in 0..4 {
+            scene.back_up(Run::Complete, 1);
+        }
+        for n in 10..120 {
+            let (world, job) = (&mut scene.world, JobId([n; 16]));
+            world.propose(Actor::Agent(name("web1")), None, create_job(n));
+            world.ok(Command::StartJob { job, attempt: 1 });
+            world.ok(open(n, 1));
+            world.ok(commit(SessionId(job.0), world.index, world.index));
+            world.ok(finish(job, JobState::Succeeded));
+        }
+        scene.apply_retention();
+        let kept: Vec<u8> = scene
+            .snapshots()
+            .iter()
+            .map(|snapshot| snapshot.id.0[0])
+            .collect();
+        assert_eq!(kept, (20..120).rev().chain([4, 3, 2]).collect::<Vec<u8>>());
+    }
+}
+
+#[test]
 fn a_backup_counts_for_the_day_on_which_it_started() {
     let mut scene = Scene::new(false, r#""keep":{"daily":5}"#);
     scene.pass(23);
