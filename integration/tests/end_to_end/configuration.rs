@@ -24,12 +24,15 @@ fn changes_start_backups_and_diff_hides_secrets() {
     fs::write(cluster.dir().join("bad.yaml"), document.replace("1s}", "soon}")).unwrap();
     assert_reports(ctl(&cluster, "apply -f bad.yaml"), 2, "on_change");
     cluster.apply(&document);
-    assert!(
-        ctl(&cluster, "get sources -o yaml")
-            .ok()
-            .text()
-            .contains("on_change: 1s")
-    );
+    let listed = ctl(&cluster, "get sources -o yaml").ok().text();
+    let line = listed
+        .lines()
+        .rfind(|line| line.contains("on_change: 1s"))
+        .unwrap();
+    let twice = listed.replace(line, &format!("{line}\n{}", line.replace("1s", "2s")));
+    fs::write(cluster.dir().join("twice.yaml"), twice).unwrap();
+    assert_reports(ctl(&cluster, "apply -f twice.yaml"), 2, "duplicate entry");
+    cluster.apply(&listed);
 
     // Waits for the snapshot, then moves the clock past the least interval between backups.
     let wait_for_snapshot = |cluster: &Cluster, count: usize| {

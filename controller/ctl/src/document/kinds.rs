@@ -118,7 +118,7 @@ fn as_policy(
 pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
     bounds::check(text)?;
     mistakes::refuse_tags(text)?;
-    let listed = listed_documents(text);
+    let listed = listed_documents(text)?;
     let text = listed.as_deref().unwrap_or(text);
     let mut documents: Vec<Document> = Vec::new();
     for document in read(text) {
@@ -141,10 +141,9 @@ pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
 }
 
 /// The documents within the output of `get -o yaml` or `get -o json`; none for any other text.
-fn listed_documents(text: &str) -> Option<String> {
+fn listed_documents(text: &str) -> crate::error::Result<Option<String>> {
     #[derive(Deserialize)]
     struct List {
-        kind: String,
         items: Vec<Item>,
     }
     #[derive(Deserialize)]
@@ -152,13 +151,20 @@ fn listed_documents(text: &str) -> Option<String> {
         document: serde_json::Value,
     }
     let mut documents = String::new();
-    for part in serde_norway::Deserializer::from_str(text) {
-        let list = List::deserialize(part)
-            .ok()
-            .filter(|list| list.kind.ends_with("List"))?;
+    let parts = || serde_norway::Deserializer::from_str(text);
+    for (first, second) in parts().zip(parts()) {
+        let kind = Kind::deserialize(first).ok().and_then(|kind| kind.kind);
+        if !kind.is_some_and(|kind| kind.ends_with("List")) {
+            return Ok(None);
+        }
+        // A YAML value refuses duplicate keys. A JSON value would keep the last one.
+        let value = serde_norway::Value::deserialize(second).map_err(|error| invalid(error.to_string()))?;
+        let Ok(list) = serde_norway::from_value::<List>(value) else {
+            return Ok(None);
+        };
         documents.extend(list.items.iter().map(|item| format!("---\n{}\n", item.document)));
     }
-    Some(documents)
+    Ok(Some(documents))
 }
 
 /// Sorts documents into the order in which they are applied, and refuses duplicates.
