@@ -1,12 +1,13 @@
 //! PostgreSQL dumps compared with `pg_dump | zstd`, and the size of a repeated dump of unchanged data.
 
 use super::{
-    measure::{self, Cost, Resident},
+    measure,
     place::Place,
     run::Plan,
+    source::{self, ctl},
 };
-use crate::harness::{Cluster, Options, Server};
-use std::{fs, path::Path, process::Command};
+use crate::harness::Server;
+use std::path::Path;
 
 const AGENT: &str = "db1";
 const SOURCE: &str = "db1/main";
@@ -42,29 +43,23 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
 }
 
 fn measure_round(server: &Server, rows: u64, dir: &Path) -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_with(Options {
-        base: Some(dir.into()),
-        log: Some("warn".into()),
-        ..Options::default()
-    });
+    let mut cluster = source::start_cluster(dir);
     let connection = server.connection();
     cluster.add_dump_agent(
         AGENT,
         &format!("[postgres_dump.main]\nconnection = '{connection}'"),
     );
     cluster.apply(&format!("kind: Source\nname: {SOURCE}\npostgres_dump: {{}}\n"));
-    let (mut command, compressed) = (Command::new("bash"), dir.join("dump.sql.zst"));
-    command.args(["-c", BASELINE, &connection]).arg(&compressed);
-    let baseline = measure::run("baseline", command, &[])?;
-    fs::remove_file(compressed)?;
+    let baseline = source::baseline(BASELINE, &connection, dir)?;
 
     let backup = ["backup", "run", SOURCE, "--wait"];
-    let first = ctl(&cluster, &backup)?;
+    let first = ctl(&cluster, AGENT, &backup)?;
     let first_bytes = measure::stored_bytes(&cluster.store_dir());
-    let second = ctl(&cluster, &backup)?;
+    let second = ctl(&cluster, AGENT, &backup)?;
     let second_bytes = measure::stored_bytes(&cluster.store_dir()) - first_bytes;
     let restore = ctl(
         &cluster,
+        AGENT,
         &[
             "restore",
             SOURCE,
@@ -93,14 +88,4 @@ fn measure_round(server: &Server, rows: u64, dir: &Path) -> anyhow::Result<()> {
     );
     server.execute("DROP DATABASE copy");
     Ok(())
-}
-
-fn ctl(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Cost> {
-    let mut command = cluster.command(&cluster.binaries().ctl());
-    command.args(arguments);
-    let agent = Resident {
-        name: "agent".into(),
-        pid: cluster.agent_process(AGENT).pid(),
-    };
-    measure::run("ctl", command, &[agent])
 }

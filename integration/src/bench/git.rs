@@ -1,11 +1,8 @@
 //! A backup of unchanged Git repositories, compared with `git remote update` on mirrors of them.
 
-use super::{measure, place::Place, run::Plan};
+use super::{measure, place::Place, run::Plan, source};
 use crate::{
-    harness::{
-        Cluster, Options,
-        git::{SOURCE, checked_refs, commit, git},
-    },
+    harness::git::{SOURCE, checked_refs, commit, git},
     seed::Rng,
 };
 use std::process::Command;
@@ -21,11 +18,7 @@ const BASELINE: &str = r#"for mirror in "$0"/*; do git -C "$mirror" remote updat
 /// If a tool fails or a restored repository differs.
 pub fn run(plan: &Plan) -> anyhow::Result<()> {
     let place = Place::take(plan, (2e8 * plan.scale) as u64, 0)?;
-    let mut cluster = Cluster::start_with(Options {
-        base: Some(place.dir.clone()),
-        log: Some("warn".into()),
-        ..Options::default()
-    });
+    let mut cluster = source::start_cluster(&place.dir);
     cluster.add_git_agent("");
     let (dir, mut rng) = (cluster.dir(), Rng::new(plan.seed));
     let work = dir.join("work");

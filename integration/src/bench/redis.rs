@@ -1,18 +1,16 @@
 //! Redis backups compared with `redis-cli --rdb - | zstd`, and the size of a snapshot after 1% of the keys change.
 
 use super::{
-    measure::{self, Cost, Resident},
+    measure,
     place::Place,
     run::Plan,
+    source::{self, ctl},
 };
 use crate::{
-    harness::{
-        Cluster, Options,
-        redis::{AGENT, Server},
-    },
+    harness::redis::{AGENT, Server},
     seed::Rng,
 };
-use std::{fmt::Write as _, fs, path::Path, process::Command};
+use std::{fmt::Write as _, path::Path};
 
 const SOURCE: &str = "cache1/main";
 /// Bytes per value and number of keys at scale 1: 2 GB of large values and 200 MB of small ones.
@@ -81,28 +79,19 @@ impl DataSet {
 
 /// The last round also compares digests. It stops the source first, to free its memory.
 fn measure_round(data: &mut DataSet, dir: &Path, is_last: bool) -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_with(Options {
-        base: Some(dir.into()),
-        log: Some("warn".into()),
-        ..Options::default()
-    });
+    let mut cluster = source::start_cluster(dir);
     cluster.add_redis_agent(&format!("[redis.main]\nurl = '{}'", data.server.url));
     cluster.apply_redis(SOURCE, "");
-    let (mut command, compressed) = (Command::new("bash"), dir.join("dump.rdb.zst"));
-    command
-        .args(["-c", BASELINE, &data.server.port.to_string()])
-        .arg(&compressed);
-    let baseline = measure::run("baseline", command, &[])?;
-    fs::remove_file(compressed)?;
+    let baseline = source::baseline(BASELINE, &data.server.port.to_string(), dir)?;
 
     let backup = ["backup", "run", SOURCE, "--wait"];
-    let first = ctl(&cluster, &backup)?;
+    let first = ctl(&cluster, AGENT, &backup)?;
     let first_bytes = measure::stored_bytes(&cluster.store_dir());
     let changed: Vec<_> = (0..data.keys / 100).map(|_| data.rng.below(data.keys)).collect();
     data.write(&changed)?;
-    let second = ctl(&cluster, &backup)?;
+    let second = ctl(&cluster, AGENT, &backup)?;
     let second_bytes = measure::stored_bytes(&cluster.store_dir()) - first_bytes;
-    let restore = ctl(&cluster, &["restore", SOURCE, "--to", "restored"])?;
+    let restore = ctl(&cluster, AGENT, &["restore", SOURCE, "--to", "restored"])?;
     let restored = cluster.dir().join("restored");
     println!(
         "| {} | {} | {} | {:.1} | {:.1} | {:.2} | {} | {:.1} | {:.1} | {:.1}% | {:.1} |",
@@ -127,14 +116,4 @@ fn measure_round(data: &mut DataSet, dir: &Path, is_last: bool) -> anyhow::Resul
         );
     }
     Ok(())
-}
-
-fn ctl(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Cost> {
-    let mut command = cluster.command(&cluster.binaries().ctl());
-    command.args(arguments);
-    let agent = Resident {
-        name: "agent".into(),
-        pid: cluster.agent_process(AGENT).pid(),
-    };
-    measure::run("ctl", command, &[agent])
 }

@@ -318,6 +318,21 @@ impl Cluster {
         self.wait_connected(name);
     }
 
+    /// Starts an agent with a scratch directory and these `agent.toml` sections. It may read the directory `allowed`,
+    /// which is created in the cluster's directory.
+    pub fn add_agent_with(&mut self, name: &str, allowed: Option<&str>, sections: &str) {
+        let allowed = allowed.map(|allowed| self.dir().join(allowed));
+        if let Some(allowed) = &allowed {
+            fs::create_dir_all(allowed).unwrap();
+        }
+        self.join_agent(name, allowed.as_deref().as_slice());
+        let (config, scratch) = (&self.agent(name).config, self.dir().join("scratch"));
+        let joined = fs::read_to_string(config).unwrap();
+        fs::write(config, format!("scratch = {scratch:?}\n{joined}\n{sections}\n")).unwrap();
+        self.start_agent(name, None);
+        self.wait_connected(name);
+    }
+
     /// Token and join, without starting it.
     pub fn join_agent(&mut self, name: &str, allow: &[&Path]) {
         let token = self.dir.path().join(format!("{name}.token"));

@@ -1,17 +1,11 @@
 //! An agent for PostgreSQL dumps, and the comparison of dumped databases.
 
 use super::{Cluster, Output, Server};
-use std::fs;
 
 impl Cluster {
     /// Starts an agent with these `agent.toml` sections and a scratch directory.
     pub fn add_dump_agent(&mut self, name: &str, sections: &str) {
-        self.join_agent(name, &[]);
-        let (config, scratch) = (&self.agent(name).config, self.dir().join("scratch"));
-        let joined = fs::read_to_string(config).unwrap();
-        fs::write(config, format!("scratch = {scratch:?}\n{joined}\n{sections}\n")).unwrap();
-        self.start_agent(name, None);
-        self.wait_connected(name);
+        self.add_agent_with(name, None, sections);
     }
 }
 

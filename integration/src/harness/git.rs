@@ -65,14 +65,7 @@ pub fn checked_refs(dir: &Path) -> String {
 impl Cluster {
     /// Starts [`AGENT`] with these `agent.toml` sections and a scratch directory. It may read the subdirectory `git`.
     pub fn add_git_agent(&mut self, sections: &str) {
-        let (allowed, scratch) = (self.dir().join("git"), self.dir().join("scratch"));
-        fs::create_dir_all(&allowed).unwrap();
-        self.join_agent(AGENT, &[&allowed]);
-        let config = &self.agent(AGENT).config;
-        let joined = fs::read_to_string(config).unwrap();
-        fs::write(config, format!("scratch = {scratch:?}\n{joined}\n{sections}\n")).unwrap();
-        self.start_agent(AGENT, None);
-        self.wait_connected(AGENT);
+        self.add_agent_with(AGENT, Some("git"), sections);
     }
 
     /// Declares [`SOURCE`] with settings such as `roots: [/srv/git]`.

@@ -248,14 +248,7 @@ impl Drop for Started {
 impl Cluster {
     /// Starts [`AGENT`] with these `agent.toml` sections and a scratch directory. It may read the subdirectory `redis`.
     pub fn add_redis_agent(&mut self, sections: &str) {
-        let (allowed, scratch) = (self.dir().join("redis"), self.dir().join("scratch"));
-        fs::create_dir_all(&allowed).unwrap();
-        self.join_agent(AGENT, &[&allowed]);
-        let config = &self.agent(AGENT).config;
-        let joined = fs::read_to_string(config).unwrap();
-        fs::write(config, format!("scratch = {scratch:?}\n{joined}\n{sections}\n")).unwrap();
-        self.start_agent(AGENT, None);
-        self.wait_connected(AGENT);
+        self.add_agent_with(AGENT, Some("redis"), sections);
     }
 
     /// Declares a Redis source with settings such as `method: scan`.

@@ -22,21 +22,8 @@ const SECRET: &str = "planted-7f3a9c";
 /// Starts [`AGENT`] with a scratch directory and these sections, in which `DIR/` is the cluster's directory.
 /// It may back up the subdirectory `files`.
 pub(crate) fn add_agent(cluster: &mut Cluster, sections: &str) {
-    let (files, dir) = (cluster.dir().join("files"), cluster.dir().display().to_string());
-    fs::create_dir_all(&files).unwrap();
-    cluster.join_agent(AGENT, &[&files]);
-    let config = &cluster.agent(AGENT).config;
-    let (joined, sections) = (
-        fs::read_to_string(config).unwrap(),
-        sections.replace("DIR/", &format!("{dir}/")),
-    );
-    fs::write(
-        config,
-        format!("scratch = '{dir}/scratch'\n{joined}\n{sections}\n"),
-    )
-    .unwrap();
-    cluster.start_agent(AGENT, None);
-    cluster.wait_connected(AGENT);
+    let sections = sections.replace("DIR/", &format!("{}/", cluster.dir().display()));
+    cluster.add_agent_with(AGENT, Some("files"), &sections);
 }
 
 pub(crate) fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
