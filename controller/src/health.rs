@@ -127,6 +127,8 @@ pub struct SourceHealth {
     pub reason: String,
     /// False while no agent reports on its journal, so that problems there are invisible.
     pub is_observed: bool,
+    /// When its newest restorable snapshot finished.
+    pub restorable_at: Option<UnixMillis>,
 }
 
 /// One look at everything.

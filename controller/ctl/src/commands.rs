@@ -26,7 +26,7 @@ mod retention;
 mod run_notes;
 mod setup;
 mod snapshot;
-mod status;
+pub(crate) mod status;
 mod store;
 mod takeover;
 mod token;

@@ -4,15 +4,24 @@
 //! To add a page, write a handler that takes a [`page::Page`], add its route here and its template to [`templates`].
 //! A `GET` handler must not change anything.
 
+mod audit;
+mod chart;
 mod failure;
 mod format;
 mod guard;
+mod history;
+mod infrastructure;
+mod jobs;
 mod overview;
 mod page;
+mod paging;
+mod query;
 mod server;
 mod session;
+mod source;
 mod templates;
 mod theme;
+mod timeline;
 
 use crate::{
     cluster::Cluster,
@@ -48,5 +57,12 @@ pub(crate) async fn run(cluster: Cluster, listen: SocketAddr) -> Result<()> {
 fn routes() -> Router {
     Router::new()
         .route("/", get(overview::show))
+        .route("/source", get(source::show))
+        .route("/backup", post(source::back_up))
+        .route("/jobs", get(jobs::list))
+        .route("/job", get(jobs::show))
+        .route("/job/cancel", post(jobs::cancel))
+        .route("/cluster", get(infrastructure::show))
+        .route("/audit", get(audit::show))
         .route("/theme", post(theme::switch))
 }

@@ -104,6 +104,7 @@ impl Health {
             state,
             reason,
             is_observed,
+            restorable_at: evidence.saved_at,
         }
     }
 

@@ -142,7 +142,7 @@ async fn one_stream(
             let text = format!("requested job {job}, but the controller returned job {}", row.id);
             return Err(fault(ErrorKind::Corrupt, text));
         }
-        if is_over(&row.state) {
+        if row.is_over() {
             return Ok(Some(row));
         }
         let phase = if phase.is_empty() {
@@ -162,13 +162,6 @@ async fn one_stream(
         }
     }
     Ok(None)
-}
-
-fn is_over(state: &str) -> bool {
-    matches!(
-        state,
-        "succeeded" | "partial" | "failed" | "interrupted" | "cancelled"
-    )
 }
 
 /// Shows how a job ended, and turns that into the command's outcome.

@@ -16,13 +16,13 @@ use std::collections::BTreeMap;
 
 /// The cluster's state in its stable JSON form.
 #[derive(Debug, Serialize)]
-pub(super) struct Status {
+pub(crate) struct Status {
     cluster: ClusterId,
     name: String,
     version: String,
     now: Option<String>,
     #[serde(skip)]
-    pub(super) now_millis: u64,
+    pub(crate) now_millis: u64,
     applied_index: u64,
     catalog_hash: String,
     pub(super) leader: u64,
@@ -45,7 +45,7 @@ pub(super) struct Status {
     /// The number of sources in each state; empty if the controller predates states.
     sources_by_state: BTreeMap<String, u64>,
     /// The state of each source, the most urgent first.
-    pub(super) protection: Vec<Protection>,
+    pub(crate) protection: Vec<Protection>,
     /// Sources with a restorable snapshot that are not overdue.
     sources_in_time: u64,
     /// Overdue sources.
@@ -62,7 +62,7 @@ pub(super) struct Status {
     /// How many of the warnings, which are first, say that data is not protected as promised.
     broken: u64,
     /// Of each PostgreSQL source that has a snapshot.
-    recoverable: Vec<Recoverable>,
+    pub(crate) recoverable: Vec<Recoverable>,
     #[serde(skip)]
     oldest_millis: u64,
     #[serde(skip)]
@@ -90,10 +90,12 @@ pub(super) struct Store {
 
 /// Whether a source could be restored as its policy promises.
 #[derive(Debug, Serialize)]
-pub(super) struct Protection {
-    pub(super) source: String,
-    state: String,
+pub(crate) struct Protection {
+    pub(crate) source: String,
+    pub(crate) state: String,
     pub(super) reason: Option<String>,
+    /// When its newest restorable snapshot finished.
+    restorable_at: Option<String>,
 }
 
 impl Protection {
@@ -108,21 +110,23 @@ impl From<v1::SourceProtection> for Protection {
             source,
             state,
             reason,
+            restorable_at,
         }: v1::SourceProtection,
     ) -> Self {
         Self {
             source,
             state,
             reason: Some(reason).filter(|reason| !reason.is_empty()),
+            restorable_at: time(restorable_at),
         }
     }
 }
 
 /// Until when a PostgreSQL source could be recovered now.
 #[derive(Debug, Serialize)]
-pub(super) struct Recoverable {
-    source: String,
-    until: Option<String>,
+pub(crate) struct Recoverable {
+    pub(crate) source: String,
+    pub(crate) until: Option<String>,
     pub(super) reason: String,
     pub(super) text: String,
     /// None: nothing is wrong.
@@ -260,6 +264,14 @@ impl TryFrom<v1::StoreStatus> for Store {
     }
 }
 
+impl Status {
+    /// Whether nothing is broken and every source that is not retired is protected.
+    pub(crate) fn is_all_protected(&self) -> bool {
+        let count = |state| self.sources_by_state.get(state).copied().unwrap_or_default();
+        self.broken == 0 && count("protected") > 0 && count("protected") + count("retired") == self.sources
+    }
+}
+
 /// Asks the cluster.
 pub(super) async fn ask(cluster: &Cluster) -> Result<Status> {
     let answer = retry(|| async { cluster.control().status(v1::StatusRequest {}).await }).await?;
@@ -270,13 +282,19 @@ pub(super) async fn ask(cluster: &Cluster) -> Result<Status> {
     Ok(status)
 }
 
-pub(super) async fn run(cluster: &Cluster, is_check: bool, format: Format) -> Result<()> {
+/// Asks the cluster, and adds the certificates of this machine's context.
+pub(crate) async fn report(cluster: &Cluster) -> Result<Status> {
     let mut status = ask(cluster).await?;
     let own = certificates::of_context(&cluster.context, SystemClock.wall()).map_err(lift)?;
     status.certificates.splice(0..0, own);
     // Behind those that say what is broken.
     let told = status.certificates.iter().filter_map(Certificate::warning);
     status.warnings.extend(told);
+    Ok(status)
+}
+
+pub(super) async fn run(cluster: &Cluster, is_check: bool, format: Format) -> Result<()> {
+    let status = report(cluster).await?;
     output::print(&match format {
         Format::Json | Format::Yaml => output::value(&status, format)?,
         Format::Name => format!("{}\n", status.name),
@@ -348,6 +366,7 @@ fn text(s: &Status, is_wide: bool) -> String {
             source,
             state,
             reason,
+            ..
         } in &s.protection
         {
             let reason = reason
@@ -383,7 +402,7 @@ fn headline(s: &Status) -> String {
         );
     }
     let count = |state| s.sources_by_state.get(state).copied().unwrap_or_default();
-    if count("protected") > 0 && count("protected") + count("retired") == s.sources {
+    if s.is_all_protected() {
         return "everything is protected".into();
     }
     if s.sources_by_state.is_empty() {

@@ -6,7 +6,8 @@ use axum::{
 };
 use holdfast_core::ErrorKind;
 use holdfast_net::Fault;
-use minijinja::{Value, context};
+use minijinja::{Value, context, value::Serde};
+use serde::Serialize;
 use std::sync::Arc;
 
 /// What a handler returns.
@@ -22,6 +23,14 @@ impl From<Fault> for Failure {
     }
 }
 
+/// A section of a page that can fail without failing the page: it has either a `value` or a `failure`.
+pub(super) fn section(result: Result<impl Serialize, Fault>) -> Value {
+    match result {
+        Ok(value) => context! { value => Value::from(Serde(value)) },
+        Err(fault) => context! { failure => Failure::from(fault).view() },
+    }
+}
+
 impl Failure {
     pub(super) fn status(&self) -> StatusCode {
         self.classify().0
@@ -33,6 +42,7 @@ impl Failure {
             title => self.classify().1,
             message => self.0.message.clone(),
             hint => self.0.hint.clone(),
+            is_transient => self.0.kind.is_transient(),
             is_denied => self.0.kind == ErrorKind::Denied,
         }
     }

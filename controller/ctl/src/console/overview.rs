@@ -1,21 +1,99 @@
-//! The overview: all sources.
+//! The overview: the controller's verdict on every source, the most urgent first.
 
-use super::{failure::Reply, page::Page};
-use crate::{cluster::pages, error::Result, rows};
-use holdfast_proto::v1;
-use minijinja::context;
+use super::{
+    failure::{Reply, section},
+    format,
+    history::{self, History},
+    page::Page,
+    paging::Paged,
+    query,
+};
+use crate::{commands::status, rows::SourceRow};
+use axum::extract::Query;
+use minijinja::{Value, context, value::Serde};
+use serde::Deserialize;
+use std::collections::{BTreeMap, HashMap};
 
-pub(super) async fn show(page: Page) -> Reply {
-    let cluster = page.cluster();
-    let sources = pages(|after| async {
-        let request = v1::ListRequest { after, limit: 0 };
-        let answer = cluster.control().list_sources(request).await?.into_inner();
-        Ok((answer.sources, answer.next))
-    })
-    .await?;
-    let sources = sources
-        .into_iter()
-        .map(|source| Ok(rows::source(source.r#ref)?.to_string()));
-    let sources: Vec<String> = sources.collect::<Result<_>>()?;
-    page.render("overview.html", context! { sources })
+const PAGE_SIZE: usize = 50;
+/// In display order. `unknown` stands for a source on which the controller gave no verdict.
+const STATES: [&str; 6] = ["at-risk", "unknown", "pending", "manual", "protected", "retired"];
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Filter {
+    /// Part of a source's name.
+    q: String,
+    state: String,
+    page: usize,
+}
+
+pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Reply {
+    let (cluster, start) = (page.cluster(), history::start(format::now()));
+    let (mut status, sources, recent) = tokio::join!(
+        status::report(cluster),
+        query::sources(cluster),
+        query::recent_jobs(cluster, None, start, history::PAGES_MAX),
+    );
+    let sources = sources?;
+    let mut verdicts: HashMap<String, status::Protection> = HashMap::new();
+    let mut recoverable: HashMap<String, status::Recoverable> = HashMap::new();
+    if let Ok(status) = &mut status {
+        verdicts.extend(
+            status
+                .protection
+                .drain(..)
+                .map(|found| (found.source.clone(), found)),
+        );
+        recoverable.extend(
+            status
+                .recoverable
+                .drain(..)
+                .map(|found| (found.source.clone(), found)),
+        );
+    }
+    let state_of = |name: &str| {
+        let state = verdicts.get(name).map(|verdict| verdict.state.as_str());
+        STATES
+            .into_iter()
+            .find(|known| Some(*known) == state)
+            .unwrap_or("unknown")
+    };
+
+    let (has_sources, needle) = (!sources.is_empty(), filter.q.trim().to_lowercase());
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut listed: Vec<(&str, String, SourceRow)> = Vec::new();
+    for source in sources {
+        let name = source.name.to_string();
+        if name.to_lowercase().contains(&needle) {
+            let state = state_of(&name);
+            *counts.entry(state).or_default() += 1;
+            if filter.state.is_empty() || filter.state == state {
+                listed.push((state, name, source));
+            }
+        }
+    }
+    listed.sort_by_key(|(state, ..)| STATES.iter().position(|known| known == state));
+
+    let history = History::new(start, recent.as_ref().ok());
+    let rows = Paged::of(listed, filter.page, PAGE_SIZE).map(|(state, name, source)| {
+        context! {
+            state,
+            verdict => Value::from(Serde(verdicts.get(&name))),
+            recoverable => Value::from(Serde(recoverable.get(&name))),
+            days => Value::from(Serde(history.of(&source.name))),
+            source => Value::from(Serde(source)),
+        }
+    });
+    let counts = STATES.map(|state| (state, counts.get(state).copied().unwrap_or_default()));
+    let values = context! {
+        is_all_protected => status.as_ref().is_ok_and(status::Status::is_all_protected),
+        status => section(status),
+        history_cut => section(recent.map(|recent| recent.cut_at)),
+        has_sources,
+        counts => Value::from(Serde(counts)),
+        rows => Value::from(Serde(rows)),
+        q => filter.q,
+        state => filter.state,
+    };
+    page.render("overview.html", values)
 }

@@ -11,7 +11,13 @@ macro_rules! embedded {
 }
 
 const TEMPLATES: &[(&str, &str)] = embedded![
+    "audit.html",
     "base.html",
+    "cluster.html",
+    "job.html",
+    "jobs.html",
+    "source.html",
+    "status.html",
     "error.html",
     "overview.html",
     "refused.html",

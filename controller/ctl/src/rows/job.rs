@@ -26,8 +26,8 @@ pub(crate) struct JobRow {
     pub(crate) error_kind: Option<String>,
     requested_by: String,
     created_at: Option<String>,
-    started_at: Option<String>,
-    finished_at: Option<String>,
+    pub(crate) started_at: Option<String>,
+    pub(crate) finished_at: Option<String>,
     pub(crate) stats: Stats,
     /// The limits that it runs under, or ended under, as its agent read them back.
     limits: Option<LimitsRow>,
@@ -41,7 +41,7 @@ pub(crate) struct JobRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) postgres: Option<ClusterReportRow>,
     #[serde(skip)]
-    created_millis: u64,
+    pub(crate) created_millis: u64,
 }
 
 /// Something that a check found.
@@ -107,8 +107,16 @@ impl TryFrom<v1::Job> for JobRow {
 }
 
 impl JobRow {
+    /// Whether the job has reached its final state.
+    pub(crate) fn is_over(&self) -> bool {
+        matches!(
+            self.state.as_str(),
+            "succeeded" | "partial" | "failed" | "interrupted" | "cancelled"
+        )
+    }
+
     /// What went wrong, or was found.
-    fn trouble(&self) -> Option<String> {
+    pub(crate) fn trouble(&self) -> Option<String> {
         let found = || self.test.as_ref().and_then(TestReportRow::trouble);
         self.error.clone().or_else(found)
     }

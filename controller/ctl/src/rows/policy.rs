@@ -167,7 +167,7 @@ impl Row for ScheduleRow {
 /// What a policy does with a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct FateRow {
-    snapshot: SnapshotId,
+    pub(crate) snapshot: SnapshotId,
     sequence: u64,
     finished_at: Option<String>,
     partial: bool,

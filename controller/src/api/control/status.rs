@@ -10,9 +10,9 @@ use holdfast_proto::v1;
 
 /// Most warnings in one answer; more than fit a screen help nobody.
 const WARNINGS_MAX: usize = 50;
-/// Most sources listed in one answer, and the longest reason in characters.
-const SOURCES_MAX: usize = 500;
-const REASON_MAX: usize = 400;
+/// Most sources listed in one answer, and the longest reason in bytes. Together they stay well below the message limit.
+const SOURCES_MAX: usize = 5000;
+const REASON_MAX: usize = 800;
 
 impl Control {
     pub(super) async fn status(&self, _: Actor, _: v1::StatusRequest) -> Result<v1::StatusResponse> {
@@ -36,7 +36,8 @@ impl Control {
             .map(|(source, health)| v1::SourceProtection {
                 source: source.to_string(),
                 state: health.state.as_str().into(),
-                reason: health.reason.chars().take(REASON_MAX).collect(),
+                reason: health.reason[..health.reason.floor_char_boundary(REASON_MAX)].into(),
+                restorable_at: health.restorable_at.unwrap_or_default(),
             });
         let view = self.catalog.read().await?;
         let meta = view.meta()?;

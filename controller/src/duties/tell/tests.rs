@@ -5,6 +5,7 @@ use crate::health::SourceHealth;
 
 fn report_with(state: Protection, is_observed: bool) -> Report {
     let health = SourceHealth {
+        restorable_at: None,
         state,
         reason: String::new(),
         is_observed,

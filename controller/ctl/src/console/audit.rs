@@ -1,0 +1,33 @@
+//! The audit log, newest first.
+
+use super::{failure::Reply, page::Page};
+use crate::{cluster::retry, rows::AuditRow};
+use axum::extract::Query;
+use holdfast_proto::v1;
+use minijinja::{Value, context, value::Serde};
+use serde::Deserialize;
+
+const PAGE_SIZE: u32 = 50;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Position {
+    /// The controller's page token.
+    after: String,
+}
+
+pub(super) async fn show(page: Page, Query(Position { after }): Query<Position>) -> Reply {
+    let request = v1::ListRequest {
+        after,
+        limit: PAGE_SIZE,
+    };
+    let answer = retry(|| async { page.cluster().control().list_audit(request.clone()).await }).await?;
+    let answer = answer.into_inner();
+    let records: Vec<AuditRow> = answer.records.into_iter().map(AuditRow::from).collect();
+    let values = context! {
+        records => Value::from(Serde(records)),
+        is_first => request.after.is_empty(),
+        next => answer.next,
+    };
+    page.render("audit.html", values)
+}

@@ -1,0 +1,119 @@
+//! The geometry of the charts. Positions are percentages, so that the SVG stretches and its text does not.
+
+use super::{format::date, history::DAY};
+use holdfast_core::UnixMillis;
+use serde::Serialize;
+
+const MINUTE: UnixMillis = 60_000;
+const TICKS_MAX: u64 = 8;
+/// Distances between the ticks of a time axis, in minutes.
+const TICK_STEPS: [u64; 12] = [1, 5, 15, 60, 180, 360, 720, 1440, 2880, 7200, 20_160, 43_200];
+/// A chart with fewer bars leaves the rest of its width empty.
+const BAR_SLOTS_MIN: usize = 14;
+
+/// A linear time axis.
+pub(super) struct Axis {
+    from: UnixMillis,
+    to: UnixMillis,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Tick {
+    x: f64,
+    label: String,
+}
+
+impl Axis {
+    /// An axis that covers both times with a small margin.
+    pub(super) fn new(first: UnixMillis, last: UnixMillis) -> Self {
+        let span = last.saturating_sub(first).max(5 * MINUTE);
+        Self {
+            from: last.saturating_sub(span.saturating_add(span / 40)),
+            to: last.saturating_add(span / 80),
+        }
+    }
+
+    pub(super) fn x(&self, at: UnixMillis) -> f64 {
+        percent(at.saturating_sub(self.from), self.to - self.from)
+    }
+
+    pub(super) fn ticks(&self) -> Vec<Tick> {
+        let least = (self.to - self.from).div_ceil(TICKS_MAX);
+        let step = TICK_STEPS
+            .into_iter()
+            .map(|step| step * MINUTE)
+            .find(|step| *step >= least);
+        let step = step.unwrap_or_else(|| least.next_multiple_of(DAY));
+        let pattern = |at: UnixMillis| match step / DAY {
+            0 if !at.is_multiple_of(DAY) => "%H:%M",
+            0..=30 => "%b %-d",
+            _ => "%Y-%m-%d",
+        };
+        let ticks = (self.from.div_ceil(step)..=self.to / step).map(|index| Tick {
+            x: self.x(index * step),
+            label: date(index * step, pattern(index * step)),
+        });
+        // Labels at the very ends would be cut off.
+        ticks.filter(|tick| (2.0..=98.0).contains(&tick.x)).collect()
+    }
+}
+
+/// A bar chart with one bar per snapshot.
+#[derive(Serialize)]
+pub(super) struct Bars {
+    bars: Vec<Bar>,
+    width: f64,
+    /// The largest and the newest value, formatted.
+    top: String,
+    latest: Option<String>,
+}
+
+#[derive(Serialize)]
+struct Bar {
+    x: f64,
+    height: f64,
+    at: UnixMillis,
+    text: String,
+}
+
+impl Bars {
+    /// `values` are ordered by time, oldest first.
+    pub(super) fn new(values: &[(UnixMillis, u64)], show: fn(u64) -> String) -> Self {
+        let top = values.iter().map(|(_, value)| *value).max().unwrap_or_default();
+        let slots = values.len().max(BAR_SLOTS_MIN) as u64;
+        let bars = values.iter().zip(0..).map(|(&(at, value), index)| Bar {
+            x: percent(index * 10 + 1, slots * 10),
+            height: percent(value, top).max(1.0),
+            at,
+            text: show(value),
+        });
+        Self {
+            bars: bars.collect(),
+            width: percent(8, slots * 10),
+            top: show(top),
+            latest: values.last().map(|(_, value)| show(*value)),
+        }
+    }
+}
+
+/// Rounded to two decimals, and at most 100.
+fn percent(part: u64, whole: u64) -> f64 {
+    (part.min(whole) as f64 / whole.max(1) as f64 * 10_000.0).round() / 100.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_axis_of_any_length_has_a_few_ordered_ticks() {
+        let now = 1_800_000_000_000;
+        for span in [0, MINUTE, 7 * 60 * MINUTE, DAY, 30 * DAY, 400 * DAY, now] {
+            let axis = Axis::new(now - span, now);
+            let ticks = axis.ticks();
+            assert!((1..=9).contains(&ticks.len()), "{span}: {ticks:?}");
+            assert!(ticks.is_sorted_by(|a, b| a.x < b.x), "{span}: {ticks:?}");
+            assert!(axis.x(now - span) <= axis.x(now) && axis.x(now) < 100.0);
+        }
+    }
+}

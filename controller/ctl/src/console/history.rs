@@ -1,0 +1,164 @@
+//! The outcomes of each source's backups by UTC day. It describes runs; it says nothing about protection.
+
+use super::{format::date, query::RecentJobs};
+use holdfast_core::{SourceRef, UnixMillis};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+pub(super) const DAYS: usize = 30;
+pub(super) const DAY: UnixMillis = 24 * 3600 * 1000;
+/// Pages of jobs read for the history: enough for a daily backup of about 1,300 sources. Earlier days are shown as not
+/// loaded.
+pub(super) const PAGES_MAX: usize = 40;
+
+pub(super) struct History {
+    start: UnixMillis,
+    /// The first day whose jobs were all read.
+    first_known: usize,
+    runs: BTreeMap<SourceRef, [Runs; DAYS]>,
+}
+
+/// One day of one source.
+#[derive(Debug, Serialize)]
+pub(super) struct Day {
+    /// `ok`, `warn`, `bad`, `running`, `none` or `unknown`.
+    kind: &'static str,
+    text: String,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Runs {
+    succeeded: u32,
+    partial: u32,
+    failed: u32,
+    cancelled: u32,
+    unfinished: u32,
+}
+
+/// The beginning of the history that ends today.
+pub(super) fn start(now: UnixMillis) -> UnixMillis {
+    (now / DAY).saturating_sub(DAYS as u64 - 1) * DAY
+}
+
+impl History {
+    /// Without `recent`, every day is unknown.
+    pub(super) fn new(start: UnixMillis, recent: Option<&RecentJobs>) -> Self {
+        // The controller's clock may be slightly ahead of this machine's.
+        let day_of = |at: UnixMillis| Some((at.checked_sub(start)? / DAY).min(DAYS as u64 - 1) as usize);
+        let mut runs: BTreeMap<SourceRef, [Runs; DAYS]> = BTreeMap::new();
+        let jobs = recent.iter().flat_map(|recent| &recent.jobs);
+        for job in jobs.filter(|job| job.kind == "backup") {
+            if let Some(day) = day_of(job.created_millis) {
+                runs.entry(job.source.clone()).or_default()[day].count(&job.state);
+            }
+        }
+        let first_known = recent.map_or(DAYS, |recent| {
+            recent.cut_at.and_then(day_of).map_or(0, |day| day + 1)
+        });
+        Self {
+            start,
+            first_known,
+            runs,
+        }
+    }
+
+    /// The days of a source, oldest first.
+    pub(super) fn of(&self, source: &SourceRef) -> Vec<Day> {
+        let days = self.runs.get(source).copied().unwrap_or_default();
+        let days = days.iter().enumerate().map(|(index, runs)| {
+            let (kind, text) = if index < self.first_known {
+                ("unknown", "not loaded".to_owned())
+            } else {
+                (runs.kind(), runs.text())
+            };
+            let text = format!("{}: {text}", date(self.start + index as u64 * DAY, "%Y-%m-%d"));
+            Day { kind, text }
+        });
+        days.collect()
+    }
+}
+
+impl Runs {
+    fn count(&mut self, state: &str) {
+        *match state {
+            "succeeded" => &mut self.succeeded,
+            "partial" => &mut self.partial,
+            "failed" | "interrupted" => &mut self.failed,
+            "cancelled" => &mut self.cancelled,
+            _ => &mut self.unfinished,
+        } += 1;
+    }
+
+    fn kind(&self) -> &'static str {
+        match (self.succeeded, self.partial, self.failed) {
+            (1.., 0, 0) => "ok",
+            (0, 0, 1..) => "bad",
+            (0, 0, 0) if self.unfinished > 0 => "running",
+            (0, 0, 0) => "none",
+            _ => "warn",
+        }
+    }
+
+    fn text(&self) -> String {
+        let counts = [
+            (self.succeeded, "succeeded"),
+            (self.partial, "partial"),
+            (self.failed, "failed"),
+            (self.cancelled, "cancelled"),
+            (self.unfinished, "unfinished"),
+        ];
+        let counts = counts.iter().filter(|(count, _)| *count > 0);
+        let parts: Vec<String> = counts.map(|(count, state)| format!("{count} {state}")).collect();
+        if parts.is_empty() {
+            "no backup recorded".to_owned()
+        } else {
+            parts.join(", ")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_proto::v1;
+
+    #[test]
+    fn only_fully_read_days_without_failures_are_successful() {
+        let source: SourceRef = "web1/a".parse().unwrap();
+        let runs = [
+            (0, "succeeded"),
+            (1, "succeeded"),
+            (2, "failed"),
+            (3, "failed"),
+            (3, "succeeded"),
+            (4, "cancelled"),
+        ];
+        let jobs = runs.map(|(day, state)| {
+            let job = v1::Job {
+                id: vec![1; 16].into(),
+                kind: "backup".into(),
+                source: Some(crate::cluster::wire_source(&source)),
+                state: state.into(),
+                created_at: day * DAY + 5,
+                ..v1::Job::default()
+            };
+            job.try_into().unwrap()
+        });
+        let recent = RecentJobs {
+            jobs: jobs.into(),
+            cut_at: Some(5),
+        };
+        let kinds = |recent| -> Vec<_> {
+            History::new(0, recent)
+                .of(&source)
+                .iter()
+                .map(|day| day.kind)
+                .collect()
+        };
+        assert_eq!(
+            kinds(Some(&recent))[..6],
+            ["unknown", "ok", "bad", "warn", "none", "none"]
+        );
+        assert_eq!(kinds(None), ["unknown"; DAYS]);
+    }
+}

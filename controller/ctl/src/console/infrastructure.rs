@@ -1,0 +1,56 @@
+//! The cluster page: controllers, stores, agents and background tasks.
+
+use super::{
+    failure::{Reply, section},
+    page::Page,
+    paging::Paged,
+};
+use crate::{
+    cluster::{Cluster, pages, retry},
+    commands::status,
+    error::Result,
+    rows::{AgentRow, TaskRow},
+};
+use axum::extract::Query;
+use holdfast_proto::v1;
+use minijinja::{Value, context, value::Serde};
+use serde::Deserialize;
+
+const PAGE_SIZE: usize = 25;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Selection {
+    /// The page of the list of agents.
+    page: usize,
+}
+
+pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Reply {
+    let cluster = page.cluster();
+    let (status, agents, tasks) = tokio::join!(status::report(cluster), agents(cluster), tasks(cluster));
+    let mut status = status?;
+    status.protection.clear();
+    let values = context! {
+        status => Value::from(Serde(status)),
+        agents => section(agents.map(|agents| Paged::of(agents, selection.page, PAGE_SIZE))),
+        tasks => section(tasks),
+    };
+    page.render("cluster.html", values)
+}
+
+/// All agents, the disconnected ones first.
+async fn agents(cluster: &Cluster) -> Result<Vec<AgentRow>> {
+    let mut found = pages(|after| async {
+        let request = v1::ListRequest { after, limit: 0 };
+        let answer = cluster.control().list_agents(request).await?.into_inner();
+        Ok((answer.agents, answer.next))
+    })
+    .await?;
+    found.sort_by_key(|agent| agent.connected);
+    found.into_iter().map(AgentRow::try_from).collect()
+}
+
+async fn tasks(cluster: &Cluster) -> Result<Vec<TaskRow>> {
+    let answer = retry(|| async { cluster.control().list_tasks(v1::ListTasksRequest {}).await }).await?;
+    Ok(answer.into_inner().tasks.into_iter().map(TaskRow::from).collect())
+}

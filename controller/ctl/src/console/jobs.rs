@@ -1,0 +1,149 @@
+//! The list of jobs, the page of one job, and cancellation. Pages with unfinished jobs reload themselves.
+
+use super::{failure::Reply, format, page::Page, paging::Paged, query};
+use crate::{
+    cluster::{Cluster, bytes_of, request_id, retry},
+    error::{Result, fault},
+    rows::JobRow,
+};
+use axum::{Form, extract::Query};
+use futures::future::join_all;
+use holdfast_core::{ErrorKind, JobId};
+use holdfast_proto::v1;
+use minijinja::{Value, context, value::Serde};
+use serde::{Deserialize, Serialize};
+
+const PAGE_SIZE: usize = 30;
+/// Pages of jobs read for the list, which is reloaded every few seconds.
+const PAGES_MAX: usize = 5;
+/// Unfinished jobs shown at once. Each costs one call for its progress.
+const ACTIVE_MAX: usize = 30;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Filter {
+    /// Part of a source's name.
+    q: String,
+    problems: bool,
+    paused: bool,
+    page: usize,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Selection {
+    id: JobId,
+    #[serde(default)]
+    paused: bool,
+}
+
+#[derive(Serialize)]
+struct JobView {
+    job: JobRow,
+    is_over: bool,
+    trouble: Option<String>,
+    duration: Option<u64>,
+    progress: Option<Progress>,
+}
+
+#[derive(Serialize)]
+struct Progress {
+    phase: String,
+    files: u64,
+    bytes: u64,
+    /// An estimate; 0 if there is none.
+    total: u64,
+    sent: u64,
+}
+
+impl From<JobRow> for JobView {
+    fn from(job: JobRow) -> Self {
+        let millis = |time: &Option<String>| time.as_deref().and_then(format::millis);
+        let end = millis(&job.finished_at).or_else(|| (!job.is_over()).then(format::now));
+        Self {
+            is_over: job.is_over(),
+            trouble: job.trouble(),
+            duration: millis(&job.started_at)
+                .zip(end)
+                .and_then(|(start, end)| end.checked_sub(start)),
+            progress: None,
+            job,
+        }
+    }
+}
+
+pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
+    let cluster = page.cluster();
+    let mut recent = query::recent_jobs(cluster, None, 0, PAGES_MAX).await?;
+    let needle = filter.q.trim().to_lowercase();
+    recent
+        .jobs
+        .retain(|job| job.source.to_string().to_lowercase().contains(&needle));
+    let (mut finished, mut active): (Vec<JobRow>, Vec<JobRow>) =
+        recent.jobs.into_iter().partition(JobRow::is_over);
+    if filter.problems {
+        finished
+            .retain(|job| job.state != "succeeded" || job.trouble().is_some() || !job.findings.is_empty());
+    }
+    active.sort_by_key(|job| job.state != "running");
+    let active_total = active.len();
+    active.truncate(ACTIVE_MAX);
+    let active: Vec<JobView> = join_all(active.into_iter().map(|job| with_progress(cluster, job))).await;
+    let values = context! {
+        active => Value::from(Serde(active)),
+        active_total,
+        finished => Value::from(Serde(Paged::of(finished, filter.page, PAGE_SIZE).map(JobView::from))),
+        cut_at => recent.cut_at,
+        q => filter.q,
+        problems => filter.problems,
+        paused => filter.paused,
+    };
+    page.render("jobs.html", values)
+}
+
+pub(super) async fn show(page: Page, Query(Selection { id, paused }): Query<Selection>) -> Reply {
+    let view = retry(|| current(page.cluster(), id)).await?;
+    page.render("job.html", context! { view => Value::from(Serde(view)), paused })
+}
+
+pub(super) async fn cancel(page: Page, Form(Selection { id, .. }): Form<Selection>) -> Reply {
+    let request = v1::CancelJobRequest {
+        request_id: request_id(),
+        job: bytes_of(id.as_bytes()),
+    };
+    retry(|| async { page.cluster().control().cancel_job(request.clone()).await }).await?;
+    // The job's page shows whether it was cancelled or had already finished.
+    page.redirect(&format!("/job?id={id}"))
+}
+
+/// A job whose progress cannot be read is listed without it.
+async fn with_progress(cluster: &Cluster, job: JobRow) -> JobView {
+    match job.state.as_str() {
+        "running" => current(cluster, job.id).await.unwrap_or_else(|_| job.into()),
+        _ => job.into(),
+    }
+}
+
+/// The first message of the job's stream is its current state.
+async fn current(cluster: &Cluster, id: JobId) -> Result<JobView> {
+    let request = v1::WatchJobRequest {
+        job: bytes_of(id.as_bytes()),
+    };
+    let mut stream = cluster.control().watch_job(request).await?.into_inner();
+    let update = stream.message().await?.unwrap_or_default();
+    let job = update.job.ok_or_else(|| {
+        fault(
+            ErrorKind::Unavailable,
+            format!("the controller sent no state for job {id}"),
+        )
+    })?;
+    Ok(JobView {
+        progress: Some(Progress {
+            phase: update.phase,
+            files: update.files_done,
+            bytes: update.bytes_done,
+            total: update.bytes_total,
+            sent: update.bytes_sent,
+        }),
+        ..JobRow::try_from(job)?.into()
+    })
+}

@@ -1,0 +1,56 @@
+//! Catalog queries that several pages share.
+
+use crate::{
+    cluster::{Cluster, pages, retry},
+    error::Result,
+    rows::{JobRow, SourceRow},
+};
+use holdfast_core::{SourceRef, UnixMillis};
+use holdfast_proto::v1;
+
+pub(super) async fn sources(cluster: &Cluster) -> Result<Vec<SourceRow>> {
+    let found = pages(|after| async {
+        let request = v1::ListRequest { after, limit: 0 };
+        let answer = cluster.control().list_sources(request).await?.into_inner();
+        Ok((answer.sources, answer.next))
+    })
+    .await?;
+    found.into_iter().map(SourceRow::try_from).collect()
+}
+
+/// The newest jobs, newest first.
+pub(super) struct RecentJobs {
+    pub(super) jobs: Vec<JobRow>,
+    /// If the page limit ended the scan: jobs created at or before this time may be missing.
+    pub(super) cut_at: Option<UnixMillis>,
+}
+
+/// Reads the jobs created since a time, of one source or of all, from at most `pages_max` pages.
+pub(super) async fn recent_jobs(
+    cluster: &Cluster,
+    source: Option<&SourceRef>,
+    since: UnixMillis,
+    pages_max: usize,
+) -> Result<RecentJobs> {
+    let wanted = source.map(crate::cluster::wire_source);
+    let (mut jobs, mut after, mut oldest) = (Vec::new(), String::new(), UnixMillis::MAX);
+    for _ in 0..pages_max {
+        let request = v1::ListRequest { after, limit: 0 };
+        let answer = retry(|| async { cluster.control().list_jobs(request.clone()).await }).await?;
+        let answer = answer.into_inner();
+        oldest = answer.jobs.last().map_or(oldest, |job| job.created_at);
+        for job in answer.jobs {
+            if job.created_at >= since && (wanted.is_none() || job.source == wanted) {
+                jobs.push(JobRow::try_from(job)?);
+            }
+        }
+        if answer.next.is_empty() || oldest < since {
+            return Ok(RecentJobs { jobs, cut_at: None });
+        }
+        after = answer.next;
+    }
+    Ok(RecentJobs {
+        jobs,
+        cut_at: Some(oldest),
+    })
+}

@@ -1,0 +1,159 @@
+//! The page of one source, and its "Back up now" button.
+
+use super::{
+    chart::Bars,
+    failure::{Reply, section},
+    format,
+    history::{self, History},
+    page::Page,
+    paging::Paged,
+    query,
+    timeline::{self, Period, Timeline},
+};
+use crate::{
+    cluster::{Cluster, job_id, request_id, retry, wire_source},
+    commands::status,
+    error::{Result, fault},
+    rows::{FateRow, PolicyRow, ScheduleRow, SnapshotRow},
+};
+use axum::{Form, extract::Query};
+use holdfast_core::{ErrorKind, SourceRef, format_size};
+use holdfast_proto::v1;
+use minijinja::{Value, context, value::Serde};
+use serde::Deserialize;
+
+const PAGE_SIZE: usize = 15;
+/// Snapshots in the size and duration charts.
+const CHARTED_MAX: usize = 60;
+const JOBS_SHOWN: usize = 5;
+
+#[derive(Deserialize)]
+pub(super) struct Selection {
+    source: SourceRef,
+    #[serde(default)]
+    page: usize,
+}
+
+pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Reply {
+    let (cluster, name, start) = (page.cluster(), &selection.source, history::start(format::now()));
+    let source = query::sources(cluster)
+        .await?
+        .into_iter()
+        .find(|source| source.name == *name);
+    let source = source.ok_or_else(|| fault(ErrorKind::NotFound, format!("source {name} does not exist")))?;
+    let (snapshots, status, recent, schedule, plan, policies, archived) = tokio::join!(
+        cluster.snapshots(Some(name), false),
+        status::report(cluster),
+        query::recent_jobs(cluster, Some(name), start, history::PAGES_MAX),
+        schedule(cluster, name),
+        retention_plan(cluster, name),
+        policies(cluster),
+        archived(cluster, name, source.has_journal()),
+    );
+    let (snapshots, text) = (snapshots?, name.to_string());
+    let known = status.as_ref().ok();
+    let verdict = known.and_then(|status| status.protection.iter().find(|found| found.source == text));
+    let recoverable = known.and_then(|status| status.recoverable.iter().find(|found| found.source == text));
+    let until = recoverable.and_then(|found| format::millis(found.until.as_deref()?));
+    let now = known.map_or_else(format::now, |status| status.now_millis);
+    let timeline = Timeline::new(&snapshots, archived.as_deref().unwrap_or_default(), until, now);
+
+    let chart = |value: fn(&SnapshotRow) -> Option<u64>, show: fn(u64) -> String| {
+        let charted = snapshots.iter().take(CHARTED_MAX).rev();
+        let values: Vec<_> = charted
+            .filter_map(|row| Some((row.finished_millis, value(row)?)))
+            .collect();
+        Value::from(Serde(Bars::new(&values, show)))
+    };
+    let fates = plan.as_deref().unwrap_or_default();
+    let rows = Paged::of(snapshots.iter().collect(), selection.page, PAGE_SIZE).map(|row: &SnapshotRow| {
+        context! {
+            snapshot => Value::from(Serde(row)),
+            duration => duration(row),
+            fate => Value::from(Serde(fates.iter().find(|fate| fate.snapshot == row.id))),
+        }
+    });
+    let values = context! {
+        source => Value::from(Serde(&source)),
+        verdict => Value::from(Serde(verdict)),
+        recoverable => Value::from(Serde(recoverable)),
+        timeline => Value::from(Serde(timeline)),
+        sizes => chart(|row| Some(row.stats.as_ref()?.bytes), format_size),
+        durations => chart(duration, format::duration),
+        days => Value::from(Serde(History::new(start, recent.as_ref().ok()).of(name))),
+        rows => Value::from(Serde(rows)),
+        jobs => section(recent.map(|recent| Paged::of(recent.jobs, 1, JOBS_SHOWN).items)),
+        expiring => section(plan.map(|plan| plan.iter().filter(|fate| fate.goes).count())),
+        schedule => section(schedule),
+        policies => section(policies),
+        archived => section(archived.map(drop)),
+        status => section(status.map(drop)),
+    };
+    page.render("source.html", values)
+}
+
+pub(super) async fn back_up(page: Page, Form(selection): Form<Selection>) -> Reply {
+    let request = v1::RunBackupRequest {
+        request_id: request_id(),
+        source: Some(wire_source(&selection.source)),
+        ..v1::RunBackupRequest::default()
+    };
+    let answer = retry(|| async { page.cluster().control().run_backup(request.clone()).await }).await?;
+    page.redirect(&format!("/job?id={}", job_id(&answer.into_inner().job)?))
+}
+
+fn duration(snapshot: &SnapshotRow) -> Option<u64> {
+    snapshot
+        .finished_millis
+        .checked_sub(format::millis(snapshot.started_at.as_deref()?)?)
+}
+
+async fn schedule(cluster: &Cluster, source: &SourceRef) -> Result<Option<ScheduleRow>> {
+    let request = v1::ListScheduleRequest {
+        source: Some(wire_source(source)),
+        runs: 1,
+        after: String::new(),
+    };
+    let answer = retry(|| async { cluster.control().list_schedule(request.clone()).await }).await?;
+    answer
+        .into_inner()
+        .sources
+        .pop()
+        .map(ScheduleRow::try_from)
+        .transpose()
+}
+
+async fn retention_plan(cluster: &Cluster, source: &SourceRef) -> Result<Vec<FateRow>> {
+    let request = v1::PlanRetentionRequest {
+        source: Some(wire_source(source)),
+    };
+    let answer = retry(|| async { cluster.control().plan_retention(request.clone()).await }).await?;
+    answer
+        .into_inner()
+        .snapshots
+        .into_iter()
+        .map(FateRow::try_from)
+        .collect()
+}
+
+async fn policies(cluster: &Cluster) -> Result<Vec<PolicyRow>> {
+    let answer =
+        retry(|| async { cluster.control().list_policies(v1::ListPoliciesRequest {}).await }).await?;
+    answer
+        .into_inner()
+        .policies
+        .into_iter()
+        .map(PolicyRow::try_from)
+        .collect()
+}
+
+async fn archived(cluster: &Cluster, source: &SourceRef, has_journal: bool) -> Result<Vec<Period>> {
+    if !has_journal {
+        return Ok(Vec::new());
+    }
+    timeline::archived_periods(
+        &holdfast_client::journal::journal(cluster, source, None)
+            .await?
+            .files,
+    )
+}

@@ -1,0 +1,134 @@
+//! A source's snapshots, archived WAL and recoverable range on one time axis.
+
+use super::chart::{Axis, Tick};
+use crate::{
+    error::{Result, lift_display},
+    rows::{JournalFileRow, SnapshotRow},
+};
+use holdfast_core::{SnapshotId, UnixMillis};
+use holdfast_restore::postgres::contents;
+use serde::Serialize;
+use std::collections::BTreeSet;
+
+/// Snapshots drawn; the axis begins at the oldest of them.
+const MARKS_MAX: usize = 500;
+/// A WAL segment's name has this many hexadecimal digits.
+const SEGMENT_NAME_LEN: usize = 24;
+
+/// The first and last time of a period.
+pub(super) type Period = (UnixMillis, UnixMillis);
+
+#[derive(Serialize)]
+pub(super) struct Timeline {
+    ticks: Vec<Tick>,
+    now_x: f64,
+    marks: Vec<Mark>,
+    /// Snapshots that are older than the axis.
+    omitted: usize,
+    archived: Vec<Band>,
+    recoverable: Option<Band>,
+}
+
+#[derive(Serialize)]
+struct Mark {
+    x: f64,
+    id: SnapshotId,
+    at: UnixMillis,
+    partial: bool,
+}
+
+#[derive(Serialize)]
+struct Band {
+    x: f64,
+    width: f64,
+    from: UnixMillis,
+    to: UnixMillis,
+}
+
+impl Timeline {
+    /// `snapshots` are ordered newest first. `until` is the controller's statement of how far the source can be recovered
+    /// from its newest complete snapshot.
+    pub(super) fn new(
+        snapshots: &[SnapshotRow],
+        archived: &[Period],
+        until: Option<UnixMillis>,
+        now: UnixMillis,
+    ) -> Self {
+        let drawn = &snapshots[..snapshots.len().min(MARKS_MAX)];
+        let times = || drawn.iter().map(|snapshot| snapshot.finished_millis);
+        let axis = Axis::new(times().min().unwrap_or(now), times().fold(now, u64::max));
+        let band = |(from, to): Period| Band {
+            x: axis.x(from),
+            // Wide enough to be seen.
+            width: (axis.x(to) - axis.x(from)).max(0.3),
+            from,
+            to,
+        };
+        let base = snapshots.iter().find(|snapshot| !snapshot.partial);
+        let recoverable = base.map(|base| base.finished_millis).zip(until);
+        let marks = drawn.iter().rev().map(|snapshot| Mark {
+            x: axis.x(snapshot.finished_millis),
+            id: snapshot.id,
+            at: snapshot.finished_millis,
+            partial: snapshot.partial,
+        });
+        Self {
+            ticks: axis.ticks(),
+            now_x: axis.x(now),
+            marks: marks.collect(),
+            omitted: snapshots.len() - drawn.len(),
+            archived: archived
+                .iter()
+                .copied()
+                .filter(|(_, to)| axis.x(*to) > 0.0)
+                .map(band)
+                .collect(),
+            recoverable: recoverable.filter(|(from, to)| from <= to).map(band),
+        }
+    }
+}
+
+/// The periods in which consecutive WAL segments were archived. `files` are ordered by name.
+pub(super) fn archived_periods(files: &[JournalFileRow]) -> Result<Vec<Period>> {
+    let names = files.iter().map(|file| (file.name.as_str(), file.bytes));
+    // Segments that retention deleted interrupt a period like any other gap.
+    let timelines = contents(names, std::iter::empty()).map_err(lift_display)?;
+    let mut breaks = BTreeSet::new();
+    for timeline in timelines {
+        breaks.extend(timeline.ends.map(|(first, _)| first.to_string()));
+        breaks.extend(timeline.gaps.iter().map(|(first, _)| first.to_string()));
+    }
+    let mut periods: Vec<Period> = Vec::new();
+    for file in files.iter().filter(|file| file.name.len() == SEGMENT_NAME_LEN) {
+        let mut is_after_break = false;
+        while breaks.first().is_some_and(|first| *first <= file.name) {
+            is_after_break = breaks.pop_first().is_some();
+        }
+        match periods.last_mut() {
+            Some((_, to)) if !is_after_break => *to = file.kept_millis.max(*to),
+            _ => periods.push((file.kept_millis, file.kept_millis)),
+        }
+    }
+    Ok(periods)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_proto::v1;
+
+    #[test]
+    fn a_gap_or_a_new_timeline_ends_a_period() {
+        let files = [(1, 1), (1, 2), (1, 4), (1, 5), (2, 6)].map(|(timeline, number)| {
+            let file = v1::JournalFile {
+                name: format!("{timeline:08X}{number:016X}"),
+                len: 16 << 20,
+                page: vec![1; 16].into(),
+                kept_at: number,
+                ..v1::JournalFile::default()
+            };
+            file.try_into().unwrap()
+        });
+        assert_eq!(archived_periods(&files).unwrap(), [(1, 2), (4, 5), (6, 6)]);
+    }
+}
