@@ -55,6 +55,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
     let Some(hooks) = Hooks::of(&context.config, &context.state, source) else {
         return backup.await;
     };
+    context.trace.phase("pre-hook");
     let done = match hooks.run_pre(&context.cancel).await {
         Ok(()) => backup.await.map_err(AgentError::or_interruption),
         Err(error) => Err(error),
@@ -66,6 +67,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
         Err(_) => "failed",
     };
     let snapshot = done.as_ref().ok().map(|done| done.snapshot);
+    context.trace.phase("post-hook");
     match (done, hooks.run_post(result, snapshot).await) {
         (done, Ok(())) => done,
         (Ok(mut done), Err(post)) => {
@@ -86,6 +88,7 @@ async fn run_capture(
     kind: Option<Name>,
     implementation: &dyn SourceKind,
 ) -> Result<Done> {
+    context.trace.phase("prepare");
     let mut capture = implementation.prepare(context, source).await?;
     let done = run_session(context, source, kind, capture.as_mut()).await;
     capture.finish(done.is_ok()).await;

@@ -1,6 +1,7 @@
 //! Jobs on this agent: offered, accepted, started by the cluster's decision, reported to the end.
 
 mod context;
+mod trace;
 
 pub use context::{JobContext, Phase};
 
@@ -333,7 +334,7 @@ impl Jobs {
 
     async fn carry_out(self, context: JobContext, offer: JobOffer) {
         let span = tracing::info_span!("job", job = %context.job, attempt = context.attempt);
-        holdfast_net::trace::set_parent(&span, &offer.trace_parent);
+        context.begin_trace(&span, &offer);
         let result = async {
             tokio::select! {
                 result = self.execute(&context, &offer) => result,
@@ -343,6 +344,7 @@ impl Jobs {
         .instrument(span)
         .await;
         let result = self.settle(&context, result);
+        context.trace.finish(result.as_ref());
         self.accept_waiting();
         let Some(result) = result else { return };
         self.ended

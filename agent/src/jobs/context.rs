@@ -1,9 +1,10 @@
 //! What a job has at hand while it runs, and how far it is.
 
+use super::trace::JobTrace;
 use crate::{config::Config, engine::Stats, error::Result, limits::JobLimits, state::State};
 use holdfast_core::{HostLimits, JobId};
 use holdfast_net::client::{ClientTls, ConnectOptions, Connection, connect_pool};
-use holdfast_proto::v1::JobProgress;
+use holdfast_proto::v1::{JobOffer, JobProgress};
 use parking_lot::Mutex;
 use std::{
     sync::{
@@ -73,6 +74,7 @@ pub struct JobContext {
     pub bytes_total: Arc<AtomicU64>,
     /// Held by whoever works in the scratch directory.
     pub scratch_turn: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) trace: JobTrace,
     phase: Mutex<Phase>,
     /// What the process says that does the job, where that is another.
     shown: Mutex<Option<JobProgress>>,
@@ -100,6 +102,7 @@ impl JobContext {
             stats: Arc::default(),
             bytes_total: Arc::default(),
             scratch_turn,
+            trace: JobTrace::default(),
             phase: Mutex::new(Phase::Walk),
             shown: Mutex::default(),
         }
@@ -117,6 +120,12 @@ impl JobContext {
     /// Says what is being done.
     pub fn set_phase(&self, phase: Phase) {
         *self.phase.lock() = phase;
+        self.trace.phase(phase.as_str());
+    }
+
+    /// See [`JobTrace::begin`].
+    pub(crate) fn begin_trace(&self, span: &tracing::Span, offer: &JobOffer) {
+        self.trace.begin(span, self.state.membership.name.as_str(), offer);
     }
 
     /// Whether someone asked to stop.

@@ -13,7 +13,7 @@ use crate::{
     test_restore,
 };
 use holdfast_core::JobId;
-use holdfast_net::{client::ClientTls, host_limits, shutdown, telemetry, trace};
+use holdfast_net::{client::ClientTls, host_limits, shutdown, telemetry};
 use holdfast_proto::v1::{JobOffer, JobResult, JobUpdate, job_update};
 use std::{
     convert::Infallible,
@@ -140,7 +140,7 @@ async fn carry_out(
         ));
     }
     let span = tracing::info_span!("restore", job = %context.job, attempt = context.attempt);
-    trace::set_parent(&span, &offer.trace_parent);
+    context.begin_trace(&span, &offer);
     let restoring = async {
         tokio::select! {
             result = jobs::execute(&context, &offer, Arc::default()) => result,
@@ -149,6 +149,7 @@ async fn carry_out(
         }
     };
     let result = restoring.instrument(span).await;
+    context.trace.finish(Some(&result));
     Ok(JobResult {
         limits: Some(context.limits.in_force()),
         ..result

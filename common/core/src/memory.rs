@@ -48,7 +48,10 @@ pub fn share_heaps() {
 
 /// What a process was told about itself, by systemd or by its own first start. A program that it starts would answer in
 /// its place, and go on with its settings for months: these are removed from that one's environment.
-pub const OWN_ENVIRONMENT: [&str; 6] = [
+/// The OTLP headers are removed because they can contain the collector's token.
+pub const OWN_ENVIRONMENT: [&str; 8] = [
+    "OTEL_EXPORTER_OTLP_HEADERS",
+    "OTEL_EXPORTER_OTLP_TRACES_HEADERS",
     "NOTIFY_SOCKET",
     "WATCHDOG_PID",
     "WATCHDOG_USEC",

@@ -1,32 +1,42 @@
 //! Logs to standard error, spans to an OpenTelemetry collector.
 
 mod environment;
+mod exporter;
 mod fields;
 mod journald;
 
 use crate::error::{NetError, Result};
-use opentelemetry::trace::TracerProvider as _;
-use opentelemetry_otlp::WithExportConfig as _;
-use opentelemetry_sdk::{Resource, trace::SdkTracerProvider};
+use environment::Environment;
+use exporter::Exporter;
+use opentelemetry::{KeyValue, trace::TracerProvider as _};
+use opentelemetry_otlp::RetryPolicy;
+use opentelemetry_sdk::{
+    Resource,
+    resource::{EnvResourceDetector, TelemetryResourceDetector},
+    trace::SdkTracerProvider,
+};
 use serde::Deserialize;
 use std::{
     fmt,
     fs::File,
     io::{self, IsTerminal as _},
-    net::IpAddr,
     os::{fd::AsFd as _, unix::fs::MetadataExt as _},
     time::Duration,
 };
-use tracing_subscriber::{EnvFilter, Layer as _, layer::SubscriberExt as _, util::SubscriberInitExt as _};
+use tracing::Level;
+use tracing_subscriber::{
+    EnvFilter, Layer as _, filter::filter_fn, layer::SubscriberExt as _, util::SubscriberInitExt as _,
+};
 
 /// Names the variable that sets what is logged, as in `info,holdfast_agent=debug`.
 pub const LOG_VARIABLE: &str = "HOLDFAST_LOG";
 /// Systemd names the stream here that leads to its journal: device and inode.
 const JOURNAL_VARIABLE: &str = "JOURNAL_STREAM";
-/// Longest wait for spans to leave at the end of a program.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest wait for one export.
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait for the last export when a service stops.
+const SERVICE_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for a command, whose user is waiting.
+const COMMAND_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+const PROCESS: Environment<fn(&str) -> Option<String>> = Environment(|name| std::env::var(name).ok());
 
 /// The `[telemetry]` table of every configuration file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -35,7 +45,7 @@ pub struct TelemetryConfig {
     /// Form of the log.
     #[serde(default)]
     pub log: LogForm,
-    /// Where spans go: an OTLP/gRPC collector on this host, for example `http://127.0.0.1:4317`.
+    /// Where spans go: an OTLP/gRPC collector, for example `http://127.0.0.1:4317`.
     pub otlp_endpoint: Option<String>,
     /// Where `/metrics` is served: a loopback address.
     pub metrics_listen: Option<String>,
@@ -58,7 +68,10 @@ pub enum LogForm {
 
 /// Keeps the exporter; shut it down before the program ends, or the last spans are lost.
 #[must_use = "spans are exported as long as the guard lives"]
-pub struct Guard(Option<SdkTracerProvider>);
+pub struct Guard {
+    provider: Option<SdkTracerProvider>,
+    flush_timeout: Duration,
+}
 
 impl fmt::Debug for Guard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -68,26 +81,25 @@ impl fmt::Debug for Guard {
 
 impl Guard {
     /// Sends what is left, in bounded time.
-    pub async fn shutdown(mut self) {
-        let Some(provider) = self.0.take() else { return };
-        // It blocks; the exporter needs the runtime's threads meanwhile.
-        let flushed =
-            tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(FLUSH_TIMEOUT)).await;
+    pub async fn shutdown(self) {
+        let Some(provider) = self.provider else { return };
+        let timeout = self.flush_timeout;
+        let flushed = tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(timeout)).await;
         if let Ok(Err(error)) = flushed {
             tracing::debug!(%error, "cannot export the last spans");
         }
     }
 }
 
-/// Sets up the process's log and, if an endpoint is given, the export of spans. Must run within a tokio runtime
-/// when spans are exported.
+/// Sets up the process's log and, if the configuration has an endpoint, the export of spans.
 ///
 /// # Errors
 /// `Invalid` when a filter or endpoint makes no sense; `Conflict` when called twice.
 pub fn init(config: &TelemetryConfig, service: &str) -> Result<Guard> {
-    let endpoint = config.otlp_endpoint.as_deref();
-    let provider = endpoint.map(|endpoint| exporter(endpoint, service));
-    install(config, provider.transpose()?)
+    match config.otlp_endpoint {
+        Some(_) => init_service(config, service),
+        None => install(config, None, Duration::ZERO),
+    }
 }
 
 /// As [`init`], for services: spans are exported also where only OpenTelemetry's own variables name a collector.
@@ -95,22 +107,15 @@ pub fn init(config: &TelemetryConfig, service: &str) -> Result<Guard> {
 /// # Errors
 /// As [`init`]. What is wrong with such variables is only logged: they may be meant for all services of a host.
 pub fn init_service(config: &TelemetryConfig, service: &str) -> Result<Guard> {
-    if config.otlp_endpoint.is_some() {
-        return init(config, service);
-    }
-    let endpoint = environment::collector(|name| std::env::var(name).ok());
-    let provider = endpoint.and_then(|endpoint| {
-        let provider = endpoint.map(|endpoint| exporter(&endpoint, service));
-        provider.transpose()
-    });
-    match provider {
-        Ok(provider) => install(config, provider),
-        Err(error) => {
-            let guard = install(config, None)?;
-            tracing::warn!(%error, "trace export is disabled");
-            Ok(guard)
-        }
-    }
+    start(config, service, RetryPolicy::recommended(), SERVICE_FLUSH_TIMEOUT)
+}
+
+/// As [`init_service`], for a command: a failed export is not retried, and the last one is awaited only briefly.
+///
+/// # Errors
+/// As [`init_service`].
+pub fn init_command(config: &TelemetryConfig, program: &str) -> Result<Guard> {
+    start(config, program, RetryPolicy::disabled(), COMMAND_FLUSH_TIMEOUT)
 }
 
 /// Whether [`init_service`] would accept a configuration.
@@ -120,12 +125,60 @@ pub fn init_service(config: &TelemetryConfig, service: &str) -> Result<Guard> {
 pub fn check(config: &TelemetryConfig) -> Result<()> {
     filter(config)?;
     match &config.otlp_endpoint {
-        Some(endpoint) => check_endpoint("otlp_endpoint", endpoint),
+        Some(endpoint) => PROCESS.check_endpoint("otlp_endpoint", endpoint).map(drop),
         None => Ok(()),
     }
 }
 
-fn install(config: &TelemetryConfig, provider: Option<SdkTracerProvider>) -> Result<Guard> {
+fn start(
+    config: &TelemetryConfig,
+    service: &str,
+    retries: RetryPolicy,
+    flush_timeout: Duration,
+) -> Result<Guard> {
+    check(config)?;
+    match provider(config, service, retries) {
+        Ok(provider) => install(config, provider, flush_timeout),
+        Err(error) => {
+            let guard = install(config, None, flush_timeout)?;
+            tracing::warn!(%error, "trace export is disabled");
+            Ok(guard)
+        }
+    }
+}
+
+fn provider(
+    config: &TelemetryConfig,
+    service: &str,
+    retries: RetryPolicy,
+) -> Result<Option<SdkTracerProvider>> {
+    let Some(collector) = PROCESS.collector(config.otlp_endpoint.as_deref())? else {
+        return Ok(None);
+    };
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    // Later attributes override earlier ones.
+    let resource = Resource::builder_empty()
+        .with_service_name(service.to_owned())
+        .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
+        .with_attribute(KeyValue::new("host.name", host))
+        .with_detector(Box::new(TelemetryResourceDetector))
+        .with_detector(Box::new(EnvResourceDetector::new()))
+        .with_attributes(
+            PROCESS
+                .get("OTEL_SERVICE_NAME")
+                .map(|name| KeyValue::new("service.name", name)),
+        );
+    let provider = SdkTracerProvider::builder()
+        .with_batch_exporter(Exporter::new(&collector, retries)?)
+        .with_resource(resource.build());
+    Ok(Some(provider.build()))
+}
+
+fn install(
+    config: &TelemetryConfig,
+    provider: Option<SdkTracerProvider>,
+    flush_timeout: Duration,
+) -> Result<Guard> {
     let log = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     let form = match config.log {
         LogForm::Console if writes_to_journal() => LogForm::Journald,
@@ -139,32 +192,39 @@ fn install(config: &TelemetryConfig, provider: Option<SdkTracerProvider>) -> Res
         LogForm::Json => log.json().flatten_event(true).boxed(),
         LogForm::Journald => log.with_ansi(false).event_format(journald::Journald).boxed(),
     };
-    let spans = match &provider {
-        Some(provider) => {
-            let tracer = provider.tracer("holdfast");
-            // What the exporter itself does over gRPC must not become spans, or it feeds itself for ever.
-            let own = EnvFilter::new(
-                "info,h2=off,hyper=off,hyper_util=off,tonic=off,tower=off,opentelemetry=off,openraft=off",
-            );
-            Some(
-                tracing_opentelemetry::layer()
-                    .with_tracer(tracer)
-                    .with_filter(own),
-            )
-        }
-        None => None,
-    };
+    let spans = provider.as_ref().map(|provider| {
+        // Only Holdfast's own spans leave the host. Log events can contain file names that are otherwise encrypted.
+        let exported = filter_fn(|item| {
+            item.is_span() && *item.level() <= Level::INFO && item.target().starts_with("holdfast")
+        });
+        tracing_opentelemetry::layer()
+            .with_tracer(provider.tracer("holdfast"))
+            .with_location(false)
+            .with_threads(false)
+            .with_target(false)
+            .with_tracked_inactivity(false)
+            .with_filter(exported.with_max_level_hint(Level::INFO))
+    });
     tracing_subscriber::registry()
         .with(spans)
         .with(log.with_filter(filter(config)?))
         .try_init()
         .map_err(|_| NetError::Conflict("logging is already initialised".into()))?;
-    Ok(Guard(provider))
+    Ok(Guard {
+        provider,
+        flush_timeout,
+    })
 }
 
 /// Log levels of libraries that the filter does not mention. openraft logs several errors a second while a member is
 /// down, which the controller reports once. The index database logs routine flushes and compactions at INFO.
-const QUIET_LIBRARIES: [(&str, &str); 3] = [("openraft", "off"), ("fjall", "warn"), ("lsm_tree", "warn")];
+/// The OpenTelemetry SDK logs every failed export, which the exporter reports once.
+const QUIET_LIBRARIES: [(&str, &str); 4] = [
+    ("openraft", "off"),
+    ("fjall", "warn"),
+    ("lsm_tree", "warn"),
+    ("opentelemetry", "off"),
+];
 
 /// What is logged.
 fn filter(config: &TelemetryConfig) -> Result<EnvFilter> {
@@ -195,64 +255,9 @@ fn writes_to_journal() -> bool {
     about.is_ok_and(|about| journal == format!("{}:{}", about.dev(), about.ino()))
 }
 
-fn exporter(endpoint: &str, service: &str) -> Result<SdkTracerProvider> {
-    check_endpoint("otlp_endpoint", endpoint)?;
-    let exporter = opentelemetry_otlp::SpanExporter::builder()
-        .with_tonic()
-        .with_endpoint(endpoint)
-        .with_timeout(EXPORT_TIMEOUT)
-        .build()
-        .map_err(|e| NetError::Invalid(format!("otlp_endpoint {endpoint:?}: {e}")))?;
-    let resource = Resource::builder().with_service_name(service.to_owned()).build();
-    Ok(SdkTracerProvider::builder()
-        .with_batch_exporter(exporter)
-        .with_resource(resource)
-        .build())
-}
-
-/// Spans hold names of sources and hosts: they may leave this host only through a collector that encrypts.
-fn check_endpoint(setting: &str, endpoint: &str) -> Result<()> {
-    let bad = |why: &str| {
-        NetError::Invalid(format!(
-            "{setting} {endpoint:?} {why}: specify a collector on this host, for example http://127.0.0.1:4317"
-        ))
-    };
-    let uri: http::Uri = endpoint.parse().map_err(|_| bad("is not a URL"))?;
-    if uri.scheme_str() != Some("http") {
-        return Err(bad("does not begin with http://"));
-    }
-    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    let loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    if loopback {
-        Ok(())
-    } else {
-        Err(bad("is not on this host and would be reached without encryption"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn spans_stay_on_this_host() {
-        for good in [
-            "http://127.0.0.1:4317",
-            "http://localhost:4317",
-            "http://[::1]:4317",
-        ] {
-            assert!(check_endpoint("otlp_endpoint", good).is_ok(), "{good}");
-        }
-        for bad in [
-            "http://collector:4317",
-            "https://127.0.0.1:4317",
-            "127.0.0.1:4317",
-            "http://10.0.0.1:1",
-            "",
-        ] {
-            assert!(check_endpoint("otlp_endpoint", bad).is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn the_table_is_read_and_unknown_keys_are_refused() {

@@ -1,9 +1,11 @@
 //! W3C trace context through gRPC metadata and job offers, so that one backup is one trace.
 
-use crate::identity::Identity;
-use http::HeaderMap;
+mod call;
+
+pub(crate) use call::{record_response, server_span};
+
 use opentelemetry::{
-    Context,
+    Context, Value,
     propagation::{Extractor, Injector, TextMapPropagator as _},
     trace::TraceContextExt as _,
 };
@@ -16,6 +18,8 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 const TRACEPARENT: &str = "traceparent";
 /// A traceparent of version 00 has 55 characters; later versions may be longer, but not by much.
 const TRACEPARENT_MAX: usize = 128;
+/// Most characters of an error message in a span.
+const MESSAGE_MAX: usize = 1024;
 
 /// Puts the current span's context into every call.
 #[derive(Debug, Clone, Copy, Default)]
@@ -64,20 +68,21 @@ pub fn set_parent(span: &Span, traceparent: &str) {
     }
 }
 
-/// The span of one incoming call, child of the caller's.
-pub(crate) fn server_span(path: &str, peer: Option<&Identity>, headers: &HeaderMap) -> Span {
-    let method = path.rsplit('/').next().unwrap_or(path);
-    let span = tracing::info_span!(
-        "rpc",
-        otel.name = %path.trim_start_matches('/'),
-        otel.kind = "server",
-        rpc.method = method,
-        peer = peer.map(Identity::actor).unwrap_or_default(),
-    );
-    if let Some(text) = headers.get(TRACEPARENT).and_then(|value| value.to_str().ok()) {
-        set_parent(&span, text);
-    }
-    span
+/// Sets the exported name of a span. This starts the span, so call [`set_parent`] first.
+pub fn set_name(span: &Span, name: &str) {
+    span.context().span().update_name(name.to_owned());
+}
+
+/// Adds an attribute that is exported but, unlike a field of the span, not logged.
+pub fn set_attribute(span: &Span, key: &'static str, value: impl Into<Value>) {
+    span.set_attribute(key, value);
+}
+
+/// Gives a span the error status. The message is exported, so it must be one that a controller may see.
+pub fn set_error(span: &Span, kind: &str, message: &str) {
+    let message: String = message.chars().take(MESSAGE_MAX).collect();
+    span.set_attribute("error.type", kind.to_owned());
+    span.set_status(opentelemetry::trace::Status::error(message));
 }
 
 struct Carrier(HashMap<String, String>);

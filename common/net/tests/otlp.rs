@@ -47,8 +47,8 @@ async fn spans_are_exported_under_the_services_name() {
     };
     let guard = telemetry::init(&config, "holdfast-test").unwrap();
     assert!(telemetry::init(&config, "twice").is_err());
-    tracing::info_span!("backup", source = "web1/uploads").in_scope(|| {
-        tracing::info_span!("upload").in_scope(|| tracing::info!("a pack"));
+    tracing::info_span!(target: "holdfast", "backup", source = "web1/uploads").in_scope(|| {
+        tracing::info_span!(target: "holdfast", "upload").in_scope(|| tracing::info!("a pack"));
     });
     // The batch is not due yet: shutting down sends it.
     guard.shutdown().await;

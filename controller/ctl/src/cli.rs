@@ -55,6 +55,9 @@ pub(crate) struct Cli {
     pub(crate) config_dir: Option<PathBuf>,
     #[command(subcommand)]
     pub(crate) command: Command,
+    /// The program and its subcommands without arguments, such as `holdfastctl backup run`.
+    #[arg(skip)]
+    pub(crate) name: String,
 }
 
 impl Cli {
@@ -62,7 +65,12 @@ impl Cli {
     pub(crate) fn from_args() -> Result<Self, clap::Error> {
         let mut command = groups::grouped(Self::command());
         let matches = command.try_get_matches_from_mut(std::env::args_os())?;
-        Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+        let mut cli = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+        let words = std::iter::successors(Some((command.get_name(), &matches)), |(_, inner)| {
+            inner.subcommand()
+        });
+        cli.name = words.map(|(word, _)| word).collect::<Vec<_>>().join(" ");
+        Ok(cli)
     }
 }
 

@@ -52,7 +52,9 @@ use std::path::PathBuf;
 
 /// Runs a command to its end.
 pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
-    let Cli { config_dir, command } = cli;
+    let Cli {
+        config_dir, command, ..
+    } = cli;
     match command {
         // Those that must work without a cluster.
         Command::Init(args) => init::run(context::directory(config_dir)?, &args),

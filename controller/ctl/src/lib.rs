@@ -28,8 +28,12 @@ pub use holdfast_client::address;
 
 use holdfast_client::{cluster, context, error, keyring};
 use holdfast_core::ErrorKind;
-use holdfast_net::telemetry::{self, TelemetryConfig};
+use holdfast_net::{
+    telemetry::{self, TelemetryConfig},
+    trace,
+};
 use std::process::ExitCode;
+use tracing::Instrument as _;
 
 /// Parses the arguments, runs the command, reports its error; returns the exit code.
 #[must_use]
@@ -68,8 +72,8 @@ pub fn run() -> ExitCode {
         ..TelemetryConfig::default()
     };
     let outcome = runtime.block_on(async {
-        let guard = telemetry::init(&quiet, "holdfastctl").map_err(error::lift)?;
-        let outcome = commands::dispatch(cli).await;
+        let guard = telemetry::init_command(&quiet, "holdfastctl").map_err(error::lift)?;
+        let outcome = dispatch_traced(cli).await;
         guard.shutdown().await;
         outcome
     });
@@ -80,4 +84,17 @@ pub fn run() -> ExitCode {
             ExitCode::from(fault.kind.exit_code())
         }
     }
+}
+
+/// Runs the command in a span, which continues the trace in `TRACEPARENT` if that is set.
+async fn dispatch_traced(cli: cli::Cli) -> error::Result<()> {
+    let span = tracing::info_span!("command");
+    trace::set_parent(&span, &std::env::var("TRACEPARENT").unwrap_or_default());
+    trace::set_name(&span, &cli.name);
+    let outcome = Box::pin(commands::dispatch(cli)).instrument(span.clone()).await;
+    if let Err(fault) = &outcome {
+        // The message can contain decrypted file names, so only the kind is exported.
+        trace::set_error(&span, fault.kind.as_str(), fault.kind.as_str());
+    }
+    outcome
 }

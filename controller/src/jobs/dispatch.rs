@@ -16,7 +16,7 @@ use crate::{
     },
 };
 use holdfast_core::limits;
-use holdfast_net::host_limits;
+use holdfast_net::{host_limits, trace};
 use holdfast_proto::v1::{BackupWork, CheckWork, JobOffer, controller_message, job_offer};
 use std::{sync::Arc, time::Duration};
 use tokio::time::MissedTickBehavior;
@@ -193,9 +193,19 @@ pub async fn lose_jobs_without_agent(catalog: Catalog, hub: Arc<Hub>, stop: Canc
     }
 }
 
+/// An agent that was killed exports nothing, so the controller records the failure in the job's trace.
+fn trace_lost_attempt(job: &Job, reason: &str) {
+    let span = tracing::info_span!(parent: None, "lost-attempt", job = %job.id, attempt = job.attempt);
+    trace::set_parent(&span, &job.trace);
+    trace::set_attribute(&span, "holdfast.agent", job.agent.to_string());
+    trace::set_attribute(&span, "holdfast.source", job.source.to_string());
+    trace::set_error(&span, "interrupted", reason);
+}
+
 /// Gives one attempt up: a backup is queued again, a restore ends interrupted.
 pub(crate) async fn lose(catalog: &Catalog, hub: &Hub, job: &Job, reason: &str) {
     tracing::warn!(job = %job.id, agent = %job.agent, reason, "a job attempt was lost");
+    trace_lost_attempt(job, reason);
     let command = Command::LoseJob {
         job: job.id,
         attempt: job.attempt,

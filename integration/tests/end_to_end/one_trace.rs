@@ -1,139 +1,275 @@
-//! One backup is one trace, with spans of agent and controller, as a real OTLP receiver sees it.
+//! A command is one trace through `holdfastctl`, the controller and the agent, and the trace shows its outcome.
 
+mod receiver;
+
+use holdfast_core::RequestId;
 use holdfast_integration::{
-    harness::Options,
-    scenario::{AGENT, Scenario},
+    harness::{Cluster, Options, Output, Process, free_port},
+    scenario::{AGENT, SOURCE, Scenario},
     seed, wait,
 };
-use opentelemetry_proto::tonic::{
-    collector::trace::v1::{
-        ExportTraceServiceRequest, ExportTraceServiceResponse,
-        trace_service_server::{TraceService, TraceServiceServer},
-    },
-    common::v1::any_value::Value,
-};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex},
-};
-use tonic::{Request, Response, Status};
+use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
+use receiver::{Receiver, Seen};
+use std::{net::TcpListener, path::Path, process::Command};
 
-#[derive(Debug, Clone)]
-struct Seen {
-    service: String,
-    name: String,
-    trace: Vec<u8>,
-    span: Vec<u8>,
-    parent: Vec<u8>,
-}
+const FILES: usize = 200;
+/// The span of the caller that `TRACEPARENT` names.
+const CALLER: [u8; 8] = [0x11; 8];
+const CTL: &str = "holdfastctl backup run";
+const RUN_BACKUP: &str = "holdfast.v1.ControlService/RunBackup";
 
-#[derive(Debug, Clone, Default)]
-struct Receiver {
-    spans: Arc<Mutex<Vec<Seen>>>,
-}
+/// The spans of one command.
+#[derive(Debug)]
+struct Trace(Vec<Seen>);
 
-#[tonic::async_trait]
-impl TraceService for Receiver {
-    async fn export(
-        &self,
-        request: Request<ExportTraceServiceRequest>,
-    ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        let mut seen = self.spans.lock().unwrap();
-        for resource in request.into_inner().resource_spans {
-            let service = resource
-                .resource
-                .iter()
-                .flat_map(|resource| &resource.attributes)
-                .find(|attribute| attribute.key == "service.name")
-                .and_then(|attribute| match attribute.value.as_ref()?.value.as_ref()? {
-                    Value::StringValue(text) => Some(text.clone()),
-                    _ => None,
-                })
-                .unwrap_or_default();
-            for span in resource.scope_spans.into_iter().flat_map(|scope| scope.spans) {
-                seen.push(Seen {
-                    service: service.clone(),
-                    name: span.name,
-                    trace: span.trace_id,
-                    span: span.span_id,
-                    parent: span.parent_span_id,
-                });
-            }
+impl Trace {
+    /// Runs a backup, and waits until the named spans and all their ancestors have arrived.
+    fn of_backup(cluster: &Cluster, receiver: &Receiver, source: &str, names: &[&str]) -> Self {
+        // The command waits only briefly for its export, so a busy machine can lose that span. Then it is repeated.
+        wait::until(&format!("a complete trace with {names:?}"), || {
+            let id = RequestId::generate().0;
+            let mut command = cluster.command(&cluster.binaries().ctl());
+            let parent = format!(
+                "00-{:032x}-{:016x}-01",
+                u128::from_be_bytes(id),
+                u64::from_be_bytes(CALLER)
+            );
+            command
+                .args(["backup", "run", source, "--wait"])
+                .env("TRACEPARENT", parent);
+            eprintln!("{}", Output::of(command).stderr);
+            wait::poll(wait::PATIENCE / 10, || {
+                let mut spans = receiver.spans();
+                spans.retain(|seen| seen.span.trace_id == id);
+                let has_parent = |child: &Seen| {
+                    let parent = &child.span.parent_span_id;
+                    *parent == CALLER || spans.iter().any(|seen| seen.span.span_id == *parent)
+                };
+                let has_names = names
+                    .iter()
+                    .all(|name| spans.iter().any(|seen| seen.span.name == *name));
+                (has_names && spans.iter().all(has_parent)).then(|| Self(spans.clone()))
+            })
+        })
+    }
+
+    fn span(&self, name: &str) -> &Seen {
+        self.0.iter().rfind(|seen| seen.span.name == name).expect(name)
+    }
+
+    fn assert_chain(&self, names: &[&str]) {
+        for pair in names.windows(2) {
+            assert_eq!(
+                self.span(pair[0]).span.span_id,
+                self.span(pair[1]).span.parent_span_id,
+                "{pair:?}"
+            );
         }
-        Ok(Response::new(ExportTraceServiceResponse {
-            partial_success: None,
-        }))
+    }
+
+    /// The message of a span with error status.
+    fn error(&self, name: &str) -> Option<&str> {
+        let status = self.span(name).span.status.as_ref()?;
+        (status.code() == StatusCode::Error).then_some(status.message.as_str())
     }
 }
 
+fn options(otlp_endpoint: &str, variables: &[(&str, &str)]) -> Options {
+    let variables = variables
+        .iter()
+        .map(|(name, value)| (format!("OTEL_{name}"), (*value).to_owned()));
+    Options {
+        otlp_endpoint: Some(otlp_endpoint.into()),
+        env: variables
+            .chain([("OTEL_BSP_SCHEDULE_DELAY".into(), "100".into())])
+            .collect(),
+        ..Options::default()
+    }
+}
+
+fn assert_failed_backup_is_one_trace(scenario: &Scenario, receiver: &Receiver) -> Trace {
+    let source = format!("{AGENT}/gone");
+    scenario
+        .cluster
+        .apply_source(&source, &scenario.root().join("no-such-directory"));
+    let trace = Trace::of_backup(
+        &scenario.cluster,
+        receiver,
+        &source,
+        &[CTL, RUN_BACKUP, "backup", "prepare"],
+    );
+    trace.assert_chain(&[CTL, RUN_BACKUP, "backup", "prepare"]);
+    assert!(
+        trace
+            .error("backup")
+            .is_some_and(|message| message.contains("no-such-directory")),
+        "{trace:#?}"
+    );
+    assert!(
+        trace.error(CTL).is_some() && trace.error(RUN_BACKUP).is_none(),
+        "{trace:#?}"
+    );
+    for (name, service) in [
+        (CTL, "holdfastctl"),
+        (RUN_BACKUP, "holdfast-controller"),
+        ("backup", "holdfast-agent"),
+    ] {
+        assert_eq!(trace.span(name).attributes["service.name"], service);
+    }
+    let job = &trace.span("backup").attributes;
+    assert_eq!(
+        [
+            &job["holdfast.agent"],
+            &job["holdfast.source"],
+            &job["holdfast.job.state"]
+        ],
+        [AGENT, &source, "failed"]
+    );
+    assert!(!job["host.name"].is_empty());
+    trace
+}
+
+/// The services export over gRPC and `holdfastctl` over HTTP, all with mutual TLS.
 #[test]
 fn a_backup_is_one_trace_through_agent_and_controller() {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let receiver = Receiver::default();
-    let listener = runtime
-        .block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))
-        .unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let service = TraceServiceServer::new(receiver.clone());
-    runtime.spawn(
-        tonic::transport::Server::builder()
-            .add_service(service)
-            .serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener)),
+    let dir = tempfile::tempdir().unwrap();
+    let receiver = Receiver::start(Some(dir.path()));
+    let file = |name: &str| dir.path().join(name).display().to_string();
+    let options = options(
+        &receiver.url,
+        &[
+            ("EXPORTER_OTLP_ENDPOINT", &receiver.url),
+            ("EXPORTER_OTLP_TRACES_PROTOCOL", "http/protobuf"),
+            ("EXPORTER_OTLP_HEADERS", "authorization=Bearer%20collector-token"),
+            ("EXPORTER_OTLP_TRACES_CERTIFICATE", &file("ca.crt")),
+            ("EXPORTER_OTLP_CLIENT_CERTIFICATE", &file("client.crt")),
+            ("EXPORTER_OTLP_CLIENT_KEY", &file("client.key")),
+        ],
     );
+    let mut scenario = Scenario::start(options, seed::of_run("one_trace"), FILES);
+    let cluster = &scenario.cluster;
 
-    let options = Options {
-        otlp_endpoint: Some(url),
-        ..Options::default()
-    };
-    let mut scenario = Scenario::start(options, seed::of_run("one_trace"), 100);
-    let before = receiver.spans.lock().unwrap().len();
-    scenario.backup();
-    // A clean stop sends what is still queued.
-    scenario.cluster.agent_process(AGENT).terminate();
-    scenario.cluster.stop_controller();
-
-    let both = |spans: &[Seen]| {
-        let mut services: BTreeMap<Vec<u8>, BTreeSet<String>> = BTreeMap::new();
-        for span in spans {
-            services
-                .entry(span.trace.clone())
-                .or_default()
-                .insert(span.service.clone());
-        }
-        services.into_iter().find(|(_, services)| {
-            services.iter().any(|service| service.contains("agent"))
-                && services.iter().any(|service| service.contains("controller"))
-        })
-    };
-    let (trace, _) = wait::until("a trace with spans of agent and controller", || {
-        both(&receiver.spans.lock().unwrap()[before..])
-    });
-    let spans: Vec<Seen> = receiver
-        .spans
-        .lock()
-        .unwrap()
-        .iter()
-        .filter(|span| span.trace == trace)
-        .cloned()
-        .collect();
-    let ids: BTreeSet<&[u8]> = spans.iter().map(|span| span.span.as_slice()).collect();
-    for span in &spans {
-        eprintln!("{} {}", span.service, span.name);
-    }
-    // One tree: every span of the agent hangs, in the end, on a span of this trace.
-    let orphans: Vec<_> = spans
-        .iter()
-        .filter(|span| span.service.contains("agent"))
-        .filter(|span| !span.parent.is_empty() && !ids.contains(span.parent.as_slice()))
-        .map(|span| &span.name)
-        .collect();
-    let adopted = spans
-        .iter()
-        .filter(|span| ids.contains(span.parent.as_slice()))
-        .count();
-    assert!(adopted > 0, "no span has its parent in the trace");
+    let commit = "holdfast.v1.DataService/Commit";
+    let trace = Trace::of_backup(
+        cluster,
+        &receiver,
+        SOURCE,
+        &[CTL, "backup", "walk", "commit", commit],
+    );
+    trace.assert_chain(&[CTL, RUN_BACKUP, "backup", commit]);
+    trace.assert_chain(&["backup", "walk"]);
+    assert_eq!([CTL, "backup", commit].map(|name| trace.error(name)), [None; 3]);
     assert!(
-        orphans.len() <= 1,
-        "spans of the agent without their parent: {orphans:?}"
+        cluster
+            .snapshots(SOURCE)
+            .contains(&trace.span("backup").attributes["holdfast.snapshot"])
     );
+    assert!(trace.0.len() < FILES / 4, "spans grow with the files: {trace:#?}");
+    assert_eq!(
+        [CTL, "backup"].map(|name| trace.span(name).protocol),
+        ["http", "grpc"]
+    );
+
+    let refused = Trace::of_backup(
+        cluster,
+        &receiver,
+        &format!("{AGENT}/unknown"),
+        &[CTL, RUN_BACKUP],
+    );
+    assert!(refused.error(CTL).is_some() && refused.error(RUN_BACKUP).is_some());
+    assert_eq!(refused.span(RUN_BACKUP).attributes["error.type"], "not-found");
+
+    assert_failed_backup_is_one_trace(&scenario, &receiver);
+    assert_commands_ignore_a_broken_collector(cluster, dir.path());
+
+    // A killed agent exports nothing, so the controller reports the attempt.
+    scenario.rewrite_blob(8 << 20);
+    scenario
+        .cluster
+        .apply_limits(SOURCE, scenario.root(), "{bandwidth: 16KiB/s}");
+    let job = scenario.cluster.start_backup(SOURCE);
+    scenario
+        .cluster
+        .wait_for_job(&job, "running", |job| job["state"] == "running");
+    scenario.cluster.kill_agent(AGENT);
+    scenario.cluster.start_agent(AGENT, None);
+    let lost = wait::until("the span of the lost attempt", || {
+        receiver
+            .spans()
+            .into_iter()
+            .find(|seen| seen.span.name == "lost-attempt")
+    });
+    assert_eq!(lost.attributes["holdfast.source"], SOURCE);
+    assert!(Trace(vec![lost]).error("lost-attempt").is_some());
+
+    for seen in receiver.spans() {
+        assert_eq!(seen.authorization.as_deref(), Some("Bearer collector-token"));
+        assert!(seen.span.events.is_empty(), "log events were exported: {seen:#?}");
+        assert!(!format!("{:?}", seen.attributes).contains("collector-token"));
+    }
+}
+
+fn assert_commands_ignore_a_broken_collector(cluster: &Cluster, dir: &Path) {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("https://{}", silent.local_addr().unwrap());
+    for (protocol, ca) in [
+        ("grpc", "ca.crt"),
+        ("http/protobuf", "ca.crt"),
+        ("grpc", "missing.crt"),
+    ] {
+        let mut command = cluster.command(&cluster.binaries().ctl());
+        command
+            .args(["get", "agents"])
+            .env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", &url)
+            .env("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", protocol)
+            .env("OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", dir.join(ca))
+            // A command that waited for this timeout would not finish within the test.
+            .env("OTEL_EXPORTER_OTLP_TIMEOUT", "86400000");
+        let output = Output::of(command).ok();
+        assert!(output.text().contains(AGENT));
+        assert_eq!(
+            output.stderr.contains("trace export is disabled"),
+            ca == "missing.crt",
+            "{}",
+            output.stderr
+        );
+    }
+}
+
+/// Rotel, an OpenTelemetry collector, receives both protocols and forwards the spans to the test.
+#[test]
+#[ignore = "needs rotel-agent; run by integration/run.sh --long"]
+fn a_failed_backup_passes_through_a_real_collector() {
+    let receiver = Receiver::start(None);
+    let [grpc, http] = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+    let mut command = Command::new("rotel-agent");
+    command.args([
+        "start",
+        "--otlp-grpc-endpoint",
+        &grpc,
+        "--otlp-http-endpoint",
+        &http,
+    ]);
+    command.args([
+        "--otlp-exporter-endpoint",
+        &receiver.url,
+        "--otlp-exporter-compression",
+        "none",
+    ]);
+    let _collector = Process::start("rotel", command, None);
+    let options = options(
+        &format!("http://{grpc}"),
+        &[
+            ("EXPORTER_OTLP_ENDPOINT", &format!("http://{http}")),
+            ("EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
+        ],
+    );
+    let scenario = Scenario::start(options, seed::of_run("real_collector"), 10);
+    let trace = assert_failed_backup_is_one_trace(&scenario, &receiver);
+    for seen in &trace.0 {
+        eprintln!(
+            "{} {} {:?}",
+            seen.attributes["service.name"], seen.span.name, seen.span.status
+        );
+    }
 }

@@ -197,6 +197,31 @@ impl Connection {
 }
 
 async fn answer(
+    request: Request<Incoming>,
+    routes: Routes,
+    shared: Arc<Shared>,
+    peer: (Option<Arc<Identity>>, bool, Option<Arc<Place>>),
+    address: SocketAddr,
+) -> Result<Response<Body>, Infallible> {
+    let (path, identity) = (request.uri().path(), peer.0.as_deref());
+    // Health probes and reflection are noise. Without a certificate, a client must not choose the names of spans.
+    let is_traced = shared.is_traced
+        && match identity {
+            Some(_) => !path.starts_with("/grpc."),
+            None => OPEN_CALLS.contains(&path),
+        };
+    let span = if is_traced {
+        trace::server_span(path, identity, request.headers())
+    } else {
+        tracing::Span::none()
+    };
+    let response = dispatch(request, routes, shared, peer, address)
+        .instrument(span.clone())
+        .await?;
+    Ok(trace::record_response(span, response))
+}
+
+async fn dispatch(
     mut request: Request<Incoming>,
     mut routes: Routes,
     shared: Arc<Shared>,
@@ -227,16 +252,11 @@ async fn answer(
     if let Some(status) = refused {
         return Ok(status.into_http());
     }
-    let span = if shared.is_traced {
-        trace::server_span(path, identity.as_deref(), request.headers())
-    } else {
-        tracing::Span::none()
-    };
     request.extensions_mut().insert(PeerIdentity(identity));
     request.extensions_mut().insert(PeerAddress(address));
     // Routes are always ready.
     let Some(place) = place else {
-        return routes.call(request).instrument(span).await;
+        return routes.call(request).await;
     };
     // A stranger's request is taken in whole first: it holds no more than this until then.
     let (head, body) = request.into_parts();
@@ -249,7 +269,7 @@ async fn answer(
         return Ok(to_status_with(ErrorKind::Unavailable, what, None).into_http());
     }
     let request = Request::from_parts(head, axum::body::Body::from(body));
-    let answer = routes.call(request).instrument(span).await;
+    let answer = routes.call(request).await;
     place.end();
     answer
 }
