@@ -1,5 +1,6 @@
 //! Compiles the wire definitions without a protoc binary, and lists them for the test of what was released.
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
+use protox::prost::Message as _;
 use std::{env, error::Error, fs, path::Path};
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -12,6 +13,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(
         Path::new(&env::var("OUT_DIR")?).join("wire.txt"),
         listing(&set).join("\n"),
+    )?;
+    fs::write(
+        Path::new(&env::var("OUT_DIR")?).join("descriptors.bin"),
+        set.encode_to_vec(),
     )?;
     tonic_prost_build::configure()
         .bytes(".")

@@ -12,7 +12,7 @@ use holdfast_core::{ErrorKind, limits};
 use holdfast_net::{
     Identity,
     keys::TlsKey,
-    pki::{IssuingCa, TlsIdentity, ends_at, verify::check_controller},
+    pki::{HostNames, IssuingCa, TlsIdentity, ends_at, verify::check_controller},
     seed::ControllerIdentity,
     server::ServerHandle,
 };
@@ -96,7 +96,7 @@ impl Certificates {
         })?;
         let (root, cluster) = (before.root().clone(), before.seed.cluster);
         let issuing = IssuingCa::from_parts(certificate.into(), key, root, cluster).map_err(lift)?;
-        let tls = own(&issuing, before.tls.identity())?;
+        let tls = own(&issuing, before.tls.identity(), &before.tls.hosts())?;
         check_controller(tls.chain(), issuing.root(), cluster).map_err(lift)?;
         ControllerIdentity::save_issuing(&self.dir, &issuing).map_err(lift)?;
         *wanted = None;
@@ -106,6 +106,25 @@ impl Certificates {
             issuing,
             tls,
         });
+        Ok(())
+    }
+
+    /// Reissues the controller's certificate if it is not for exactly the hosts that `wanted` returns. Waits for the disk.
+    /// `wanted` is called under the lock, so an older list never replaces a newer one.
+    ///
+    /// # Errors
+    /// Those of `wanted` and of [`IssuingCa::issue`].
+    pub(crate) fn set_hosts(&self, wanted: impl FnOnce() -> Result<HostNames>) -> Result<()> {
+        let _alone = self.wanted.lock();
+        let (before, hosts) = (self.current(), wanted()?);
+        let has_expired = ends_at(before.issuing.certificate()).is_ok_and(|end| end <= holdfast_core::now());
+        if hosts != before.tls.hosts() && !has_expired {
+            let tls = own(&before.issuing, before.tls.identity(), &hosts)?;
+            self.replace(ControllerIdentity {
+                tls,
+                ..(*before).clone()
+            });
+        }
         Ok(())
     }
 
@@ -137,7 +156,7 @@ impl Certificates {
         }
         let renewed = match before.tls.is_due(now) {
             Ok(false) => return,
-            Ok(true) => own(&before.issuing, before.tls.identity()),
+            Ok(true) => own(&before.issuing, before.tls.identity(), &before.tls.hosts()),
             Err(error) => Err(lift(error)),
         };
         match renewed {
@@ -151,7 +170,14 @@ impl Certificates {
 
     /// Renews what a server shows, until told to stop.
     pub async fn keep_fresh(self: Arc<Self>, server: ServerHandle, stop: CancellationToken) {
-        let _ = self.server.set(server);
+        {
+            // The certificate may have been replaced since the server was created.
+            let _alone = self.wanted.lock();
+            if let Err(error) = server.replace_certificate(&self.current().tls) {
+                tracing::error!(%error, "cannot use the current controller certificate");
+            }
+            let _ = self.server.set(server);
+        }
         let mut told = None;
         loop {
             self.tell_end(&mut told);
@@ -177,11 +203,11 @@ impl Certificates {
 }
 
 /// A new certificate of the controller itself.
-pub(crate) fn own(issuing: &IssuingCa, identity: &Identity) -> Result<TlsIdentity> {
+pub(crate) fn own(issuing: &IssuingCa, identity: &Identity, hosts: &HostNames) -> Result<TlsIdentity> {
     let key = TlsKey::generate().map_err(lift)?;
     let request = key.certificate_request().map_err(lift)?;
     let chain = issuing
-        .issue(identity, &request, holdfast_core::now())
+        .issue_for_hosts(identity, hosts, &request, holdfast_core::now())
         .map_err(lift)?;
     TlsIdentity::new(chain, key).map_err(lift)
 }

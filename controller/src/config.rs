@@ -5,7 +5,7 @@ use crate::{
     plans::local_zone,
 };
 use holdfast_core::{HasKind as _, Name, Size};
-use holdfast_net::{settings, telemetry::TelemetryConfig};
+use holdfast_net::{pki::HostNames, settings, telemetry::TelemetryConfig};
 use holdfast_notify::ChannelConfig;
 use holdfast_policy::{Schedule, ScheduleError};
 use serde::Deserialize;
@@ -56,6 +56,9 @@ pub struct Node {
     pub listen: String,
     /// Where others reach it, if that is not where it listens.
     pub advertise: Option<String>,
+    /// Additional host names and IP addresses for its certificate.
+    #[serde(default)]
+    pub tls_names: Vec<String>,
 }
 
 /// A directory that holds packs.
@@ -122,6 +125,16 @@ impl Config {
         }
         self.report_schedule()
             .map_err(|error| format!("report: {error}"))?;
+        if let Some(name) = self
+            .node
+            .tls_names
+            .iter()
+            .find(|name| !HostNames::default().add(name))
+        {
+            return Err(format!(
+                "node.tls_names: {name:?} is not a valid host name or IP address"
+            ));
+        }
         let listen = holdfast_net::client::with_port(&self.node.listen)
             .map_err(|error| format!("node.listen: {error}"))?;
         match listen.strip_prefix("*:") {

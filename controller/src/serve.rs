@@ -5,6 +5,7 @@ use crate::{
         agent::Agents,
         authorise::{authorizer, cut_revoked},
         control::Control,
+        standard,
     },
     check::{check_identity, lift},
     cluster::{self, LocalMember, Services},
@@ -222,6 +223,7 @@ async fn assemble(
     let routes = Routes::new(data.into_server())
         .add_service(AgentServiceServer::new(agents).max_decoding_message_size(limits::MESSAGE_MAX))
         .add_service(ControlServiceServer::new(control).max_decoding_message_size(limits::MESSAGE_MAX));
+    let routes = standard::add_to(routes, catalog, stop)?;
     tokio::spawn(gauges);
     tokio::spawn(log_clock_steps(catalog.clone()));
     tokio::spawn(dispatch(catalog.clone(), Arc::clone(&hub), stop.clone()));

@@ -4,10 +4,12 @@
 //! [`verify`], so whoever captures the issuing CA can impersonate agents and controllers but not operators.
 
 mod ca;
+mod host_names;
 mod identity_file;
 pub mod peer;
 pub mod verify;
 
 pub use ca::{Fingerprint, IssuingCa, RootCa};
+pub use host_names::HostNames;
 pub(crate) use identity_file::validity;
 pub use identity_file::{TlsIdentity, ends_at};

@@ -10,7 +10,7 @@ use holdfast_core::{ErrorKind, Name};
 use holdfast_net::{
     Identity, Role,
     keys::TlsKey,
-    pki::{IssuingCa, verify::check_controller},
+    pki::{HostNames, IssuingCa, verify::check_controller},
     seed::{ClusterSeed, ControllerIdentity},
     server::ServerTls,
 };
@@ -82,6 +82,7 @@ impl Credentials {
                 name: name.clone(),
                 incarnation: 1,
             },
+            &HostNames::default(),
         )?;
         check_controller(tls.chain(), issuing.root(), cluster).map_err(lift)?;
         let identity = ControllerIdentity { seed, issuing, tls };

@@ -21,7 +21,7 @@ use crate::{
     raft::{Catalog, machine::Machine, storage::LogStore},
 };
 use holdfast_core::{Name, UnixMillis, unix_millis};
-use holdfast_net::pki::ends_at;
+use holdfast_net::pki::{HostNames, ends_at};
 use holdfast_store::Store;
 use parking_lot::Mutex;
 use std::{
@@ -145,6 +145,7 @@ impl LocalMember {
         if let Some(roster) = &roster {
             self.peers.learn(&Directory::from(roster));
         }
+        self.update_certificate();
         let ca_end = self
             .credentials
             .get()
@@ -167,6 +168,30 @@ impl LocalMember {
             *saved_version = file.directory.version;
         }
         Ok(())
+    }
+
+    /// Makes the certificate valid for every address at which clients can reach this member. That includes the other
+    /// members' addresses, because they relay connections without terminating TLS. Blocks on the disk.
+    pub(crate) fn update_certificate(&self) {
+        let Ok(certificates) = self.credentials.get() else {
+            return;
+        };
+        let updated = certificates.set_hosts(|| {
+            let (view, node) = (self.catalog.view(), &self.config.node);
+            let mut hosts = HostNames::default();
+            hosts.add_listener(&node.listen);
+            let advertised = view.meta()?.into_iter().flat_map(|meta| meta.addresses);
+            let members = view.roster()?.into_iter().flat_map(|roster| roster.members);
+            let configured = node.advertise.iter().chain(&node.tls_names).cloned();
+            for address in advertised
+                .chain(members.map(|member| member.peer.address))
+                .chain(configured)
+            {
+                hosts.add(&address);
+            }
+            Ok(hosts)
+        });
+        self.set_problem("cannot update the names in its certificate", updated.err());
     }
 
     /// Raft's voter sets: two during a membership change.

@@ -105,6 +105,7 @@ async fn serve(
         if member.is_clustered() {
             take_over_store(&member, &catalog).await?;
         }
+        member.update_certificate();
         tokio::spawn(membership::record_reports(Arc::clone(&member), catalog.clone()));
         tokio::spawn(membership::keep_aligned(Arc::clone(&member), catalog.clone()));
         tokio::spawn(mirror.keep_published(catalog.clone()));

@@ -240,6 +240,11 @@ impl Catalog {
         }
     }
 
+    /// Whether proposals wait for free space.
+    pub(crate) fn is_log_disk_full(&self) -> bool {
+        self.log.is_disk_full()
+    }
+
     /// Why the Raft core did not answer in time.
     fn no_answer(&self) -> Error {
         if self.log.is_disk_full() {

@@ -1,6 +1,6 @@
 //! The two certificate authorities and the leaves they make.
 
-use super::identity_file::ends_at;
+use super::{host_names::HostNames, identity_file::ends_at};
 use crate::{
     error::{NetError, Result},
     identity::{CONTROLLER_DNS_NAME, Identity, Role},
@@ -156,6 +156,7 @@ impl RootCa {
         let until = now + ADMIN_LIFETIME;
         Ok(vec![issue_leaf(
             identity,
+            &HostNames::default(),
             request,
             (now, until),
             &self.issuer()?,
@@ -233,6 +234,20 @@ impl IssuingCa {
         request: &[u8],
         now: SystemTime,
     ) -> Result<Vec<CertificateDer<'static>>> {
+        self.issue_for_hosts(identity, &HostNames::default(), request, now)
+    }
+
+    /// As [`Self::issue`]. A controller's certificate is also valid for `hosts`.
+    ///
+    /// # Errors
+    /// As [`Self::issue`].
+    pub fn issue_for_hosts(
+        &self,
+        identity: &Identity,
+        hosts: &HostNames,
+        request: &[u8],
+        now: SystemTime,
+    ) -> Result<Vec<CertificateDer<'static>>> {
         if identity.cluster != self.cluster {
             return Err(NetError::Denied(format!("{identity} belongs to another cluster")));
         }
@@ -251,7 +266,7 @@ impl IssuingCa {
             }
             Role::Agent | Role::Controller => {
                 vec![
-                    issue_leaf(identity, request, validity, &self.issuer()?)?,
+                    issue_leaf(identity, hosts, request, validity, &self.issuer()?)?,
                     self.certificate.clone(),
                 ]
             }
@@ -304,6 +319,7 @@ fn common_params(name: &str, (from, until): (SystemTime, SystemTime)) -> Result<
 /// Makes a leaf without checking whether its issuer may.
 pub(crate) fn issue_leaf(
     identity: &Identity,
+    hosts: &HostNames,
     request: &[u8],
     validity: (SystemTime, SystemTime),
     issuer: &Issuer<'_, rcgen::KeyPair>,
@@ -325,6 +341,7 @@ pub(crate) fn issue_leaf(
         params
             .subject_alt_names
             .push(SanType::DnsName(text(CONTROLLER_DNS_NAME.into())?));
+        params.subject_alt_names.extend(hosts.alternative_names());
     }
     let certificate = params
         .signed_by(&request.public_key, issuer)

@@ -1,6 +1,6 @@
 //! A certificate chain with its key: what one program is on the wire, in memory and as a file.
 
-use super::ca::check_key_belongs;
+use super::{ca::check_key_belongs, host_names::HostNames};
 use crate::{
     durable,
     error::{NetError, Result},
@@ -60,6 +60,15 @@ impl TlsIdentity {
     #[must_use]
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
+    }
+
+    /// The hosts for which the leaf is valid.
+    #[must_use]
+    pub fn hosts(&self) -> HostNames {
+        self.chain
+            .first()
+            .map(HostNames::of_certificate)
+            .unwrap_or_default()
     }
 
     /// The leaf's key.

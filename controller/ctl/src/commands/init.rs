@@ -16,7 +16,7 @@ use holdfast_net::{
     durable,
     keys::{SealingKey, SigningKey, TlsKey},
     kit::RecoveryKit,
-    pki::{RootCa, TlsIdentity},
+    pki::{HostNames, RootCa, TlsIdentity},
     seed::{ClusterSeed, ControllerIdentity},
 };
 use layout::SERVICE_USER;
@@ -211,6 +211,12 @@ fn config(layout: &Layout, address: &str) -> Result<String> {
     let (host, port) = address
         .rsplit_once(':')
         .ok_or_else(|| lift_display(format!("{address:?} is not HOST:PORT")))?;
+    // The controller cannot derive its name from a wildcard address.
+    let tls_names = if interface(host) == ANY && HostNames::default().add(host) {
+        format!("tls_names = [{}]\n", toml::Value::from(host))
+    } else {
+        String::new()
+    };
     let host = interface(host);
     Ok(format!(
         "# Written by `holdfastctl init`.\n\
@@ -218,7 +224,8 @@ fn config(layout: &Layout, address: &str) -> Result<String> {
          identity_dir = {identity}\n\n\
          [node]\n\
          id = 1\n\
-         listen = \"{host}:{port}\"\n\n\
+         listen = \"{host}:{port}\"\n\
+         {tls_names}\n\
          [[store]]\n\
          site = \"primary\"\n\
          path = {store}\n\n\
@@ -348,5 +355,7 @@ mod tests {
         assert_eq!(listen("127.0.0.1:9"), "127.0.0.1:9");
         assert_eq!(listen("[::1]:9"), "[::1]:9");
         assert_eq!(listen("localhost:9"), "127.0.0.1:9");
+        let text = config(&Layout::of(Path::new("/etc/holdfast")).unwrap(), "ctl1:7443").unwrap();
+        assert!(text.contains("\ntls_names = [\"ctl1\"]\n"), "{text}");
     }
 }

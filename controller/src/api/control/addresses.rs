@@ -2,12 +2,14 @@
 
 use super::{Control, request_id_of};
 use crate::{
+    blocking::blocking,
     catalog::{Actor, Command, Queries as _},
     error::Result,
     wire::invalid,
 };
 use holdfast_net::client::with_port;
 use holdfast_proto::v1;
+use std::sync::Arc;
 
 impl Control {
     pub(super) async fn put_address(
@@ -27,6 +29,12 @@ impl Control {
         self.catalog
             .propose(actor, request_id_of(&request_id)?, command)
             .await?;
+        let member = Arc::clone(&self.health.member);
+        blocking(move || {
+            member.update_certificate();
+            Ok(())
+        })
+        .await?;
         let meta = self.catalog.view().meta()?;
         let addresses = meta.map(|meta| meta.addresses).unwrap_or_default();
         self.fleet.addresses_changed(&addresses);
