@@ -19,6 +19,7 @@ Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED repeats a seeded test r
              HOLDFAST_BENCH_PIPELINE (as in level=1,workers=3: the agent's settings) and HOLDFAST_BENCH_DATA
              (tree,image,text; also many; or copies, daily, dump, git, postgres, redis, replay or load alone) change the bench.
              The tool holdfast-cluster has three controllers; holdfast-baseline runs the programs in HOLDFAST_BENCH_BASELINE.
+             HOLDFAST_SCREENSHOTS names a directory for the screenshots that --long takes of the console in Chromium.
              HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all) change the fuzzing.
 TEXT
 }
@@ -255,6 +256,12 @@ need_object_servers() {
     fi
 }
 
+test_console_in_browser() {
+    need chromium chromium
+    need chromedriver chromium-driver
+    step "console in Chromium" cargo test --workspace --locked --test end_to_end -- --ignored --test-threads 1 console::browser::
+}
+
 # Repeats the store contract and a recovery on other S3 implementations.
 test_s3_gateways() {
     local package prefix
@@ -416,6 +423,7 @@ run_tests() {
     if [ "$mode" = long ]; then test_redis_versions; fi
     if [ "$mode" = long ]; then test_gitea; fi
     if [ "$mode" = long ]; then test_s3_gateways; fi
+    if [ "$mode" = long ]; then test_console_in_browser; fi
 }
 
 printf 'integration/run.sh: mode %s, %s, %s cores, target directory %s\n' \

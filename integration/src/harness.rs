@@ -3,6 +3,7 @@
 
 pub mod archiving;
 mod binaries;
+pub mod browser;
 mod cluster;
 pub mod console;
 mod ctl;

@@ -16,6 +16,7 @@ mod agent_certificate_is_powerless;
 mod all_metadata_comes_back;
 mod captured_controller;
 mod commands;
+mod console;
 mod controllers;
 mod damage_is_not_inherited;
 mod ended_session_changes_nothing;

@@ -1,0 +1,190 @@
+//! Headless Chromium, controlled through WebDriver. Elements are selected with XPath.
+
+use super::{Process, console::Response, process::dying_with_parent};
+use crate::wait;
+use serde_json::{Value, json};
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    net::TcpStream,
+    path::{Path, PathBuf},
+};
+
+/// Names the directory for screenshots. Without it, none are taken.
+const SCREENSHOTS: &str = "HOLDFAST_SCREENSHOTS";
+/// The key under which WebDriver returns an element's ID.
+const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
+const WIDTH: u64 = 1280;
+const HEIGHT: u64 = 760;
+
+/// A browser with a fresh profile.
+pub struct Browser {
+    _driver: Process,
+    port: u16,
+    session: String,
+    dir: tempfile::TempDir,
+}
+
+impl Browser {
+    /// Starts `chromedriver` and a browser that can reach only this machine.
+    #[must_use]
+    pub fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = dying_with_parent(Path::new("chromedriver"));
+        command.arg("--port=0").env("HOME", dir.path()).env("TMPDIR", dir.path());
+        let driver = Process::start("chromedriver", command, None);
+        let line = driver.wait_for_line(0, wait::PATIENCE, |line| line.contains("successfully on port"));
+        let line = line.unwrap_or_else(|| panic!("chromedriver did not start:\n{}", driver.tail(20)));
+        let mut browser = Self {
+            _driver: driver,
+            port: line.trim_end_matches('.').rsplit(' ').next().unwrap().parse().unwrap(),
+            session: String::new(),
+            dir,
+        };
+        let mut args = vec![
+            "--headless",
+            "--disable-gpu",
+            "--disable-dev-shm-usage",
+            "--disable-background-networking",
+            "--disable-component-update",
+            "--hide-scrollbars",
+            "--no-proxy-server",
+            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+        ];
+        // Chromium's sandbox does not support root.
+        args.extend(rustix::process::geteuid().is_root().then_some("--no-sandbox"));
+        let options = json!({ "args": args, "prefs": { "download.default_directory": browser.downloads() } });
+        let wanted = json!({ "goog:chromeOptions": options, "goog:loggingPrefs": { "browser": "SEVERE" } });
+        let session = browser.call("POST", "", json!({ "capabilities": { "alwaysMatch": wanted } }));
+        browser.session = format!("/{}", session.unwrap()["sessionId"].as_str().unwrap());
+        browser.resize(HEIGHT);
+        browser
+    }
+
+    /// The directory that receives downloads.
+    #[must_use]
+    pub fn downloads(&self) -> PathBuf {
+        self.dir.path().join("downloads")
+    }
+
+    /// Loads an address.
+    pub fn open(&self, url: &str) {
+        self.call("POST", "/url", json!({ "url": url })).unwrap();
+    }
+
+    /// Clicks the first matching element as soon as there is one.
+    pub fn click(&self, xpath: &str) {
+        self.on_element(xpath, |element| self.call("POST", &format!("{element}/click"), json!({})));
+    }
+
+    /// Clicks the first link or button with exactly this text.
+    pub fn press(&self, label: &str) {
+        self.click(&format!("//*[self::a or self::button][normalize-space()='{label}']"));
+    }
+
+    /// Replaces the content of the input with this name.
+    pub fn fill(&self, name: &str, text: &str) {
+        self.on_element(&format!("//*[@name='{name}'][not(@type='hidden')]"), |element| {
+            self.call("POST", &format!("{element}/clear"), json!({}))?;
+            self.call("POST", &format!("{element}/value"), json!({ "text": text }))
+        });
+    }
+
+    /// Presses a key, given by its WebDriver code point.
+    pub fn key(&self, key: char) {
+        let actions = ["keyDown", "keyUp"].map(|kind| json!({ "type": kind, "value": key }));
+        let keyboard = json!({ "type": "key", "id": "keyboard", "actions": actions });
+        self.call("POST", "/actions", json!({ "actions": [keyboard] })).unwrap();
+    }
+
+    /// Waits until an element matches.
+    pub fn wait_for(&self, xpath: &str) {
+        self.on_element(xpath, |_| Ok(Value::Null));
+    }
+
+    /// Waits until the page's main content contains this text.
+    pub fn wait_for_text(&self, text: &str) {
+        self.wait_for(&format!("//main[contains(normalize-space(), '{text}')]"));
+    }
+
+    /// The value of a JavaScript expression. WebDriver is exempt from the page's content security policy.
+    #[must_use]
+    pub fn evaluate(&self, expression: &str) -> Value {
+        let script = json!({ "script": format!("return {expression}"), "args": [] });
+        // The page may be reloading itself.
+        wait::until(expression, || self.call("POST", "/execute/sync", script.clone()).ok())
+    }
+
+    /// Checks the page's layout and the browser's log, and saves the page in the light and the dark theme.
+    pub fn capture(&self, name: &str) {
+        let log = self.call("POST", "/se/log", json!({ "type": "browser" })).unwrap().to_string();
+        assert!(!log.contains("Content Security Policy"), "{name}: {log}");
+        let width = self.evaluate("document.documentElement.scrollWidth");
+        assert_eq!(width, WIDTH, "{name} is wider than the window");
+        let Some(dir) = std::env::var_os(SCREENSHOTS).map(PathBuf::from) else {
+            return;
+        };
+        fs::create_dir_all(&dir).unwrap();
+        self.resize(self.evaluate("document.documentElement.scrollHeight").as_u64().unwrap());
+        for theme in ["dark", "light"] {
+            let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": theme }] });
+            self.devtools("Emulation.setEmulatedMedia", features);
+            let image = wait::until("a screenshot", || self.call("GET", "/screenshot", Value::Null).ok());
+            let image = base64::Engine::decode(&base64::prelude::BASE64_STANDARD, image.as_str().unwrap());
+            fs::write(dir.join(format!("{name}-{theme}.png")), image.unwrap()).unwrap();
+        }
+        self.resize(HEIGHT);
+    }
+
+    fn resize(&self, height: u64) {
+        let metrics = json!({ "width": WIDTH, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.devtools("Emulation.setDeviceMetricsOverride", metrics);
+    }
+
+    fn devtools(&self, command: &str, parameters: Value) {
+        self.call("POST", "/goog/cdp/execute", json!({ "cmd": command, "params": parameters })).unwrap();
+    }
+
+    /// Repeats the lookup and the action, because a page that is loading or reloading invalidates its elements.
+    fn on_element(&self, xpath: &str, action: impl Fn(&str) -> Result<Value, Value>) {
+        let mut last = Value::Null;
+        let done = wait::poll(wait::PATIENCE, || {
+            let found = self.call("POST", "/element", json!({ "using": "xpath", "value": xpath }));
+            let done = found.and_then(|found| action(&format!("/element/{}", found[ELEMENT].as_str().unwrap())));
+            done.map_err(|error| last = error).ok()
+        });
+        let page = || self.evaluate("document.body.innerText");
+        assert!(done.is_some(), "{xpath}: {}\n{}", last["message"], page());
+    }
+
+    fn call(&self, method: &str, path: &str, body: Value) -> Result<Value, Value> {
+        let failed = |error: std::io::Error| json!({ "message": error.to_string() });
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let request = format!(
+            "{method} /session{}{path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {}\r\n\r\n{body}",
+            self.session,
+            body.len()
+        );
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).map_err(failed)?;
+        stream.write_all(request.as_bytes()).map_err(failed)?;
+        let (mut raw, mut buffer) = (Vec::new(), vec![0; 1 << 20]);
+        loop {
+            let count = stream.read(&mut buffer).map_err(failed)?;
+            if count == 0 {
+                return Err(failed(std::io::ErrorKind::UnexpectedEof.into()));
+            }
+            raw.extend_from_slice(&buffer[..count]);
+            if let Some(response) = Response::parse(&raw).filter(|response| response.is_complete) {
+                let value = serde_json::from_slice::<Value>(&response.body).unwrap()["value"].take();
+                return if response.status == 200 { Ok(value) } else { Err(value) };
+            }
+        }
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        // Ending the session ends the browser's processes.
+        let _ = self.call("DELETE", "", Value::Null);
+    }
+}

@@ -1,0 +1,191 @@
+//! An operator looks after a small fleet with a month of history.
+
+use holdfast_integration::{
+    harness::{Cluster, Options, browser::Browser, console::Console, http_mock, source_document},
+    seed::Rng,
+    wait,
+};
+use serde_json::Value;
+use std::{fs, path::PathBuf};
+
+const HOUR: u64 = 3600;
+const DAY: u64 = 24 * HOUR;
+const NIGHTS: u64 = 30;
+const HOSTS: [&str; 3] = ["web1", "mail1", "files1"];
+const SCHEDULED: [&str; 5] = ["web1/uploads", "web1/etc", "mail1/maildir", "files1/projects", "files1/scans"];
+const MANUAL: &str = "files1/archive";
+const TAB: char = '\u{e004}';
+const ENTER: char = '\u{e007}';
+
+#[test]
+#[ignore = "needs chromium and chromedriver; integration/run.sh --long runs it"]
+fn an_operator_finds_the_problem_and_controls_jobs() {
+    let mut cluster = Cluster::start_with(Options::with_test_clock());
+    let (console, browser) = (Console::start(&cluster), Browser::start());
+    browser.open(&format!("http://{}/", console.address));
+    browser.wait_for_text("Not signed in");
+    browser.capture("signed-out");
+    browser.open(&console.link());
+    browser.wait_for_text("No sources yet");
+    browser.capture("overview-empty");
+    the_keyboard_and_the_theme_switch_work(&browser);
+
+    // A server on another port of this host receives the theme, but not the session.
+    let port = http_mock::serve(|request| http_mock::response(200, request.header("cookie").unwrap_or_default()));
+    browser.open(&format!("http://127.0.0.1:{port}/"));
+    assert_eq!(browser.evaluate("document.body.innerText"), "holdfast_theme=system");
+
+    let mut fleet = Fleet::start(&mut cluster);
+    (0..NIGHTS).for_each(|night| fleet.pass_night(night));
+    fleet.begin_the_day();
+    browser.open(&console.link());
+    browser.wait_for("//tbody/tr[1][contains(., 'files1/scans') and contains(., 'At risk')]");
+    browser.wait_for("//tbody/tr[contains(., 'web1/uploads') and contains(., 'Protected')]");
+    browser.capture("overview");
+    browser.press("files1/scans");
+    browser.wait_for_text("This source is at risk");
+    browser.capture("source-at-risk");
+    browser.press("Overview");
+    browser.press("web1/uploads");
+    browser.wait_for_text("Keep: daily 14");
+    browser.capture("source");
+    browser.press("Show the report");
+    browser.wait_for_text("Test restore of web1/uploads");
+    browser.capture("job-test-restore");
+
+    fleet.add_file(MANUAL, "large", 24 << 20);
+    cluster.apply_limits(MANUAL, &root(&cluster, MANUAL), "{bandwidth: 64KiB/s}");
+    browser.press("Overview");
+    browser.press(MANUAL);
+    browser.press("Back up now");
+    browser.wait_for("//progress");
+    browser.capture("job");
+    browser.click("//nav//a[contains(., 'Jobs')]");
+    browser.wait_for("//table//progress");
+    browser.capture("jobs");
+    browser.press("Cancel");
+    browser.wait_for("//h1[contains(., 'Cancelled')]");
+
+    for (label, name) in [("Cluster", "cluster"), ("Audit log", "audit")] {
+        browser.click(&format!("//nav//a[contains(., '{label}')]"));
+        browser.wait_for(&format!("//h1[.='{label}']"));
+        browser.capture(name);
+    }
+    cluster.stop_controller();
+    browser.click("//nav//a[contains(., 'Overview')]");
+    browser.wait_for_text("Cluster unavailable");
+    browser.capture("unavailable");
+}
+
+fn the_keyboard_and_the_theme_switch_work(browser: &Browser) {
+    browser.key(TAB);
+    assert_eq!(browser.evaluate("document.activeElement.innerText"), "Skip to content");
+    browser.key(ENTER);
+    assert_eq!(browser.evaluate("document.activeElement.id"), "main");
+    let backgrounds = ["Dark", "Light", "System"].map(|theme| {
+        browser.press(theme);
+        browser.wait_for(&format!("//button[.='{theme}'][@aria-pressed='true']"));
+        browser.evaluate("getComputedStyle(document.querySelector('.card')).backgroundColor")
+    });
+    assert_ne!(backgrounds[0], backgrounds[1]);
+}
+
+fn root(cluster: &Cluster, source: &str) -> PathBuf {
+    cluster.dir().join("srv").join(source)
+}
+
+struct Fleet<'a> {
+    cluster: &'a Cluster,
+    rng: Rng,
+    /// Seconds by which the programs' clocks are ahead.
+    ahead: u64,
+}
+
+impl<'a> Fleet<'a> {
+    fn start(cluster: &'a mut Cluster) -> Self {
+        // A few minutes after the nightly run.
+        let ahead = (DAY + 2 * HOUR + 300 - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY;
+        cluster.set_clock_ahead(ahead);
+        let standby = cluster.dir().join("standby");
+        fs::create_dir(&standby).unwrap();
+        let mut documents = format!(
+            "kind: Store\nname: nas\nsite: standby\nlocation: {standby:?}\n---\n\
+             kind: Policy\nname: nightly\nschedule: '0 2 * * *'\ntime_zone: UTC\nkeep: {{daily: 14, weekly: 8}}\nsites: [standby]\n"
+        );
+        for source in SCHEDULED.into_iter().chain([MANUAL]) {
+            let root = root(cluster, source);
+            fs::create_dir_all(&root).unwrap();
+            let policy = if source == MANUAL { "none" } else { "nightly" };
+            documents += &format!("---\n{}policy: {policy}\n", source_document(source, &root, &[]));
+        }
+        for host in HOSTS {
+            let allowed = root(cluster, host);
+            cluster.join_agent(host, &[&allowed]);
+            let (config, scratch) = (&cluster.agent(host).config, cluster.dir().join(format!("scratch-{host}")));
+            fs::write(config, format!("scratch = {scratch:?}\n{}", fs::read_to_string(config).unwrap())).unwrap();
+            cluster.start_agent(host, None);
+            cluster.wait_connected(host);
+        }
+        let mut fleet = Self {
+            cluster,
+            rng: Rng::new(1),
+            ahead,
+        };
+        for source in SCHEDULED.into_iter().chain([MANUAL]) {
+            fleet.add_file(source, "first", 1 << 20);
+        }
+        fleet.cluster.apply(&documents);
+        let _ = fleet.cluster.backup(MANUAL).ok();
+        fleet
+    }
+
+    fn add_file(&mut self, source: &str, name: &str, len: usize) {
+        let mut bytes = vec![0; len];
+        self.rng.fill(&mut bytes);
+        fs::write(root(self.cluster, source).join(name), bytes).unwrap();
+    }
+
+    fn pass(&mut self, seconds: u64) {
+        self.ahead += seconds;
+        self.cluster.set_clock_ahead(self.ahead);
+        HOSTS.iter().for_each(|host| self.cluster.wait_connected(host));
+    }
+
+    fn jobs(&self) -> Vec<Value> {
+        self.cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows()
+    }
+
+    /// One disk is missing for a night, and another for the last three.
+    fn pass_night(&mut self, night: u64) {
+        self.add_file("web1/uploads", &format!("photo-{night}"), (night as usize * 7 % 5 + 1) * 40_000);
+        let rename = |source: &str, is_back: bool| {
+            let (usual, away) = (root(self.cluster, source), root(self.cluster, &format!("{source}.away")));
+            let (from, to) = if is_back { (away, usual) } else { (usual, away) };
+            rustix::fs::rename(from, to).unwrap();
+        };
+        match night {
+            11 | 12 => rename("mail1/maildir", night == 12),
+            27 => rename("files1/scans", false),
+            _ => {}
+        }
+        let before = self.jobs().len();
+        self.pass(DAY);
+        wait::until("the night's backups", || {
+            let jobs = self.jobs();
+            let new = &jobs[..jobs.len() - before];
+            let has_run = |source: &&str| new.iter().any(|job| job["source"] == *source && job["kind"] == "backup");
+            (SCHEDULED.iter().all(has_run) && jobs.iter().all(|job| !job["finished_at"].is_null())).then_some(())
+        });
+    }
+
+    fn begin_the_day(&mut self) {
+        for source in &SCHEDULED[..4] {
+            let _ = self.cluster.ctl(["verify", source, "--test-restore", "--wait"]).ok();
+        }
+        self.pass(7 * HOUR);
+        wait::until("the copies", || {
+            let status = self.cluster.ctl(["status", "-o", "json"]).ok().json();
+            (status["sources_by_state"]["protected"] == 4).then_some(())
+        });
+    }
+}

@@ -1,0 +1,115 @@
+//! The console's pages report what the command line reports, and their buttons work.
+
+use holdfast_integration::{
+    harness::{
+        Cluster,
+        console::{Console, Response},
+        source_document,
+    },
+    seed::Rng,
+};
+use std::fs;
+
+/// Its name would be markup if it were not escaped.
+const MISSING: &str = "<i>missing";
+
+#[test]
+fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
+    let mut cluster = Cluster::start();
+    let root = cluster.dir().join("data");
+    fs::create_dir(&root).unwrap();
+    fs::write(root.join("file"), "content").unwrap();
+    cluster.add_agent("web1", &[&root]);
+    cluster.apply_source("web1/good", &root);
+    cluster.apply_source("web1/lost", &root.join(MISSING));
+    let console = Console::start(&cluster);
+    let _ = page(&console, "/source?source=web1/good").shows(&["Pending", "No snapshots yet"]);
+
+    back_up(&cluster, &console, "web1/good", "succeeded");
+    back_up(&cluster, &console, "web1/lost", "failed");
+    problems_come_first(&console);
+    a_job_can_be_cancelled(&cluster, &console);
+    let _ = page(&console, "/cluster").shows(&["ctl1", "Leader", "No secondary store", "web1 Connected", "Root CA"]);
+    let _ = page(&console, "/audit").shows(&["admin/admin", "web1/good"]);
+
+    cluster.stop_controller();
+    let response = console.get("/").expect(503).shows(&["Cluster unavailable", "unknown"]);
+    assert!(!response.html().contains("badge"));
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    let _ = page(&console, "/").shows(&["web1/lost"]);
+}
+
+/// Requests a page, and checks what applies to all pages.
+#[track_caller]
+fn page(console: &Console, path: &str) -> Response {
+    let response = console.get(path).expect(200);
+    let html = response.html();
+    for forbidden in ["<script", "<style", " style=", MISSING] {
+        assert!(!html.contains(forbidden), "{path} contains {forbidden}");
+    }
+    for link in response.links() {
+        let is_local = link.starts_with(&console.base) || ["#main", "/icon.svg", "/console.css"].contains(&link.as_str());
+        assert!(is_local, "{path} links to {link}");
+    }
+    response
+}
+
+/// Selects "Back up now", and returns the job's ID.
+fn start_backup(console: &Console, source: &str) -> String {
+    let response = console.post("/backup", &[("source", source)]).expect(303);
+    response.header("location").unwrap().split_once("/job?id=").unwrap().1.to_owned()
+}
+
+fn back_up(cluster: &Cluster, console: &Console, source: &str, outcome: &str) {
+    let id = start_backup(console, source);
+    let job = cluster.wait_for_job(&id, "finished", |job| !job["finished_at"].is_null());
+    assert_eq!(job["state"], outcome, "{job:#}");
+    let response = page(console, &format!("/job?id={id}"));
+    assert!(response.text().to_lowercase().contains(&format!("backup of {source} {outcome}")));
+    assert!(!response.html().contains("http-equiv"), "a finished job's page reloads itself");
+}
+
+fn problems_come_first(console: &Console) {
+    let overview = page(console, "/").shows(&["1 problem needs attention", "0 of 2", MISSING]);
+    let text = overview.text();
+    let lost = text.find("web1/lost Files · 0 snapshots At risk");
+    let good = text.find("web1/good Files · 1 snapshot Manual");
+    assert!(lost.is_some() && lost < good, "{text}");
+    assert!(overview.html().contains(": 1 failed\"") && overview.html().contains(": 1 succeeded\""));
+
+    let listed = |query: &str| {
+        let links = page(console, query).links();
+        let sources = links.iter().filter_map(|link| Some(link.split_once("/source?source=")?.1.to_owned()));
+        sources.collect::<Vec<_>>()
+    };
+    assert_eq!(listed("/?state=at-risk"), ["web1/lost"]);
+    assert_eq!(listed("/?q=GOOD&page=99"), ["web1/good"]);
+    assert_eq!(listed("/jobs?problems=true"), ["web1/lost"]);
+    let _ = page(console, "/?state=protected").shows(&["No source matches"]);
+    let _ = page(console, "/source?source=web1/lost").shows(&["This source is at risk", "Recovery point None"]);
+    let _ = page(console, "/source?source=web1/good").shows(&["Timeline", "Complete 7 B", "No policy"]);
+}
+
+fn a_job_can_be_cancelled(cluster: &Cluster, console: &Console) {
+    let root = cluster.dir().join("data");
+    let policy = "kind: Policy\nname: kept\nkeep: {last: 3}\n";
+    let source = source_document("web1/good", &root, &[]);
+    cluster.apply(&format!("{policy}---\n{source}policy: kept\nlimits: {{bandwidth: 16KiB/s}}\n"));
+    let _ = page(console, "/source?source=web1/good").shows(&["Keep: last 3", "Keep · "]);
+
+    // At that rate, the upload takes several minutes.
+    let mut bytes = vec![0; 8 << 20];
+    Rng::new(1).fill(&mut bytes);
+    fs::write(root.join("large"), bytes).unwrap();
+    let id = start_backup(console, "web1/good");
+    cluster.wait_for_job(&id, "running", |job| job["state"] == "running");
+    let jobs = page(console, "/jobs").shows(&["web1/good Running"]);
+    assert!(jobs.html().contains("<progress") && jobs.html().contains("http-equiv=\"refresh\""));
+    assert!(!page(console, "/jobs?paused=true").html().contains("http-equiv"));
+    let _ = console.post("/backup", &[("source", "web1/good")]).expect(409);
+
+    let cancelled = console.post("/job/cancel", &[("id", &jobs.field("id"))]);
+    let _ = console.follow(cancelled).shows(&["Cancelled"]);
+    assert_eq!(cluster.job(&id)["state"], "cancelled");
+}
