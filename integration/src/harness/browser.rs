@@ -31,13 +31,22 @@ impl Browser {
     pub fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut command = dying_with_parent(Path::new("chromedriver"));
-        command.arg("--port=0").env("HOME", dir.path()).env("TMPDIR", dir.path());
+        command
+            .arg("--port=0")
+            .env("HOME", dir.path())
+            .env("TMPDIR", dir.path());
         let driver = Process::start("chromedriver", command, None);
         let line = driver.wait_for_line(0, wait::PATIENCE, |line| line.contains("successfully on port"));
         let line = line.unwrap_or_else(|| panic!("chromedriver did not start:\n{}", driver.tail(20)));
         let mut browser = Self {
             _driver: driver,
-            port: line.trim_end_matches('.').rsplit(' ').next().unwrap().parse().unwrap(),
+            port: line
+                .trim_end_matches('.')
+                .rsplit(' ')
+                .next()
+                .unwrap()
+                .parse()
+                .unwrap(),
             session: String::new(),
             dir,
         };
@@ -74,12 +83,16 @@ impl Browser {
 
     /// Clicks the first matching element as soon as there is one.
     pub fn click(&self, xpath: &str) {
-        self.on_element(xpath, |element| self.call("POST", &format!("{element}/click"), json!({})));
+        self.on_element(xpath, |element| {
+            self.call("POST", &format!("{element}/click"), json!({}))
+        });
     }
 
     /// Clicks the first link or button with exactly this text.
     pub fn press(&self, label: &str) {
-        self.click(&format!("//*[self::a or self::button][normalize-space()='{label}']"));
+        self.click(&format!(
+            "//*[self::a or self::button][normalize-space()='{label}']"
+        ));
     }
 
     /// Replaces the content of the input with this name.
@@ -94,7 +107,8 @@ impl Browser {
     pub fn key(&self, key: char) {
         let actions = ["keyDown", "keyUp"].map(|kind| json!({ "type": kind, "value": key }));
         let keyboard = json!({ "type": "key", "id": "keyboard", "actions": actions });
-        self.call("POST", "/actions", json!({ "actions": [keyboard] })).unwrap();
+        self.call("POST", "/actions", json!({ "actions": [keyboard] }))
+            .unwrap();
     }
 
     /// Waits until an element matches.
@@ -112,12 +126,17 @@ impl Browser {
     pub fn evaluate(&self, expression: &str) -> Value {
         let script = json!({ "script": format!("return {expression}"), "args": [] });
         // The page may be reloading itself.
-        wait::until(expression, || self.call("POST", "/execute/sync", script.clone()).ok())
+        wait::until(expression, || {
+            self.call("POST", "/execute/sync", script.clone()).ok()
+        })
     }
 
     /// Checks the page's layout and the browser's log, and saves the page in the light and the dark theme.
     pub fn capture(&self, name: &str) {
-        let log = self.call("POST", "/se/log", json!({ "type": "browser" })).unwrap().to_string();
+        let log = self
+            .call("POST", "/se/log", json!({ "type": "browser" }))
+            .unwrap()
+            .to_string();
         assert!(!log.contains("Content Security Policy"), "{name}: {log}");
         let width = self.evaluate("document.documentElement.scrollWidth");
         assert_eq!(width, WIDTH, "{name} is wider than the window");
@@ -125,11 +144,17 @@ impl Browser {
             return;
         };
         fs::create_dir_all(&dir).unwrap();
-        self.resize(self.evaluate("document.documentElement.scrollHeight").as_u64().unwrap());
+        self.resize(
+            self.evaluate("document.documentElement.scrollHeight")
+                .as_u64()
+                .unwrap(),
+        );
         for theme in ["dark", "light"] {
             let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": theme }] });
             self.devtools("Emulation.setEmulatedMedia", features);
-            let image = wait::until("a screenshot", || self.call("GET", "/screenshot", Value::Null).ok());
+            let image = wait::until("a screenshot", || {
+                self.call("GET", "/screenshot", Value::Null).ok()
+            });
             let image = base64::Engine::decode(&base64::prelude::BASE64_STANDARD, image.as_str().unwrap());
             fs::write(dir.join(format!("{name}-{theme}.png")), image.unwrap()).unwrap();
         }
@@ -142,7 +167,12 @@ impl Browser {
     }
 
     fn devtools(&self, command: &str, parameters: Value) {
-        self.call("POST", "/goog/cdp/execute", json!({ "cmd": command, "params": parameters })).unwrap();
+        self.call(
+            "POST",
+            "/goog/cdp/execute",
+            json!({ "cmd": command, "params": parameters }),
+        )
+        .unwrap();
     }
 
     /// Repeats the lookup and the action, because a page that is loading or reloading invalidates its elements.
@@ -150,7 +180,8 @@ impl Browser {
         let mut last = Value::Null;
         let done = wait::poll(wait::PATIENCE, || {
             let found = self.call("POST", "/element", json!({ "using": "xpath", "value": xpath }));
-            let done = found.and_then(|found| action(&format!("/element/{}", found[ELEMENT].as_str().unwrap())));
+            let done =
+                found.and_then(|found| action(&format!("/element/{}", found[ELEMENT].as_str().unwrap())));
             done.map_err(|error| last = error).ok()
         });
         let page = || self.evaluate("document.body.innerText");
@@ -159,7 +190,11 @@ impl Browser {
 
     fn call(&self, method: &str, path: &str, body: Value) -> Result<Value, Value> {
         let failed = |error: std::io::Error| json!({ "message": error.to_string() });
-        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
         let request = format!(
             "{method} /session{}{path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {}\r\n\r\n{body}",
             self.session,
@@ -176,7 +211,11 @@ impl Browser {
             raw.extend_from_slice(&buffer[..count]);
             if let Some(response) = Response::parse(&raw).filter(|response| response.is_complete) {
                 let value = serde_json::from_slice::<Value>(&response.body).unwrap()["value"].take();
-                return if response.status == 200 { Ok(value) } else { Err(value) };
+                return if response.status == 200 {
+                    Ok(value)
+                } else {
+                    Err(value)
+                };
             }
         }
     }

@@ -29,11 +29,20 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
     back_up(&cluster, &console, "web1/lost", "failed");
     problems_come_first(&console);
     a_job_can_be_cancelled(&cluster, &console);
-    let _ = page(&console, "/cluster").shows(&["ctl1", "Leader", "No secondary store", "web1 Connected", "Root CA"]);
+    let _ = page(&console, "/cluster").shows(&[
+        "ctl1",
+        "Leader",
+        "No secondary store",
+        "web1 Connected",
+        "Root CA",
+    ]);
     let _ = page(&console, "/audit").shows(&["admin/admin", "web1/good"]);
 
     cluster.stop_controller();
-    let response = console.get("/").expect(503).shows(&["Cluster unavailable", "unknown"]);
+    let response = console
+        .get("/")
+        .expect(503)
+        .shows(&["Cluster unavailable", "unknown"]);
     assert!(!response.html().contains("badge"));
     cluster.start_controller(None);
     cluster.wait_ready();
@@ -49,7 +58,8 @@ fn page(console: &Console, path: &str) -> Response {
         assert!(!html.contains(forbidden), "{path} contains {forbidden}");
     }
     for link in response.links() {
-        let is_local = link.starts_with(&console.base) || ["#main", "/icon.svg", "/console.css"].contains(&link.as_str());
+        let is_local = link.starts_with(&console.base)
+            || ["#main", "/icon.svg", "/console.css"].contains(&link.as_str());
         assert!(is_local, "{path} links to {link}");
     }
     response
@@ -58,7 +68,13 @@ fn page(console: &Console, path: &str) -> Response {
 /// Selects "Back up now", and returns the job's ID.
 fn start_backup(console: &Console, source: &str) -> String {
     let response = console.post("/backup", &[("source", source)]).expect(303);
-    response.header("location").unwrap().split_once("/job?id=").unwrap().1.to_owned()
+    response
+        .header("location")
+        .unwrap()
+        .split_once("/job?id=")
+        .unwrap()
+        .1
+        .to_owned()
 }
 
 fn back_up(cluster: &Cluster, console: &Console, source: &str, outcome: &str) {
@@ -66,8 +82,16 @@ fn back_up(cluster: &Cluster, console: &Console, source: &str, outcome: &str) {
     let job = cluster.wait_for_job(&id, "finished", |job| !job["finished_at"].is_null());
     assert_eq!(job["state"], outcome, "{job:#}");
     let response = page(console, &format!("/job?id={id}"));
-    assert!(response.text().to_lowercase().contains(&format!("backup of {source} {outcome}")));
-    assert!(!response.html().contains("http-equiv"), "a finished job's page reloads itself");
+    assert!(
+        response
+            .text()
+            .to_lowercase()
+            .contains(&format!("backup of {source} {outcome}"))
+    );
+    assert!(
+        !response.html().contains("http-equiv"),
+        "a finished job's page reloads itself"
+    );
 }
 
 fn problems_come_first(console: &Console) {
@@ -80,14 +104,17 @@ fn problems_come_first(console: &Console) {
 
     let listed = |query: &str| {
         let links = page(console, query).links();
-        let sources = links.iter().filter_map(|link| Some(link.split_once("/source?source=")?.1.to_owned()));
+        let sources = links
+            .iter()
+            .filter_map(|link| Some(link.split_once("/source?source=")?.1.to_owned()));
         sources.collect::<Vec<_>>()
     };
     assert_eq!(listed("/?state=at-risk"), ["web1/lost"]);
     assert_eq!(listed("/?q=GOOD&page=99"), ["web1/good"]);
     assert_eq!(listed("/jobs?problems=true"), ["web1/lost"]);
     let _ = page(console, "/?state=protected").shows(&["No source matches"]);
-    let _ = page(console, "/source?source=web1/lost").shows(&["This source is at risk", "Recovery point None"]);
+    let _ =
+        page(console, "/source?source=web1/lost").shows(&["This source is at risk", "Recovery point None"]);
     let _ = page(console, "/source?source=web1/good").shows(&["Timeline", "Complete 7 B", "No policy"]);
 }
 
@@ -95,7 +122,9 @@ fn a_job_can_be_cancelled(cluster: &Cluster, console: &Console) {
     let root = cluster.dir().join("data");
     let policy = "kind: Policy\nname: kept\nkeep: {last: 3}\n";
     let source = source_document("web1/good", &root, &[]);
-    cluster.apply(&format!("{policy}---\n{source}policy: kept\nlimits: {{bandwidth: 16KiB/s}}\n"));
+    cluster.apply(&format!(
+        "{policy}---\n{source}policy: kept\nlimits: {{bandwidth: 16KiB/s}}\n"
+    ));
     let _ = page(console, "/source?source=web1/good").shows(&["Keep: last 3", "Keep · "]);
 
     // At that rate, the upload takes several minutes.

@@ -32,7 +32,9 @@ fn large_pages() {
     cluster.apply(&documents.collect::<Vec<_>>().join("---\n"));
     let console = Console::start(&cluster);
     for number in 0..sources {
-        let _ = console.post("/backup", &[("source", &format!("web1/s{number}"))]).expect(303);
+        let _ = console
+            .post("/backup", &[("source", &format!("web1/s{number}"))])
+            .expect(303);
     }
     let finished = wait::poll(wait::PATIENCE * 10, || {
         wait::pause_for(std::time::Duration::from_secs(1));
@@ -53,7 +55,16 @@ fn large_pages() {
     };
     measure(format!("overview of {sources} sources"), "/", "1 snapshot Manual");
     // Every source has a verdict.
-    assert!(console.get("/?state=unknown").text().contains("No source matches"));
+    assert!(
+        console
+            .get("/?state=unknown")
+            .text()
+            .contains("No source matches")
+    );
     let directory = format!("/files?source=web1/s0&path={}", encode(large.to_str().unwrap()));
-    measure(format!("directory of {entries} entries"), &directory, "file-000000");
+    measure(
+        format!("directory of {entries} entries"),
+        &directory,
+        "file-000000",
+    );
 }

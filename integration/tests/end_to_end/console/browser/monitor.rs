@@ -12,7 +12,13 @@ const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
 const NIGHTS: u64 = 30;
 const HOSTS: [&str; 3] = ["web1", "mail1", "files1"];
-const SCHEDULED: [&str; 5] = ["web1/uploads", "web1/etc", "mail1/maildir", "files1/projects", "files1/scans"];
+const SCHEDULED: [&str; 5] = [
+    "web1/uploads",
+    "web1/etc",
+    "mail1/maildir",
+    "files1/projects",
+    "files1/scans",
+];
 const MANUAL: &str = "files1/archive";
 const TAB: char = '\u{e004}';
 const ENTER: char = '\u{e007}';
@@ -31,9 +37,13 @@ fn an_operator_finds_the_problem_and_controls_jobs() {
     the_keyboard_and_the_theme_switch_work(&browser);
 
     // A server on another port of this host receives the theme, but not the session.
-    let port = http_mock::serve(|request| http_mock::response(200, request.header("cookie").unwrap_or_default()));
+    let port =
+        http_mock::serve(|request| http_mock::response(200, request.header("cookie").unwrap_or_default()));
     browser.open(&format!("http://127.0.0.1:{port}/"));
-    assert_eq!(browser.evaluate("document.body.innerText"), "holdfast_theme=system");
+    assert_eq!(
+        browser.evaluate("document.body.innerText"),
+        "holdfast_theme=system"
+    );
 
     let mut fleet = Fleet::start(&mut cluster);
     (0..NIGHTS).for_each(|night| fleet.pass_night(night));
@@ -79,7 +89,10 @@ fn an_operator_finds_the_problem_and_controls_jobs() {
 
 fn the_keyboard_and_the_theme_switch_work(browser: &Browser) {
     browser.key(TAB);
-    assert_eq!(browser.evaluate("document.activeElement.innerText"), "Skip to content");
+    assert_eq!(
+        browser.evaluate("document.activeElement.innerText"),
+        "Skip to content"
+    );
     browser.key(ENTER);
     assert_eq!(browser.evaluate("document.activeElement.id"), "main");
     let backgrounds = ["Dark", "Light", "System"].map(|theme| {
@@ -104,7 +117,8 @@ struct Fleet<'a> {
 impl<'a> Fleet<'a> {
     fn start(cluster: &'a mut Cluster) -> Self {
         // A few minutes after the nightly run.
-        let ahead = (DAY + 2 * HOUR + 300 - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY;
+        let ahead =
+            (DAY + 2 * HOUR + 300 - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY;
         cluster.set_clock_ahead(ahead);
         let standby = cluster.dir().join("standby");
         fs::create_dir(&standby).unwrap();
@@ -121,8 +135,15 @@ impl<'a> Fleet<'a> {
         for host in HOSTS {
             let allowed = root(cluster, host);
             cluster.join_agent(host, &[&allowed]);
-            let (config, scratch) = (&cluster.agent(host).config, cluster.dir().join(format!("scratch-{host}")));
-            fs::write(config, format!("scratch = {scratch:?}\n{}", fs::read_to_string(config).unwrap())).unwrap();
+            let (config, scratch) = (
+                &cluster.agent(host).config,
+                cluster.dir().join(format!("scratch-{host}")),
+            );
+            fs::write(
+                config,
+                format!("scratch = {scratch:?}\n{}", fs::read_to_string(config).unwrap()),
+            )
+            .unwrap();
             cluster.start_agent(host, None);
             cluster.wait_connected(host);
         }
@@ -157,9 +178,16 @@ impl<'a> Fleet<'a> {
 
     /// One disk is missing for a night, and another for the last three.
     fn pass_night(&mut self, night: u64) {
-        self.add_file("web1/uploads", &format!("photo-{night}"), (night as usize * 7 % 5 + 1) * 40_000);
+        self.add_file(
+            "web1/uploads",
+            &format!("photo-{night}"),
+            (night as usize * 7 % 5 + 1) * 40_000,
+        );
         let rename = |source: &str, is_back: bool| {
-            let (usual, away) = (root(self.cluster, source), root(self.cluster, &format!("{source}.away")));
+            let (usual, away) = (
+                root(self.cluster, source),
+                root(self.cluster, &format!("{source}.away")),
+            );
             let (from, to) = if is_back { (away, usual) } else { (usual, away) };
             rustix::fs::rename(from, to).unwrap();
         };
@@ -173,14 +201,21 @@ impl<'a> Fleet<'a> {
         wait::until("the night's backups", || {
             let jobs = self.jobs();
             let new = &jobs[..jobs.len() - before];
-            let has_run = |source: &&str| new.iter().any(|job| job["source"] == *source && job["kind"] == "backup");
-            (SCHEDULED.iter().all(has_run) && jobs.iter().all(|job| !job["finished_at"].is_null())).then_some(())
+            let has_run = |source: &&str| {
+                new.iter()
+                    .any(|job| job["source"] == *source && job["kind"] == "backup")
+            };
+            (SCHEDULED.iter().all(has_run) && jobs.iter().all(|job| !job["finished_at"].is_null()))
+                .then_some(())
         });
     }
 
     fn begin_the_day(&mut self) {
         for source in &SCHEDULED[..4] {
-            let _ = self.cluster.ctl(["verify", source, "--test-restore", "--wait"]).ok();
+            let _ = self
+                .cluster
+                .ctl(["verify", source, "--test-restore", "--wait"])
+                .ok();
         }
         self.pass(7 * HOUR);
         wait::until("the copies", || {
