@@ -23,7 +23,9 @@ fn changes_start_backups_and_diff_hides_secrets() {
     let document = format!("kind: Source\nname: {SOURCE}\nfiles: {{roots: [{root:?}], on_change: 1s}}\n");
     fs::write(cluster.dir().join("bad.yaml"), document.replace("1s}", "soon}")).unwrap();
     assert_reports(ctl(&cluster, "apply -f bad.yaml"), 2, "on_change");
-    cluster.apply(&document);
+    cluster.apply(&format!(
+        "kind: Policy\nname: p\nkeep: {{last: 1}}\n---\n{document}policy: p\n"
+    ));
     let listed = ctl(&cluster, "get sources -o yaml").ok().text();
     let line = listed
         .lines()
@@ -66,7 +68,10 @@ fn changes_start_backups_and_diff_hides_secrets() {
     let second = wait_for_snapshot(&cluster, 2);
 
     let plan = ctl(&cluster, &format!("retention plan {SOURCE}")).ok().text();
-    assert!(plan.contains("newest") && !plan.contains("manual"), "{plan}");
+    assert!(
+        plan.matches("last").count() >= 2 && !plan.contains("manual"),
+        "{plan}"
+    );
 
     let diff = |options: &str| {
         ctl(&cluster, &format!("diff {first} {second} {options}"))

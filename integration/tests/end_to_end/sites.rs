@@ -366,6 +366,10 @@ fn a_source_is_pending_until_its_new_roots_are_backed_up() {
     let _ = cluster.backup(SOURCE).ok();
     apply(&old, &["*.tmp"], 6);
     assert_eq!(verdict()["state"], "protected");
+    apply(&old, &[], 6);
+    assert_eq!(verdict()["state"], "pending");
+    let _ = cluster.backup(SOURCE).ok();
+    assert_eq!(verdict()["state"], "protected");
     apply(&new, &[], 6);
     let pending = verdict();
     assert_eq!(pending["state"], "pending");

@@ -250,6 +250,7 @@ fn an_interrupted_import_is_finished_by_repeating_it() {
     new.rejoin_agent("web1", &new.dir().join("again.token"), &[old.root()]);
     new.start_agent("web1", None);
     new.wait_connected("web1");
+    old.rewrite_blob(1 << 16);
     let _ = new.backup(SOURCE).ok();
     let newest = new.snapshots(SOURCE).remove(0);
 

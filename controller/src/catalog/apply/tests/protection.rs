@@ -189,6 +189,7 @@ impl Scene {
     /// Imports the source of another catalog and its snapshots.
     fn take_over(&mut self, old: &Self) {
         let kv = &old.world.kv;
+        self.world.elapsed = old.world.time - self.world.time;
         self.world.time = old.world.time;
         self.world.ok(Command::TakeOverSource {
             agent: Box::new(kv.agent(&name("web1")).unwrap().unwrap()),
