@@ -4,7 +4,7 @@
 #
 #   integration/units.sh BIN [OLD]     BIN contains the three programs; OLD those to upgrade from (default: BIN)
 #
-# Needs root. Exits with 77 if systemd cannot be booted.
+# Needs root, git and PostgreSQL 15. Exits with 77 if systemd cannot be booted.
 set -euo pipefail
 
 skip() {
@@ -148,6 +148,63 @@ manual() {
     # One time a line, which is the journal's, and a priority.
     journalctl -u holdfast-agent -p info -o cat | grep -q 'connected to the controllers' || wrong "the log has no priorities"
     if journalctl -u holdfast-agent -o cat | grep -qE '^[0-9]{4}-[0-9]{2}'; then wrong "the log has two times"; fi
+    programs
+}
+
+# Tests the sources and hooks that start other programs, which inherit the sandboxes. Part of `manual`.
+programs() {
+    local pg=/usr/lib/postgresql/15/bin source
+    install -d -o postgres /srv/pg
+    runuser -u postgres -- "$pg/initdb" --no-sync --auth=trust /srv/pg/data >/dev/null
+    runuser -u postgres -- "$pg/pg_ctl" start -s -D /srv/pg/data -l /srv/pg/log -o '-k /srv/pg -h "" -F'
+    psql -qh /srv/pg -U postgres -c 'CREATE TABLE orders AS SELECT 7 AS id'
+    git init -q -b main /srv/git/app
+    git -C /srv/git/app -c user.name=Test -c user.email=test@example.org commit -q --allow-empty -m first
+    systemd-run --quiet --unit git-daemon git daemon --listen=127.0.0.1 --export-all --base-path=/srv/git
+    soon git ls-remote git://127.0.0.1/app
+    install -d -o nobody /srv/app
+    sed -i '1i scratch = "/var/lib/holdfast-scratch"' /etc/holdfast/agent.toml
+    cat >>/etc/holdfast/agent.toml <<'END'
+[command.plain]
+backup = 'seq 100000'
+test = 'tail -n 1 | grep -qx 100000'
+[command.user]
+user = "nobody"
+backup = 'id -un | tee /srv/app/written "$(mktemp)"'
+restore = 'cat >/srv/app/restored'
+[hooks.plain]
+pre = 'test -r /home/ann/letter'
+post = 'test "$HOLDFAST_RESULT" = succeeded'
+[git.app]
+url = "git://127.0.0.1/app"
+[postgres_dump.dump]
+connection = "host=/srv/pg user=postgres"
+allow_restore = true
+END
+    printf -- '---\nkind: Source\nname: box/%s\n%s\n' plain 'command: {}' user 'command: {}' dump 'postgres_dump: {}' \
+        local 'git: {roots: [/srv/git]}' remote 'git: {remotes: [app]}' | holdfastctl apply -f -
+    systemctl restart holdfast-agent
+    for source in plain dump local remote; do
+        holdfastctl backup run "box/$source" --wait || wrong "the backup of box/$source ends with $?"
+        holdfastctl verify "box/$source" --test-restore --wait || wrong "the test restore of box/$source ends with $?"
+    done
+    holdfastctl restore box/dump --agent box --into dump --database postgres --as copy || wrong "the dump is not restored"
+    [ "$(psql -Ath /srv/pg -U postgres -d copy -c 'TABLE orders')" = 7 ] || wrong "the restored database differs"
+
+    # Another user, its directory and temporary files need the settings that the guide lists.
+    holdfastctl backup run box/user --wait 2>/root/refused && wrong "the agent's unit may change its user"
+    grep -q CAP_SETUID /root/refused || wrong "the refusal does not name the remedy: $(cat /root/refused)"
+    mkdir /etc/systemd/system/holdfast-agent.service.d
+    printf '[Service]\nCapabilityBoundingSet=CAP_SETUID CAP_SETGID CAP_KILL CAP_CHOWN\nReadWritePaths=/srv/app /tmp /var/tmp\n' \
+        >/etc/systemd/system/holdfast-agent.service.d/override.conf
+    systemctl daemon-reload
+    systemctl restart holdfast-agent
+    holdfastctl backup run box/user --wait || wrong "the backup as another user ends with $?"
+    holdfastctl restore box/user --agent box --into user || wrong "the restore as another user ends with $?"
+    [ "$(cat /srv/app/restored) $(stat -c %U /srv/app/restored)" = "nobody nobody" ] || wrong "the commands ran as another user"
+    rm -r /etc/systemd/system/holdfast-agent.service.d
+    systemctl daemon-reload
+    runuser -u postgres -- "$pg/pg_ctl" stop -s -D /srv/pg/data -m immediate
 }
 
 case ${1:-} in
