@@ -190,6 +190,9 @@ impl Context {
     /// Compares a snapshot's sequence with the highest one seen of its source, and remembers it. An older newest
     /// snapshot than before means that someone took some away, or shows us an old state.
     pub fn note_head(&self, source: &str, newest: u64, notices: &Notices) -> Result<()> {
+        // Concurrent requests of one process must not overwrite each other's records.
+        static UPDATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+        let _updating = UPDATING.lock();
         let path = self.dir.join(HEADS);
         let mut heads: BTreeMap<String, u64> = match durable::read(&path, HEADS_MAX) {
             Ok(bytes) => serde_json::from_slice(&bytes)

@@ -36,6 +36,12 @@ impl<'c> Opener<'c> {
         Ok(Self { cluster, connections })
     }
 
+    /// Reads over the cluster's existing connection, which is faster for a few small reads.
+    pub fn shared(cluster: &'c Cluster) -> Self {
+        let connections = vec![cluster.connection.clone()];
+        Self { cluster, connections }
+    }
+
     /// Opens a page of a source's journal, and makes sure that it is that page.
     pub async fn page(&self, source: &SourceRef, vault: VaultId, page: SnapshotId) -> Result<Snapshot> {
         let keys = Arc::new(self.cluster.vault_keys(vault).await?);

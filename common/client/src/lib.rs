@@ -26,5 +26,6 @@ mod notice;
 mod origins;
 pub mod restore;
 pub mod rows;
+pub mod search;
 
 pub use notice::{Notice, Notices};

@@ -17,6 +17,9 @@ const FILE_MAX: usize = 16 * 1024 * 1024;
 /// Signers that are remembered of one source in one vault; the oldest go first.
 const SIGNERS_MAX: usize = 64;
 
+/// Keeps concurrent requests of one process from overwriting each other's records.
+static UPDATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
 /// By source and vault.
 type Origins = BTreeMap<String, BTreeMap<VaultId, Signers>>;
 
@@ -32,6 +35,7 @@ impl Context {
     /// # Errors
     /// `Denied` for one of a vault that the source was never in, unless it was named.
     pub fn note_origin(&self, root: &RootClear, is_named: bool, notices: &Notices) -> Result<()> {
+        let _updating = UPDATING.lock();
         let path = self.dir.join(FILE);
         let mut origins: Origins = match durable::read(&path, FILE_MAX) {
             Ok(bytes) => serde_json::from_slice(&bytes)

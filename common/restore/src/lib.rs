@@ -64,7 +64,7 @@ pub use read_back::read_back;
 pub use recover::{Cause, Gaps, RecoveredSnapshot, RecoveredVault, Recovery, Refused};
 pub use report::{OwnerInDoubt, Problem, Problems, RestoreReport};
 pub use source::{BlobSource, Fetched, GrpcSource, StoreSource};
-pub use tree::{Change, Difference, Snapshot, TreeEntry, compare, open_root};
+pub use tree::{Change, Difference, DirPage, Snapshot, TreeEntry, compare, open_root};
 pub use verify::{Verifier, VerifyReport};
 
 /// Result with [`RestoreError`].

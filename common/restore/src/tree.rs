@@ -2,11 +2,13 @@
 
 mod compare;
 mod ordered;
+mod page;
 mod resolve;
 mod search;
 
 pub use compare::{Change, Difference, compare};
 pub(crate) use ordered::entries;
+pub use page::DirPage;
 pub(crate) use resolve::descend;
 pub(crate) use search::Search;
 

@@ -7,6 +7,7 @@
 mod audit;
 mod chart;
 mod failure;
+mod files;
 mod format;
 mod guard;
 mod history;
@@ -16,6 +17,7 @@ mod overview;
 mod page;
 mod paging;
 mod query;
+mod restore;
 mod server;
 mod session;
 mod source;
@@ -65,4 +67,6 @@ fn routes() -> Router {
         .route("/cluster", get(infrastructure::show))
         .route("/audit", get(audit::show))
         .route("/theme", post(theme::switch))
+        .merge(files::routes())
+        .merge(restore::routes())
 }

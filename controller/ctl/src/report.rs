@@ -13,6 +13,13 @@ pub(crate) fn fault(fault: &Fault) {
     }
 }
 
+/// Prints lines that already begin with their level.
+pub(crate) fn lines(lines: &[String]) {
+    for line in lines {
+        message!("{line}");
+    }
+}
+
 /// Prints each notice when it occurs.
 pub(crate) fn notices() -> Notices {
     Notices::new(|notice| message!("{notice}"))

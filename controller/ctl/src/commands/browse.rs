@@ -71,7 +71,7 @@ impl From<TreeEntry> for EntryRow {
 }
 
 /// What an entry is called, and how much is in it.
-pub(super) fn kind_and_size(kind: &EntryKind) -> (&'static str, u64) {
+pub(crate) fn kind_and_size(kind: &EntryKind) -> (&'static str, u64) {
     match kind {
         EntryKind::File { size, .. } => ("file", *size),
         EntryKind::Dir { bytes, .. } => ("directory", *bytes),

@@ -7,21 +7,18 @@ use super::{
 use crate::{
     cli::FindArgs,
     cluster::Cluster,
-    error::{Result, fault, lift},
+    error::{Result, fault},
     output::{self, Format, Row, count_of},
     rows::SnapshotRow,
 };
-use futures::{StreamExt as _, stream};
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, message};
+use holdfast_client::search::search;
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
 use holdfast_restore::{
-    find::{Query, Version, find},
+    find::{Query, Version},
     shown,
 };
 use serde::Serialize;
-use std::{collections::BTreeMap, os::unix::ffi::OsStrExt as _};
-
-/// Roots that are asked for at once.
-const ROOTS_IN_FLIGHT: usize = 16;
+use std::os::unix::ffi::OsStrExt as _;
 
 /// One state of a path.
 #[derive(Debug, Serialize)]
@@ -42,11 +39,11 @@ struct VersionRow {
 }
 
 impl VersionRow {
-    fn new(source: &SourceRef, version: &Version, newest_first: &[&SnapshotRow]) -> Self {
+    fn new(version: &Version, newest_first: &[SnapshotRow]) -> Self {
         let (kind, size) = kind_and_size(&version.entry.kind);
         let saved_at = |at: Option<&usize>| output::time(newest_first[*at?].finished_millis);
         Self {
-            source: source.clone(),
+            source: newest_first[version.snapshots[0]].source.clone(),
             path: shown(&version.path),
             path_hex: output::path_hex(&version.path),
             kind,
@@ -97,46 +94,14 @@ impl Row for VersionRow {
 pub(super) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
     let mut all = cluster.snapshots(args.source.as_ref(), false).await?;
     all.retain(|row| row.state == "visible");
-    let mut groups: BTreeMap<_, Vec<&SnapshotRow>> = BTreeMap::new();
-    for row in &all {
-        groups.entry((&row.source, row.vault)).or_default().push(row);
-    }
-    let (opener, query) = (&Opener::new(cluster).await?, Query::new(args.name.as_bytes()));
-    let (mut rows, mut unread) = (Vec::new(), 0);
-    for ((source, _), group) in groups {
-        let mut opening = stream::iter(group)
-            .map(|row| async move { (row, opener.open(row).await) })
-            .buffered(ROOTS_IN_FLIGHT);
-        let (mut opened, mut snapshots) = (Vec::new(), Vec::new());
-        while let Some((row, outcome)) = opening.next().await {
-            match outcome {
-                Ok(snapshot) => {
-                    opened.push(row);
-                    snapshots.push(snapshot);
-                }
-                Err(fault) if fault.kind.is_transient() => return Err(fault),
-                Err(fault) => {
-                    unread += 1;
-                    message!("warning: cannot search {source}@{}: {}", row.id, fault.message);
-                }
-            }
-        }
-        let versions = find(snapshots, query.clone()).await.map_err(lift)?;
-        unread += versions.problems.count;
-        for problem in versions.problems.listed {
-            message!(
-                "warning: cannot search one version of {} in {source}: {}",
-                shown(&problem.path),
-                problem.reason
-            );
-        }
-        rows.extend(
-            versions
-                .found
-                .iter()
-                .map(|version| VersionRow::new(source, version, &opened)),
-        );
-    }
+    let (opener, query) = (Opener::new(cluster).await?, Query::new(args.name.as_bytes()));
+    let matches = search(cluster, &opener, &all, &query).await?;
+    let rows: Vec<_> = matches
+        .versions
+        .iter()
+        .map(|version| VersionRow::new(version, &all))
+        .collect();
+    let unread = matches.unreadable;
     let format = args.output.output;
     if !rows.is_empty() || matches!(format, Format::Json | Format::Yaml) {
         output::print(&output::rows(&rows, format)?)?;

@@ -206,7 +206,7 @@ async fn check_exists(cluster: &Cluster, source: &SourceRef) -> Result<()> {
 }
 
 /// Every agent.
-pub(super) async fn agents(cluster: &Cluster) -> Result<Vec<AgentRow>> {
+pub(crate) async fn agents(cluster: &Cluster) -> Result<Vec<AgentRow>> {
     let found = pages(|after| async {
         let answer = cluster
             .control()

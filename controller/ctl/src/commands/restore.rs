@@ -3,6 +3,7 @@
 pub(super) mod by_kind;
 mod command;
 mod confirm;
+pub(crate) mod description;
 mod dump;
 mod git;
 pub(super) mod on_agent;
@@ -12,6 +13,9 @@ mod redis;
 mod report;
 pub(super) mod request;
 mod told;
+
+pub(crate) use confirm::this_host;
+pub(crate) use postgres::start as start_server;
 
 use crate::{
     address::Address,
@@ -60,7 +64,7 @@ pub(super) async fn run(cluster: &Cluster, address: Address, mut args: RestoreAr
 
 /// Restores to this machine, with a progress display and a confirmation prompt.
 pub(super) async fn here(restore: &LocalRestore, files: &FilesArgs, format: Format) -> Result<()> {
-    let origin = Origin::of(&restore.snapshot, confirm::this_host());
+    let origin = Origin::of(&restore.snapshot, this_host());
     origin.print(format);
     let (on_plan, mut planned) = confirm::channel();
     let removals = Removals::default();
@@ -101,7 +105,7 @@ pub(super) async fn here(restore: &LocalRestore, files: &FilesArgs, format: Form
     if let Some(cluster) = &mut cluster {
         cluster.is_standby = outcome.is_standby;
         if let Some(start) = restore.server() {
-            postgres::start(cluster, start).await?;
+            start_server(cluster, start, Arc::default()).await?;
         }
     }
     finish(

@@ -22,6 +22,12 @@ const TEMPLATES: &[(&str, &str)] = embedded![
     "overview.html",
     "refused.html",
     "ui.html",
+    "files.html",
+    "files_ui.html",
+    "restore.html",
+    "restore_form.html",
+    "search.html",
+    "versions.html",
 ];
 
 pub(super) struct Templates {

@@ -59,7 +59,7 @@ impl Origin {
     }
 }
 
-pub(super) fn this_host() -> String {
+pub(crate) fn this_host() -> String {
     shown(rustix::system::uname().nodename().to_bytes())
 }
 

@@ -7,7 +7,7 @@ use crate::{
     commands::job,
     error::Result,
     output::{self, Format},
-    rows::{Finding, JobRow},
+    rows::{ClusterReportRow, Finding, JobRow},
 };
 use holdfast_client::restore::{AgentRestore, RestorePlan};
 use holdfast_core::message;
@@ -31,7 +31,7 @@ pub(super) async fn run(
             format,
         );
     }
-    tell(&ended);
+    crate::report::lines(&notes(&ended));
     job::finish(ended, format)?;
     if done {
         message!(
@@ -64,37 +64,50 @@ pub(in super::super) fn finish(job: JobRow, format: Format) -> Result<()> {
             job.agent
         ));
     }
+    let mut lines = Vec::new();
+    let outcome = describe_cluster(&job, cluster, &mut lines);
+    crate::report::lines(&lines);
+    outcome
+}
+
+/// Adds what an operator must know about a restored cluster to `lines`, and returns the outcome.
+pub(super) fn describe_cluster(
+    job: &JobRow,
+    cluster: &ClusterReportRow,
+    lines: &mut Vec<String>,
+) -> Result<()> {
     if !matches!(job.state.as_str(), "succeeded" | "partial") {
-        told::tell_kept(cluster);
-        return job::outcome(&job);
+        told::tell_kept(cluster, lines);
+        return job::outcome(job);
     }
-    if let (Some(why), 1..) = (&job.error, stats.unreadable) {
-        message!("FAILED {why}");
+    if let (Some(why), 1..) = (&job.error, job.stats.unreadable) {
+        lines.push(format!("FAILED {why}"));
     }
-    tell(&job);
-    let outcome = told::finish(cluster, stats.unreadable, false);
+    lines.extend(notes(job));
+    let outcome = told::describe(cluster, job.stats.unreadable, false, lines);
     if cluster
         .server
         .as_ref()
         .is_some_and(|server| server.state != "stopped")
     {
-        message!(
+        lines.push(format!(
             "note: agent {} started the server, so no service manager monitors or restarts it; before relying on \
              it, stop it and start it through its normal service",
             job.agent
-        );
+        ));
     }
     outcome
 }
 
-/// Says what came back otherwise than it was.
-fn tell(job: &JobRow) {
+/// Notes on what was restored differently from the snapshot.
+pub(super) fn notes(job: &JobRow) -> Vec<String> {
     let (owners, others): (Vec<_>, Vec<_>) = job.findings.iter().partition(|finding| finding.what == "owner");
-    owners::tell(&owners.iter().map(|finding| &finding.why).collect::<Vec<_>>());
+    let mut lines = owners::notes(&owners.iter().map(|finding| &finding.why).collect::<Vec<_>>());
     for Finding { why, fix, .. } in others.into_iter().filter(|finding| finding.what != "plan") {
-        message!("note: {why}");
-        message!("note: {fix}");
+        lines.push(format!("note: {why}"));
+        lines.push(format!("note: {fix}"));
     }
+    lines
 }
 
 #[cfg(test)]

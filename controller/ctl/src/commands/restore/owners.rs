@@ -1,7 +1,6 @@
 //! What is said of owners whom the host that was restored to does not know as the snapshot does.
 
 use crate::output::count_of;
-use holdfast_core::message;
 use holdfast_restore::{OwnerInDoubt, shown};
 use serde::Serialize;
 
@@ -33,18 +32,24 @@ impl From<&OwnerInDoubt> for OwnerRow {
     }
 }
 
-/// Tells them on standard error, and what to do about it.
-pub(super) fn tell<T: ToString>(owners: &[T]) {
+/// Notes that name them, with advice.
+pub(super) fn notes<T: ToString>(owners: &[T]) -> Vec<String> {
+    let mut lines = Vec::new();
     if owners.is_empty() {
-        return;
+        return lines;
     }
     for owner in owners.iter().take(SHOWN) {
-        message!("note: {}", owner.to_string());
+        lines.push(format!("note: {}", owner.to_string()));
     }
     if owners.len() > SHOWN {
-        message!("note: and {}", count_of(owners.len() - SHOWN, "more owner"));
+        lines.push(format!(
+            "note: and {}",
+            count_of(owners.len() - SHOWN, "more owner")
+        ));
     }
-    message!(
+    lines.push(
         "note: if this ownership is wrong, create the missing accounts and restore again with --in-place"
+            .into(),
     );
+    lines
 }

@@ -25,7 +25,7 @@ const TELL_INTERVAL: Duration = Duration::from_secs(5);
 const STILL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A note about a restored cluster, with its advice.
-pub(crate) fn note_text(note: &Note) -> String {
+pub(super) fn note_text(note: &Note) -> String {
     format!(
         "note: {}\n  next: {}",
         shown(note.text.as_bytes()),
@@ -33,13 +33,12 @@ pub(crate) fn note_text(note: &Note) -> String {
     )
 }
 
-/// Starts the server on what was restored, if that is whole, and follows it.
-pub(super) async fn start(cluster: &mut ClusterReportRow, start: Start) -> Result<()> {
+/// Starts the server on what was restored, if that is whole, and follows it until it has recovered or `stop` is set.
+pub(crate) async fn start(cluster: &mut ClusterReportRow, start: Start, stop: Arc<AtomicBool>) -> Result<()> {
     if !cluster.complete {
         return Ok(());
     }
     let dir = start.dir.clone();
-    let stop = Arc::new(AtomicBool::new(false));
     let stopping = Arc::clone(&stop);
     let mut told = (Instant::now(), None);
     let starting = tokio::task::spawn_blocking(move || {

@@ -8,7 +8,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, message};
 use holdfast_net::Fault;
-use holdfast_restore::{OnRemoval, Problem, RestoreReport, plan::Plan, shown};
+use holdfast_restore::{OnRemoval, Problem, Problems, RestoreReport, plan::Plan, shown};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::{path::Path, sync::Arc};
@@ -101,6 +101,7 @@ pub(super) fn finish(
     cluster: Option<ClusterReportRow>,
     format: Format,
 ) -> Result<()> {
+    let (notes, outcome) = (notes(&report), outcome(&report.problems));
     let RestoreReport {
         files,
         dirs,
@@ -120,7 +121,6 @@ pub(super) fn finish(
         privileges_left: _,
         problems,
     } = report;
-    let hint = problems.hint();
     let restored = Restored {
         dry_run,
         target: target.display().to_string(),
@@ -187,51 +187,61 @@ pub(super) fn finish(
             }
         }
     }
-    if mounts_kept > 0 {
-        message!(
-            "note: skipped {}; --delete does not cross mount points",
-            count_of(mounts_kept, "mounted file system")
-        );
-    }
-    if left_out_kept > 0 {
-        message!(
-            "note: kept {} that the backup omits (excluded paths, other file systems, Holdfast's own files)",
-            count_of(left_out_kept, "path")
-        );
-    }
-    if owners_kept > 0 {
-        message!(
-            "note: you now own {} that belonged to other users, because only root can change ownership",
-            count_of(owners_kept, "path")
-        );
-    }
-    owners::tell(&owners_in_doubt);
-    if attributes_left > 0 {
-        message!(
-            "note: extended attributes or flags were not restored for {}, because only root can set them or the \
-             target file system does not support them",
-            count_of(attributes_left, "path")
-        );
-    }
-    if modes_left > 0 {
-        message!(
-            "note: the mode or timestamps were not restored for {}, because the target does not allow setting them",
-            count_of(modes_left, "path")
-        );
-    }
-    if is_delete_withheld {
-        message!(
-            "note: --delete was skipped because some paths could not be restored; the files that it would delete \
-             may be the only copies"
-        );
-    }
+    crate::report::lines(&notes);
     if let Some(cluster) = &restored.postgres {
         return told::finish(cluster, restored.problems_count, dry_run);
     }
-    match restored.problems_count {
+    outcome
+}
+
+/// Notes on what was restored differently from the snapshot.
+pub(super) fn notes(report: &RestoreReport) -> Vec<String> {
+    let mut lines = Vec::new();
+    if report.mounts_kept > 0 {
+        lines.push(format!(
+            "note: skipped {}; --delete does not cross mount points",
+            count_of(report.mounts_kept, "mounted file system")
+        ));
+    }
+    if report.left_out_kept > 0 {
+        lines.push(format!(
+            "note: kept {} that the backup omits (excluded paths, other file systems, Holdfast's own files)",
+            count_of(report.left_out_kept, "path")
+        ));
+    }
+    if report.owners_kept > 0 {
+        lines.push(format!(
+            "note: you now own {} that belonged to other users, because only root can change ownership",
+            count_of(report.owners_kept, "path")
+        ));
+    }
+    lines.extend(owners::notes(&report.owners_in_doubt));
+    if report.attributes_left > 0 {
+        lines.push(format!(
+            "note: extended attributes or flags were not restored for {}, because only root can set them or the \
+             target file system does not support them",
+            count_of(report.attributes_left, "path")
+        ));
+    }
+    if report.modes_left > 0 {
+        lines.push(format!(
+            "note: the mode or timestamps were not restored for {}, because the target does not allow setting them",
+            count_of(report.modes_left, "path")
+        ));
+    }
+    if report.is_delete_withheld {
+        lines.push("note: --delete was skipped because some paths could not be restored; the files that it would delete \
+             may be the only copies".into());
+    }
+    lines
+}
+
+/// `Partial` if any path could not be restored.
+pub(super) fn outcome(problems: &Problems) -> Result<()> {
+    match problems.count {
         0 => Ok(()),
         count => Err(Fault {
-            hint,
+            hint: problems.hint(),
             ..fault(
                 ErrorKind::Partial,
                 format!("{} could not be restored", count_of(count, "path")),
@@ -243,7 +253,6 @@ pub(super) fn finish(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_restore::Problems;
 
     #[test]
     fn a_restore_with_gaps_exits_with_3() {

@@ -5,25 +5,38 @@ use crate::{
     output::count_of,
     rows::{ClusterReportRow, DamagedRow, RecoveryRow, ServerRow},
 };
-use holdfast_core::{ErrorKind, message};
+use holdfast_core::ErrorKind;
 use holdfast_restore::shown;
 
 /// Damaged blocks that are printed one by one; JSON has all that are listed.
 const DAMAGED_SHOWN: usize = 100;
 
-/// Says on standard error what an operator must know, and how it ended.
+/// Prints the description on standard error and returns the outcome.
 pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -> Result<()> {
-    tell_kept(cluster);
+    let mut lines = Vec::new();
+    let outcome = describe(cluster, problems, dry_run, &mut lines);
+    crate::report::lines(&lines);
+    outcome
+}
+
+/// Adds what an operator must know to `lines`, and returns the outcome.
+pub(super) fn describe(
+    cluster: &ClusterReportRow,
+    problems: u64,
+    dry_run: bool,
+    lines: &mut Vec<String>,
+) -> Result<()> {
+    tell_kept(cluster, lines);
     let printable = |text: &str| shown(text.as_bytes());
     for DamagedRow { file, block } in cluster.damaged.iter().take(DAMAGED_SHOWN) {
-        message!("DAMAGED {}: block {block}", printable(file));
+        lines.push(format!("DAMAGED {}: block {block}", printable(file)));
     }
     let told = cluster.damaged.len().min(DAMAGED_SHOWN) as u64;
     if cluster.damaged_count > told {
-        message!(
+        lines.push(format!(
             "DAMAGED and {}",
             count_of(cluster.damaged_count - told, "more block")
-        );
+        ));
     }
     if problems > 0 {
         let what = format!(
@@ -41,10 +54,10 @@ pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -
         .as_ref()
         .and_then(|recovery| recovery.missing.as_ref())
     {
-        message!(
+        lines.push(format!(
             "warning: later WAL is not archived: {missing}. If the target turns out to be beyond that point, the \
              server reports an error and exits"
-        );
+        ));
     }
     if let Some(ServerRow {
         state,
@@ -66,28 +79,29 @@ pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -
             .as_ref()
             .map(|reason| format!(" ({})", printable(reason)))
             .unwrap_or_default();
-        message!("the server {how}: timeline {timeline}, recovered to {lsn}{why}; its output is in {log}");
+        lines.push(format!(
+            "the server {how}: timeline {timeline}, recovered to {lsn}{why}; its output is in {log}"
+        ));
     } else if let Some(recovery) = &cluster.recovery
         && cluster.complete
     {
-        message!(
+        lines.push(format!(
             "note: the server recovers along timeline {} when it starts; pg_wal contains {}",
             recovery.timeline,
             count_of(recovery.wal_files, "WAL file")
-        );
+        ));
     }
     if cluster.complete && cluster.is_standby {
-        message!(
-            "note: the standby keeps the original server's archive_command and subscriptions, and uses them once \
+        lines.push("note: the standby keeps the original server's archive_command and subscriptions, and uses them once \
              it is promoted, so its host needs an agent that is a member of the source. Before promoting it for \
-             a test, set archive_mode = off and max_logical_replication_workers = 0, and restart it"
-        );
+             a test, set archive_mode = off and max_logical_replication_workers = 0, and restart it".into());
     } else if cluster.complete {
-        message!(
+        lines.push(
             "note: archiving and subscriptions are disabled in postgresql.auto.conf, so that the restored \
              cluster cannot interfere with the original; if it replaces the original, run ALTER SYSTEM SET \
              archive_mode = on and ALTER SYSTEM RESET max_logical_replication_workers, restart it and take a \
              backup"
+                .into(),
         );
     }
     match cluster.damaged_count {
@@ -103,31 +117,33 @@ pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -
 }
 
 /// Says what is kept of the cluster that was replaced, however the restore ended.
-pub(super) fn tell_kept(cluster: &ClusterReportRow) {
+pub(super) fn tell_kept(cluster: &ClusterReportRow, lines: &mut Vec<String>) {
     if let Some(path) = &cluster.wal_aside {
-        message!("note: the previous WAL was moved to {path}; remove it when you no longer need it");
+        lines.push(format!(
+            "note: the previous WAL was moved to {path}; remove it when you no longer need it"
+        ));
     }
     if let Some(recovery) = &cluster.recovery {
-        tell_wal(recovery, cluster.wal_aside.as_deref());
+        tell_wal(recovery, cluster.wal_aside.as_deref(), lines);
     }
 }
 
 /// Says what the archive lacks of the cluster that was replaced.
-fn tell_wal(recovery: &RecoveryRow, aside: Option<&str>) {
+fn tell_wal(recovery: &RecoveryRow, aside: Option<&str>, lines: &mut Vec<String>) {
     let place = aside.unwrap_or("its preserved pg_wal");
     if !recovery.taken_over.is_empty() {
-        message!(
+        lines.push(format!(
             "note: using unarchived WAL from the replaced cluster: {}; until the recovered cluster is backed up, \
              this WAL exists only here and in {place}, or in a directory preserved by an earlier restore",
             recovery.taken_over.join(", ")
-        );
+        ));
     }
     if !recovery.left_aside.is_empty() {
-        message!(
+        lines.push(format!(
             "warning: the replaced cluster has unarchived WAL that this recovery does not use: {}; it exists \
              only in {place}",
             recovery.left_aside.join(", ")
-        );
+        ));
     }
 }
 

@@ -1,0 +1,98 @@
+//! The result of a restore as text for the console, with the same messages and outcome as on the command line.
+
+use super::{on_agent, postgres::note_text, report, told};
+use crate::{
+    commands::job,
+    error::Result,
+    rows::{ClusterReportRow, JobRow},
+};
+use holdfast_client::restore::LocalOutcome;
+use holdfast_net::Fault;
+use holdfast_restore::shown;
+
+pub(crate) struct Description {
+    /// The numbers of files and bytes, if anything was restored.
+    pub(crate) summary: Option<String>,
+    /// Failed paths, warnings and notes.
+    pub(crate) messages: Vec<String>,
+    pub(crate) outcome: Result<()>,
+}
+
+impl Description {
+    pub(crate) fn of_failure(fault: Fault) -> Self {
+        Self {
+            summary: None,
+            messages: Vec::new(),
+            outcome: Err(fault),
+        }
+    }
+
+    pub(crate) fn of_local(
+        local: &LocalOutcome,
+        cluster: Option<&ClusterReportRow>,
+        is_dry_run: bool,
+    ) -> Self {
+        let report = &local.report;
+        let failed = report.problems.listed.iter();
+        let mut messages: Vec<String> = failed
+            .map(|problem| format!("FAILED {}: {}", shown(&problem.path), problem.reason))
+            .collect();
+        messages.extend(local.notes.iter().map(note_text));
+        messages.extend(report::notes(report));
+        let outcome = match cluster {
+            Some(cluster) => told::describe(cluster, report.problems.count, is_dry_run, &mut messages),
+            None => report::outcome(&report.problems),
+        };
+        let summary = report::summary(
+            report.files,
+            report.bytes,
+            report.dirs,
+            report.symlinks,
+            report.others,
+        );
+        Self {
+            summary: Some(summary),
+            messages,
+            outcome,
+        }
+    }
+
+    /// Describes a job that has ended.
+    pub(crate) fn of_job(job: &JobRow) -> Self {
+        let stats = &job.stats;
+        let has_result = matches!(job.state.as_str(), "succeeded" | "partial");
+        let plan = job.findings.iter().filter(|finding| finding.what == "plan");
+        let mut messages: Vec<String> = plan.map(|finding| shown(finding.why.as_bytes())).collect();
+        messages.extend(
+            job.limit_warnings()
+                .iter()
+                .map(|warning| format!("warning: limits: {warning}")),
+        );
+        let outcome = match &job.postgres {
+            Some(cluster) => on_agent::describe_cluster(job, cluster, &mut messages),
+            None => {
+                messages.extend(on_agent::notes(job));
+                job::outcome(job)
+            }
+        };
+        let summary = report::summary(stats.files, stats.bytes, stats.dirs, stats.symlinks, stats.others);
+        Self {
+            summary: has_result.then_some(summary),
+            messages,
+            outcome,
+        }
+    }
+}
+
+/// The messages of a dry run, including the problems that it predicts.
+pub(crate) fn preview_messages(local: &LocalOutcome) -> Vec<String> {
+    let cluster = local.cluster.clone().map(ClusterReportRow::from);
+    let mut description = Description::of_local(local, cluster.as_ref(), true);
+    if let Err(fault) = description.outcome {
+        description.messages.push(format!(
+            "warning: the restore is expected to report: {}",
+            fault.message
+        ));
+    }
+    description.messages
+}

@@ -1,0 +1,74 @@
+//! The restore pages: a form, a preview, and the progress and result of the restore.
+//!
+//! A preview stores the prepared restore. Starting it sends only the preview's number, so nothing can differ from what was shown.
+
+mod command;
+mod execute;
+mod form;
+mod preview;
+mod runs;
+
+use super::{
+    failure::{Failure, Reply},
+    page::Page,
+};
+use axum::{
+    Form, Router,
+    extract::{Path, Query, State},
+    routing::{get, post},
+};
+use form::Fields;
+use minijinja::context;
+use runs::Runs;
+use std::sync::Arc;
+
+pub(super) fn routes() -> Router {
+    Router::new()
+        .route("/restore", get(show_form))
+        .route("/restore/preview", post(create_preview))
+        .route("/restore/{id}", get(show))
+        .route("/restore/{id}/start", post(start))
+        .route("/restore/{id}/cancel", post(cancel))
+        .with_state(Arc::new(Runs::default()))
+}
+
+async fn show_form(page: Page, State(runs): State<Arc<Runs>>, Query(fields): Query<Fields>) -> Reply {
+    let values = form::view(&page.cluster().for_request(), fields).await?;
+    page.render(
+        "restore_form.html",
+        context! { recent => runs.started(), ..values },
+    )
+}
+
+async fn create_preview(page: Page, State(runs): State<Arc<Runs>>, Form(fields): Form<Fields>) -> Reply {
+    match preview::create(&page.cluster().for_request(), &fields).await {
+        Ok(preview) => page.redirect(&format!("/restore/{}", runs.add(preview))),
+        // The form is shown again with the user's input.
+        Err(fault) => {
+            let failure = Failure::from(fault);
+            let values = form::view(&page.cluster().for_request(), fields).await?;
+            let mut response = page.render(
+                "restore_form.html",
+                context! { failure => failure.view(), ..values },
+            )?;
+            *response.status_mut() = failure.status();
+            Ok(response)
+        }
+    }
+}
+
+async fn show(page: Page, State(runs): State<Arc<Runs>>, Path(id): Path<u64>) -> Reply {
+    let (plan, state) = runs.get(id)?;
+    let values = execute::view(page.cluster(), state).await;
+    page.render("restore.html", context! { id, preview => plan, ..values })
+}
+
+async fn start(page: Page, State(runs): State<Arc<Runs>>, Path(id): Path<u64>) -> Reply {
+    execute::start(page.cluster().for_request(), &runs, id)?;
+    page.redirect(&format!("/restore/{id}"))
+}
+
+async fn cancel(page: Page, State(runs): State<Arc<Runs>>, Path(id): Path<u64>) -> Reply {
+    execute::cancel(page.cluster(), runs.get(id)?.1).await?;
+    page.redirect(&format!("/restore/{id}"))
+}

@@ -1,0 +1,235 @@
+//! Starts a previewed restore, and reports its progress and result.
+
+use super::{
+    super::failure::Failure,
+    runs::{Controls, Pending, Runs, State},
+};
+use crate::{
+    cluster::{Cluster, bytes_of, request_id, retry},
+    commands::restore::{description::Description, start_server},
+    error::{Result, fault},
+    rows::{ClusterReportRow, JobRow},
+};
+use holdfast_client::restore::{LocalRestore, Work, beside_tail};
+use holdfast_core::{ErrorKind, JobId, message};
+use holdfast_net::Fault;
+use holdfast_proto::v1;
+use holdfast_restore::{
+    RestoreOptions,
+    plan::{OnPlan, Paths, Plan},
+};
+use minijinja::{Value, context, value::Serde};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+/// Seconds between reloads of a restore that is in progress.
+const REFRESH_SECONDS: u32 = 2;
+
+/// Runs the restore in a task, so that it does not depend on the browser's connection.
+pub(super) fn start(cluster: Cluster, runs: &Arc<Runs>, id: u64) -> Result<()> {
+    let (pending, controls) = runs.claim(id)?;
+    let runs = Arc::clone(runs);
+    tokio::spawn(async move {
+        let state = run(&cluster, pending, controls).await;
+        runs.set(id, state);
+    });
+    Ok(())
+}
+
+async fn run(cluster: &Cluster, pending: Pending, controls: Controls) -> State {
+    let (prepared, changes) = &*pending;
+    match &prepared.work {
+        Work::Local(restore) => {
+            let mut guard = Unfinished(Some((prepared.plan.target.as_str(), &*controls.cancel)));
+            let outcome = restore_here(restore, changes.clone(), &controls).await;
+            guard.0 = None;
+            let failed = |fault| Description::of_failure(beside_tail(fault, prepared.open_tail.clone()));
+            State::Finished(result_view(outcome.unwrap_or_else(failed)))
+        }
+        Work::Agent(restore) => match restore.submit(cluster).await {
+            Ok(job) => State::Submitted(job),
+            Err(fault) if fault.kind == ErrorKind::ApprovalNeeded => {
+                State::NeedsApproval(pending.clone(), fault)
+            }
+            Err(fault) if fault.kind.is_transient() => {
+                let fault =
+                    fault.with_hint("The job may have been created. Check the jobs before you try again.");
+                State::Finished(result_view(Description::of_failure(fault)))
+            }
+            Err(fault) => State::Finished(result_view(Description::of_failure(fault))),
+        },
+    }
+}
+
+/// Stops a restore when the console exits, and reports that in the terminal.
+struct Unfinished<'a>(Option<(&'a str, &'a AtomicBool)>);
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        if let Some((target, cancel)) = self.0 {
+            cancel.store(true, Relaxed);
+            message!("warning: the restore to {target} was interrupted; repeat it with --in-place to resume");
+        }
+    }
+}
+
+async fn restore_here(
+    restore: &LocalRestore,
+    previewed: Option<Plan>,
+    controls: &Controls,
+) -> Result<Description> {
+    let is_outdated = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&is_outdated);
+    let options = RestoreOptions {
+        on_plan: OnPlan::new(move |plan| {
+            let is_same = previewed
+                .as_ref()
+                .is_some_and(|previewed| replaces_the_same(previewed, plan));
+            flag.store(!is_same, Relaxed);
+            is_same
+        }),
+        progress: Arc::clone(&controls.progress),
+        cancel: Arc::clone(&controls.cancel),
+        ..restore.options()
+    };
+    let is_dry_run = options.dry_run;
+    let outcome = restore.run(options).await;
+    if is_outdated.load(Relaxed) {
+        return Err(fault(
+            ErrorKind::Conflict,
+            "The target has changed since the preview, so other files would be replaced. Nothing was restored.",
+        )
+        .with_hint("Preview the restore again."));
+    }
+    let outcome = outcome?;
+    let mut cluster = outcome.cluster.clone().map(ClusterReportRow::from);
+    let mut started = Ok(());
+    if let (Some(cluster), Some(start)) = (&mut cluster, restore.server()) {
+        controls.is_starting_server.store(true, Relaxed);
+        started = start_server(cluster, start, Arc::clone(&controls.cancel)).await;
+    }
+    let mut description = Description::of_local(&outcome, cluster.as_ref(), is_dry_run);
+    description.outcome = started.and(description.outcome);
+    Ok(description)
+}
+
+/// Whether two plans replace the same existing files, as far as plans list them.
+fn replaces_the_same(previewed: &Plan, current: &Plan) -> bool {
+    let key = |paths: &Paths| {
+        let mut listed = paths.listed.clone();
+        listed.sort_unstable();
+        // A truncated list depends on the order of the walk.
+        (
+            paths.count,
+            paths.bytes,
+            (listed.len() as u64 == paths.count).then_some(listed),
+        )
+    };
+    let replaced = |plan: &Plan| [&plan.older, &plan.newer, &plan.overwritten, &plan.delete].map(key);
+    replaced(previewed) == replaced(current)
+}
+
+pub(super) async fn cancel(cluster: &Cluster, state: State) -> Result<()> {
+    match state {
+        State::Running(controls) => controls.cancel.store(true, Relaxed),
+        State::Submitted(job) => {
+            let request = v1::CancelJobRequest {
+                request_id: request_id(),
+                job: bytes_of(job.as_bytes()),
+            };
+            retry(|| async { cluster.control().cancel_job(request.clone()).await }).await?;
+        }
+        _ => return Err(fault(ErrorKind::Conflict, "This restore is not running.")),
+    }
+    Ok(())
+}
+
+/// The template values of a state.
+pub(super) async fn view(cluster: &Cluster, state: State) -> Value {
+    match state {
+        State::Previewed(..) => context! { state => "preview" },
+        State::Expired => context! { state => "expired" },
+        State::Running(controls) => {
+            let ((files, _), (bytes, total)) = (controls.progress.files(), controls.progress.bytes());
+            let phase = match (
+                controls.cancel.load(Relaxed),
+                controls.is_starting_server.load(Relaxed),
+            ) {
+                (true, _) => "cancelling",
+                (false, true) => "starting the server and replaying WAL",
+                (false, false) => "restoring",
+            };
+            progress_view(phase, files, bytes, total)
+        }
+        State::Submitting => context! { state => "submitting", refresh => 1 },
+        State::NeedsApproval(_, fault) => {
+            context! { state => "approval", failure => Failure::from(fault).view() }
+        }
+        State::Submitted(job) => {
+            let values = job_view(cluster, job).await.unwrap_or_else(|fault| {
+                let refresh = fault.kind.is_transient().then_some(REFRESH_SECONDS);
+                context! { state => "unknown", refresh, failure => Failure::from(fault).view() }
+            });
+            context! { job => job.to_string(), ..values }
+        }
+        State::Finished(values) => values,
+    }
+}
+
+async fn job_view(cluster: &Cluster, id: JobId) -> Result<Value> {
+    let request = v1::WatchJobRequest {
+        job: bytes_of(id.as_bytes()),
+    };
+    let update = retry(|| async {
+        let mut updates = cluster.control().watch_job(request.clone()).await?.into_inner();
+        updates.message().await
+    });
+    let update = update.await?.unwrap_or_default();
+    let row = update
+        .job
+        .map(JobRow::try_from)
+        .transpose()?
+        .filter(|row| row.id == id);
+    let row = row.ok_or_else(|| {
+        fault(
+            ErrorKind::Unavailable,
+            format!("the controller did not report job {id}"),
+        )
+    })?;
+    if row.is_over() {
+        return Ok(result_view(Description::of_job(&row)));
+    }
+    let phase = match (row.state.as_str(), update.phase.as_str()) {
+        ("queued" | "offered", _) => "waiting for the agent",
+        (state, "") => state,
+        (_, phase) => phase,
+    };
+    Ok(progress_view(
+        phase,
+        update.files_done,
+        update.bytes_done,
+        update.bytes_total,
+    ))
+}
+
+fn progress_view(phase: &str, files: u64, bytes: u64, total: u64) -> Value {
+    context! { state => "running", refresh => REFRESH_SECONDS, phase, files, bytes, total }
+}
+
+fn result_view(description: Description) -> Value {
+    let result = match description.outcome.as_ref().map_err(|fault| fault.kind) {
+        Ok(()) => "succeeded",
+        Err(ErrorKind::Partial) => "partial",
+        Err(ErrorKind::Interrupted) => "interrupted",
+        Err(_) => "failed",
+    };
+    context! {
+        state => "finished",
+        result,
+        summary => description.summary,
+        messages => Serde(description.messages),
+        failure => description.outcome.err().map(|fault: Fault| Failure::from(fault).view()),
+    }
+}

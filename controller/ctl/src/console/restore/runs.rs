@@ -1,0 +1,155 @@
+//! The previews and restores of this launch, and their states. They are kept only in memory.
+
+use super::preview::Preview;
+use crate::error::{Result, fault};
+use holdfast_client::restore::{Prepared, Work};
+use holdfast_core::{ErrorKind, JobId};
+use holdfast_net::Fault;
+use holdfast_restore::{Progress, plan::Plan};
+use minijinja::{Value, context};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::AtomicBool},
+    time::{Duration, Instant},
+};
+
+/// Previews and restores that are remembered, apart from restores that still run in this process.
+const RUNS_MAX: usize = 64;
+/// Previews that can be started. Each holds connections to the controller.
+const PREVIEWS_MAX: usize = 8;
+/// After this time, a preview no longer describes the target and the archive well enough.
+const PREVIEW_LIFETIME: Duration = Duration::from_secs(30 * 60);
+
+/// A prepared restore, and the changes to the target that its preview showed.
+pub(super) type Pending = Arc<(Prepared, Option<Plan>)>;
+
+#[derive(Clone)]
+pub(super) enum State {
+    Previewed(Pending, Instant),
+    Expired,
+    /// The restore runs in this process.
+    Running(Controls),
+    /// The request to the controller has not been answered yet.
+    Submitting,
+    /// The controller created no job. The request can be submitted again after its approval.
+    NeedsApproval(Pending, Fault),
+    /// An agent runs the job, or has run it.
+    Submitted(JobId),
+    /// The template values of the result.
+    Finished(Value),
+}
+
+/// Shared with a restore that runs in this process.
+#[derive(Clone, Default)]
+pub(super) struct Controls {
+    pub(super) progress: Arc<Progress>,
+    pub(super) cancel: Arc<AtomicBool>,
+    pub(super) is_starting_server: Arc<AtomicBool>,
+}
+
+struct Run {
+    preview: Value,
+    state: State,
+}
+
+/// The runs by their numbers, which are never reused.
+#[derive(Default)]
+pub(super) struct Runs(Mutex<BTreeMap<u64, Run>>);
+
+impl Runs {
+    pub(super) fn add(&self, preview: Preview) -> u64 {
+        let mut runs = self.0.lock();
+        let id = runs.last_key_value().map_or(1, |(last, _)| last + 1);
+        let pending = Arc::new((preview.prepared, preview.changes));
+        runs.insert(
+            id,
+            Run {
+                preview: preview.view,
+                state: State::Previewed(pending, Instant::now()),
+            },
+        );
+        let previews = runs
+            .values_mut()
+            .rev()
+            .filter(|run| matches!(run.state, State::Previewed(..)));
+        previews
+            .skip(PREVIEWS_MAX)
+            .for_each(|run| run.state = State::Expired);
+        runs.retain(|other, run| {
+            id - other < RUNS_MAX as u64 || matches!(run.state, State::Running(_) | State::Submitting)
+        });
+        id
+    }
+
+    /// The template values of a run's preview, and its state.
+    pub(super) fn get(&self, id: u64) -> Result<(Value, State)> {
+        let mut runs = self.0.lock();
+        let run = find(&mut runs, id)?;
+        Ok((run.preview.clone(), run.state.clone()))
+    }
+
+    /// Marks a run as started and returns its work. Only one of several calls succeeds.
+    pub(super) fn claim(&self, id: u64) -> Result<(Pending, Controls)> {
+        let mut runs = self.0.lock();
+        let is_busy = runs.values().any(|run| matches!(run.state, State::Running(_)));
+        let run = find(&mut runs, id)?;
+        let conflict = |message: &str, hint: &str| Err(fault(ErrorKind::Conflict, message).with_hint(hint));
+        let pending = match &run.state {
+            State::Previewed(pending, _) | State::NeedsApproval(pending, _) => Arc::clone(pending),
+            State::Expired => return conflict("This preview has expired.", "Preview the restore again."),
+            _ => {
+                return conflict(
+                    "This restore has already been started.",
+                    "Go back and reload the page to see its state.",
+                );
+            }
+        };
+        let controls = Controls::default();
+        run.state = match pending.0.work {
+            // Two restores could have overlapping targets.
+            Work::Local(_) if is_busy => {
+                return conflict(
+                    "Another restore to this machine is running.",
+                    "Start this one after it has finished. The restore form lists it.",
+                );
+            }
+            Work::Local(_) => State::Running(controls.clone()),
+            Work::Agent(_) => State::Submitting,
+        };
+        Ok((pending, controls))
+    }
+
+    pub(super) fn set(&self, id: u64, state: State) {
+        if let Some(run) = self.0.lock().get_mut(&id) {
+            run.state = state;
+        }
+    }
+
+    /// The template values of the runs that were started, newest first.
+    pub(super) fn started(&self) -> Value {
+        let runs = self.0.lock();
+        let started = runs.iter().rev().filter_map(|(id, run)| {
+            let state = match run.state {
+                State::Previewed(..) | State::Expired => return None,
+                State::Running(_) => "Running",
+                State::NeedsApproval(..) => "Needs approval",
+                State::Submitting | State::Submitted(_) => "Sent to the agent",
+                State::Finished(_) => "Ended",
+            };
+            Some(context! { id => *id, state, preview => run.preview.clone() })
+        });
+        started.collect()
+    }
+}
+
+fn find(runs: &mut BTreeMap<u64, Run>, id: u64) -> Result<&mut Run> {
+    let run = runs.get_mut(&id).ok_or_else(|| {
+        fault(ErrorKind::NotFound, "The console no longer has this restore.")
+            .with_hint("Restores on agents are listed with the jobs.")
+    })?;
+    if matches!(&run.state, State::Previewed(_, at) if at.elapsed() > PREVIEW_LIFETIME) {
+        run.state = State::Expired;
+    }
+    Ok(run)
+}

@@ -1,0 +1,221 @@
+//! The console's pages that read snapshots: browsing, search, versions and downloads.
+
+use holdfast_integration::{
+    harness::{
+        Cluster,
+        console::{Console, Response, encode},
+        entries,
+    },
+    seed::{self, Rng},
+};
+use std::{
+    collections::BTreeSet,
+    ffi::OsStr,
+    fs,
+    os::unix::{
+        ffi::OsStrExt as _,
+        fs::{FileExt as _, PermissionsExt as _},
+    },
+    path::{Path, PathBuf},
+    time::Instant,
+};
+
+pub(crate) const SOURCE: &str = "web1/site";
+/// Entries on one page of a directory.
+const PAGE_LEN: usize = 200;
+
+/// File names, and how a page shows them.
+pub(crate) const ODD_NAMES: &[(&[u8], &str)] = &[
+    (b"caf\xe9", r"caf\xe9"),
+    (b"caf%e9", "caf%e9"),
+    (b"two\nlines\r\x1b[2J", r"two\nlines\r\u{1b}[2J"),
+    (b"<img src=x>\"'&amp;", "<img src=x>\"'&amp;"),
+    ("photo\u{202e}gpj.exe".as_bytes(), r"photo\u{202e}gpj.exe"),
+    (
+        b"a*b?c\\d #+ {{ csrf }} $(id) 'q'",
+        "a*b?c\\d #+ {{ csrf }} $(id) 'q'",
+    ),
+    ("Erklärung.txt".as_bytes(), "Erklärung.txt"),
+];
+
+/// A cluster with a source whose directory `odd` has a file for each odd name. Each file contains its own name.
+pub(crate) fn site() -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::start();
+    let root = cluster.dir().join("site");
+    fs::create_dir_all(root.join("odd")).unwrap();
+    for (name, _) in ODD_NAMES {
+        fs::write(root.join("odd").join(OsStr::from_bytes(name)), name).unwrap();
+    }
+    cluster.add_agent("web1", &[&root]);
+    cluster.apply_source(SOURCE, &root);
+    (cluster, root)
+}
+
+pub(crate) fn links(page: &Response, part: &str) -> Vec<String> {
+    page.links()
+        .into_iter()
+        .filter(|link| link.contains(part))
+        .collect()
+}
+
+pub(crate) fn files_at(page: &str, path: &Path) -> String {
+    format!(
+        "{page}?source={SOURCE}&path={}",
+        encode(path.as_os_str().as_bytes())
+    )
+}
+
+fn download(console: &Console, link: &str) -> Vec<u8> {
+    let response = console.get(link).expect(200);
+    assert!(response.is_complete, "{link}");
+    assert_eq!(response.header("content-type"), Some("application/octet-stream"));
+    let disposition = response.header("content-disposition").unwrap();
+    assert!(
+        disposition.starts_with("attachment; ") && disposition.is_ascii(),
+        "{disposition}"
+    );
+    assert!(
+        !disposition.contains("%E2%80%AE") && !disposition.contains("%0A"),
+        "{disposition}"
+    );
+    response.body
+}
+
+fn packs(dir: &Path) -> BTreeSet<PathBuf> {
+    let below = entries(dir).into_iter().flat_map(|path| {
+        if path.is_dir() {
+            packs(&path)
+        } else {
+            BTreeSet::from([path])
+        }
+    });
+    below.collect()
+}
+
+#[test]
+fn files_are_browsed_found_and_downloaded_and_corruption_aborts_a_download() {
+    let (cluster, root) = site();
+    // More than one node holds.
+    let count = seed::count(1100, 100_000);
+    fs::create_dir(root.join("many")).unwrap();
+    for number in 0..count {
+        fs::write(root.join(format!("many/f{number:06}")), "").unwrap();
+    }
+    fs::write(root.join("report.txt"), "first").unwrap();
+    fs::write(root.join("deleted.txt"), "deleted").unwrap();
+    let _ = cluster.backup(SOURCE).ok();
+    let old = cluster.snapshots(SOURCE).remove(0);
+    let before = packs(&cluster.store_dir());
+    let mut large = vec![0; 12 << 20];
+    Rng::new(1).fill(&mut large);
+    fs::write(root.join("large"), &large).unwrap();
+    fs::write(root.join("report.txt"), "second version").unwrap();
+    fs::remove_file(root.join("deleted.txt")).unwrap();
+    let _ = cluster.backup(SOURCE).ok();
+    let console = Console::start(&cluster);
+    let get = |page: &str, name: &str| console.get(&files_at(page, &root.join(name)));
+
+    // Breadcrumbs lead above the source's root, and the selector leads to older snapshots.
+    let top = console
+        .get(&format!("/files?source={SOURCE}"))
+        .expect(200)
+        .shows(&["report.txt", "4 entries"]);
+    assert!(top.html().contains(&old) && !top.text().contains("deleted.txt"));
+    let above = console.get(&links(&top, "/files?")[0]).expect(200);
+    let _ = above.shows(&[root.to_str().unwrap().trim_start_matches('/'), "1 entry"]);
+    let _ = console
+        .get(&format!("/files?source={SOURCE}&snapshot={old}"))
+        .shows(&["deleted.txt"]);
+    let _ = get("/files", "deleted.txt")
+        .expect(404)
+        .shows(&["not in this snapshot"]);
+    let _ = console
+        .follow(get("/files", "report.txt"))
+        .shows(&["Versions of report.txt"]);
+    let _ = console
+        .get("/files?source=web1/none")
+        .expect(404)
+        .shows(&["has no snapshot"]);
+    let _ = console
+        .get(&format!("/files?source={SOURCE}&snapshot=x"))
+        .expect(400);
+    let _ = get("/files/download", "odd")
+        .expect(400)
+        .shows(&["not a regular file"]);
+
+    // Every entry is on exactly one page.
+    let started = Instant::now();
+    let _ = get("/files", "many").expect(200);
+    println!("first page of {count} entries: {:?}", started.elapsed());
+    let pages = count.div_ceil(PAGE_LEN);
+    for number in (1..=5).chain([pages, pages + 1]) {
+        let page = console.get(&format!(
+            "{}&page={number}",
+            files_at("/files", &root.join("many"))
+        ));
+        let listed = links(&page.expect(200), "/files/download?");
+        let listed: Vec<&str> = listed
+            .iter()
+            .map(|link| link.rsplit('/').next().unwrap())
+            .collect();
+        let expected = (number - 1) * PAGE_LEN..count.min(number * PAGE_LEN);
+        assert_eq!(listed, expected.map(|at| format!("f{at:06}")).collect::<Vec<_>>());
+    }
+    assert_eq!(
+        download(&console, &files_at("/files/download", &root.join("many/f000007"))),
+        b""
+    );
+
+    // Odd names are text, and their links lead to the right file.
+    let odd = get("/files", "odd").shows(&ODD_NAMES.iter().map(|name| name.1).collect::<Vec<_>>());
+    assert!(!odd.html().contains("<img src=x") && !odd.html().contains(['\u{202e}', '\x1b', '\r']));
+    let mut names: Vec<&[u8]> = ODD_NAMES.iter().map(|name| name.0).collect();
+    names.sort_unstable();
+    let (downloads, versions) = (links(&odd, "/files/download?"), links(&odd, "/files/versions?"));
+    for (at, name) in names.into_iter().enumerate() {
+        assert_eq!(download(&console, &downloads[at]), name);
+        let page = console.get(&versions[at]).expect(200);
+        assert_eq!(links(&page, "/files/download?"), [downloads[at].clone()]);
+    }
+
+    let versions = links(&get("/files/versions", "report.txt"), "/files/download?");
+    let contents: Vec<_> = versions.iter().map(|link| download(&console, link)).collect();
+    assert_eq!(contents, [&b"second version"[..], b"first"]);
+    let search = |name: &str| console.get(&format!("/files/search?source={SOURCE}&name={}", encode(name)));
+    let found = search("DELETED").shows(&["1 matching path", "Not in the newest snapshot", "2 snapshots"]);
+    assert_eq!(
+        download(&console, &links(&found, "/files/download?")[0]),
+        b"deleted"
+    );
+    let bounded = search("f00*").shows(&["Only the first 500"]);
+    assert_eq!(links(&bounded, "/files/download?").len(), 500);
+    let _ = search("<none>").expect(200).shows(&["No name matches"]);
+    let _ = search("").expect(200);
+
+    // A corrupt chunk late in the file ends the transfer before its declared length.
+    let link = files_at("/files/download", &root.join("large"));
+    assert!(download(&console, &link) == large);
+    let size = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
+    let pack = (&packs(&cluster.store_dir()) - &before)
+        .into_iter()
+        .max_by_key(size)
+        .unwrap();
+    fs::set_permissions(&pack, fs::Permissions::from_mode(0o600)).unwrap();
+    let file = fs::File::options().write(true).open(&pack).unwrap();
+    for tenth in [6, 8] {
+        file.write_all_at(&[0; 64], size(&pack) / 10 * tenth).unwrap();
+    }
+    // The chunks of a pack are not strictly in order, so the first one may be affected.
+    let assert_fails = || {
+        let response = console.get(&link);
+        println!("status {}, {} bytes", response.status, response.body.len());
+        if response.status == 200 {
+            assert!(!response.is_complete && large.starts_with(&response.body));
+        } else {
+            assert_eq!(response.header("content-disposition"), None);
+        }
+    };
+    assert_fails();
+    let _ = fs::remove_file(&pack);
+    assert_fails();
+}

@@ -1,0 +1,237 @@
+//! The console's restores: a preview writes nothing, and starting it executes exactly that plan, once.
+
+use crate::console_files::{ODD_NAMES, SOURCE, files_at, links, site};
+use holdfast_integration::{
+    harness::{
+        Archiving, Cluster, Output, Server, archiving,
+        console::{Console, Response},
+        entries,
+    },
+    wait,
+};
+use std::{fs, io::Write as _, path::Path};
+
+/// Submits the form. Returns the address of the preview, and the preview.
+fn preview(console: &Console, fields: &[(&str, &str)]) -> (String, Response) {
+    let created = console.post("/restore/preview", fields).expect(303);
+    let address = created.header("location").unwrap().to_owned();
+    (address, console.follow(created).expect(200))
+}
+
+/// Starts a previewed restore and waits until its page no longer reloads itself.
+fn run(console: &Console, address: &str) -> Response {
+    let _ = console.post(&format!("{address}/start"), &[]).expect(303);
+    settled(console, address)
+}
+
+fn settled(console: &Console, address: &str) -> Response {
+    wait::until("the end of the restore", || {
+        let page = console.get(address).expect(200);
+        (!page.html().contains("http-equiv=\"refresh\"")).then_some(page)
+    })
+}
+
+/// Runs the command that a preview shows in bash.
+fn run_command(cluster: &Cluster, preview: &Response) {
+    let text = preview.text();
+    let command = text.split_once("Equivalent command holdfastctl ").unwrap().1;
+    let command = command.split_once(" Start restore").unwrap().0;
+    let mut bash = cluster.command(Path::new("bash"));
+    bash.arg("-c")
+        .arg(format!("\"$0\" {command}"))
+        .arg(cluster.binaries().ctl());
+    let _ = Output::of(bash).ok();
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+#[test]
+fn files_are_restored_exactly_as_previewed() {
+    let (mut cluster, root) = site();
+    fs::create_dir(root.join("docs")).unwrap();
+    fs::write(root.join("docs/a"), "first").unwrap();
+    fs::write(root.join("docs/b"), "first").unwrap();
+    let _ = cluster.backup(SOURCE).ok();
+    let console = Console::start(&cluster);
+    let (docs, to) = (root.join("docs"), cluster.dir().join("it's here"));
+    let read = |path: &Path| fs::read_to_string(path).unwrap();
+    let form = |to: &Path, more: &[(&str, &str)]| {
+        let fields = [
+            ("source", SOURCE),
+            ("path", text(&docs)),
+            ("layout", "direct"),
+            ("to", text(to)),
+        ];
+        preview(&console, &[&fields, more].concat())
+    };
+
+    // A backup after the preview does not change what is restored, and a preview starts only once.
+    let _ = console
+        .get(&files_at("/restore", &docs))
+        .expect(200)
+        .shows(&[text(&docs), "Agent web1"]);
+    let (address, page) = form(&to, &[]);
+    let page = page.shows(&["2 files", &cluster.snapshots(SOURCE)[0]]);
+    assert!(!to.exists());
+    fs::write(docs.join("a"), "the second").unwrap();
+    let _ = cluster.backup(SOURCE).ok();
+    let _ = run(&console, &address).shows(&["Restore succeeded", "2 files"]);
+    assert_eq!(read(&to.join("a")), "first");
+    fs::remove_dir_all(&to).unwrap();
+    let _ = console.post(&format!("{address}/start"), &[]).expect(409);
+    assert!(!to.exists());
+    run_command(&cluster, &page);
+    assert_eq!(read(&to.join("a")), "first");
+
+    // Invalid input returns to the form and keeps it.
+    for (target, status) in [("relative", 400), (text(&to), 409)] {
+        let refused = console.post("/restore/preview", &[("source", SOURCE), ("to", target)]);
+        assert_eq!(refused.expect(status).field("to"), target);
+    }
+    let pattern = [
+        ("source", SOURCE),
+        ("to", text(&to)),
+        ("path", &format!("{}/*", text(&docs))),
+    ];
+    let _ = console.post("/restore/preview", &pattern).expect(404);
+
+    // A file that changes after the preview is not replaced.
+    let (address, page) = form(&to, &[("existing", "replace")]);
+    let _ = page.shows(&["Existing files will be replaced", "docs/a"]);
+    fs::write(to.join("b"), "new work").unwrap();
+    let _ = run(&console, &address).shows(&["Restore failed", "changed since the preview"]);
+    assert_eq!([read(&to.join("a")), read(&to.join("b"))], ["first", "new work"]);
+    let _ = run(&console, &form(&to, &[("existing", "replace")]).0).shows(&["Restore succeeded"]);
+    assert_eq!(
+        [read(&to.join("a")), read(&to.join("b"))],
+        ["the second", "first"]
+    );
+
+    // Odd names survive the link, the form and the shell.
+    let odd = links(&console.get(&files_at("/files", &root.join("odd"))), "/odd/");
+    let odd: Vec<_> = odd.iter().filter(|link| link.contains("/restore?")).collect();
+    assert_eq!(odd.len(), ODD_NAMES.len());
+    for (number, link) in odd.into_iter().enumerate() {
+        let (path, to) = (
+            console.get(link).field("path"),
+            cluster.dir().join(format!("odd{number}")),
+        );
+        let fields = [
+            ("source", SOURCE),
+            ("path", &path),
+            ("layout", "direct"),
+            ("to", text(&to)),
+        ];
+        let (address, page) = preview(&console, &fields);
+        let check = || {
+            let [file] = &entries(&to)[..] else {
+                panic!("{path}")
+            };
+            assert_eq!(
+                fs::read(file).unwrap(),
+                file.file_name().unwrap().as_encoded_bytes()
+            );
+            fs::remove_dir_all(&to).unwrap();
+            file.clone()
+        };
+        let _ = run(&console, &address).shows(&["Restore succeeded"]);
+        let restored = check();
+        run_command(&cluster, &page);
+        assert_eq!(check(), restored);
+    }
+
+    // On an agent: a dry run, a restore, a target that it does not allow, and a cancellation.
+    let on_agent = cluster.dir().join("agent-restores/docs");
+    fs::create_dir_all(&on_agent).unwrap();
+    let agent = ("agent", "web1");
+    let _ = run(&console, &form(&on_agent, &[agent, ("dry_run", "on")]).0).shows(&["Dry run succeeded"]);
+    assert!(entries(&on_agent).is_empty());
+    let _ = run(&console, &form(&on_agent, &[agent]).0).shows(&["Restore succeeded", "Show job"]);
+    assert_eq!(read(&on_agent.join("a")), "the second");
+    let outside = cluster.dir().join("outside");
+    let _ = run(&console, &form(&outside, &[agent]).0).shows(&["Restore failed", "Not permitted"]);
+    assert!(!outside.exists());
+    let (address, _) = form(&on_agent, &[agent, ("existing", "replace")]);
+    cluster.kill_agent("web1");
+    let _ = console.post(&format!("{address}/start"), &[]).expect(303);
+    wait::until("the queued job", || {
+        console
+            .get(&address)
+            .text()
+            .contains("Waiting for the agent")
+            .then_some(())
+    });
+    let _ = console.post(&format!("{address}/cancel"), &[]).expect(303);
+    let _ = settled(&console, &address).shows(&["Restore was interrupted"]);
+}
+
+#[test]
+fn postgres_is_recovered_to_a_chosen_time() {
+    let archiving = Archiving::start("");
+    let (cluster, server) = (&archiving.cluster, &archiving.server);
+    let (to, socket) = (archiving.path("copy"), archiving.path("copy.socket"));
+    // The restored server reads these settings; the running one has its own on its command line.
+    let mut settings = fs::File::options()
+        .append(true)
+        .open(server.data().join("postgresql.conf"))
+        .unwrap();
+    writeln!(
+        settings,
+        "listen_addresses = ''\nunix_socket_directories = '{}'",
+        socket.display()
+    )
+    .unwrap();
+    server.execute("CREATE TABLE rows AS SELECT 1 AS i");
+    let _ = cluster.backup(archiving::SOURCE).ok();
+    server.execute("INSERT INTO rows VALUES (2)");
+    let time =
+        server.query("SELECT to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US UTC')");
+    server.execute("DELETE FROM rows");
+    archiving.archive_all();
+    let console = Console::start(cluster);
+    let copy = Server::at(&to, &socket).adopt();
+    let fields = [("source", archiving::SOURCE), ("to", text(&to))];
+
+    let form = console
+        .get("/restore?source=db1/main&at=2030-01-01T00:00:00Z")
+        .expect(200);
+    assert!(form.html().contains("value=\"time\" checked"));
+    for (until, at, status, reason) in [
+        ("time", "2020-01-01 10:00", 400, "time zone"),
+        ("time", "2020-01-01 10:00 UTC", 404, "before the target"),
+        ("latest", time.as_str(), 400, "another recovery target"),
+    ] {
+        let refused = console.post(
+            "/restore/preview",
+            &[&fields[..], &[("until", until), ("at", at)]].concat(),
+        );
+        let _ = refused.expect(status).shows(&[reason]);
+    }
+    let plan = |more: &[(&str, &str)]| preview(&console, &[&fields, more].concat());
+    let _ = plan(&[("until", "backup")]).1.shows(&["The end of the backup"]);
+    let _ =
+        plan(&[("until", "latest"), ("agent", "db1")])
+            .1
+            .shows(&["on timeline 1", "--agent db1", "--latest"]);
+    let (address, page) = plan(&[
+        ("until", "time"),
+        ("at", &time),
+        ("start", "on"),
+        ("port", "5432"),
+    ]);
+    let _ = page.shows(&[
+        "PostgreSQL cluster",
+        "on timeline 1",
+        "--at 2",
+        "--server-options '-c port=5432' --start",
+    ]);
+    assert!(!to.exists());
+    let _ = run(&console, &address).shows(&[
+        "Restore succeeded",
+        "accepts writes",
+        "archiving and subscriptions",
+    ]);
+    assert_eq!(copy.number("SELECT count(*) FROM rows"), 2);
+}
