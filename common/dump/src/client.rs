@@ -94,7 +94,7 @@ impl Client {
         self.bin_dir = found.cloned().ok_or_else(|| {
             let message = format!(
                 "the client programs of PostgreSQL {major} were not found; install them (Debian: postgresql-client-{major}), \
-                 or set bin_dir in agent.toml"
+                 or add their directory to PATH; jobs on an agent also use bin_dir in agent.toml"
             );
             DumpError::new(ErrorKind::Unsupported, message)
         })?;

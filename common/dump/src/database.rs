@@ -13,7 +13,9 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, JobId};
 use std::{
+    fs::File,
     io::{BufRead as _, BufReader, Read as _},
+    os::unix::fs::FileExt as _,
     path::Path,
     sync::Arc,
 };
@@ -25,6 +27,9 @@ const DATABASE_ENTRIES: [&str; 4] = [
     "COMMENT - DATABASE ",
     "SECURITY LABEL - DATABASE ",
 ];
+
+/// The start of an archive that contains its session settings.
+const HEADER_LEN: u64 = 4096;
 
 /// An archive file and how to load it.
 pub struct Archive<'a> {
@@ -40,6 +45,8 @@ pub struct Archive<'a> {
     pub no_owner: bool,
     /// Place everything in the default tablespace.
     pub no_tablespaces: bool,
+    /// The search path for functions that set none. The default is empty. With this, the file is modified.
+    pub search_path: Option<&'a str>,
 }
 
 impl Archive<'_> {
@@ -54,7 +61,11 @@ impl Archive<'_> {
         let result = self.create(&temporary).and_then(|properties| {
             let client = self.client.in_database(&temporary);
             self.load(&client, &[format!("--jobs={}", self.jobs)])?;
-            client.execute("ANALYZE;")?;
+            // It evaluates the expressions of indexes.
+            let path = literal(self.search_path.unwrap_or_default());
+            client.execute(&format!(
+                "SELECT set_config('search_path', {path}, false); ANALYZE;"
+            ))?;
             let rename = |from, to| {
                 format!(
                     "ALTER DATABASE {} RENAME TO {};\n",
@@ -171,6 +182,17 @@ impl Archive<'_> {
     }
 
     fn load(&self, client: &Client, arguments: &[String]) -> Result<()> {
+        let mut client = client.clone();
+        if let Some(path) = self.search_path {
+            self.keep_session_search_path()?;
+            client.server.options += " -c search_path=";
+            for character in path.chars() {
+                if !character.is_ascii_alphanumeric() {
+                    client.server.options.push('\\');
+                }
+                client.server.options.push(character);
+            }
+        }
         let mut process = self.pg_restore(client.connected("pg_restore")?);
         // A restored subscription would share the original's replication slot.
         process
@@ -178,6 +200,21 @@ impl Archive<'_> {
             .args(["--exit-on-error", "--no-subscriptions"])
             .args(arguments);
         process.output(&[], None).map(drop)
+    }
+
+    /// `pg_restore` has no option for the search path: each connection runs a statement that is stored in the archive.
+    /// This overwrites it with one of the same length, so that all offsets remain valid.
+    fn keep_session_search_path(&self) -> Result<()> {
+        let file = File::options().read(true).write(true).open(self.path)?;
+        let mut header = Vec::new();
+        (&file).take(HEADER_LEN).read_to_end(&mut header)?;
+        let old = sql::EMPTY_SEARCH_PATH.as_bytes();
+        // An earlier load may already have replaced it.
+        if let Some(offset) = header.windows(old.len()).position(|window| window == old) {
+            let new = format!("{:1$}", "RESET search_path;", old.len());
+            file.write_all_at(new.as_bytes(), offset as u64)?;
+        }
+        Ok(())
     }
 
     fn pg_restore<'p>(&self, mut process: Process<'p>) -> Process<'p> {

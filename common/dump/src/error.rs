@@ -11,6 +11,9 @@ const LINES_MAX: usize = 3;
 /// Characters that are reported of each line.
 const LINE_LEN_MAX: usize = 300;
 
+/// A parallel `pg_restore` adds this to any error.
+const WORKER_FAILED: &str = "a worker process died unexpectedly";
+
 /// Known causes in a program's message, which the programs report only as text. The first match applies.
 const CAUSES: &[(&str, ErrorKind, &str)] = &[
     (
@@ -124,9 +127,12 @@ impl DumpError {
 
     /// The error in a program's standard error output, without details, statements and the `hidden` phrases.
     pub(crate) fn from_stderr(program: &str, stderr: &str, hidden: &[String]) -> Option<Self> {
-        let lines: Vec<String> = stderr.lines().filter_map(error_text).take(LINES_MAX).collect();
+        let mut lines: Vec<String> = stderr.lines().filter_map(error_text).take(LINES_MAX).collect();
         if lines.is_empty() {
             return None;
+        }
+        if lines.iter().any(|line| line != WORKER_FAILED) {
+            lines.retain(|line| line != WORKER_FAILED);
         }
         let text = hidden.iter().fold(lines.join("; "), |text, phrase| {
             text.replace(phrase, "(as configured)")
@@ -134,7 +140,11 @@ impl DumpError {
         // Quoted names, such as a table "certificates", must not select a cause.
         let unquoted = text.split('"').step_by(2).collect::<Vec<_>>().join("\"\"");
         let cause = CAUSES.iter().find(|(phrase, ..)| unquoted.contains(phrase));
-        let advice = cause.map(|cause| cause.2).filter(|advice| !advice.is_empty());
+        let advice = match cause {
+            Some(cause) => Some(cause.2.to_owned()).filter(|advice| !advice.is_empty()),
+            None if text.contains("does not exist") => search_path_advice(stderr),
+            None => None,
+        };
         Some(Self {
             kind: cause.map_or(ErrorKind::Io, |cause| cause.1),
             message: format!(
@@ -144,6 +154,20 @@ impl DumpError {
             is_unexplained: cause.is_none(),
         })
     }
+}
+
+/// Names the function in which an object was not found. A dump is loaded with an empty search path.
+fn search_path_advice(stderr: &str) -> Option<String> {
+    let function = stderr.lines().find_map(|line| {
+        let context = line.strip_prefix("CONTEXT:  ").unwrap_or(line);
+        let name = (context.strip_prefix("SQL function \"")).or(context.strip_prefix("PL/pgSQL function "))?;
+        name.split(['"', '(']).next()
+    })?;
+    Some(format!(
+        "the function {:?} probably uses a name without its schema; restore with `--search-path public` or the \
+         schemas that it needs, and correct the original with ALTER FUNCTION ... SET search_path",
+        function.chars().take(LINE_LEN_MAX).collect::<String>()
+    ))
 }
 
 fn error_text(line: &str) -> Option<String> {

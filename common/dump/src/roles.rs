@@ -37,6 +37,35 @@ pub fn create(client: &Client, missing: &BTreeSet<String>, globals: &[u8]) -> Re
         .map_err(|error| error.context("cannot create the roles"))
 }
 
+/// The memberships and settings in `globals` that roles on the server lack, and that [`create`] does not apply.
+///
+/// # Errors
+/// Those of the server.
+pub fn not_applied(client: &Client, missing: &BTreeSet<String>, globals: &[u8]) -> Result<Vec<String>> {
+    type Pairs = BTreeSet<(String, String)>;
+    let (memberships, settings): (Pairs, Pairs) = client.query(
+        "SELECT json_build_array(
+            ARRAY(SELECT json_build_array(pg_get_userbyid(member), pg_get_userbyid(roleid)) FROM pg_auth_members),
+            ARRAY(SELECT json_build_array(pg_get_userbyid(setrole), split_part(setting, '=', 1))
+                FROM pg_db_role_setting, unnest(setconfig) setting WHERE setdatabase = 0))",
+    )?;
+    let describe = |statement: &Statement<'_>| match statement[..] {
+        [b"GRANT", group, b"TO", role, ..] => {
+            let pair = (sql::unquote(role), sql::unquote(group));
+            let is_applied =
+                missing.contains(&pair.0) || missing.contains(&pair.1) || memberships.contains(&pair);
+            (!is_applied).then(|| format!("the membership of {:?} in {:?}", pair.0, pair.1))
+        }
+        [b"ALTER", b"ROLE", role, b"SET", name, ..] => {
+            let pair = (sql::unquote(role), sql::unquote(name));
+            let is_applied = missing.contains(&pair.0) || settings.contains(&pair);
+            (!is_applied).then(|| format!("the setting {:?} of {:?}", pair.1, pair.0))
+        }
+        _ => None,
+    };
+    Ok(sql::split(globals).iter().filter_map(describe).collect())
+}
+
 /// The statements that set the attributes, settings, comments and memberships of `roles`.
 fn properties<'s>(globals: &'s [u8], roles: &BTreeSet<String>) -> Vec<Statement<'s>> {
     let mut statements = sql::split(globals);

@@ -1,8 +1,21 @@
 //! Quotes text for `psql` scripts, and splits the simple scripts that define roles and databases.
 
+/// The statement with which every script and archive of `pg_dump` empties the search path.
+pub(crate) const EMPTY_SEARCH_PATH: &str = "SELECT pg_catalog.set_config('search_path', '', false);";
+
 /// A quoted identifier. `psql` would drop the rest of a line after a NUL character.
 pub(crate) fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\"").replace('\0', "\u{fffd}"))
+}
+
+/// A quoted name with its schema.
+pub(crate) fn quoted(schema: &str, name: &str) -> String {
+    format!("{}.{}", identifier(schema), identifier(name))
+}
+
+/// Items separated by commas.
+pub(crate) fn list(items: impl Iterator<Item = String>) -> String {
+    items.collect::<Vec<_>>().join(", ")
 }
 
 /// A string literal.

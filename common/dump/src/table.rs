@@ -1,11 +1,18 @@
 //! Copies a table, or some of its rows, from a scratch server to another server in one transaction.
 
+mod description;
+mod merge;
+
+pub use description::Table;
+pub use merge::Triggers;
+
 use crate::{
     Client, DumpError, Result,
-    sql::{identifier, literal, verbatim},
+    sql::{EMPTY_SEARCH_PATH, identifier, list, literal, quoted, verbatim},
 };
+use description::{Column, Lookup};
 use holdfast_core::ErrorKind;
-use serde::Deserialize;
+use merge::{COUNT, Merge, ROWS};
 use std::io::{BufRead as _, BufReader, BufWriter, Read as _, Write};
 
 /// Longer rows are processed in several parts.
@@ -30,6 +37,10 @@ pub struct Request {
     pub replace: bool,
     /// Omit ownership and privileges.
     pub no_owner: bool,
+    /// Required if the table on the target has triggers.
+    pub triggers: Option<Triggers>,
+    /// The search path while the table and its indexes are created. The default is empty.
+    pub search_path: Option<String>,
 }
 
 /// What was copied.
@@ -47,95 +58,6 @@ pub struct Outcome {
     pub notes: Vec<String>,
 }
 
-/// A table's name, and its description if it exists.
-#[derive(Deserialize)]
-struct Lookup {
-    schema: String,
-    name: String,
-    has_schema: bool,
-    table: Option<Table>,
-}
-
-/// A table's description.
-#[derive(Deserialize)]
-pub struct Table {
-    /// Whether it or a partition is unlogged. Physical backups contain no rows of such tables.
-    pub is_unlogged: bool,
-    /// The schema and name of the table and all its partitions.
-    tree: Vec<(String, String)>,
-    kind: char,
-    is_partition: bool,
-    encoding: String,
-    columns: Vec<Column>,
-    key: Vec<String>,
-    sequences: Vec<Sequence>,
-    /// The number of views, foreign keys and child tables that depend on it.
-    dependents: u64,
-    /// Whether other tables inherit from it. Partitions do not count.
-    has_children: bool,
-}
-
-#[derive(Deserialize)]
-struct Column {
-    name: String,
-    r#type: String,
-    is_generated: bool,
-    is_always_identity: bool,
-}
-
-#[derive(Deserialize)]
-struct Sequence {
-    schema: String,
-    name: String,
-    column: String,
-    value: Option<i64>,
-    is_ascending: bool,
-}
-
-impl Lookup {
-    fn find(client: &Client, name: &str) -> Result<Self> {
-        let found: Option<Self> = client.query(&format!(include_str!("table.sql"), name = literal(name)))?;
-        found.ok_or_else(|| {
-            DumpError::invalid(format!("{name:?} is not a valid table name; use SCHEMA.TABLE"))
-        })
-    }
-
-    fn quoted(&self) -> String {
-        quoted(&self.schema, &self.name)
-    }
-}
-
-impl Table {
-    /// Describes a table of a scratch server.
-    ///
-    /// # Errors
-    /// `NotFound` if there is no such table.
-    pub fn require(client: &Client, name: &str) -> Result<Self> {
-        let table = Lookup::find(client, name)?
-            .table
-            .filter(|table| matches!(table.kind, 'r' | 'p'));
-        table.ok_or_else(|| {
-            let message = format!("the backup has no table {name:?} at that time; check its schema and --database, or select an earlier time with --at");
-            DumpError::new(ErrorKind::NotFound, message)
-        })
-    }
-
-    /// The quoted names of the table and its partitions.
-    pub fn quoted_names(&self) -> impl Iterator<Item = String> {
-        self.tree.iter().map(|(schema, name)| quoted(schema, name))
-    }
-
-    /// The schema and name of the table, its partitions and its sequences.
-    pub(crate) fn relations(&self) -> impl Iterator<Item = (&String, &String)> {
-        let tables = self.tree.iter().map(|(schema, name)| (schema, name));
-        tables.chain(
-            self.sequences
-                .iter()
-                .map(|sequence| (&sequence.schema, &sequence.name)),
-        )
-    }
-}
-
 /// Copies the rows. A dry run only counts them.
 ///
 /// # Errors
@@ -151,8 +73,24 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
             .any(|other| other.name == column.name && other.is_generated),
         None => column.is_generated && request.rename.is_none(),
     };
+    let mut notes = Vec::new();
+    let mut settings = COPY_SETTINGS.to_owned();
+    if request.condition.is_some() {
+        // The condition must select the same rows as it would on the target.
+        let (zone, style): (String, String) = target
+            .query("SELECT json_build_array(current_setting('TimeZone'), current_setting('DateStyle'))")?;
+        settings = format!(
+            "SET TimeZone = {}; SET DateStyle = {}; {settings}",
+            literal(&zone),
+            literal(&style)
+        );
+        notes.push(format!(
+            "--where uses the target's time zone {zone:?} and date style {style:?}"
+        ));
+    }
     let copy = TableCopy {
         source,
+        settings,
         request,
         columns: table
             .columns
@@ -163,8 +101,12 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
         destination: &destination,
     };
     copy.check(target)?;
+    notes.extend(copy.check_triggers()?);
     let count = verbatim(copy.select("count(*)").as_bytes(), "UTF8");
-    let count = source.execute(&format!("RESET search_path; BEGIN READ ONLY;\n{count}"))?;
+    let count = source.execute(&format!(
+        "RESET search_path; {}BEGIN READ ONLY;\n{count}",
+        copy.settings
+    ))?;
     let selected = count
         .trim()
         .parse()
@@ -180,13 +122,25 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
         is_created: destination.table.is_none(),
         selected,
         written: 0,
-        notes: Vec::new(),
+        notes,
     };
     if outcome.is_created && request.rename.is_none() && table.dependents > 0 {
         outcome.notes.push(format!(
             "dependent views, foreign keys and child tables are not restored; the table had {}",
             table.dependents
         ));
+    }
+    if outcome.is_created && request.rename.is_none() && !table.attachments.is_empty() {
+        let names = (table.attachments.iter()).map(|(kind, name)| format!("{kind} {name:?}"));
+        outcome.notes.push(format!(
+            "publication memberships and extended statistics are not restored; the table had {}",
+            list(names)
+        ));
+    }
+    if outcome.is_created && (request.rename.is_some() || request.no_owner) {
+        outcome
+            .notes
+            .push("only its owner has privileges on the new table".into());
     }
     if table.has_children {
         outcome.notes.push(
@@ -201,6 +155,8 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
 
 struct TableCopy<'c> {
     source: &'c Client,
+    /// The statements that configure a session that reads rows.
+    settings: String,
     request: &'c Request,
     table: &'c Table,
     destination: &'c Lookup,
@@ -237,6 +193,38 @@ impl TableCopy<'_> {
         ))
     }
 
+    fn merge(&self) -> Option<Merge<'_>> {
+        Some(Merge {
+            name: self.destination.quoted(),
+            table: self.destination.table.as_ref()?,
+            columns: &self.columns,
+            replace: self.request.replace,
+        })
+    }
+
+    /// Returns a note if the table on the target has triggers.
+    fn check_triggers(&self) -> Result<Option<String>> {
+        let Some(names) = self.merge().and_then(|merge| merge.trigger_names()) else {
+            return Ok(None);
+        };
+        match self.request.triggers {
+            Some(Triggers::Fire) => Ok(Some(format!(
+                "these triggers fire for written rows and may change them: {names}"
+            ))),
+            Some(Triggers::Disable) => Ok(Some(format!(
+                "these triggers do not fire for the restored rows: {names}"
+            ))),
+            None => Err(DumpError::new(
+                ErrorKind::Conflict,
+                format!(
+                    "{} has triggers that may change the restored rows or other tables: {names}; add `--triggers disable` \
+                     to restore the rows exactly, or `--triggers fire` to treat them as new writes",
+                    self.destination.quoted()
+                ),
+            )),
+        }
+    }
+
     fn select(&self, what: &str) -> String {
         let only = if self.table.kind == 'p' { "" } else { "ONLY" };
         let name = self.table.quoted_names().next().unwrap_or_default();
@@ -254,23 +242,22 @@ impl TableCopy<'_> {
     /// Returns the number of rows written. `COMMIT` is sent only after the last row, so any failure rolls back.
     fn run(&self, target: &Client, selected: u64) -> Result<u64> {
         let (name, columns) = (self.destination.quoted(), self.column_list());
-        let count = "\\set written :ROW_COUNT\n";
-        let (before, into, after) = match &self.destination.table {
+        let (before, into, after) = match self.merge() {
             None => (
                 self.create()?,
                 name.as_str(),
                 format!(
-                    "{count}{}ANALYZE {name};\n{}",
+                    "{COUNT}{}ANALYZE {name};\n{}",
                     self.advance_sequences(),
-                    self.definition("post-data")?
+                    verbatim(self.definition("post-data")?.as_bytes(), "UTF8")
                 ),
             ),
-            Some(existing) => (
+            Some(merge) => (
                 format!(
                     "CREATE TEMPORARY TABLE holdfast_rows ON COMMIT DROP AS SELECT {columns} FROM {name} WITH NO DATA;\n"
                 ),
-                "pg_temp.holdfast_rows",
-                format!("{};\n{count}{}", self.insert(existing), self.advance_sequences()),
+                ROWS,
+                merge.script(self.request.triggers) + &self.advance_sequences(),
             ),
         };
         let encoding = literal(&self.table.encoding);
@@ -306,7 +293,8 @@ impl TableCopy<'_> {
             literal(&self.table.encoding)
         );
         let script = format!(
-            "{COPY_SETTINGS}BEGIN READ ONLY;\n{}",
+            "{}BEGIN READ ONLY;\n{}",
+            self.settings,
             verbatim(query.as_bytes(), "UTF8")
         );
         self.source.psql()?.run(
@@ -354,7 +342,33 @@ impl TableCopy<'_> {
                 "UTF8",
             );
         }
-        Ok(script + &self.definition("pre-data")?)
+        // `pg_dump` writes the privileges last, and assumes that a new table has none.
+        let definition = self.definition("pre-data")?;
+        let is_privilege = |line: &&str| line.starts_with("-- Name: ") && line.contains("; Type: ACL; ");
+        let lines = definition
+            .split_inclusive('\n')
+            .take_while(|line| !is_privilege(line));
+        let (objects, privileges) = definition.split_at(lines.map(str::len).sum());
+        Ok(script
+            + &verbatim(objects.as_bytes(), "UTF8")
+            + &self.revoke_default_privileges()
+            + &verbatim(privileges.as_bytes(), "UTF8"))
+    }
+
+    /// Removes what `ALTER DEFAULT PRIVILEGES` on the target has granted on the new table, partitions and sequences.
+    fn revoke_default_privileges(&self) -> String {
+        let mut names = vec![self.destination.quoted()];
+        if self.request.rename.is_none() {
+            let owned = self.table.sequences.iter().filter(|sequence| sequence.is_owned);
+            names.extend(self.table.quoted_names());
+            names.extend(owned.map(|sequence| quoted(&sequence.schema, &sequence.name)));
+        }
+        format!(
+            "SET search_path = pg_catalog; SELECT DISTINCT format('REVOKE ALL ON %s FROM %s CASCADE', c.oid::regclass, \
+             CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END) FROM pg_class c, aclexplode(c.relacl) a \
+             WHERE c.oid = ANY (ARRAY[{}]::regclass[]) AND a.grantee <> c.relowner \\gexec\n",
+            list(names.iter().map(|name| literal(name)))
+        )
     }
 
     fn definition(&self, section: &str) -> Result<String> {
@@ -384,42 +398,11 @@ impl TableCopy<'_> {
         let sql = script
             .replace(&format!("\\restrict {key}"), "")
             .replace(&format!("\\unrestrict {key}"), "");
-        Ok(verbatim(
-            sql.replacen("SET lock_timeout = 0;", LOCK_TIMEOUT, 1).as_bytes(),
-            "UTF8",
-        ))
-    }
-
-    fn insert(&self, existing: &Table) -> String {
-        let columns = self.column_list();
-        let insert = format!(
-            "INSERT INTO {} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM pg_temp.holdfast_rows",
-            self.destination.quoted()
-        );
-        if existing.key.is_empty() {
-            return insert;
-        }
-        let is_fixed = |name: &String| {
-            existing.key.contains(name)
-                || existing
-                    .columns
-                    .iter()
-                    .any(|column| column.name == *name && column.is_always_identity)
-        };
-        let updated = self
-            .columns
-            .iter()
-            .filter(|column| self.request.replace && !is_fixed(&column.name));
-        let updates = list(updated.map(|column| format!("{0} = excluded.{0}", identifier(&column.name))));
-        let action = if updates.is_empty() {
-            "NOTHING".into()
-        } else {
-            format!("UPDATE SET {updates}")
-        };
-        format!(
-            "{insert} ON CONFLICT ({}) DO {action}",
-            list(existing.key.iter().map(|name| identifier(name)))
-        )
+        let path = literal(self.request.search_path.as_deref().unwrap_or_default());
+        let set_path = format!("SELECT pg_catalog.set_config('search_path', {path}, false);");
+        Ok(sql
+            .replacen("SET lock_timeout = 0;", LOCK_TIMEOUT, 1)
+            .replacen(EMPTY_SEARCH_PATH, &set_path, 1))
     }
 
     /// Moves the table's sequences to their values in the backup, unless they are already beyond them.
@@ -429,20 +412,18 @@ impl TableCopy<'_> {
         let table = literal(&self.destination.quoted());
         let statements = self.table.sequences.iter().filter_map(|sequence| {
             let (value, behind) = (sequence.value?, if sequence.is_ascending { "<" } else { ">" });
+            let lookup = if sequence.is_owned {
+                format!("pg_get_serial_sequence({table}, {})", literal(&sequence.column))
+            } else if self.request.rename.is_none() {
+                format!("to_regclass({})", literal(&quoted(&sequence.schema, &sequence.name)))
+            } else {
+                return None;
+            };
             Some(format!(
                 "SELECT pg_catalog.format('SELECT pg_catalog.setval(%L, ({value})::int8) FROM %s WHERE last_value {behind}= ({value})', s, s) \
-                 FROM pg_catalog.pg_get_serial_sequence({table}, {}) s WHERE s IS NOT NULL \\gexec\n",
-                literal(&sequence.column)
+                 FROM pg_catalog.{lookup} s WHERE s IS NOT NULL \\gexec\n"
             ))
         });
         statements.collect()
     }
-}
-
-fn quoted(schema: &str, name: &str) -> String {
-    format!("{}.{}", identifier(schema), identifier(name))
-}
-
-fn list(items: impl Iterator<Item = String>) -> String {
-    items.collect::<Vec<_>>().join(", ")
 }

@@ -41,6 +41,10 @@ pub struct Options {
     pub no_owner: bool,
     /// The number of parallel connections.
     pub jobs: Option<usize>,
+    /// How to treat the triggers of an existing table.
+    pub triggers: Option<holdfast_dump::table::Triggers>,
+    /// The search path during the load, for functions that use names without a schema.
+    pub search_path: Option<String>,
 }
 
 impl Options {

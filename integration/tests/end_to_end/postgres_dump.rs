@@ -1,5 +1,7 @@
 //! Logical PostgreSQL backups and their restores.
 
+mod target;
+
 use crate::redis::assert_reports;
 use holdfast_integration::harness::{Cluster, Output, Server, entries};
 use std::{
@@ -246,16 +248,41 @@ fn triggers_partitions_sequences_and_child_tables_do_not_corrupt_a_restore() {
     let _ = restore(cluster, &into, "--database a --as b").ok();
     assert_eq!(server.query_in("b", "SELECT n FROM t"), "2");
 
-    apply(cluster, "databases: [a]");
+    server.query_in("a", target::LEDGER);
+    apply(cluster, "databases: [a, b]");
     let _ = cluster.backup(SOURCE).ok();
     server.query_in(
         "a",
         "DELETE FROM t; DELETE FROM parent; ALTER SEQUENCE t_id_seq RESTART WITH 11",
     );
     let into = format!("{into} dbname=a");
-    let _ = restore(cluster, &into, "--table t").ok();
+    let _ = restore(cluster, &into, "--table t --triggers fire").ok();
     assert_eq!(server.query_in("a", "SELECT nextval('t_id_seq')"), "11");
     assert_reports(restore(cluster, &into, "--table parent"), 0, "child tables");
+    target::assert_table_restores(cluster, &server, &into);
+
+    // `slug` needs a search path. The table restores above were not affected.
+    server.execute("ALTER ROLE web RESET work_mem; REVOKE readers FROM web");
+    let failed = restore(cluster, &server.connection(), "--replace");
+    for text in [
+        r#"function "slug" probably"#,
+        r#"not attempted: "b""#,
+        r#"membership of "web" in "readers""#,
+        r#"setting "work_mem" of "web""#,
+    ] {
+        assert_reports(failed.clone(), 1, text);
+    }
+    let _ = restore(
+        cluster,
+        &into,
+        "--database a --as c --search-path other,public --jobs 2",
+    )
+    .ok();
+    let indexes = "SELECT count(*) FROM pg_indexes WHERE tablename = 'posts'";
+    assert_eq!(server.query_in("c", indexes), "1");
+    server.query_in("a", "DROP TABLE posts");
+    let _ = restore(cluster, &into, "--table posts --search-path public").ok();
+    assert_eq!(server.query_in("a", indexes), "1");
 }
 
 #[test]

@@ -38,12 +38,16 @@ impl Dump {
     pub fn create_roles(&self, job: &mut RestoreJob<'_>, client: &Client) -> Result<()> {
         let missing = roles::missing(client, &self.manifest.roles)?;
         if !missing.is_empty() {
-            let globals =
-                job.snapshot
-                    .read_small(job.opener, manifest::GLOBALS_PATH.as_bytes(), manifest::LEN_MAX)?;
-            roles::create(client, &missing, &globals.unwrap_or_default())?;
+            roles::create(client, &missing, &Self::globals(job)?)?;
         }
         Ok(())
+    }
+
+    /// The script that defines the roles. It is empty if they were not dumped.
+    pub fn globals(job: &mut RestoreJob<'_>) -> Result<Vec<u8>> {
+        let path = manifest::GLOBALS_PATH.as_bytes();
+        let globals = job.snapshot.read_small(job.opener, path, manifest::LEN_MAX)?;
+        Ok(globals.unwrap_or_default())
     }
 
     /// Whether the server has all tablespaces of the source.
@@ -73,6 +77,7 @@ impl Dump {
             jobs: options.jobs(),
             no_owner: options.no_owner,
             no_tablespaces: !self.has_tablespaces(client)?,
+            search_path: options.search_path.as_deref(),
         };
         let result = work(&archive).map_err(|error| error.context(format!("database {:?}", source.name)))?;
         fs::remove_file(&path).map_err(failed("remove", &path))?;

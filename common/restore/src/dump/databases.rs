@@ -6,10 +6,16 @@ use crate::{
     restorer::{Report, RestoreJob},
 };
 use holdfast_core::{ErrorKind, HasKind as _, count_of};
-use holdfast_dump::{Client, Content, DumpError, database, manifest::Database, roles};
+use holdfast_dump::{
+    Client, Content, DumpError, database,
+    manifest::{Database, GLOBALS_PATH},
+    roles,
+};
 
 /// PostgreSQL truncates longer names, which could then denote another database.
 const NAME_LEN_MAX: usize = 63;
+/// The number of items that a message lists.
+const LISTED_MAX: usize = 10;
 
 /// A database to restore.
 struct Step<'s> {
@@ -24,11 +30,18 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
     let steps = plan(&client, dump, options)?;
     let has_definitions = manifest.content != Content::Data;
     let wants_roles = options.globals || (options.database.is_none() && !options.no_owner && has_definitions);
-    let roles = if wants_roles {
-        roles::missing(&client, &manifest.roles)?.len()
-    } else {
-        0
-    };
+    let (mut roles, mut notes) = (0, Vec::new());
+    if wants_roles {
+        let missing = roles::missing(&client, &manifest.roles)?;
+        let not_applied = roles::not_applied(&client, &missing, &Dump::globals(job)?)?;
+        roles = missing.len();
+        if !not_applied.is_empty() {
+            notes.push(format!(
+                "existing roles are not changed, and the target lacks {}; see {GLOBALS_PATH} in the snapshot",
+                listed(&not_applied)
+            ));
+        }
+    }
     let mut report = Report {
         summary: format!(
             "{} {} and {}",
@@ -40,7 +53,7 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
             count_of(steps.len(), "database"),
             count_of(roles, "role")
         ),
-        notes: Vec::new(),
+        notes,
         counts: [("databases", steps.len() as u64), ("roles", roles as u64)].into(),
     };
     if has_definitions && !dump.has_tablespaces(&client)? {
@@ -60,6 +73,10 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
     if roles > 0 {
         dump.create_roles(job, &client)?;
     }
+    let names: Vec<_> = steps
+        .iter()
+        .map(|step| format!("{:?}", step.source.name))
+        .collect();
     for (index, Step { source, name, exists }) in steps.into_iter().enumerate() {
         let restored = dump.with_archive(job, &client, source, options, |archive| {
             if has_definitions {
@@ -69,12 +86,16 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
             }
         });
         let replaced = match restored {
-            Err(error) if index > 0 => {
-                let notes: String = report.notes.iter().flat_map(|note| ["; ", note]).collect();
-                let message = format!(
-                    "{error}; already restored, in alphabetical order: {}{notes}",
-                    count_of(index, "database")
-                );
+            Err(error) if names.len() > 1 => {
+                let mut message = error.to_string();
+                if index > 0 {
+                    message += &format!("; already restored: {}", listed(&names[..index]));
+                }
+                if index + 1 < names.len() {
+                    let rest = listed(&names[index + 1..]);
+                    message += &format!("; not attempted: {rest} (restore each with --database)");
+                }
+                message.extend(report.notes.iter().flat_map(|note| ["; ", note.as_str()]));
                 return Err(DumpError::new(error.kind(), message).into());
             }
             restored => restored?,
@@ -82,6 +103,14 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
         report.notes.extend(replaced.map(|replaced| format!("the previous database {name:?} was renamed to {replaced}; drop it when it is no longer needed")));
     }
     Ok(report)
+}
+
+fn listed(items: &[String]) -> String {
+    let first = items[..items.len().min(LISTED_MAX)].join(", ");
+    match items.len().saturating_sub(LISTED_MAX) {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
 }
 
 /// Checks every database before the first one is changed.

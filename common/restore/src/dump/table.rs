@@ -115,17 +115,16 @@ pub(super) fn from_dump(
     let (database, target) = connect_target(restorer, job, only, manifest.major)?;
     let database = manifest.database(&database)?;
     let (_scratch, client) = restorer.start_scratch(job, dump).map_err(without_resume_hint)?;
-    dump.with_archive(
-        job,
-        &client,
-        database,
-        &restorer.options,
-        |archive| match restorer.condition {
+    // A function that needs a search path must not block an unrelated table. The scratch server has nothing to protect.
+    let mut options = restorer.options.clone();
+    options.search_path.get_or_insert_with(|| "public".into());
+    dump.with_archive(job, &client, database, &options, |archive| {
+        match restorer.condition {
             // The condition may refer to other tables.
             Some(_) => archive.restore(SCRATCH_DATABASE, false).map(drop),
             None => archive.restore_table(SCRATCH_DATABASE, name),
-        },
-    )?;
+        }
+    })?;
     let source = client.in_database(SCRATCH_DATABASE);
     if let Some(omitted) = Table::require(&source, name)?
         .quoted_names()
@@ -176,6 +175,8 @@ fn copy(
         rename: restorer.options.rename.clone(),
         replace: restorer.options.replace,
         no_owner: restorer.options.no_owner,
+        triggers: restorer.options.triggers,
+        search_path: restorer.options.search_path.clone(),
     };
     let table::Outcome {
         table,

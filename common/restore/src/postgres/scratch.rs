@@ -235,6 +235,13 @@ impl ScratchServer {
                 );
                 Err(DumpError::new(ErrorKind::Io, message).into())
             }
+            Err(RestoreError::Postgres(PostgresError::Replaceable { above, .. })) => {
+                let message = format!(
+                    "the scratch server was not started, because other users can write to {above}; make root its only \
+                     writer, or change TMPDIR or scratch in agent.toml"
+                );
+                Err(DumpError::new(ErrorKind::Denied, message).into())
+            }
             Err(error) => Err(error),
         }
     }
@@ -242,7 +249,7 @@ impl ScratchServer {
 
 fn find_programs(major: u32) -> Result<PathBuf> {
     programs(major, NOBODY).ok_or_else(|| {
-        let message = format!("this operation starts a scratch server; install the server programs of PostgreSQL {major} on this host");
+        let message = format!("this operation starts a scratch server; install the server programs of PostgreSQL {major} on this host, or add their directory to PATH (bin_dir selects only client programs)");
         DumpError::new(ErrorKind::Unsupported, message).into()
     })
 }

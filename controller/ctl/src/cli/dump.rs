@@ -17,6 +17,17 @@ pub(crate) struct DumpArgs {
         help_heading = "PostgreSQL"
     )]
     pub(crate) condition: Option<String>,
+    /// With --table: whether the triggers of an existing table fire for the restored rows. Required if it has any.
+    #[arg(long, value_name = "MODE", value_parser = ["fire", "disable"], requires = "table", conflicts_with = "to", help_heading = "PostgreSQL")]
+    pub(crate) triggers: Option<String>,
+    /// With --into: the search path during the load, for functions that use names without a schema.
+    #[arg(
+        long,
+        value_name = "SCHEMAS",
+        conflicts_with = "to",
+        help_heading = "PostgreSQL"
+    )]
+    pub(crate) search_path: Option<String>,
     /// With --into: restore the table or database under this name.
     #[arg(
         long = "as",

@@ -4,7 +4,7 @@ use crate::{
     cli::{DumpArgs, RedisArgs, TargetArgs},
     error::{Result, invalid, io, lift, lift_display},
 };
-use holdfast_dump::{Server, ServerConfig};
+use holdfast_dump::{Server, ServerConfig, table::Triggers};
 use holdfast_restore::dump::{DumpRestorer, Options, bin_dirs};
 use std::path::PathBuf;
 
@@ -73,5 +73,10 @@ fn options(args: &DumpArgs, shared: &RedisArgs) -> Options {
         globals: args.globals,
         no_owner: args.no_owner,
         jobs: args.jobs.map(usize::from),
+        triggers: args.triggers.as_deref().map(|mode| match mode {
+            "fire" => Triggers::Fire,
+            _ => Triggers::Disable,
+        }),
+        search_path: args.search_path.clone(),
     }
 }

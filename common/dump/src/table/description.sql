@@ -1,4 +1,4 @@
--- Describes the table with a given name, as `Lookup` in table.rs.
+-- Describes the table with a given name, as `Lookup` in description.rs.
 WITH wanted AS (
     SELECT CASE cardinality(parts) WHEN 1 THEN 'public' ELSE parts[1] END::name AS schema, parts[cardinality(parts)]::name AS name
     FROM parse_ident({name}) parts WHERE cardinality(parts) <= 2
@@ -28,10 +28,28 @@ SELECT coalesce((SELECT json_build_object(
             WHERE k.conrelid = r.oid AND k.contype = 'p'),
         'sequences', ARRAY(
             SELECT json_build_object('schema', n.nspname, 'name', s.relname, 'column', attname, 'is_ascending', seqincrement > 0,
+                'is_owned', u.is_owned,
                 'value', CASE WHEN has_sequence_privilege(s.oid, 'SELECT, USAGE') THEN pg_sequence_last_value(s.oid) END)
-            FROM pg_depend d JOIN pg_sequence ON seqrelid = d.objid JOIN pg_class s ON s.oid = seqrelid
-            JOIN pg_namespace n ON n.oid = s.relnamespace JOIN pg_attribute ON attrelid = r.oid AND attnum = d.refobjsubid
-            WHERE d.classid = 'pg_class'::regclass AND d.refclassid = 'pg_class'::regclass AND d.refobjid = r.oid),
+            FROM (SELECT id, number, bool_or(is_owned) AS is_owned FROM (
+                SELECT objid, refobjsubid, true FROM pg_depend
+                WHERE classid = 'pg_class'::regclass AND refclassid = 'pg_class'::regclass AND refobjid = r.oid
+                UNION ALL
+                SELECT refobjid, adnum, false FROM pg_attrdef a JOIN pg_depend ON objid = a.oid
+                WHERE classid = 'pg_attrdef'::regclass AND refclassid = 'pg_class'::regclass AND adrelid = r.oid
+            ) uses (id, number, is_owned) GROUP BY id, number) u
+            JOIN pg_sequence ON seqrelid = u.id JOIN pg_class s ON s.oid = seqrelid
+            JOIN pg_namespace n ON n.oid = s.relnamespace JOIN pg_attribute ON attrelid = r.oid AND attnum = u.number),
+        'triggers', ARRAY(
+            SELECT json_build_object('schema', nspname, 'table', relname, 'name', tgname,
+                'on_insert', tgtype & 4 <> 0, 'on_update', tgtype & 16 <> 0, 'is_always', tgenabled = 'A')
+            FROM tree JOIN pg_trigger ON tgrelid = tree.oid
+            WHERE tgenabled IN ('O', 'A') AND NOT EXISTS (SELECT FROM pg_constraint k WHERE k.oid = tgconstraint AND contype <> 't')
+            ORDER BY level, tgname),
+        'attachments', ARRAY(
+            SELECT json_build_array('publication', pubname) FROM pg_publication p
+            WHERE p.oid IN (SELECT prpubid FROM pg_publication_rel JOIN tree ON tree.oid = prrelid)
+            UNION ALL
+            SELECT json_build_array('statistics', stxname) FROM pg_statistic_ext JOIN tree ON tree.oid = stxrelid),
         'has_children', r.relkind = 'r' AND EXISTS (SELECT FROM pg_inherits WHERE inhparent = r.oid),
         'dependents',
             (SELECT count(*) FROM pg_constraint WHERE confrelid = r.oid AND conrelid NOT IN (SELECT oid FROM tree))
