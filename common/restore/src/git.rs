@@ -108,6 +108,7 @@ impl Restorer for GitRestorer {
             return Err(error(ErrorKind::Corrupt, message));
         }
         notes.extend(partial_note(job));
+        notes.extend(manifest::partial_clones_note(&manifest.repositories));
         Ok(Report {
             summary: format!("{} passed git fsck", repositories(complete.len())),
             notes,
@@ -163,6 +164,7 @@ fn restore_repositories(
             "working trees are not backed up; run `git restore .` in each to check out its files".into(),
         );
     }
+    notes.extend(manifest::partial_clones_note(selected.iter().copied()));
     notes.extend(partial_note(job).filter(|_| only.is_none()));
     Ok(Report {
         summary,

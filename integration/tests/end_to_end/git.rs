@@ -103,14 +103,25 @@ fn repositories_refs_and_bundles_are_restored() {
     let root = dir.join("git/root");
     populate(&dir, &tools.path().join("trap"));
     cluster.apply_git(&format!("roots: [{root:?}]"));
-    let _ = cluster.backup(SOURCE).ok();
+    assert_reports(cluster.ctl(["check", SOURCE]), 4, "partial clone");
+    assert_reports(cluster.backup(SOURCE), 3, "partial clone");
+    cluster.apply_git(&format!("roots: [{root:?}], allow_partial_clones: true"));
+    assert_reports(cluster.backup(SOURCE), 0, "need their origin");
     assert!(!ran("uid-0"), "the backup started Git");
     let restore = |options: &str| ctl(&cluster, &format!("restore {SOURCE} {options}"));
     let on_agent = |options: &str| restore(&format!("--agent git1 --to {}/{options}", dir.display()));
+    let tested = cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]);
+    assert_reports(tested.clone(), 0, "7 repositories passed git fsck");
+    assert_reports(tested, 0, "need their origin");
     assert_reports(
-        cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]),
+        restore("--repository partial --to partial"),
         0,
-        "7 repositories passed git fsck",
+        "need their origin",
+    );
+    assert_reports(
+        restore("--repository partial --bundle --to bundles"),
+        2,
+        "partial clone",
     );
     assert!(entries(&dir.join("scratch")).is_empty());
 

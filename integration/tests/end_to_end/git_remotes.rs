@@ -85,6 +85,12 @@ fn remotes_are_mirrored_and_fail_independently() {
     );
     assert_reports(old, 0, &git(&work, "rev-parse doomed"));
 
+    fs::remove_dir_all(dir.join("served/shallow.git")).unwrap();
+    git(&dir, "init -q --bare served/shallow.git");
+    assert_reports(cluster.backup(SOURCE), 3, "lost all its refs");
+    fs::remove_dir_all(mirrors.join("shallow.git")).unwrap();
+    let _ = cluster.backup(SOURCE).ok();
+
     fs::remove_dir_all(dir.join("served/empty.git")).unwrap();
     assert_reports(cluster.ctl(["check", SOURCE]), 4, "[git.empty]");
     assert_reports(cluster.backup(SOURCE), 3, "cannot fetch it");

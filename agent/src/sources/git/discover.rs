@@ -10,7 +10,7 @@ use holdfast_core::escape;
 use holdfast_fs::open_below;
 use holdfast_restore::git::{
     Settings,
-    manifest::{Manifest, Repository, base_of},
+    manifest::{Manifest, Repository, base_of, partial_clones_note},
 };
 use rustix::{
     fs::{self, AtFlags, Dir, FileType, Mode, OFlags},
@@ -110,6 +110,13 @@ impl Inventory {
         for (name, dir, place) in opened {
             inventory.search(&scope, name, dir, &place)?;
         }
+        for repository in &mut inventory.manifest.repositories {
+            if repository.is_partial_clone && !settings.allow_partial_clones {
+                let why = "it is a partial clone, so some content exists only in its origin; replace it with a full \
+                           clone, or set `allow_partial_clones: true` if the origin is backed up";
+                repository.problem.get_or_insert_with(|| why.into());
+            }
+        }
         match inventory
             .problems
             .first()
@@ -156,6 +163,7 @@ impl Inventory {
         let warnings = self.warnings.iter().take(NOTES_MAX);
         warnings
             .map(|(path, why)| format!("{}: {why}", escape(path)))
+            .chain(partial_clones_note(&self.manifest.repositories))
             .collect()
     }
 }
@@ -241,6 +249,7 @@ impl Search<'_> {
         };
         let mut repository = Repository {
             path: name,
+            is_partial_clone: has_promisor_pack(dir),
             ..Repository::default()
         };
         let listed = read_small(dir, ALTERNATES_FILE).unwrap_or_default();
@@ -386,6 +395,20 @@ fn check_structure(dir: &OwnedFd, entries: &Entries) -> Result<(), String> {
     } else {
         Err("it is not a valid repository: HEAD is corrupt or unreadable".into())
     }
+}
+
+/// Git accepts that objects are missing if a pack with this marker refers to them.
+fn has_promisor_pack(dir: &OwnedFd) -> bool {
+    let packs = open_below(
+        dir,
+        b"objects/pack",
+        OFlags::RDONLY | OFlags::DIRECTORY,
+        Mode::empty(),
+    );
+    packs.and_then(Dir::new).is_ok_and(|packs| {
+        (packs.map_while(std::result::Result::ok))
+            .any(|entry| entry.file_name().to_bytes().ends_with(b".promisor"))
+    })
 }
 
 /// Recognises `lfs.storage` as `git config` writes it.

@@ -121,6 +121,21 @@ impl Mirrors {
         {
             return Ok(());
         }
+        if refs.is_empty()
+            && dir.join("HEAD").exists()
+            && !self
+                .git(&dir, remote)
+                .run(&["for-each-ref", "--count=1"])?
+                .is_empty()
+        {
+            return Err(RestoreError::Git {
+                kind: ErrorKind::Conflict,
+                message: format!(
+                    "the remote has lost all its refs; if that is intended, remove the mirror {}",
+                    dir.display()
+                ),
+            });
+        }
         let Advertised {
             branch,
             head,

@@ -165,6 +165,11 @@ fn check_source(job: &mut RestoreJob<'_>, repository: &Repository) -> Result<Vec
             "the repository is shallow, so a bundle or a single ref would be unusable; omit --ref and --bundle",
         ));
     }
+    if repository.is_partial_clone {
+        return Err(RestoreError::Invalid(
+            "the repository is a partial clone, so a bundle or a single ref would lack objects; omit --ref and --bundle",
+        ));
+    }
     let mut notes: Vec<_> = (problems([repository]).iter())
         .map(|problem| format!("the backup was incomplete and refs may be out of date: {problem}"))
         .collect();

@@ -41,6 +41,9 @@ pub struct Repository {
     /// Why its backup may be incomplete or out of date.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+    /// Whether it fetches missing objects from another repository on demand.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial_clone: bool,
 }
 
 impl Repository {
@@ -49,6 +52,20 @@ impl Repository {
     pub fn top_level(&self) -> &str {
         top_level(&self.path)
     }
+}
+
+/// A note that names the partial clones among `repositories`, if there are any.
+pub fn partial_clones_note<'r>(repositories: impl IntoIterator<Item = &'r Repository>) -> Option<String> {
+    let clones = repositories
+        .into_iter()
+        .filter(|repository| repository.is_partial_clone);
+    let paths: Vec<_> = clones.map(|repository| escape(&repository.path)).collect();
+    (!paths.is_empty()).then(|| {
+        format!(
+            "these partial clones need their origin for content that is not in the snapshot: {}",
+            list(&paths)
+        )
+    })
 }
 
 /// The deepest directory that contains all `roots`.

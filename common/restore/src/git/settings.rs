@@ -23,6 +23,9 @@ pub struct Settings {
     /// The `[git.NAME]` sections of `agent.toml` to fetch, instead of `roots`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub remotes: Vec<Name>,
+    /// Accept repositories that lack objects and fetch them from their origin on demand.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_partial_clones: bool,
 }
 
 impl Settings {
