@@ -11,12 +11,14 @@ use holdfast_proto::v1::{FilesSpec, WatchedSources};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::watch, task::AbortHandle, time::Instant};
-use watcher::Watcher;
+use watcher::{Watcher, identities};
 
 /// How often requests are sent.
 pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the kernel's events are read.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the paths of the roots are resolved again.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause before a failed watch is set up again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The most sources that are watched. Each needs an inotify instance, of which a user has 128 by default.
@@ -104,7 +106,13 @@ async fn follow(
         let started = blocking(move || {
             let delay = holdfast_policy::millis(&spec.on_change)
                 .ok_or_else(|| AgentError::Invalid(format!("{:?} is not a duration", spec.on_change)))?;
-            Ok((Watcher::start(&spec, &config)?, Duration::from_millis(delay)))
+            // Taken first, so that a replacement during the walk is noticed.
+            let roots = identities(&spec.roots);
+            Ok((
+                Watcher::start(&spec, &config)?,
+                roots,
+                Duration::from_millis(delay),
+            ))
         })
         .await;
         {
@@ -114,10 +122,18 @@ async fn follow(
             status.error = started.as_ref().err().map(ToString::to_string);
         }
         match started {
-            Ok((watcher, delay)) => {
-                let mut debounce = Debounce::new(delay);
-                while !debounce.is_due(watcher.has_changed(), Instant::now()) {
+            Ok((watcher, mut roots, delay)) => {
+                let (mut debounce, mut resolved_at) = (Debounce::new(delay), Instant::now());
+                let mut has_moved = false;
+                while !debounce.is_due(watcher.has_changed() || has_moved, Instant::now()) {
                     tokio::time::sleep(POLL_INTERVAL).await;
+                    has_moved = false;
+                    if resolved_at.elapsed() >= RESOLVE_INTERVAL {
+                        let paths = files.roots.clone();
+                        let current = blocking(move || Ok(identities(&paths))).await.unwrap_or_default();
+                        has_moved = current != roots;
+                        (roots, resolved_at) = (current, Instant::now());
+                    }
                 }
                 tracing::info!(source = name, "files have changed");
             }

@@ -59,6 +59,15 @@ pub(super) struct Watcher {
     scopes: HashMap<i32, Vec<Scope>>,
 }
 
+/// The device and inode of each root and of its parent, or `None` if it is missing. It blocks.
+///
+/// They change without an event if a directory or link above a root is replaced, or a file system is mounted.
+pub(super) fn identities(roots: &[String]) -> Vec<Option<(u64, u64)>> {
+    let paths = roots.iter().flat_map(|root| Path::new(root).ancestors().take(2));
+    let identity = |path: &Path| path.metadata().ok().map(|about| (about.dev(), about.ino()));
+    paths.map(identity).collect()
+}
+
 impl Watcher {
     /// Walks the roots that `agent.toml` allows. It blocks.
     pub fn start(spec: &FilesSpec, config: &Config) -> Result<Self> {

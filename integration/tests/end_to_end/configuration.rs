@@ -5,21 +5,23 @@ use holdfast_integration::{
     harness::{Cluster, Options},
     wait,
 };
-use std::fs;
+use std::{fs, os::unix::fs::symlink};
 
 const SOURCE: &str = "web1/etc";
 
 #[test]
 fn changes_start_backups_and_diff_hides_secrets() {
     let mut cluster = Cluster::start_with(Options::with_test_clock());
-    let root = cluster.dir().join("etc");
-    fs::create_dir(&root).unwrap();
+    let app = cluster.dir().join("app");
+    let root = app.join("current/etc");
+    fs::create_dir_all(app.join("1/etc")).unwrap();
+    symlink("1", app.join("current")).unwrap();
     fs::write(
         root.join("app.conf"),
         "port = 80\npassword = planted-old\nworkers = 2\n",
     )
     .unwrap();
-    cluster.add_agent("web1", &[&root]);
+    cluster.add_agent("web1", &[&app]);
     let document = format!("kind: Source\nname: {SOURCE}\nfiles: {{roots: [{root:?}], on_change: 1s}}\n");
     fs::write(cluster.dir().join("bad.yaml"), document.replace("1s}", "soon}")).unwrap();
     assert_reports(ctl(&cluster, "apply -f bad.yaml"), 2, "on_change");
@@ -54,6 +56,21 @@ fn changes_start_backups_and_diff_hides_secrets() {
     fs::create_dir(&staged).unwrap();
     fs::write(staged.join("binary"), b"\0planted").unwrap();
     fs::write(staged.join("db.password"), "planted-file\n").unwrap();
+    for (name, text) in [
+        ("userlist.txt", "\"app\" \"planted\"\n"),
+        (
+            "cron",
+            "mysqldump -uroot -pplanted shop\ncurl -u admin:planted localhost\n",
+        ),
+        ("common-auth", "auth required pam_x.so secret=planted\n"),
+        (
+            "authorized_keys",
+            "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIab ann@laptop\n",
+        ),
+        ("endings", "a\r\nb"),
+    ] {
+        fs::write(staged.join(name), text).unwrap();
+    }
     rustix::fs::rename(&staged, root.join("new")).unwrap();
     fs::write(
         root.join("app.conf"),
@@ -84,18 +101,34 @@ fn changes_start_backups_and_diff_hides_secrets() {
         text.contains(hunk) && text.contains("not UTF-8 text") && text.contains("+[hidden]"),
         "{text}"
     );
+    for shown in [
+        "+auth required pam_x.so secret=[hidden]",
+        "ann@laptop",
+        "+a\\r\n+b\n\\ No newline",
+    ] {
+        assert!(text.contains(shown), "{shown}: {text}");
+    }
     let json = diff("--text -o json");
     assert!(json.contains("-port = 80") && !(text + &json + &diff("")).contains("planted"));
     assert!(diff("--text --show-secrets").contains("-password = planted-old\n"));
 
-    // The new directory is watched, too.
-    fs::write(root.join("new/binary"), "text").unwrap();
     let (path, mut seconds) = (root.join("new/binary"), 2 * 61);
-    wait::until("a backup of the new directory", || {
-        if ctl(&cluster, "get sources -o json").ok().rows()[0]["running_job"].is_null() {
-            seconds += 1;
-            cluster.set_clock_ahead(seconds);
-        }
-        (cluster.ctl(["cat", SOURCE, path.to_str().unwrap()]).text() == "text").then_some(())
-    });
+    let mut write_and_wait = |text: &str| {
+        fs::write(&path, text).unwrap();
+        wait::until(&format!("a backup of {text:?}"), || {
+            if ctl(&cluster, "get sources -o json").ok().rows()[0]["running_job"].is_null() {
+                seconds += 3;
+                cluster.set_clock_ahead(seconds);
+            }
+            (cluster.ctl(["cat", SOURCE, path.to_str().unwrap()]).text() == text).then_some(())
+        });
+    };
+    write_and_wait("in a new directory");
+
+    // A deployment repoints a link above the root. No watched directory changes.
+    fs::create_dir_all(app.join("2/etc/new")).unwrap();
+    symlink("2", app.join("next")).unwrap();
+    rustix::fs::rename(app.join("next"), app.join("current")).unwrap();
+    write_and_wait("in a new release");
+    write_and_wait("edited in the new release");
 }

@@ -22,7 +22,9 @@ const KEYWORDS: [&str; 17] = [
     "identified",
 ];
 /// Parts of the names of files whose whole content is secret, in lower case.
-const SECRET_FILES: [&str; 11] = [
+const SECRET_FILES: [&str; 13] = [
+    "userlist",
+    "passwd.client",
     "shadow",
     "secret",
     "password",
@@ -65,7 +67,9 @@ pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
         if text.is_empty() {
             return String::new();
         }
-        let (shown, opened) = hide_line(line.trim_end(), hides_all_values);
+        let (rule, rest) = line.trim_end().split_at(pam_rule_len(line));
+        let (shown, opened) = hide_line(rest, hides_all_values);
+        let shown = format!("{rule}{}", hide_password_arguments(&shown));
         let (is_continued, next) = match continuation {
             Continuation::Until(end) if !text.contains(end) => (true, continuation),
             Continuation::Until(_) => (true, Continuation::None),
@@ -89,7 +93,7 @@ pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
             _ => (false, opened),
         };
         continuation = next;
-        if is_continued || is_secret_file {
+        if is_continued || (is_secret_file && name != "authorized_keys") {
             format!("{}{HIDDEN}", &line[..indent])
         } else {
             hide_tokens(&hide_url_credentials(&shown))
@@ -150,6 +154,36 @@ fn hide_line(line: &str, hides_all_values: bool) -> (String, Continuation<'_>) {
     };
     let hidden = if kept < line.len() { HIDDEN } else { "" };
     (format!("{}{hidden}", &line[..kept]), continuation)
+}
+
+/// The length of a PAM rule without its arguments, or 0. The types `auth` and `password` are not setting names.
+fn pam_rule_len(line: &str) -> usize {
+    let kind = line.split_whitespace().next().unwrap_or_default();
+    let module = line
+        .find("pam_")
+        .filter(|_| matches!(kind, "auth" | "-auth" | "password" | "-password"));
+    let control = line.split_whitespace().nth(1).unwrap_or_default();
+    let is_rule =
+        control.starts_with('[') || ["required", "requisite", "sufficient", "optional"].contains(&control);
+    let end = module.and_then(|start| Some(start + line[start..].find(".so")? + ".so".len()));
+    end.filter(|_| is_rule).unwrap_or(0)
+}
+
+/// Hides the rest of a command line from `mysql -pPASSWORD` or `curl -u USER:PASSWORD`.
+fn hide_password_arguments(line: &str) -> String {
+    let after = |option: &str| line.find(option).map(|at| at + option.len());
+    let mysql = after(" -p").filter(|_| line.contains("mysql") || line.contains("mariadb"));
+    let user = [" -u", " --user"]
+        .into_iter()
+        .filter_map(after)
+        .filter_map(|start| {
+            let (name, _) = line[start..].split_once(':')?;
+            (name.split_whitespace().count() <= 1).then_some(start + name.len() + 1)
+        });
+    match user.chain(mysql).min() {
+        Some(kept) if kept < line.len() => format!("{}{HIDDEN}", &line[..kept]),
+        _ => line.into(),
+    }
 }
 
 /// Hides everything between the first `://` and the last `@` after it. A password may contain both.

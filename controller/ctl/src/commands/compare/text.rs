@@ -70,11 +70,21 @@ fn unified(name: &str, before: &str, after: &str, show_secrets: bool) -> String 
                 }
                 continue;
             }
-            output.extend(old_shown[old_range].iter().map(|line| format!("-{line}\n")));
-            output.extend(new_shown[new_range].iter().map(|line| format!("+{line}\n")));
+            output.extend(old_range.map(|index| changed('-', old[index], &old_shown[index])));
+            output.extend(new_range.map(|index| changed('+', new[index], &new_shown[index])));
         }
     }
     escape_lines(&output)
+}
+
+/// A removed or added line. Its ending is made visible, because that may be the only change.
+fn changed(sign: char, original: &str, shown: &str) -> String {
+    let ending = match original.strip_suffix('\n') {
+        None => "\n\\ No newline at end of file\n",
+        Some(line) if line.ends_with('\r') && !shown.ends_with('\r') => "\r\n",
+        Some(_) => "\n",
+    };
+    format!("{sign}{shown}{ending}")
 }
 
 #[derive(Clone, Default)]
