@@ -219,7 +219,7 @@ impl Run<'_> {
                         stats: stats.snapshot(),
                         partial,
                         notes: capture.notes(),
-                        warnings: Vec::new(),
+                        warnings: capture.warnings(),
                     });
                 }
                 Err(ids) => {

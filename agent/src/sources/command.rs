@@ -16,11 +16,14 @@ use crate::{
 };
 use async_trait::async_trait;
 use config::CommandConfig;
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::{Name, SourceRef, format_size};
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::command::{CommandRestorer, Invocation, Process, Settings};
 use output::Output;
 use std::{process::Stdio, sync::Arc};
+
+/// A backup warns if the previous output was more than this many times larger.
+const SHRINK_FACTOR: u64 = 10;
 
 pub(super) struct Command;
 
@@ -80,6 +83,8 @@ struct Backup {
     invocation: Invocation,
     /// The path in the snapshot.
     path: String,
+    note: Option<String>,
+    warning: Option<String>,
 }
 
 impl Backup {
@@ -98,6 +103,8 @@ impl Backup {
             invocation: config.invocation(context.state.dir(), name, "backup", line),
             path: format!("/{}", config.file.as_deref().unwrap_or(name.as_str())),
             config: config.clone(),
+            note: None,
+            warning: None,
         })
     }
 }
@@ -110,12 +117,29 @@ impl Capture for Backup {
             let process = Process::start(&backup.invocation, Stdio::null(), true, &cancel)?;
             let mut output = Output::new(process, &backup.config);
             let stored = streams.stream(&backup.path, &mut output);
-            output
-                .failure
-                .take()
-                .map_or(stored, |failure| Err(failure.into()))
+            let failure = output.failure.take();
+            failure.map_or(stored, |failure| Err(failure.into()))?;
+            Ok((output.len, output.process.messages_note()))
         });
-        Ok(stored.await?.0)
+        let (outcome, (len, note)) = stored.await?;
+        let previous = writer.parent_trees().first().map_or(0, |tree| tree.entry.size());
+        self.note = note;
+        self.warning = (previous / SHRINK_FACTOR > len).then(|| {
+            format!(
+                "the command's output shrank from {} to {}; if data was lost, hold the previous snapshot before it expires",
+                format_size(previous),
+                format_size(len)
+            )
+        });
+        Ok(outcome)
+    }
+
+    fn notes(&self) -> Vec<String> {
+        Vec::from_iter(self.note.clone())
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        Vec::from_iter(self.warning.clone())
     }
 }
 

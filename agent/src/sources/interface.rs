@@ -35,6 +35,11 @@ pub trait Capture: Send {
         Vec::new()
     }
 
+    /// Problems with the data that was read last. `status` and notifications report them until the next snapshot.
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Releases resources after the commit or a failure. By default, the capture is dropped.
     async fn finish(self: Box<Self>, _committed: bool) {}
 }

@@ -105,19 +105,14 @@ impl Restorer for CommandRestorer {
         let (receiver, stream) = (self.receiver()?, Stream::find(job)?);
         let dir = stream.open_temporary_dir(job)?;
         let input = stream.stage(job, &dir, receiver)?;
-        let mut position = input.try_clone().map_err(temporary("open"))?;
+        let position = input.try_clone().map_err(temporary("open"))?;
         let process = Process::start(receiver, input.into(), false, &job.options.cancel)?;
         process.wait().map_err(|error| {
             let message = format!("{error}; it may have applied part of the data");
             CommandError::new(error.kind, message)
         })?;
         let mut report = stream.report(format!("passed {stream} to {}", receiver.label));
-        if let Some(read) = position.stream_position().ok().filter(|at| *at < stream.size) {
-            report.notes.push(format!(
-                "the command succeeded, but its standard input is at byte {read} of {}; check that it used all the data",
-                stream.size
-            ));
-        }
+        report.notes.extend(stream.unread_note(position));
         Ok(report)
     }
 
@@ -141,10 +136,13 @@ impl Restorer for CommandRestorer {
                 .map_err(temporary("change the owner of"))?;
         }
         receiver.working_dir = Some(working_dir);
+        let position = input.try_clone().map_err(temporary("open"))?;
         let mut process = Process::start(&receiver, input.into(), false, &job.options.cancel)?;
         process.rejects_data_on_failure();
         process.wait()?;
-        Ok(stream.report(format!("{} accepted {stream}", receiver.label)))
+        let mut report = stream.report(format!("{} accepted {stream}", receiver.label));
+        report.notes.extend(stream.unread_note(position));
+        Ok(report)
     }
 }
 
@@ -181,6 +179,15 @@ impl Stream {
             notes: Vec::new(),
             counts: [("bytes", self.size)].into(),
         }
+    }
+
+    /// `input` shares its offset with the command's standard input.
+    fn unread_note(&self, mut input: File) -> Option<String> {
+        let read = input.stream_position().ok().filter(|read| *read < self.size)?;
+        Some(format!(
+            "the command succeeded but read only {read} of {} bytes, unless it reopened /dev/stdin; check that it used all the data",
+            self.size
+        ))
     }
 
     /// Fails if the directory cannot hold the data.

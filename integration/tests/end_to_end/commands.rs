@@ -78,6 +78,8 @@ env = {{ A = '{SECRET}-env' }}
 env_files = {{ B = 'DIR/password' }}
 [command.pipeline]
 backup = '(echo data; exit 4) | cat'
+[command.substitution]
+backup = 'x=$(false; echo data); echo "$x"'
 [command.late]
 backup = 'echo data; exec >&- 2>&-; sleep 0.2; exit 5'
 [command.killed]
@@ -103,6 +105,7 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
     let cases = [
         ("status", 1, "exited with status 3; its messages are in"),
         ("pipeline", 1, "exited with status 4"),
+        ("substitution", 1, "exited with status 1"),
         ("late", 1, "exited with status 5"),
         ("killed", 1, "killed by signal 9"),
         ("empty", 1, "min_size"),
@@ -186,7 +189,7 @@ fn receiving_commands_start_only_with_complete_data() {
     assert_reports(restore("--agent db1 --into-command id"), 2, "agent.toml");
     assert_reports(restore("--into app"), 2, "--agent");
     assert_reports(restore("--into-command cat --layout files"), 2, "--layout files");
-    assert_reports(restore("--into-command true"), 0, "at byte 0 of");
+    assert_reports(restore("--into-command true"), 0, "read only 0 of");
     assert!(!received.exists());
     assert_reports(restore("--agent db1 --into app"), 0, "passed 6.0 MiB");
     take_received();
@@ -234,11 +237,11 @@ fn commands_run_as_the_configured_user() {
     let mut cluster = Cluster::start();
     add_agent(
         &mut cluster,
-        "[command.app]\nuser = 'nobody'\nbackup = 'echo $(id -un) $USER > /dev/stdout'\n\
+        "[command.app]\nuser = 'nobody'\nbackup = 'echo careful >&2; echo $(id -un) $USER > /dev/stdout'\n\
          test = 'cat /dev/stdin > copy; grep -qx \"$(id -un) nobody\" copy'",
     );
     apply(&cluster, &["app"]);
-    let _ = cluster.backup(SOURCE).ok();
+    assert_reports(cluster.backup(SOURCE), 0, "wrote to standard error");
     assert_eq!(ctl(&cluster, "cat db1/app /app").ok().text(), "nobody nobody\n");
     assert_reports(
         ctl(&cluster, "verify db1/app --test-restore --wait"),

@@ -6,9 +6,9 @@ use holdfast_restore::command::{CommandError, Process};
 use std::io::{self, Read};
 
 pub(super) struct Output<'c> {
-    process: Process,
+    pub process: Process,
     config: &'c CommandConfig,
-    len: u64,
+    pub len: u64,
     /// The end of the output.
     tail: Vec<u8>,
     /// The reason for the last read error.

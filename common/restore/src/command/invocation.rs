@@ -15,7 +15,8 @@ use std::{
 };
 
 /// Runs scripts. Without `pipefail`, `dump | gzip` would succeed although `dump` failed.
-const SHELL: [&str; 5] = ["/bin/bash", "-e", "-o", "pipefail", "-c"];
+/// Without `inherit_errexit`, so would `x=$(dump; echo done)`.
+const SHELL: [&str; 7] = ["/bin/bash", "-e", "-o", "pipefail", "-O", "inherit_errexit", "-c"];
 /// The variables that an isolated command inherits.
 const INHERITED: [&str; 4] = ["PATH", "LANG", "LC_ALL", "TZ"];
 /// The longest file in `env_files`. Linux limits a variable to 128 KiB.

@@ -149,6 +149,12 @@ impl Process {
         CommandError::new(kind, message)
     }
 
+    /// A note about a command that has succeeded, if it wrote messages.
+    pub fn messages_note(&mut self) -> Option<String> {
+        let note = self.error(ErrorKind::Io, "succeeded but wrote to standard error");
+        (!self.messages.is_empty()).then_some(note.message)
+    }
+
     fn io_error(&mut self, error: &io::Error) -> CommandError {
         self.error(ErrorKind::Io, &format!("cannot be monitored: {error}"))
     }

@@ -27,7 +27,8 @@ fn sqlite_is_restored_and_a_damaged_database_fails_the_backup() {
     let sql = |file: &str, sql: &str| run(&cluster, "sqlite3", &[file, sql]).ok().text();
     sql(
         "app.db",
-        "PRAGMA journal_mode = WAL; CREATE TABLE t (id INTEGER PRIMARY KEY, data BLOB, name TEXT); \
+        "PRAGMA journal_mode = WAL; PRAGMA user_version = 7; PRAGMA application_id = 42; \
+         CREATE TABLE t (id INTEGER PRIMARY KEY, data BLOB, name TEXT); \
          CREATE INDEX names ON t (name); \
          INSERT INTO t SELECT value, randomblob(500), 'é''' || char(10) || value FROM generate_series(1, 2000)",
     );
@@ -44,6 +45,13 @@ fn sqlite_is_restored_and_a_damaged_database_fails_the_backup() {
         sql("restored.db", ".sha3sum --schema"),
         sql("app.db", ".sha3sum --schema")
     );
+    assert_eq!(
+        sql(
+            "restored.db",
+            "PRAGMA user_version; PRAGMA application_id; PRAGMA journal_mode"
+        ),
+        "7\n42\nwal\n"
+    );
     assert_reports(restore(), 1, "exited with status 1");
 
     // sqlite3 exits with status 0 although it cannot read these pages.
@@ -56,6 +64,13 @@ fn sqlite_is_restored_and_a_damaged_database_fails_the_backup() {
         "backup command of [command.sqlite]",
     );
     assert_eq!(cluster.snapshots("db1/sqlite").len(), 1);
+
+    // An empty file is a valid database.
+    fs::write(cluster.dir().join("app.db"), "").unwrap();
+    assert_reports(cluster.backup("db1/sqlite"), 4, "output shrank");
+    assert!(ctl(&cluster, "status").text().contains("output shrank"));
+    let tested = ctl(&cluster, "verify db1/sqlite --test-restore --wait");
+    assert_reports(tested, 1, "exited with status 1");
 }
 
 #[test]
