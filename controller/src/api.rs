@@ -3,6 +3,7 @@
 pub mod agent;
 pub mod authorise;
 pub mod control;
+mod rules;
 pub(crate) mod standard;
 
 // The released paths of these modules.

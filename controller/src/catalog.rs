@@ -4,6 +4,8 @@
 //! randomness, no order of a hash map. Every record is hashed into the catalog hash, so that two
 //! nodes at one applied index can be compared. No per-file or per-chunk record is ever here.
 
+pub mod access;
+mod actor;
 pub mod apply;
 pub mod command;
 mod database;

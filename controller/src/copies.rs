@@ -178,7 +178,9 @@ impl Copies {
             .into_iter()
             .rfind(|(number, _)| *number as u32 == tag(&meta));
         if newest.map_or(0, |(number, _)| audited_of(number)) > self.audited()? {
-            tracing::warn!("the catalog is older than its copy in the store; retention is paused");
+            tracing::warn!(
+                "the catalog is older than its copy in the store; retention is paused and all users are revoked"
+            );
             self.catalog
                 .propose(Actor::System, None, Command::PauseRetention)
                 .await?;

@@ -23,6 +23,7 @@ use crate::{
     maintenance::Maintenance,
     plans::Policies,
     raft::Catalog,
+    scope::Scope,
     sites::Sites,
 };
 use holdfast_core::{SourceRef, UnixMillis, limits};
@@ -161,6 +162,39 @@ impl Report {
             .filter(|source| source.state == state)
             .count() as u64
     }
+
+    /// Removes everything that describes other vaults or the whole cluster.
+    fn limit_to(&mut self, scope: &Scope) -> Result<()> {
+        let redact = scope.redactor()?;
+        let mut is_cluster_broken = false;
+        for mut concern in std::mem::take(&mut self.concerns) {
+            match &concern.source {
+                Some(source) if scope.has_source(source)? => {
+                    concern.text = redact(&concern.text);
+                    self.concerns.push(concern);
+                }
+                Some(_) => {}
+                None => is_cluster_broken |= concern.is_broken,
+            }
+        }
+        // Otherwise a limited user would see a healthy cluster while a store is failing.
+        if is_cluster_broken {
+            let concern = Concern::new(
+                "cluster",
+                "",
+                "the cluster has a problem that may affect your backups",
+            );
+            self.concerns
+                .push(concern.broken().helps("contact an administrator"));
+        }
+        for source in self.sources.values_mut() {
+            source.reason = redact(&source.reason);
+        }
+        self.stores.clear();
+        self.copies.clear();
+        self.rule.clear();
+        Ok(())
+    }
 }
 
 /// Everything that can be asked how it is.
@@ -188,6 +222,11 @@ impl Health {
     /// # Errors
     /// When the catalog cannot be read.
     pub async fn look(&self) -> Result<Report> {
+        self.look_at(&Scope::all(&self.catalog.view())).await
+    }
+
+    /// The part of the report that a client may see.
+    pub(crate) async fn look_at(&self, scope: &Scope) -> Result<Report> {
         let view = self.catalog.read().await?;
         let now = self.catalog.now();
         let mut report = Report {
@@ -204,12 +243,15 @@ impl Health {
         self.waiting(&view, now, &mut report.concerns)?;
         self.cluster(&view, now, &mut report)?;
         let storage = self.copies(&view, now, &mut report).await?;
-        self.sources(&view, &policies, &storage, now, &mut report)?;
+        self.sources(&view, scope, &policies, &storage, now, &mut report)?;
         report.concerns.extend(members::concerns(&self.member.statuses()));
         report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
-        count_agents(&view, &mut report.counts)?;
+        count_agents(&view, scope, &mut report.counts)?;
         report.counts.scrubbed_at = view.scrub()?.finished_at;
-        report.counts.failed_last_day = failed_jobs(&view, now)?;
+        report.counts.failed_last_day = failed_jobs(&view, scope, now)?;
+        if scope.is_limited() {
+            report.limit_to(scope)?;
+        }
         report
             .concerns
             .sort_by_key(|concern| (!concern.is_broken, concern.source.is_none()));
@@ -217,11 +259,15 @@ impl Health {
     }
 }
 
-fn count_agents(view: &CatalogView, counts: &mut Counts) -> Result<()> {
+fn count_agents(view: &CatalogView, scope: &Scope, counts: &mut Counts) -> Result<()> {
     let mut after = None;
     loop {
         let page = view.agents(after.as_deref(), limits::LIST_PAGE)?;
-        counts.agents += page.items.len() as u64;
+        counts.agents += page
+            .items
+            .iter()
+            .filter(|agent| scope.has_vault(agent.vault))
+            .count() as u64;
         after = page.next;
         if after.is_none() {
             return Ok(());
@@ -230,7 +276,7 @@ fn count_agents(view: &CatalogView, counts: &mut Counts) -> Result<()> {
 }
 
 /// Jobs of the last day that failed.
-fn failed_jobs(view: &CatalogView, now: UnixMillis) -> Result<u64> {
+fn failed_jobs(view: &CatalogView, scope: &Scope, now: UnixMillis) -> Result<u64> {
     let mut count = 0;
     let mut after = None;
     loop {
@@ -239,7 +285,9 @@ fn failed_jobs(view: &CatalogView, now: UnixMillis) -> Result<u64> {
         let failed = recent
             .clone()
             .filter(|job| matches!(job.state, JobState::Failed | JobState::Interrupted));
-        count += failed.count() as u64;
+        for job in failed {
+            count += u64::from(scope.has_source(&job.source)?);
+        }
         let all_recent = recent.count() == page.items.len();
         after = page.next.filter(|_| all_recent);
         if after.is_none() {

@@ -37,6 +37,7 @@ pub mod open_store;
 pub mod plans;
 pub mod raft;
 mod root_damage;
+mod scope;
 pub mod serve;
 pub mod session;
 pub mod sites;

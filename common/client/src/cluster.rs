@@ -52,7 +52,11 @@ impl Cluster {
                     context.tls.identity().actor()
                 ),
             )
-            .with_hint("renew it with the recovery kit: holdfastctl admin renew --kit FILE"));
+            .with_hint(if context.is_user() {
+                "ask an administrator for new credentials"
+            } else {
+                "renew it with the recovery kit: holdfastctl admin renew --kit FILE"
+            }));
         }
         let tls = ClientTls::new(&context.tls, &context.root).map_err(lift)?;
         let addresses = Addresses::new(&context.addresses).map_err(lift)?;

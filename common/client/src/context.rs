@@ -6,9 +6,10 @@ use crate::{
 };
 use holdfast_core::{ClusterId, ErrorKind, Name};
 use holdfast_net::{
+    Role,
     client::merged,
     durable,
-    keys::{PublicKey, SealingKey, SealingRecipient, SigningKey},
+    keys::{PublicKey, SealingKey, SealingRecipient, SigningKey, TlsKey},
     pem,
     pki::TlsIdentity,
 };
@@ -27,6 +28,10 @@ const IDENTITY: &str = "admin.pem";
 const ROOT: &str = "root-certificate.pem";
 const SIGNING: &str = "signing-key.pem";
 const SEALING: &str = "sealing-key.txt";
+/// A user has these three files instead of the four above, in the form that other gRPC clients expect.
+const USER_CERTIFICATE: &str = "user.crt";
+const USER_KEY: &str = "user.key";
+const USER_ROOT: &str = "ca.crt";
 const KEYRING: &str = "keyring";
 const HEADS: &str = "heads.json";
 const FILE_MAX: usize = 64 * 1024;
@@ -90,6 +95,27 @@ impl Context {
         dir.join(CONTEXT).exists()
     }
 
+    /// Whether this is the context of a user. Its signing and sealing keys are placeholders that nobody trusts.
+    pub fn is_user(&self) -> bool {
+        self.tls.identity().role == Role::User
+    }
+
+    /// The context for a new user of the same cluster. It shares no secret with this one.
+    pub fn for_user(&self, dir: PathBuf, tls: TlsIdentity, addresses: Vec<String>) -> Result<Self> {
+        Ok(Self {
+            dir,
+            cluster: self.cluster,
+            cluster_name: self.cluster_name.clone(),
+            addresses,
+            recovery_recipient: self.recovery_recipient.clone(),
+            admin_public_keys: self.admin_public_keys.clone(),
+            tls,
+            root: self.root.clone(),
+            signing: SigningKey::generate().map_err(lift)?,
+            sealing: SealingKey::generate(),
+        })
+    }
+
     /// Writes everything.
     pub fn save(&self) -> Result<()> {
         durable::create_private_dir(&self.dir).map_err(lift)?;
@@ -97,6 +123,13 @@ impl Context {
         let write = |name: &str, bytes: &[u8]| {
             durable::write(&self.dir.join(name), bytes, durable::PRIVATE_FILE).map_err(lift)
         };
+        if self.is_user() {
+            let chain: String = self.tls.chain().iter().map(pem::encode_certificate).collect();
+            write(USER_CERTIFICATE, chain.as_bytes())?;
+            write(USER_KEY, pem::encode_key(self.tls.key().pkcs8()).as_bytes())?;
+            write(USER_ROOT, pem::encode_certificate(&self.root).as_bytes())?;
+            return self.save_file(self.addresses.clone());
+        }
         self.tls.save(&self.dir.join(IDENTITY)).map_err(lift)?;
         write(ROOT, pem::encode_certificate(&self.root).as_bytes())?;
         write(
@@ -163,8 +196,34 @@ impl Context {
             )
             .with_hint("upgrade holdfastctl"));
         }
-        check_private(&dir.join(IDENTITY))?;
-        let signing = pem::private_key(&read(SIGNING)?).map_err(lift)?;
+        let (tls, root, signing, sealing) = if dir.join(USER_KEY).exists() && !dir.join(IDENTITY).exists() {
+            let key = pem::private_key(&read(USER_KEY)?).map_err(lift)?;
+            let chain = pem::certificates(&read(USER_CERTIFICATE)?).map_err(lift)?;
+            let tls = TlsKey::from_pkcs8(&key)
+                .and_then(|key| TlsIdentity::new(chain, key))
+                .map_err(lift)?;
+            if tls.identity().role != Role::User {
+                return Err(invalid(format!(
+                    "{} is not a user's certificate",
+                    dir.join(USER_CERTIFICATE).display()
+                )));
+            }
+            (
+                tls,
+                read(USER_ROOT)?,
+                SigningKey::generate(),
+                SealingKey::generate(),
+            )
+        } else {
+            check_private(&dir.join(IDENTITY))?;
+            let signing = pem::private_key(&read(SIGNING)?).map_err(lift)?;
+            (
+                TlsIdentity::load(&dir.join(IDENTITY)).map_err(lift)?,
+                read(ROOT)?,
+                SigningKey::from_pkcs8(&signing),
+                read(SEALING)?.parse().map_err(lift)?,
+            )
+        };
         Ok(Self {
             cluster: file.cluster,
             cluster_name: file.cluster_name,
@@ -175,10 +234,10 @@ impl Context {
                 .iter()
                 .map(|key| key.parse().map_err(lift))
                 .collect::<Result<_>>()?,
-            tls: TlsIdentity::load(&dir.join(IDENTITY)).map_err(lift)?,
-            root: pem::certificates(&read(ROOT)?).map_err(lift)?.swap_remove(0),
-            signing: SigningKey::from_pkcs8(&signing).map_err(lift)?,
-            sealing: read(SEALING)?.parse().map_err(lift)?,
+            tls,
+            root: pem::certificates(&root).map_err(lift)?.swap_remove(0),
+            signing: signing.map_err(lift)?,
+            sealing,
             dir,
         })
     }
@@ -241,7 +300,7 @@ pub fn check_private(path: &Path) -> Result<()> {
 #[allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 pub mod tests {
     use super::*;
-    use holdfast_net::{Identity, Role, keys::TlsKey, pki::RootCa};
+    use holdfast_net::{Identity, pki::RootCa};
 
     pub fn context(dir: &Path) -> Context {
         let (cluster, now) = (ClusterId::generate(), holdfast_core::now());

@@ -123,6 +123,15 @@ impl Context {
 
     /// Opens a vault's newest key object, and keeps what is inside.
     pub fn open_keys(&self, vault: &VaultRow) -> Result<VaultKeys> {
+        if self.is_user() {
+            let text = format!(
+                "{} does not have the keys of vault {}",
+                self.tls.identity().actor(),
+                vault.name
+            );
+            return Err(fault(ErrorKind::Denied, text)
+                .with_hint("ask an administrator for credentials created with --keys"));
+        }
         self.open_keys_with(&self.sealing, vault)
     }
 
@@ -138,8 +147,22 @@ impl Context {
         Ok(keys)
     }
 
+    /// Refuses users: the recovery kit would not trust keys that they signed, and could not restore from that vault.
+    pub fn check_can_sign(&self, vault: &Name) -> Result<()> {
+        if !self.is_user() {
+            return Ok(());
+        }
+        let text = format!(
+            "{} cannot create keys for vault {vault}, because the recovery kit would not trust them",
+            self.tls.identity().actor()
+        );
+        Err(fault(ErrorKind::Denied, text)
+            .with_hint("use an existing vault, or run this command as the administrator that `init` created"))
+    }
+
     /// A vault's key object: sealed to the recovery recipient and to us, signed by us.
     pub fn seal_keys(&self, keys: &VaultKeys, name: &Name, number: u32) -> Result<Vec<u8>> {
+        self.check_can_sign(name)?;
         let recipients = [self.recovery_recipient.clone(), self.sealing.recipient()];
         let header = SealedHeader {
             kind: SealedKind::VaultKeys,

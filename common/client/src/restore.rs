@@ -74,17 +74,8 @@ pub enum Work {
 /// Chooses the snapshot and the recovery. If the time in `request.recovery` only selects a snapshot, it is moved to the address.
 pub async fn select(cluster: &Cluster, request: &mut RestoreRequest) -> Result<Chosen> {
     let is_whole = request.files.is_whole();
-    if let Some(at) = &request.recovery.at
-        && (!is_whole || is_of_files(cluster, &request.address).await?)
-    {
-        if request.address.at != At::Latest {
-            return Err(
-                invalid("--at cannot be combined with SOURCE@SNAPSHOT or SOURCE@TIME")
-                    .with_hint("specify only one of them"),
-            );
-        }
-        request.address.at = parse_at(at)?;
-        request.recovery.at = None;
+    if request.recovery.at.is_some() && (!is_whole || is_of_files(cluster, &request.address).await?) {
+        select_by_time(request)?;
     }
     if request.agent.is_some() {
         agent::refuse_local(request)?;
@@ -113,7 +104,13 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
     let (work, backup) = match &request.agent {
         Some(agent) => {
             let backup = backup_in(&snapshot, &request.files).await?;
-            let restore = AgentRestore::new(agent, request, &snapshot, backup.is_some(), spec.clone())?;
+            let restore = AgentRestore::new(
+                agent,
+                request,
+                snapshot.root().clear.snapshot,
+                backup.is_some(),
+                spec.clone(),
+            )?;
             (Work::Agent(Box::new(restore)), backup)
         }
         None => {
@@ -156,6 +153,54 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
         work,
         open_tail,
     })
+}
+
+/// Plans the restore of a file source onto an agent for a user who lacks the vault's keys, and so cannot open the
+/// snapshot. Returns `None` in every other case.
+pub async fn prepare_without_keys(
+    cluster: &Cluster,
+    request: &RestoreRequest,
+) -> Result<Option<(RestorePlan, AgentRestore)>> {
+    let Some(agent) = request.agent.as_ref().filter(|_| cluster.context.is_user()) else {
+        return Ok(None);
+    };
+    if !cluster.has_files(&request.address.source).await? {
+        return Ok(None);
+    }
+    let mut request = request.clone();
+    select_by_time(&mut request)?;
+    let row = cluster.resolve(&request.address).await?;
+    if cluster.context.keys(row.vault)?.is_some() {
+        return Ok(None);
+    }
+    agent::refuse_local(&request)?;
+    let restore = AgentRestore::new(agent, &request, row.id, false, None)?;
+    let plan = RestorePlan {
+        source: row.source,
+        snapshot: row.id,
+        snapshot_finished_at: row.finished_at,
+        snapshot_host: String::new(),
+        agent: request.agent.clone(),
+        target: shown(request.to.as_os_str().as_bytes()),
+        is_postgres: false,
+        recovery: None,
+        notices: cluster.notices.recorded(),
+    };
+    Ok(Some((plan, restore)))
+}
+
+/// Moves the time from the recovery options to the address.
+fn select_by_time(request: &mut RestoreRequest) -> Result<()> {
+    if let Some(at) = request.recovery.at.take() {
+        if request.address.at != At::Latest {
+            return Err(
+                invalid("--at cannot be combined with SOURCE@SNAPSHOT or SOURCE@TIME")
+                    .with_hint("specify only one of them"),
+            );
+        }
+        request.address.at = parse_at(&at)?;
+    }
+    Ok(())
 }
 
 /// An error, where WAL may wait that is not archived yet: what was not found may be there.

@@ -19,6 +19,8 @@ pub enum Role {
     Agent,
     /// A member of the cluster.
     Controller,
+    /// A person or program whose permissions are in the catalog.
+    User,
 }
 
 impl Role {
@@ -29,6 +31,7 @@ impl Role {
             Self::Admin => "admin",
             Self::Agent => "agent",
             Self::Controller => "controller",
+            Self::User => "user",
         }
     }
 }
@@ -46,8 +49,9 @@ impl FromStr for Role {
             "admin" => Ok(Self::Admin),
             "agent" => Ok(Self::Agent),
             "controller" => Ok(Self::Controller),
+            "user" => Ok(Self::User),
             _ => Err(NetError::Invalid(format!(
-                "{text:?} is not a valid role: use admin, agent or controller"
+                "{text:?} is not a valid role: use admin, user, agent or controller"
             ))),
         }
     }

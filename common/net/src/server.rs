@@ -150,6 +150,11 @@ impl ServerHandle {
         self.cut(|identity| self.0.authorizer.check(identity).is_err())
     }
 
+    /// Like [`Self::cut_revoked`], but checks only users, whose access also ends without a change to the catalog.
+    pub fn cut_expired_users(&self) -> usize {
+        self.cut(|identity| identity.role == Role::User && self.0.authorizer.check(identity).is_err())
+    }
+
     /// Shows a new certificate from the next handshake on.
     ///
     /// # Errors

@@ -17,6 +17,7 @@ mod policy;
 mod retention;
 mod schedule;
 mod store;
+mod strength;
 mod surge;
 #[cfg(test)]
 mod testing;
@@ -30,5 +31,6 @@ pub use policy::{Keep, Missed, OnUnavailable, Policy, PolicyError, STANDARD};
 pub use retention::{Reason, Rules, Taken, plan};
 pub use schedule::{Due, Schedule, ScheduleError};
 pub use store::StoreDocument;
+pub use strength::retains_as_much;
 pub use surge::Usual;
 pub use timetable::{Progress, Run, Timetable};

@@ -1,5 +1,6 @@
 //! The command line, as clap reads it.
 
+mod access;
 mod disaster;
 mod dump;
 mod examples;
@@ -12,6 +13,7 @@ mod snapshots;
 mod stores;
 mod watch;
 
+pub(crate) use access::{ApproveArgs, CreateUserArgs, UserCommand};
 pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
 pub(crate) use dump::DumpArgs;
 pub(crate) use first_steps::{CreateBackupArgs, SetupArgs};
@@ -236,6 +238,15 @@ pub(crate) enum Command {
     /// Manage administrators.
     #[command(subcommand)]
     Admin(AdminCommand),
+    /// Create, list or revoke users.
+    #[command(subcommand)]
+    User(UserCommand),
+    /// Review requests that need a second person's approval.
+    ///
+    /// While approvals are enabled, deletions, weaker retention and restores onto agents exit with 14 and a request ID.
+    /// After another administrator has approved the request, its requester repeats the command.
+    #[command(after_help = examples::APPROVE)]
+    Approve(ApproveArgs),
     /// Restore from a store and the recovery kit, without a controller.
     #[command(after_help = examples::RECOVER)]
     Recover(RecoverArgs),
@@ -496,7 +507,7 @@ pub(crate) enum AdminCommand {
 
 fn joinable(text: &str) -> Result<Role, String> {
     match text.parse() {
-        Ok(Role::Admin) | Err(_) => Err("use agent or controller".into()),
+        Ok(Role::Admin | Role::User) | Err(_) => Err("use agent or controller".into()),
         Ok(role) => Ok(role),
     }
 }

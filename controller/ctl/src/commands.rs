@@ -3,6 +3,7 @@
 mod address;
 mod admin;
 mod apply;
+mod approve;
 mod audit;
 mod backup;
 pub(crate) mod browse;
@@ -30,6 +31,7 @@ pub(crate) mod status;
 mod store;
 mod takeover;
 mod token;
+mod user;
 mod verify;
 
 pub(crate) use admin::RenewArgs;
@@ -96,6 +98,8 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             compare::run(&cluster, &before, &after, text, output.output).await
         }
         Command::Diff(args) => apply::diff(&connect(config_dir).await?, &args.file, args.output.output).await,
+        Command::User(command) => user::run(&connect(config_dir).await?, command).await,
+        Command::Approve(args) => approve::run(&connect(config_dir).await?, &args).await,
         Command::Store(command) => store::run(&connect(config_dir).await?, command).await,
         Command::Cluster(command) => members::run(&connect(config_dir).await?, command).await,
         Command::Address(command) => address::run(&connect(config_dir).await?, command).await,

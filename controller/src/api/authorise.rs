@@ -1,16 +1,21 @@
-//! Who may call what: one table, and the check of every identity against the catalog.
+//! Checks every identity against the catalog, and every call against `rules`.
 
+use super::rules;
 use crate::{
-    catalog::{CatalogView, Queries as _},
+    catalog::{CatalogView, Queries as _, access::AccessQueries as _},
     error::{Error, Result},
     raft::Catalog,
+    scope::actor_of,
 };
-use holdfast_core::{ErrorKind, Name};
-use holdfast_net::{Identity, Role, pki::verify::Authorizer, server::ServerHandle};
-use std::sync::Arc;
+use holdfast_core::{ErrorKind, Name, unix_millis};
+use holdfast_net::{Fault, Identity, Role, pki::verify::Authorizer, server::ServerHandle};
+use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-/// What calls are for, and so who may make them.
+/// How often connections are checked for expired users.
+const EXPIRY_CHECK: Duration = Duration::from_secs(1);
+
+/// The kinds of certificate that a service accepts. The rule for each call is narrower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Right {
     /// Everything about the cluster: operators.
@@ -25,10 +30,10 @@ pub enum Right {
 
 /// (right, roles that have it). Controllers have none of these: they speak to each other elsewhere.
 const RIGHTS: &[(Right, &[Role])] = &[
-    (Right::Operate, &[Role::Admin]),
+    (Right::Operate, &[Role::Admin, Role::User]),
     (Right::BeAgent, &[Role::Agent]),
     (Right::Write, &[Role::Agent]),
-    (Right::Read, &[Role::Agent, Role::Admin]),
+    (Right::Read, &[Role::Agent, Role::Admin, Role::User]),
 ];
 
 /// Checks a right.
@@ -68,12 +73,32 @@ impl Authorizer for CatalogAuthorizer {
                 Ok(_) => Ok(()),
                 Err(error) => Err(error.to_string()),
             },
+            Role::User => self.check_user(identity),
             Role::Controller => Ok(()),
         }
+    }
+
+    fn check_call(&self, identity: &Identity, path: &str) -> std::result::Result<(), Fault> {
+        let user = self.0.user_of(&actor_of(identity));
+        let user = user.map_err(|error| Fault::new(ErrorKind::Unavailable, error.to_string()))?;
+        rules::check(identity, user.as_ref(), path)
+            .inspect_err(|fault| tracing::info!(%fault, "refused a call"))
     }
 }
 
 impl CatalogAuthorizer {
+    fn check_user(&self, identity: &Identity) -> std::result::Result<(), String> {
+        let user = self.0.user_of(&actor_of(identity));
+        let state = match user.map_err(|error| error.to_string())? {
+            Some(user) if user.is_active(unix_millis(holdfast_core::now())) => return Ok(()),
+            Some(user) if user.revoked_at.is_none() => "has expired",
+            _ => "has been revoked",
+        };
+        Err(format!(
+            "this certificate {state}; ask an administrator for a new one"
+        ))
+    }
+
     fn check_agent(&self, identity: &Identity) -> std::result::Result<(), String> {
         match self.0.agent(&identity.name) {
             Ok(Some(agent)) if agent.incarnation == identity.incarnation => Ok(()),
@@ -105,6 +130,10 @@ pub async fn cut_revoked(catalog: Catalog, server: ServerHandle, stop: Cancellat
         tokio::select! {
             () = stop.cancelled() => return,
             changed = applied.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(EXPIRY_CHECK) => {
+                server.cut_expired_users();
+                continue;
+            }
         }
         let cut = server.cut_revoked();
         if cut > 0 {

@@ -1,6 +1,7 @@
 //! ControlService: what operators and automation ask.
 
 mod addresses;
+mod approvals;
 mod jobs;
 mod journals;
 mod lists;
@@ -10,6 +11,7 @@ mod renewal;
 mod status;
 mod stores;
 mod takeover;
+mod users;
 mod vaults;
 
 use super::authorise::{Right, require};
@@ -28,6 +30,7 @@ use crate::{
     maintenance::Maintenance,
     plans::retired,
     raft::Catalog,
+    scope::{Scope, actor_of},
     wire::{id, invalid, source_limits, source_ref, source_spec},
 };
 use futures::{StreamExt as _, stream::BoxStream};
@@ -67,6 +70,32 @@ impl Control {
             health,
             channels,
         }
+    }
+
+    /// The vaults that the caller may see.
+    fn scope(&self, actor: &Actor) -> Result<Scope> {
+        Scope::of(&self.catalog.view(), actor)
+    }
+
+    /// The source that a request names, if the caller may see it.
+    fn source_for(&self, actor: &Actor, source: Option<&v1::SourceRef>) -> Result<SourceRef> {
+        let source = source_ref(source)?;
+        self.scope(actor)?.check_source(&source)?;
+        Ok(source)
+    }
+
+    /// The same for an agent.
+    fn agent_for(&self, actor: &Actor, name: &str) -> Result<Name> {
+        let agent = name_of(name)?;
+        self.scope(actor)?.check_agent(&agent)?;
+        Ok(agent)
+    }
+
+    /// The same for a snapshot.
+    fn snapshot_for(&self, actor: &Actor, snapshot: &[u8]) -> Result<SnapshotId> {
+        let snapshot = id(snapshot)?;
+        self.scope(actor)?.check_snapshot(snapshot)?;
+        Ok(snapshot)
     }
 
     async fn put_vault(&self, actor: Actor, request: v1::PutVaultRequest) -> Result<v1::PutVaultResponse> {
@@ -158,7 +187,11 @@ impl Control {
             spec,
             policy,
         } = request;
-        let source = source_ref(r#ref.as_ref())?;
+        let source = self.source_for(&actor, r#ref.as_ref())?;
+        let members = postgres.iter().flat_map(|postgres| &postgres.members);
+        for member in members.chain(spec.iter().flat_map(|spec| &spec.members)) {
+            self.agent_for(&actor, member)?;
+        }
         let policy = policies::change_of(&policy)?;
         let limits = source_limits(limits)?;
         let command = match spec {
@@ -254,7 +287,7 @@ impl Control {
     ) -> Result<v1::DeleteSourceResponse> {
         let v1::DeleteSourceRequest { request_id, r#ref } = request;
         let command = Command::DeleteSource {
-            source: source_ref(r#ref.as_ref())?,
+            source: self.source_for(&actor, r#ref.as_ref())?,
         };
         self.catalog
             .propose(actor, request_id_of(&request_id)?, command)
@@ -270,7 +303,7 @@ impl Control {
         let v1::DeleteSnapshotRequest { request_id, snapshot } = request;
         let undo_ms = u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX);
         let command = Command::DeleteSnapshot {
-            snapshot: id(&snapshot)?,
+            snapshot: self.snapshot_for(&actor, &snapshot)?,
             undo_ms,
         };
         match self
@@ -290,7 +323,7 @@ impl Control {
     ) -> Result<v1::UndeleteSnapshotResponse> {
         let v1::UndeleteSnapshotRequest { request_id, snapshot } = request;
         let command = Command::UndeleteSnapshot {
-            snapshot: id(&snapshot)?,
+            snapshot: self.snapshot_for(&actor, &snapshot)?,
         };
         self.catalog
             .propose(actor, request_id_of(&request_id)?, command)
@@ -308,7 +341,8 @@ impl Control {
             source,
             agent,
         } = request;
-        let (source, agent) = (source_ref(source.as_ref())?, name_of(&agent)?);
+        let source = self.source_for(&actor, source.as_ref())?;
+        let agent = self.agent_for(&actor, &agent)?;
         let view = self.catalog.read().await?;
         let marks = tails::to_give_up(&view, &*self.fleet, &source, &agent).await?;
         let command = Command::GiveUpTails { source, agent, marks };
@@ -319,7 +353,12 @@ impl Control {
     }
 
     /// A snapshot that may be restored.
-    async fn visible_snapshot(&self, snapshot: SnapshotId) -> Result<crate::catalog::model::Snapshot> {
+    async fn visible_snapshot(
+        &self,
+        actor: &Actor,
+        snapshot: SnapshotId,
+    ) -> Result<crate::catalog::model::Snapshot> {
+        self.scope(actor)?.check_snapshot(snapshot)?;
         let found = self.catalog.read().await?.snapshot(snapshot)?;
         match found {
             Some(found) if found.state == SnapshotState::Visible => Ok(found),
@@ -337,11 +376,11 @@ impl Control {
     }
 }
 
-/// Who calls: an operator, by the certificate.
+/// The calling administrator or user. The server has already checked the call against `rules`.
 fn admin<T>(request: &Request<T>) -> Result<Actor, Status> {
     let identity = PeerIdentity::of(request)?;
     require(&identity, Right::Operate).map_err(|error| to_status(&error))?;
-    Ok(Actor::Admin(identity.name.clone()))
+    Ok(actor_of(&identity))
 }
 
 /// The client's name for the request; absent for automation that does not care.
@@ -407,8 +446,8 @@ macro_rules! control_service {
                 &self,
                 request: Request<v1::WatchJobRequest>,
             ) -> Result<Response<Self::WatchJobStream>, Status> {
-                admin(&request)?;
-                let stream = self.watch(&request.into_inner()).await.map_err(|error| to_status(&error))?;
+                let actor = admin(&request)?;
+                let stream = self.watch(&actor, &request.into_inner()).await.map_err(|error| to_status(&error))?;
                 Ok(Response::new(stream.map(|item| item.map_err(|error| to_status(&error))).boxed()))
             }
 
@@ -446,6 +485,12 @@ control_service! {
     reset_journal: ResetJournalRequest -> ResetJournalResponse;
     give_up_tail: GiveUpTailRequest -> GiveUpTailResponse;
     list_audit: ListRequest -> ListAuditResponse;
+    create_user: CreateUserRequest -> CreateUserResponse;
+    list_users: ListUsersRequest -> ListUsersResponse;
+    revoke_user: RevokeUserRequest -> RevokeUserResponse;
+    list_approvals: ListApprovalsRequest -> ListApprovalsResponse;
+    decide_approval: DecideApprovalRequest -> DecideApprovalResponse;
+    set_approval_rule: SetApprovalRuleRequest -> SetApprovalRuleResponse;
     list_members: ListRequest -> ListMembersResponse;
     request_member_ca: RequestMemberCaRequest -> RequestMemberCaResponse;
     install_member_ca: InstallMemberCaRequest -> InstallMemberCaResponse;
@@ -478,6 +523,13 @@ control_service! {
 impl Control {
     async fn gc(&self, actor: Actor, request: v1::GcRequest) -> Result<v1::GcResponse> {
         let request_id = request_id_of(&request.request_id)?;
+        if !request.dry_run && (request.ignore_undo_period || request.discard_unknown) {
+            let details = serde_json::json!({
+                "ignore_undo_period": request.ignore_undo_period,
+                "discard_unknown": request.discard_unknown,
+            });
+            self.authorize(&actor, "gc.run", "", details).await?;
+        }
         self.maintenance.gc(actor, request_id, &request).await
     }
 }

@@ -4,6 +4,7 @@
 //! the same records and the same catalog hash. A refused command changes nothing but the audit trail.
 
 mod admins;
+mod approvals;
 mod audit;
 pub(crate) mod clock;
 mod cluster_restores;
@@ -21,6 +22,7 @@ mod prune;
 mod replicas;
 mod requests;
 mod roster;
+mod sensitive;
 mod sessions;
 mod shortfalls;
 mod snapshots;
@@ -30,6 +32,7 @@ mod taken_back;
 mod takeover;
 mod test_restores;
 mod tokens;
+mod users;
 
 pub(crate) use gc::GC_BATCH;
 pub(crate) use policies::{TOLD_MAX, of_job as policy_of_job};
@@ -96,7 +99,13 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
         now,
         proposal,
     };
-    let outcome = run(&mut context).and_then(|reply| roster::track_objects(&mut context).map(|()| reply));
+    let outcome = users::check_actor(&context).and_then(|()| {
+        approvals::guard(&mut context, |cx| {
+            let reply = run(cx)?;
+            roster::track_objects(cx)?;
+            Ok(reply)
+        })
+    });
     let reply = match outcome {
         Ok(reply) => {
             txn.keep();
@@ -181,6 +190,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
                 allow,
             },
         ),
+        Command::Access(change) => users::change(cx, change),
         Command::Roster(change) => roster::change(cx, change),
         Command::Replica(change) => replicas::change(cx, change),
         Command::AddStore { store, site, path } => identity::add_store(cx, *store, site, path),
@@ -247,7 +257,10 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             until,
         } => snapshots::hold(cx, *snapshot, reason, *until),
         Command::AcceptChange { source } => policies::accept(cx, source),
-        Command::PauseRetention => policies::pause_retention(cx),
+        Command::PauseRetention => {
+            users::revoke_all(cx)?;
+            policies::pause_retention(cx)
+        }
         Command::ResumeRetention => policies::resume_retention(cx),
         Command::NoteScrub { scrub } => policies::note_scrub(cx, scrub),
         Command::NoteRootDamage { damaged, intact } => damage::note_roots(cx, damaged, intact),
@@ -420,7 +433,9 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
 /// of strangers with tokens that are not valid: they could fill the trail.
 fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
     match (&proposal.actor, &proposal.command) {
-        (Actor::Admin(_), _) | (_, Command::Init { .. } | Command::PauseRetention) => true,
+        (Actor::Admin(_) | Actor::User { .. }, _) | (_, Command::Init { .. } | Command::PauseRetention) => {
+            true
+        }
         (_, Command::Roster(RosterChange::Activate { .. } | RosterChange::Fail { .. })) => true,
         (
             _,

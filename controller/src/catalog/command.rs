@@ -1,5 +1,6 @@
 //! What can be asked of the catalog, and what it answers. Each command is one Raft entry.
 
+use super::access::{AccessChange, User};
 use super::model::{
     Admin, AdminKey, Agent, Deadline, FileCount, FilesSpec, Findings, Job, JobOutcome, JobWork,
     JournalOutcome, Meta, Peer, PolicyChange, PostgresSpec, Problem, RecoverySpec, ReplicaChange,
@@ -12,28 +13,8 @@ use holdfast_core::{
 };
 use holdfast_postgres::Generation;
 use serde::{Deserialize, Serialize};
-use std::fmt;
 
-/// Who asks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Actor {
-    /// A controller by itself.
-    System,
-    /// An operator: everything is audited.
-    Admin(Name),
-    /// An agent about itself.
-    Agent(Name),
-}
-
-impl fmt::Display for Actor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::System => f.write_str("system"),
-            Self::Admin(name) => write!(f, "admin/{name}"),
-            Self::Agent(name) => write!(f, "agent/{name}"),
-        }
-    }
-}
+pub use super::actor::Actor;
 
 /// One Raft entry's content: a command and all that `apply` needs to be a pure function.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -458,7 +439,9 @@ pub enum Command {
     Replica(ReplicaChange),
     /// Changes the members of the cluster.
     Roster(RosterChange),
-    /// The catalog was rolled back, and may lack holds: nothing is deleted automatically.
+    /// Changes users or approvals.
+    Access(AccessChange),
+    /// The catalog was rolled back, and may lack holds: nothing is deleted automatically. All users are revoked.
     PauseRetention,
     /// An operator has checked holds and policies.
     ResumeRetention,
@@ -541,6 +524,8 @@ pub enum Reply {
     Gc { fence: u64 },
     /// To ForgetSnapshots, ForgetPages, DeleteByPolicy, PruneJournal and GcDelete: how many there were.
     Count(u64),
+    /// To CreateUser and RevokeUser.
+    User(Box<User>),
 }
 
 impl Command {
@@ -576,6 +561,7 @@ impl Command {
                 keep_until: 0,
                 is_chosen: false,
             },
+            Self::Access(change) => Self::Access(change.client_part()),
             other => other,
         }
     }

@@ -36,6 +36,9 @@ pub const TOKEN: Table = 0x31;
 pub const AGENT_DELETED: Table = 0x32;
 pub const ADMIN: Table = 0x33;
 pub const RETIREMENT: Table = 0x34;
+pub const USER: Table = 0x38;
+pub const APPROVAL: Table = 0x39;
+pub const APPROVAL_RULE: Table = 0x3a;
 pub const SOURCE: Table = 0x40;
 pub const POLICY: Table = 0x41;
 pub const SOURCE_PLAN: Table = 0x42;
@@ -125,6 +128,16 @@ pub fn retirement(name: &Name) -> Vec<u8> {
 #[must_use]
 pub fn admin(name: &Name) -> Vec<u8> {
     key(ADMIN, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn user(name: &Name) -> Vec<u8> {
+    key(USER, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn approval(id: u64) -> Vec<u8> {
+    key(APPROVAL, &[&id.to_be_bytes()])
 }
 
 #[must_use]

@@ -152,7 +152,7 @@ pub(super) struct Fingerprint {
     pub urgent: u64,
     /// Packs and WAL, which change all the time.
     routine: u64,
-    /// The last audit record about snapshots or WAL, such as a hold or a deletion.
+    /// The last audit record about snapshots, WAL or access, such as a hold or a revocation.
     audited: u64,
 }
 
@@ -161,7 +161,7 @@ impl Fingerprint {
         let (mut urgent, mut routine) = (DefaultHasher::new(), DefaultHasher::new());
         let audit = view.audit(None, AUDIT_SEARCHED)?.items;
         let audited = audit.iter().find(|record| {
-            ["snapshot.", "retention.", "journal."]
+            ["snapshot.", "retention.", "journal.", "user.", "approval."]
                 .iter()
                 .any(|kind| record.action.starts_with(kind))
         });

@@ -1,12 +1,13 @@
-//! Who may do what on the data path: agents write under their session, agents and admins read.
+//! Who may do what on the data path: agents write under their session, agents, admins and users read.
 
 use super::{Data, wire};
 use crate::{
     catalog::{
-        CatalogView, Queries,
+        Actor, CatalogView, Queries,
         model::{Session, SessionState},
     },
     error::{Error, Result},
+    scope::{Scope, actor_of},
 };
 use holdfast_core::{ErrorKind, Name, SessionId, VaultId};
 use holdfast_net::{Role, server::PeerIdentity, status::to_status};
@@ -29,6 +30,7 @@ pub(super) struct Agent {
 pub(super) enum Reader {
     Agent(Agent),
     Admin,
+    User(Actor),
 }
 
 pub(super) fn agent<T>(request: &tonic::Request<T>) -> Result<Agent, Status> {
@@ -47,7 +49,9 @@ pub(super) fn agent<T>(request: &tonic::Request<T>) -> Result<Agent, Status> {
 }
 
 pub(super) fn reader<T>(request: &tonic::Request<T>) -> Result<Reader, Status> {
-    match PeerIdentity::of(request)?.role {
+    let identity = PeerIdentity::of(request)?;
+    match identity.role {
+        Role::User => Ok(Reader::User(actor_of(&identity))),
         Role::Admin => Ok(Reader::Admin),
         Role::Agent => agent(request).map(Reader::Agent),
         Role::Controller => Err(to_status(&Error::refused(
@@ -65,7 +69,7 @@ impl Reader {
     /// The agent that reads, if it is one.
     pub fn agent(&self) -> Option<&Name> {
         match self {
-            Self::Admin => None,
+            Self::Admin | Self::User(_) => None,
             Self::Agent(agent) => Some(&agent.name),
         }
     }
@@ -73,6 +77,7 @@ impl Reader {
     pub fn may_read(&self, view: &CatalogView, vault: VaultId) -> Result<bool> {
         match self {
             Self::Admin => Ok(true),
+            Self::User(actor) => Ok(Scope::of(view, actor)?.has_vault(vault)),
             Self::Agent(agent) => Ok(view
                 .agent(&agent.name)?
                 .is_some_and(|known| known.vault == vault && known.incarnation == agent.incarnation)),

@@ -11,6 +11,7 @@ use crate::{
     data::tails::queue_of,
     error::Result,
     plans::{Outlook, Policies, Wait, newest_restorable, outlook, retired, waits_for_window, who},
+    scope::Scope,
 };
 use holdfast_core::{UnixMillis, count_of, limits};
 use jiff::tz::{Offset, TimeZone};
@@ -24,6 +25,7 @@ impl Health {
     pub(super) fn sources(
         &self,
         view: &CatalogView,
+        scope: &Scope,
         policies: &Policies,
         storage: &Storage,
         now: UnixMillis,
@@ -36,6 +38,9 @@ impl Health {
         loop {
             let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
             for source in &page.items {
+                if !scope.has_source(&source.source)? {
+                    continue;
+                }
                 let outlook = outlook(view, policies, source, now)?;
                 let policy = outlook.as_ref().map(|outlook| outlook.policy);
                 defaults_to_utc |= policy

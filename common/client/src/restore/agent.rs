@@ -6,12 +6,9 @@ use crate::{
     error::{Result, fault, invalid},
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, JobId, Name};
+use holdfast_core::{ErrorKind, JobId, Name, SnapshotId};
 use holdfast_proto::v1;
-use holdfast_restore::{
-    Snapshot,
-    postgres::{Recovery, RecoveryTarget, TargetAction},
-};
+use holdfast_restore::postgres::{Recovery, RecoveryTarget, TargetAction};
 use std::ffi::{OsStr, OsString};
 
 /// A validated restore of one snapshot by an agent.
@@ -29,11 +26,11 @@ impl AgentRestore {
     pub(super) fn new(
         agent: &Name,
         request: &RestoreRequest,
-        snapshot: &Snapshot,
+        snapshot: SnapshotId,
         is_cluster: bool,
         recovery: Option<v1::RecoverySpec>,
     ) -> Result<Self> {
-        let snapshot = bytes_of(snapshot.root().clear.snapshot.as_bytes());
+        let snapshot = bytes_of(snapshot.as_bytes());
         let spec = if is_cluster {
             Spec::Cluster(cluster_spec(request, snapshot, recovery)?)
         } else {

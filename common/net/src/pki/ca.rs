@@ -175,7 +175,7 @@ impl fmt::Debug for RootCa {
     }
 }
 
-/// The controllers' CA: makes agents and controllers, never admins.
+/// The controllers' CA: makes agents, controllers and users, never admins.
 #[derive(Clone)]
 pub struct IssuingCa {
     certificate: CertificateDer<'static>,
@@ -264,6 +264,9 @@ impl IssuingCa {
                     "admin certificates can only be issued with the recovery kit".into(),
                 ));
             }
+            Role::User => {
+                return Err(NetError::Denied("user certificates cannot be renewed".into()));
+            }
             Role::Agent | Role::Controller => {
                 vec![
                     issue_leaf(identity, hosts, request, validity, &self.issuer()?)?,
@@ -275,6 +278,32 @@ impl IssuingCa {
             chain.push(self.root.clone());
         }
         Ok(chain)
+    }
+
+    /// A user's certificate and this CA's. The certificate does not outlive the CA.
+    ///
+    /// # Errors
+    /// As [`Self::issue`]; `Denied` for another role.
+    pub fn issue_user(
+        &self,
+        identity: &Identity,
+        request: &[u8],
+        (now, until): (SystemTime, SystemTime),
+    ) -> Result<Vec<CertificateDer<'static>>> {
+        if identity.role != Role::User || identity.cluster != self.cluster {
+            return Err(NetError::Denied(format!(
+                "{identity} is not a user of this cluster"
+            )));
+        }
+        let validity = (now, until.min(ends_at(&self.certificate)?));
+        let leaf = issue_leaf(
+            identity,
+            &HostNames::default(),
+            request,
+            validity,
+            &self.issuer()?,
+        )?;
+        Ok(vec![leaf, self.certificate.clone()])
     }
 
     fn issuer(&self) -> Result<Issuer<'static, rcgen::KeyPair>> {

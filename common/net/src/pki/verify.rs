@@ -4,6 +4,7 @@ use super::{ca::Fingerprint, identity_file::validity};
 use crate::{
     error::{NetError, Result},
     identity::{CONTROLLER_DNS_NAME, Identity, Role},
+    status::Fault,
 };
 use holdfast_core::{Clock as _, ClusterId, SystemClock};
 use parking_lot::Mutex;
@@ -33,6 +34,14 @@ pub trait Authorizer: Send + Sync + 'static {
     /// # Errors
     /// The reason for the refusal, to be shown to the caller.
     fn check(&self, identity: &Identity) -> Result<(), String>;
+
+    /// Whether an identity that passed [`Self::check`] may call the RPC at `path`.
+    ///
+    /// # Errors
+    /// The response for the caller.
+    fn check_call(&self, _identity: &Identity, _path: &str) -> Result<(), Fault> {
+        Ok(())
+    }
 }
 
 /// Lets every identity with a good certificate speak.

@@ -241,13 +241,14 @@ async fn dispatch(
             "this certificate has expired or is not yet valid: it can only be used to request a new one",
             Some("the agent renews it automatically; see its log"),
         )),
-        Some(identity) => shared.authorizer.check(identity).err().map(|reason| {
-            to_status_with(
+        Some(identity) => match shared.authorizer.check(identity) {
+            Ok(()) => shared.authorizer.check_call(identity, path).err().map(Into::into),
+            Err(reason) => Some(to_status_with(
                 ErrorKind::Denied,
                 &format!("{}: {reason}", identity.actor()),
                 (identity.role == Role::Admin).then_some("holdfastctl admin renew --kit FILE"),
-            )
-        }),
+            )),
+        },
     };
     if let Some(status) = refused {
         return Ok(status.into_http());

@@ -20,7 +20,7 @@ pub async fn refuse(socket: TcpStream, tls: &ServerTls, fault: Fault) -> Result<
     let router = Router::new().fallback(async move |Extension(peer): Extension<PeerIdentity>| {
         close.cancel();
         let status = match peer.0 {
-            Some(identity) if identity.role == Role::Admin => Status::from(fault),
+            Some(identity) if matches!(identity.role, Role::Admin | Role::User) => Status::from(fault),
             _ => Status::unavailable("the controllers have no leader"),
         };
         status.into_http::<axum::body::Body>()

@@ -77,7 +77,7 @@ impl Pki {
         let identity = self.identity(role, name);
         let chain = match role {
             Role::Admin => self.root.issue_admin(&identity, &request, now),
-            Role::Agent | Role::Controller => self.issuing.issue(&identity, &request, now),
+            Role::Agent | Role::Controller | Role::User => self.issuing.issue(&identity, &request, now),
         };
         TlsIdentity::new(chain.unwrap(), key).unwrap()
     }

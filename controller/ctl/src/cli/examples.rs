@@ -123,6 +123,18 @@ examples! {
     AUDIT: ["holdfastctl audit -o json"]
     ADDRESS_ADD: ["holdfastctl address add backup.example.com:7443"]
     CLUSTER_ADD: ["holdfastctl cluster add ctl2 ctl3 --kit kit.txt --wait"]
+    USER_CREATE: [
+        "holdfastctl user create ci --role operator --expires 90d --out ci",
+        "# A tenant who can read the content of one vault",
+        "holdfastctl user create ann --role operator --vault web1 --keys --out ann",
+    ]
+    APPROVE: [
+        "holdfastctl approve --enable",
+        "# List the open requests, show one, and approve it",
+        "holdfastctl approve",
+        "holdfastctl approve 4711",
+        "holdfastctl approve 4711 --yes",
+    ]
     ADMIN_RENEW: [
         "holdfastctl admin renew --kit kit.txt",
         "# Recreate a lost context",

@@ -15,6 +15,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Storage commands", &["snapshot", "retention", "store", "gc"]),
     ("Cluster commands", &["cluster", "address", "admin"]),
+    ("Access commands", &["user", "approve"]),
     ("Disaster recovery commands", &["recover", "takeover"]),
 ];
 

@@ -51,6 +51,10 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
             )));
         }
     };
+    if before.as_ref().is_some_and(Context::is_user) {
+        return Err(invalid(format!("{} belongs to a user, which cannot be renewed", dir.display()))
+            .with_hint("create a new user with `holdfastctl user create`, or choose another directory with --config-dir DIR"));
+    }
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
     if let Some(context) = &before
         && (kit.cluster != context.cluster || kit.root.certificate() != &context.root)

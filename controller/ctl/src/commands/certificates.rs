@@ -16,7 +16,7 @@ const RENEW: &str = "holdfastctl admin renew --kit FILE";
 /// A certificate that somebody relies on.
 #[derive(Debug, Serialize)]
 pub(super) struct Certificate {
-    /// `admin`, `controller`, `issuing-ca` or `root-ca`.
+    /// `admin`, `user`, `controller`, `issuing-ca` or `root-ca`.
     kind: String,
     name: String,
     ends_at: Option<String>,
@@ -37,7 +37,7 @@ impl Certificate {
             format!("valid for {}", output::count_of(days, "day"))
         };
         let detail = match kind {
-            "admin" => format!("admin/{name}, {detail}"),
+            "admin" | "user" => format!("{kind}/{name}, {detail}"),
             _ => detail,
         };
         Self {
@@ -59,7 +59,7 @@ impl Certificate {
     /// What it is called.
     pub(super) fn title(&self) -> String {
         match self.kind.as_str() {
-            "admin" => "certificate".into(),
+            "admin" | "user" => "certificate".into(),
             "controller" => format!("certificate of controller {}", self.name),
             "issuing-ca" => "controllers' CA".into(),
             "root-ca" => "root CA".into(),
@@ -77,7 +77,12 @@ impl Certificate {
 /// Those that the admin's own files show.
 pub(super) fn of_context(context: &Context, now: UnixMillis) -> Result<Vec<Certificate>, NetError> {
     let name = context.tls.identity().name.as_str();
-    let own = Certificate::new("admin", name, unix_millis(context.tls.expires_at()?), now);
+    let own = Certificate::new(
+        context.tls.identity().role.as_str(),
+        name,
+        unix_millis(context.tls.expires_at()?),
+        now,
+    );
     let root = Certificate::new("root-ca", "", unix_millis(ends_at(&context.root)?), now);
     Ok(vec![
         if unix_millis(context.tls.expires_at()?) <= now + TELL_BEFORE {
@@ -85,7 +90,14 @@ pub(super) fn of_context(context: &Context, now: UnixMillis) -> Result<Vec<Certi
                 "{}; no command can reach the cluster once it has expired",
                 own.detail
             );
-            own.needs(problem, RENEW)
+            own.needs(
+                problem,
+                if context.is_user() {
+                    "ask an administrator for new credentials"
+                } else {
+                    RENEW
+                },
+            )
         } else {
             own
         },

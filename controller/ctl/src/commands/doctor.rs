@@ -266,6 +266,13 @@ async fn agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
             checks.bad(&what, "not connected", &next);
             continue;
         }
+        if cluster.context.is_user() && cluster.context.keys(agent.vault)?.is_none() {
+            checks.good(
+                &what,
+                "connected; its keys cannot be checked without the vault's keys",
+            );
+            continue;
+        }
         let keys = &agent.keys;
         match cluster.vault_keys(agent.vault).await {
             Ok(vault) if vault.is_endorsed(&keys.signing, &keys.sealing, &keys.mac) => {

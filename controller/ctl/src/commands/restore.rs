@@ -27,7 +27,7 @@ use crate::{
     rows::ClusterReportRow,
 };
 use confirm::Origin;
-use holdfast_client::restore::{LocalRestore, Work, beside_tail, prepare, select};
+use holdfast_client::restore::{LocalRestore, Work, beside_tail, prepare, prepare_without_keys, select};
 use holdfast_core::message;
 use holdfast_restore::RestoreOptions;
 use report::{Removals, finish};
@@ -35,6 +35,11 @@ use std::sync::{Arc, atomic::Ordering};
 
 pub(super) async fn run(cluster: &Cluster, address: Address, mut args: RestoreArgs) -> Result<()> {
     let mut request = request::from_args(address, &args);
+    if let Some((plan, restore)) = prepare_without_keys(cluster, &request).await? {
+        git::check_kind(&args.git, None)?;
+        redis::reject_options(&args.redis)?;
+        return on_agent::run(cluster, &restore, &plan, &args).await;
+    }
     let chosen = select(cluster, &mut request).await?;
     // A time that selected the snapshot is not a recovery target.
     args.target.at.clone_from(&request.recovery.at);

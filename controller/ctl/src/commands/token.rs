@@ -49,7 +49,7 @@ pub(super) async fn for_agent(cluster: &Cluster, name: &Name) -> Result<Zeroizin
 async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option<Invited>)> {
     let vault = match args.role {
         Role::Agent => Some(vault::invite(cluster, args).await?),
-        Role::Controller | Role::Admin => None,
+        Role::Controller | Role::Admin | Role::User => None,
     };
     let context = &cluster.context;
     let mut token = JoinToken {

@@ -1,6 +1,6 @@
 //! Jobs: asking for them, watching them, cancelling them.
 
-use super::{Control, name_of, request_id_of, unexpected};
+use super::{Control, request_id_of, unexpected};
 use crate::{
     catalog::{
         Actor, Command, Queries as _, Reply,
@@ -9,9 +9,7 @@ use crate::{
     error::{Error, Result},
     fleet::DOUBLE_HINT,
     plans::{connected_agent, serving_agent},
-    wire::{
-        cluster_restore_spec, id, restore_spec, source_ref, source_restore_spec, test_restore_spec, wire_job,
-    },
+    wire::{cluster_restore_spec, id, restore_spec, source_restore_spec, test_restore_spec, wire_job},
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
@@ -32,10 +30,10 @@ impl Control {
             source,
             agent,
         } = request;
-        let source = source_ref(source.as_ref())?;
+        let source = self.source_for(&actor, source.as_ref())?;
         let agent = match agent.as_str() {
             "" => self.who_backs_up(&source).await?,
-            named => name_of(named)?,
+            named => self.agent_for(&actor, named)?,
         };
         let command = Command::CreateJob {
             job: JobId::generate(),
@@ -86,7 +84,7 @@ impl Control {
         request: v1::RunCheckRequest,
     ) -> Result<v1::RunCheckResponse> {
         let v1::RunCheckRequest { request_id, source } = request;
-        let source = source_ref(source.as_ref())?;
+        let source = self.source_for(&actor, source.as_ref())?;
         let agent = self.who_checks(&source).await?;
         let command = Command::CreateJob {
             job: JobId::generate(),
@@ -119,8 +117,8 @@ impl Control {
             None => restore_spec(restore_with_options.or(restore))
                 .map(|spec| (spec.snapshot, JobWork::Restore(spec)))?,
         };
-        let agent = name_of(&agent)?;
-        let snapshot = self.visible_snapshot(snapshot).await?;
+        let agent = self.agent_for(&actor, &agent)?;
+        let snapshot = self.visible_snapshot(&actor, snapshot).await?;
         self.require_keys(&agent, &snapshot, "restore to this host instead")
             .await?;
         let command = Command::CreateJob {
@@ -146,8 +144,8 @@ impl Control {
             restore,
         } = request;
         let spec = cluster_restore_spec(restore)?;
-        let agent = name_of(&agent)?;
-        let snapshot = self.visible_snapshot(spec.snapshot).await?;
+        let agent = self.agent_for(&actor, &agent)?;
+        let snapshot = self.visible_snapshot(&actor, spec.snapshot).await?;
         self.require_keys(
             &agent,
             &snapshot,
@@ -178,10 +176,10 @@ impl Control {
             recovery,
         } = request;
         let spec = test_restore_spec(&snapshot, recovery)?;
-        let snapshot = self.visible_snapshot(spec.snapshot).await?;
+        let snapshot = self.visible_snapshot(&actor, spec.snapshot).await?;
         let agent = match agent.as_str() {
             "" => self.who_checks(&snapshot.source).await?,
-            named => name_of(named)?,
+            named => self.agent_for(&actor, named)?,
         };
         self.require_keys(
             &agent,
@@ -254,7 +252,9 @@ impl Control {
         request: v1::CancelJobRequest,
     ) -> Result<v1::CancelJobResponse> {
         let v1::CancelJobRequest { request_id, job } = request;
-        let command = Command::CancelJob { job: id(&job)? };
+        let job = id(&job)?;
+        self.scope(&actor)?.check_job(job)?;
+        let command = Command::CancelJob { job };
         match self
             .catalog
             .propose(actor, request_id_of(&request_id)?, command)
@@ -273,9 +273,11 @@ impl Control {
     /// The job now and after every change, until it is over.
     pub(super) async fn watch(
         &self,
+        actor: &Actor,
         request: &v1::WatchJobRequest,
     ) -> Result<BoxStream<'static, Result<v1::WatchJobResponse>>> {
         let job: JobId = id(&request.job)?;
+        self.scope(actor)?.check_job(job)?;
         if self.catalog.read().await?.job(job)?.is_none() {
             return Err(Error::refused(
                 ErrorKind::NotFound,

@@ -9,7 +9,6 @@ use crate::{
     catalog::{Actor, Command, Queries as _, Reply, model::ClosedJournal},
     data::{journal::file_to_wire, tails},
     error::{Error, Result},
-    wire::source_ref,
 };
 use holdfast_core::ErrorKind;
 use holdfast_postgres::Generation;
@@ -18,10 +17,10 @@ use holdfast_proto::v1;
 impl Control {
     pub(super) async fn list_journal(
         &self,
-        _: Actor,
+        actor: Actor,
         request: v1::ListJournalRequest,
     ) -> Result<v1::ListJournalResponse> {
-        let name = source_ref(request.source.as_ref())?;
+        let name = self.source_for(&actor, request.source.as_ref())?;
         let (after, limit) = (after_of(&request.after)?, limit_of(request.limit));
         let tails = match after {
             None => tails::ask(&self.catalog.read().await?, &*self.fleet, &name, None).await?,
@@ -69,7 +68,7 @@ impl Control {
         actor: Actor,
         request: v1::ResetJournalRequest,
     ) -> Result<v1::ResetJournalResponse> {
-        let source = source_ref(request.source.as_ref())?;
+        let source = self.source_for(&actor, request.source.as_ref())?;
         let (id, command) = (
             request_id_of(&request.request_id)?,
             Command::ResetJournal { source },

@@ -8,9 +8,10 @@ use crate::{
     },
     error::{Error, Result},
     plans::{Policies, retired},
-    wire::{id, invalid, source_ref, wire_agent, wire_audit, wire_job, wire_snapshot, wire_source},
+    scope::visible_page,
+    wire::{invalid, wire_agent, wire_audit, wire_job, wire_snapshot, wire_source},
 };
-use holdfast_core::{ErrorKind, SnapshotId, limits};
+use holdfast_core::{ErrorKind, limits};
 use holdfast_proto::v1;
 use prost::Message;
 
@@ -52,13 +53,18 @@ pub(super) fn fitting<M: Message>(mut limit: usize, page: impl Fn(usize) -> Resu
 impl Control {
     pub(super) async fn list_agents(
         &self,
-        _: Actor,
+        actor: Actor,
         request: v1::ListRequest,
     ) -> Result<v1::ListAgentsResponse> {
-        let view = self.catalog.read().await?;
+        let (view, scope) = (self.catalog.read().await?, self.scope(&actor)?);
         let after = after_of(&request.after)?;
         fitting(limit_of(request.limit), |limit| {
-            let page = view.agents(after.as_deref(), limit)?;
+            let page = visible_page(
+                after.as_deref(),
+                limit,
+                |after, limit| view.agents(after, limit),
+                |agent| Ok(scope.has_vault(agent.vault)),
+            )?;
             let next = next_of(&page);
             let mut agents = Vec::with_capacity(page.items.len());
             for agent in page.items {
@@ -79,14 +85,19 @@ impl Control {
 
     pub(super) async fn list_sources(
         &self,
-        _: Actor,
+        actor: Actor,
         request: v1::ListRequest,
     ) -> Result<v1::ListSourcesResponse> {
-        let view = self.catalog.read().await?;
+        let (view, scope) = (self.catalog.read().await?, self.scope(&actor)?);
         let after = after_of(&request.after)?;
         fitting(limit_of(request.limit), |limit| {
             let policies = Policies::read(&view)?;
-            let page = view.sources(after.as_deref(), limit)?;
+            let page = visible_page(
+                after.as_deref(),
+                limit,
+                |after, limit| view.sources(after, limit),
+                |source| scope.has_source(&source.source),
+            )?;
             let sources = page.items.iter().map(|source| {
                 let plan = view.source_plan(&source.source)?;
                 Ok(v1::Source {
@@ -103,7 +114,7 @@ impl Control {
 
     pub(super) async fn list_snapshots(
         &self,
-        _: Actor,
+        actor: Actor,
         request: v1::ListSnapshotsRequest,
     ) -> Result<v1::ListSnapshotsResponse> {
         let v1::ListSnapshotsRequest {
@@ -113,9 +124,9 @@ impl Control {
             limit,
             id: wanted,
         } = request;
-        let view = self.catalog.read().await?;
+        let (view, scope) = (self.catalog.read().await?, self.scope(&actor)?);
         if !wanted.is_empty() {
-            let wanted: SnapshotId = id(&wanted)?;
+            let wanted = self.snapshot_for(&actor, &wanted)?;
             let found = view.snapshot(wanted)?.ok_or_else(|| {
                 Error::refused(
                     ErrorKind::NotFound,
@@ -128,7 +139,9 @@ impl Control {
             });
         }
         let (after, limit) = (after_of(&after)?, limit_of(limit));
-        let source = source.map(|source| source_ref(Some(&source))).transpose()?;
+        let source = source
+            .map(|source| self.source_for(&actor, Some(&source)))
+            .transpose()?;
         let ahead = source
             .as_ref()
             .map(|source| self.health.stores_ahead(&view, source))
@@ -137,7 +150,12 @@ impl Control {
         fitting(limit, |limit| {
             let page = match &source {
                 Some(source) => view.snapshots_of(source, after.as_deref(), limit)?,
-                None => view.snapshots(after.as_deref(), limit)?,
+                None => visible_page(
+                    after.as_deref(),
+                    limit,
+                    |after, limit| view.snapshots(after, limit),
+                    |snapshot| Ok(scope.has_vault(snapshot.vault)),
+                )?,
             };
             Ok(v1::ListSnapshotsResponse {
                 snapshots: page.items.iter().filter(is_shown).map(wire_snapshot).collect(),
@@ -147,11 +165,20 @@ impl Control {
         })
     }
 
-    pub(super) async fn list_jobs(&self, _: Actor, request: v1::ListRequest) -> Result<v1::ListJobsResponse> {
-        let view = self.catalog.read().await?;
+    pub(super) async fn list_jobs(
+        &self,
+        actor: Actor,
+        request: v1::ListRequest,
+    ) -> Result<v1::ListJobsResponse> {
+        let (view, scope) = (self.catalog.read().await?, self.scope(&actor)?);
         let after = after_of(&request.after)?;
         fitting(limit_of(request.limit), |limit| {
-            let page = view.jobs(after.as_deref(), limit)?;
+            let page = visible_page(
+                after.as_deref(),
+                limit,
+                |after, limit| view.jobs(after, limit),
+                |job| scope.has_source(&job.source),
+            )?;
             Ok(v1::ListJobsResponse {
                 jobs: page
                     .items

@@ -48,10 +48,18 @@ impl Control {
             .unwrap_or_default())
     }
 
-    pub(super) async fn list_members(&self, _: Actor, _: v1::ListRequest) -> Result<v1::ListMembersResponse> {
+    pub(super) async fn list_members(
+        &self,
+        actor: Actor,
+        _: v1::ListRequest,
+    ) -> Result<v1::ListMembersResponse> {
         self.catalog.read().await?;
         Ok(v1::ListMembersResponse {
-            members: self.members(),
+            members: if self.scope(&actor)?.is_limited() {
+                Vec::new()
+            } else {
+                self.members()
+            },
             addresses: self.addresses()?,
         })
     }
@@ -106,14 +114,13 @@ impl Control {
         actor: Actor,
         request: v1::RemoveMemberRequest,
     ) -> Result<v1::RemoveMemberResponse> {
+        let name = name_of(&request.name)?;
+        let details = serde_json::json!({"allow_fewer_copies": request.allow_fewer_copies});
+        self.authorize(&actor, "member.remove", name.as_str(), details)
+            .await?;
         self.health
             .member
-            .remove(
-                &self.catalog,
-                actor,
-                name_of(&request.name)?,
-                request.allow_fewer_copies,
-            )
+            .remove(&self.catalog, actor, name, request.allow_fewer_copies)
             .await?;
         self.fleet.addresses_changed(&self.addresses()?);
         Ok(v1::RemoveMemberResponse {})

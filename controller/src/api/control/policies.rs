@@ -13,7 +13,8 @@ use crate::{
     duties::why_waits,
     error::{Error, Result},
     plans::{Policies, default_zone, outlook, retention},
-    wire::{id, invalid, source_ref, wire_ref},
+    scope::visible_page,
+    wire::{invalid, wire_ref},
 };
 use holdfast_core::{ErrorKind, Name, limits};
 use holdfast_notify::Message;
@@ -48,7 +49,7 @@ impl Control {
             until,
         } = request;
         let command = Command::HoldSnapshot {
-            snapshot: id(&snapshot)?,
+            snapshot: self.snapshot_for(&actor, &snapshot)?,
             reason,
             until,
         };
@@ -134,21 +135,28 @@ impl Control {
 
     pub(super) async fn list_policies(
         &self,
-        _: Actor,
+        actor: Actor,
         _: v1::ListPoliciesRequest,
     ) -> Result<v1::ListPoliciesResponse> {
         let view = self.catalog.read().await?;
         let mut used: BTreeMap<Name, u64> = BTreeMap::new();
+        let scope = self.scope(&actor)?;
+        let redact = scope.redactor()?;
         each_source(&view, |source| {
-            if let Some(plan) = view.source_plan(&source.source)? {
+            if scope.has_source(&source.source)?
+                && let Some(plan) = view.source_plan(&source.source)?
+            {
                 *used.entry(plan.policy).or_default() += 1;
             }
             Ok(())
         })?;
         let policies = Policies::read(&view)?;
-        let policies = policies.iter().map(|policy| v1::Policy {
+        let policies = policies
+            .iter()
+            .filter(|policy| !scope.is_limited() || used.contains_key(&policy.record.name));
+        let policies = policies.map(|policy| v1::Policy {
             name: policy.record.name.to_string(),
-            document: policy.record.document.clone(),
+            document: redact(&policy.record.document),
             time_zone: policy.timetable.zone().iana_name().unwrap_or("UTC").to_owned(),
             changed_at: policy.record.changed_at,
             sources: used.get(&policy.record.name).copied().unwrap_or_default(),
@@ -160,7 +168,7 @@ impl Control {
 
     pub(super) async fn list_schedule(
         &self,
-        _: Actor,
+        actor: Actor,
         request: v1::ListScheduleRequest,
     ) -> Result<v1::ListScheduleResponse> {
         let v1::ListScheduleRequest { source, runs, after } = request;
@@ -170,19 +178,30 @@ impl Control {
         };
         let view = self.catalog.read().await?;
         let policies = Policies::read(&view)?;
+        let scope = self.scope(&actor)?;
+        let redact = scope.redactor()?;
+        let scheduled = |source: &Source| -> Result<v1::ScheduledSource> {
+            let mut scheduled = self.scheduled(&view, &policies, source, runs)?;
+            scheduled.waits_for = redact(&scheduled.waits_for);
+            Ok(scheduled)
+        };
         if let Some(source) = source {
-            let name = source_ref(Some(&source))?;
+            let name = self.source_for(&actor, Some(&source))?;
             let source = view.source(&name)?.ok_or_else(|| no_source(&name))?;
             return Ok(v1::ListScheduleResponse {
-                sources: vec![self.scheduled(&view, &policies, &source, runs)?],
+                sources: vec![scheduled(&source)?],
                 next: String::new(),
             });
         }
         let after = after_of(&after)?;
         fitting(limits::LIST_PAGE, |limit| {
-            let page = view.sources(after.as_deref(), limit)?;
-            let sources = page.items.iter();
-            let sources = sources.map(|source| self.scheduled(&view, &policies, source, runs));
+            let page = visible_page(
+                after.as_deref(),
+                limit,
+                |after, limit| view.sources(after, limit),
+                |source| scope.has_source(&source.source),
+            )?;
+            let sources = page.items.iter().map(&scheduled);
             Ok(v1::ListScheduleResponse {
                 sources: sources.collect::<Result<_>>()?,
                 next: next_of(&page),
@@ -263,7 +282,7 @@ impl Control {
     ) -> Result<v1::AcceptChangeResponse> {
         let v1::AcceptChangeRequest { request_id, source } = request;
         let command = Command::AcceptChange {
-            source: source_ref(source.as_ref())?,
+            source: self.source_for(&actor, source.as_ref())?,
         };
         match self
             .catalog
@@ -279,10 +298,10 @@ impl Control {
 
     pub(super) async fn plan_retention(
         &self,
-        _: Actor,
+        actor: Actor,
         request: v1::PlanRetentionRequest,
     ) -> Result<v1::PlanRetentionResponse> {
-        let name = source_ref(request.source.as_ref())?;
+        let name = self.source_for(&actor, request.source.as_ref())?;
         let view = self.catalog.read().await?;
         if view.source(&name)?.is_none() {
             return Err(no_source(&name));

@@ -2,9 +2,13 @@
 
 use super::Control;
 use crate::{
-    catalog::{Actor, Queries as _, model::JobState},
+    catalog::{
+        Actor, Queries as _, keys,
+        model::{Agent, JobState},
+    },
     error::Result,
     health::{Protection, Report},
+    scope::Scope,
 };
 use holdfast_proto::v1;
 
@@ -15,8 +19,9 @@ const SOURCES_MAX: usize = 5000;
 const REASON_MAX: usize = 800;
 
 impl Control {
-    pub(super) async fn status(&self, _: Actor, _: v1::StatusRequest) -> Result<v1::StatusResponse> {
-        let report = self.health.look().await?;
+    pub(super) async fn status(&self, actor: Actor, _: v1::StatusRequest) -> Result<v1::StatusResponse> {
+        let scope = self.scope(&actor)?;
+        let report = self.health.look_at(&scope).await?;
         let sources_by_state = Protection::ALL.map(|state| (state.as_str().to_owned(), report.count(state)));
         let Report {
             sources,
@@ -41,7 +46,15 @@ impl Control {
             });
         let view = self.catalog.read().await?;
         let meta = view.meta()?;
-        let (applied_index, catalog_hash) = view.hash();
+        let ((applied_index, catalog_hash), members, agents_connected) = if scope.is_limited() {
+            ((0, String::new()), Vec::new(), self.connected_in(&scope)?)
+        } else {
+            (view.hash(), self.members(), self.fleet.connected())
+        };
+        let mut jobs_running = 0;
+        for job in view.active_jobs(None)? {
+            jobs_running += u64::from(job.state == JobState::Running && scope.has_source(&job.source)?);
+        }
         let oldest = counts.oldest.map(|(source, at)| (source.to_string(), at));
         let (oldest_source, oldest_at) = oldest.unwrap_or_default();
         Ok(v1::StatusResponse {
@@ -56,20 +69,16 @@ impl Control {
             catalog_hash,
             leader: self.catalog.leader().map_or(0, |(node, _)| node),
             node: self.node.0,
-            members: self.members(),
+            members,
             copies,
             rule,
             stores,
             agents: counts.agents,
-            agents_connected: self.fleet.connected() as u64,
+            agents_connected: agents_connected as u64,
             sources: counts.sources,
             sources_unprotected: counts.unprotected,
             snapshots: counts.snapshots,
-            jobs_running: view
-                .active_jobs(None)?
-                .iter()
-                .filter(|job| job.state == JobState::Running)
-                .count() as u64,
+            jobs_running,
             jobs_failed_last_day: counts.failed_last_day,
             warnings: concerns
                 .iter()
@@ -90,5 +99,13 @@ impl Control {
             recoverable,
             broken: concerns.iter().filter(|concern| concern.is_broken).count() as u64,
         })
+    }
+
+    fn connected_in(&self, scope: &Scope) -> Result<usize> {
+        let agents: Vec<Agent> = self.catalog.view().all(&[keys::AGENT])?;
+        let visible = agents.iter().filter(|agent| scope.has_vault(agent.vault));
+        Ok(visible
+            .filter(|agent| self.fleet.is_connected(&agent.name))
+            .count())
     }
 }

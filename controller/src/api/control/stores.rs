@@ -71,13 +71,15 @@ impl Control {
         actor: Actor,
         request: v1::PruneStoreRequest,
     ) -> Result<v1::PruneStoreResponse> {
+        let name = name_of(&request.name)?;
+        if request.confirmed {
+            let details = serde_json::json!({"make_room": request.make_room});
+            self.authorize(&actor, "store.prune", name.as_str(), details)
+                .await?;
+        }
         self.health
             .sites
-            .prune(
-                &name_of(&request.name)?,
-                request.confirmed.then_some(actor),
-                request.make_room,
-            )
+            .prune(&name, request.confirmed.then_some(actor), request.make_room)
             .await
     }
 

@@ -42,13 +42,18 @@ pub(super) fn check(view: &CatalogView, vault: VaultId, name: &Name, object: &[u
 impl Control {
     pub(super) async fn list_vaults(
         &self,
-        _: Actor,
+        actor: Actor,
         _: v1::ListVaultsRequest,
     ) -> Result<v1::ListVaultsResponse> {
         let view = self.catalog.read().await?;
         let admins = admins(&view)?;
         let mut vaults = Vec::new();
-        for vault in view.vaults()? {
+        let scope = self.scope(&actor)?;
+        for vault in view
+            .vaults()?
+            .into_iter()
+            .filter(|vault| scope.has_vault(vault.id))
+        {
             let mut objects = view.key_objects(vault.id)?;
             let newest = newest_keys(&objects, &admins, vault.id).map(|(.., object)| object.to_vec());
             let newest = newest.or_else(|| objects.last().cloned()).unwrap_or_default();

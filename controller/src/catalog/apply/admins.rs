@@ -1,7 +1,7 @@
 //! Administrators: which of their certificates still count.
 
-use super::{Context, Outcome, refuse};
-use crate::catalog::{keys, kv::Read, model::Admin, query::Queries};
+use super::{Context, Outcome, approvals, refuse};
+use crate::catalog::{Actor, keys, kv::Read, model::Admin, query::Queries};
 use holdfast_core::ErrorKind;
 
 /// Certificates of an admin that are older than this one count no more.
@@ -19,5 +19,5 @@ pub(super) fn renew<R: Read>(cx: &mut Context<'_, '_, R>, admin: &Admin) -> Outc
         ..admin.clone()
     };
     cx.txn.put(keys::admin(&admin.name), &renewed)?;
-    Ok(())
+    approvals::withdraw(cx, &Actor::Admin(renewed.name))
 }

@@ -217,6 +217,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::GcRegister { packs, .. } => ("gc.register", packs.len().to_string()),
         Command::GcDelete { packs, .. } => ("gc.delete", format!("{} packs", packs.len())),
         Command::GcEnd { .. } => ("gc.end", String::new()),
+        Command::Access(change) => super::users::describe(change),
         Command::Roster(change) => super::roster::describe(change),
         Command::Replica(change) => super::replicas::describe(change),
         Command::AddStore { store, site, .. } => ("store.add", format!("{site} ({store})")),

@@ -4,7 +4,7 @@ use super::{
     Context, Outcome, cluster_restores, clusters, policies, refuse, replicas, sessions, test_restores,
 };
 use crate::catalog::{
-    command::{Actor, Reply},
+    command::Reply,
     keys,
     kv::Read,
     model::{Job, JobOutcome, JobState, JobWork, RunStats, SessionState, SnapshotState},
@@ -138,7 +138,7 @@ pub(super) fn create<R: Read>(
 /// before he changed them.
 fn ask_for<R: Read>(cx: &mut Context<'_, '_, R>, mut planned: Job) -> Outcome {
     let is_begun = planned.state == JobState::Running;
-    if is_begun || !matches!(cx.proposal.actor, Actor::Admin(_)) {
+    if is_begun || !cx.proposal.actor.is_client() {
         return refuse(
             ErrorKind::Conflict,
             format!(

@@ -25,6 +25,9 @@ pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
         Ok(found) => found.into_inner(),
         // An earlier version.
         Err(status) if status.code() == tonic::Code::Unimplemented => return,
+        Err(status) if status.code() == tonic::Code::PermissionDenied && cluster.context.is_user() => {
+            return holdfast_core::message!("note: the store was not checked: {}", status.message());
+        }
         Err(status) => {
             return checks.fault(
                 CHECK,

@@ -143,6 +143,7 @@ fn check(told: &Told<'_>, agent: &Name, notes: &VaultNotes) -> Result<()> {
 /// A new vault, or one that this machine knows and the cluster has lost.
 async fn make(cluster: &Cluster, name: &Name) -> Result<VaultKeys> {
     let context = &cluster.context;
+    context.check_can_sign(name)?;
     let notes = context.vault_notes()?;
     let lost = notes.iter().find(|(_, note)| note.name == *name);
     let keys = match lost.map(|(id, _)| context.keys(*id)).transpose()?.flatten() {

@@ -1,0 +1,90 @@
+//! Compares how much two policies retain.
+
+use crate::Policy;
+
+/// Whether `new` retains at least the snapshots, WAL and copies that `old` does. `None` is a source without a policy,
+/// whose snapshots never expire.
+///
+/// Each rule is compared separately, so the result can be false for a change that loses nothing.
+#[must_use]
+pub fn retains_as_much(new: Option<&Policy>, old: Option<&Policy>) -> bool {
+    let (new_sites, old_sites) = (new.map(|new| &new.sites[..]), old.map(|old| &old.sites[..]));
+    let is_kept = |site| new_sites.unwrap_or_default().contains(site);
+    if !old_sites.unwrap_or_default().iter().all(is_kept) {
+        return false;
+    }
+    match (new.filter(|new| new.keep.is_some()), old) {
+        (None, _) => true,
+        (Some(_), None) => false,
+        (Some(new), Some(old)) => rules_cover(new, old).unwrap_or(false),
+    }
+}
+
+/// `None` if either policy has no valid rules.
+fn rules_cover(new: &Policy, old: &Policy) -> Option<bool> {
+    let (next, last) = (new.rules().ok()??, old.rules().ok()??);
+    let counts = [
+        (next.last, last.last),
+        (next.hourly, last.hourly),
+        (next.daily, last.daily),
+        (next.weekly, last.weekly),
+        (next.monthly, last.monthly),
+        (next.yearly, last.yearly),
+        (next.at_least, last.at_least),
+    ];
+    // Without `recovery`, WAL is retained as long as the oldest snapshot.
+    let keeps_wal = match (new.recovery().ok()?, old.recovery().ok()?) {
+        (Some(new), Some(old)) => new >= old,
+        (new, _) => new.is_none(),
+    };
+    // More frequent backups shorten the period that a number of snapshots covers.
+    let is_counted = last.last > 0 || last.hourly > 0;
+    let keeps_pace = !is_counted || (new.schedule == old.schedule && new.run_after == old.run_after);
+    // Another zone moves the boundaries between days.
+    let keeps_zone = new.time_zone.is_none() || old.time_zone.is_none() || new.time_zone == old.time_zone;
+    let keeps_manual = !new.keep.as_ref()?.manual || old.keep.as_ref()?.manual;
+    Some(
+        counts.iter().all(|(new, old)| new >= old)
+            && next.within >= last.within
+            && keeps_wal
+            && keeps_pace
+            && keeps_zone
+            && keeps_manual,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_weaker_rule_counts() {
+        let policy = |settings: &str| {
+            let text = format!(r#"{{"kind":"Policy","name":"p",{settings}}}"#);
+            (!settings.is_empty()).then(|| Policy::from_json(&text).unwrap())
+        };
+        let week = r#""keep":{"daily":7}"#;
+        for (old, new, expected) in [
+            (week, week, true),
+            (week, r#""keep":{"daily":8,"yearly":1}"#, true),
+            (week, r#""keep":{"daily":7},"schedule":"@hourly""#, true),
+            (week, r#""schedule":"@daily""#, true),
+            (week, "", true),
+            ("", week, false),
+            (r#""schedule":"@daily""#, week, false),
+            (week, r#""keep":{"daily":6,"yearly":9}"#, false),
+            (week, r#""keep":{"daily":7,"manual":true}"#, false),
+            (week, r#""keep":{"daily":7,"recovery":"1d"}"#, false),
+            (r#""keep":{"within":"9d"}"#, r#""keep":{"within":"8d"}"#, false),
+            (
+                r#""keep":{"last":9}"#,
+                r#""keep":{"last":9},"schedule":"@hourly""#,
+                false,
+            ),
+            (r#""sites":["cloud"]"#, "", false),
+        ] {
+            let result = retains_as_much(policy(new).as_ref(), policy(old).as_ref());
+            assert_eq!(result, expected, "{old} -> {new}");
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! `user` and `approve`: who may use the cluster, and two-person approval.
+
+use super::{OutputArgs, examples};
+use clap::{Args, Subcommand};
+use holdfast_core::Name;
+use std::path::PathBuf;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum UserCommand {
+    /// Create a user and write its credentials to a directory.
+    ///
+    /// The directory can be passed to --config-dir. Other gRPC clients use its files ca.crt, user.crt and user.key.
+    #[command(after_help = examples::USER_CREATE)]
+    Create(CreateUserArgs),
+    /// List the users.
+    List(OutputArgs),
+    /// Revoke a user and close its connections.
+    Revoke {
+        /// Name of the user.
+        name: Name,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CreateUserArgs {
+    /// Name of the user.
+    pub(crate) name: Name,
+    /// A viewer reads the cluster's state. An auditor also reads the audit log. An operator runs backups and restores.
+    /// An admin also changes settings and deletes backups.
+    #[arg(long, value_parser = ["admin", "operator", "viewer", "auditor"])]
+    pub(crate) role: String,
+    /// How long the credentials are valid, such as 12h or 90d.
+    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = lifetime_ms)]
+    pub(crate) expires: u64,
+    /// Limit the user to this vault. May be repeated [default: all vaults].
+    #[arg(long)]
+    pub(crate) vault: Vec<Name>,
+    /// Include the keys of the permitted vaults, which are needed to read backup content.
+    #[arg(long)]
+    pub(crate) keys: bool,
+    /// Directory to create; must not exist.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) out: PathBuf,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ApproveArgs {
+    /// ID of the request to show [default: list the open requests].
+    pub(crate) id: Option<u64>,
+    /// Approve the request.
+    #[arg(long, requires = "id", group = "action")]
+    pub(crate) yes: bool,
+    /// Reject the request, or withdraw its approval.
+    #[arg(long, requires = "id", group = "action")]
+    pub(crate) reject: bool,
+    /// Require two-person approval from now on. There must be a second administrator.
+    #[arg(long, conflicts_with = "id", group = "action")]
+    pub(crate) enable: bool,
+    /// Stop requiring two-person approval. This needs approval itself.
+    #[arg(long, conflicts_with = "id", group = "action")]
+    pub(crate) disable: bool,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+fn lifetime_ms(text: &str) -> Result<u64, String> {
+    holdfast_policy::millis(text)
+        .filter(|millis| *millis >= 1000)
+        .ok_or_else(|| format!("{text:?} is not a valid duration; use a value such as 12h or 90d"))
+}

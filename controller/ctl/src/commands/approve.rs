@@ -1,0 +1,187 @@
+//! `approve`: lists, shows and decides requests for two-person approval, and enables or disables the rule.
+
+use crate::{
+    cli::ApproveArgs,
+    cluster::{Cluster, pages, request_id, retry},
+    error::{Result, fault},
+    output::{self, Format, Row},
+};
+use holdfast_core::{ErrorKind, escape, escape_lines, message};
+use holdfast_proto::v1;
+use serde::Serialize;
+use serde_json::json;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+pub(super) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
+    let format = args.output.output;
+    if args.enable || args.disable {
+        return set_rule(cluster, args.enable, format).await;
+    }
+    let (required, items) = list(cluster).await?;
+    let Some(id) = args.id else {
+        return print_list(required, &items, format);
+    };
+    let mut row = items.into_iter().find(|row| row.id == id).ok_or_else(|| {
+        let text =
+            format!("there is no open request {id}; it may have been used or rejected, or it has expired");
+        fault(ErrorKind::NotFound, text).with_hint("holdfastctl approve")
+    })?;
+    if args.yes || args.reject {
+        let request = v1::DecideApprovalRequest {
+            request_id: request_id(),
+            id,
+            approve: args.yes,
+        };
+        retry(|| async { cluster.control().decide_approval(request.clone()).await }).await?;
+        row.state = if args.yes { "approved" } else { "rejected" }.into();
+        let decided = json!({"id": id, "state": row.state});
+        return output::report_as(&decided, format, || {
+            let next = match args.yes {
+                true => format!(" {} can now repeat the command, once.", row.requested_by),
+                false => String::new(),
+            };
+            format!("Request {id} is {}: {}.{next}\n", row.state, row.operation())
+        });
+    }
+    match format {
+        Format::Json | Format::Yaml => output::print(&output::value(&row, format)?),
+        Format::Name => output::print(&format!("{id}\n")),
+        Format::Table | Format::Wide => {
+            output::print(&row.text()?)?;
+            if row.can_approve {
+                message!("Next: holdfastctl approve {id} --yes (or --reject)");
+            }
+            Ok(())
+        }
+    }
+}
+
+/// Whether approvals are required, and the open requests.
+async fn list(cluster: &Cluster) -> Result<(bool, Vec<ApprovalRow>)> {
+    let required = AtomicBool::new(false);
+    let approvals = pages(|after| async {
+        let request = v1::ListApprovalsRequest { after };
+        let answer = cluster.control().list_approvals(request).await?.into_inner();
+        required.store(answer.required, Ordering::Relaxed);
+        Ok((answer.approvals, answer.next))
+    })
+    .await?;
+    Ok((
+        required.into_inner(),
+        approvals.into_iter().map(ApprovalRow::from).collect(),
+    ))
+}
+
+fn print_list(required: bool, items: &[ApprovalRow], format: Format) -> Result<()> {
+    if matches!(format, Format::Json | Format::Yaml) {
+        let list = json!({"kind": ApprovalRow::LIST, "required": required, "items": items});
+        return output::print(&output::value(&list, format)?);
+    }
+    if !required {
+        message!("Two-person approval is disabled. To enable it: holdfastctl approve --enable");
+        return Ok(());
+    }
+    output::print(&output::rows(items, format)?)
+}
+
+async fn set_rule(cluster: &Cluster, required: bool, format: Format) -> Result<()> {
+    let request = v1::SetApprovalRuleRequest {
+        request_id: request_id(),
+        required,
+    };
+    let answer = retry(|| async { cluster.control().set_approval_rule(request.clone()).await }).await?;
+    let changed = answer.into_inner().changed;
+    output::report_as(&json!({"required": required, "changed": changed}), format, || {
+        let when = if changed { "now" } else { "already" };
+        let state = if required { "enabled" } else { "disabled" };
+        format!("Two-person approval is {when} {state}.\n")
+    })
+}
+
+/// A request in its stable JSON form.
+#[derive(Serialize)]
+struct ApprovalRow {
+    id: u64,
+    state: String,
+    action: String,
+    object: String,
+    details: serde_json::Value,
+    requested_by: String,
+    requested_at: Option<String>,
+    approved_by: Option<String>,
+    expires_at: Option<String>,
+    can_approve: bool,
+    #[serde(skip)]
+    expires_millis: u64,
+}
+
+impl ApprovalRow {
+    fn operation(&self) -> String {
+        escape(format!("{} {}", self.action, self.object).trim_end())
+    }
+
+    /// Everything that the approval covers. The requester chose parts of it, so control characters are escaped.
+    fn text(&self) -> Result<String> {
+        let state = match &self.approved_by {
+            Some(approver) => format!("approved by {approver}"),
+            None => self.state.clone(),
+        };
+        Ok(escape_lines(&format!(
+            "request    {} ({state})\nrequester  {}\noperation  {}\nexpires    {}\ndetails    {}",
+            self.id,
+            self.requested_by,
+            self.operation(),
+            output::short_time(self.expires_millis),
+            output::value(&self.details, Format::Json)?
+        )))
+    }
+}
+
+impl From<v1::Approval> for ApprovalRow {
+    fn from(approval: v1::Approval) -> Self {
+        Self {
+            id: approval.id,
+            state: approval.state,
+            action: approval.action,
+            object: approval.object,
+            details: serde_json::from_str(&approval.details)
+                .unwrap_or_else(|_| approval.details.as_str().into()),
+            requested_by: approval.requested_by,
+            requested_at: output::time(approval.requested_at),
+            approved_by: Some(approval.approved_by).filter(|approver| !approver.is_empty()),
+            expires_at: output::time(approval.expires_at),
+            can_approve: approval.can_approve,
+            expires_millis: approval.expires_at,
+        }
+    }
+}
+
+impl Row for ApprovalRow {
+    const LIST: &'static str = "ApprovalList";
+    const COLUMNS: &'static [&'static str] = &[
+        "ID",
+        "STATE",
+        "REQUESTED BY",
+        "ACTION",
+        "OBJECT",
+        "EXPIRES",
+        "APPROVED BY",
+    ];
+    const NARROW: usize = 6;
+
+    fn name(&self) -> String {
+        self.id.to_string()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name(),
+            self.state.clone(),
+            self.requested_by.clone(),
+            self.action.clone(),
+            self.object.clone(),
+            output::short_time(self.expires_millis),
+            self.approved_by.clone().unwrap_or_else(|| "-".into()),
+        ]
+    }
+}

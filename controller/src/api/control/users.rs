@@ -1,0 +1,187 @@
+//! The calls behind `holdfastctl user`.
+
+use super::{Control, name_of, request_id_of, unexpected};
+use crate::{
+    catalog::{
+        Actor, CatalogView, Command, Queries as _, Reply,
+        access::{AccessChange, AccessQueries as _, User, UserRole, UserSpec},
+    },
+    check::lift,
+    error::{Error, Result},
+    wire::invalid,
+};
+use bytes::Bytes;
+use holdfast_core::{ErrorKind, RequestId, UnixMillis, unix_millis};
+use holdfast_net::{Identity, Role, pki::ends_at};
+use holdfast_proto::v1;
+use std::{
+    collections::BTreeSet,
+    time::{Duration, UNIX_EPOCH},
+};
+
+/// Most vaults to which one user can be limited.
+const VAULTS_MAX: usize = 32;
+
+impl Control {
+    pub(super) async fn create_user(
+        &self,
+        actor: Actor,
+        request: v1::CreateUserRequest,
+    ) -> Result<v1::CreateUserResponse> {
+        let view = self.catalog.read().await?;
+        let spec = spec_of(&view, &request)?;
+        let ca_expires_at = ends_at(self.certificates.current().issuing.certificate()).map_err(lift)?;
+        let expires_at = unix_millis(holdfast_core::now())
+            .saturating_add(spec.lifetime_ms)
+            .min(unix_millis(ca_expires_at));
+        // The end of an ID is random.
+        let [.., a, b, c, d] = *RequestId::generate().as_bytes();
+        let incarnation = u32::from_be_bytes([a, b, c, d]);
+        // An invalid certificate request must not create a user or consume an approval.
+        self.certify(&spec, incarnation, expires_at, &request.csr_der)?;
+        let change = AccessChange::CreateUser {
+            spec,
+            csr_hash: *blake3::hash(&request.csr_der).as_bytes(),
+            incarnation,
+            expires_at,
+        };
+        // A retry returns the record of the first attempt.
+        let user = self.change_user(actor, &request.request_id, change).await?;
+        Ok(v1::CreateUserResponse {
+            chain_der: self.certify(&user.spec, user.incarnation, user.expires_at, &request.csr_der)?,
+            user: Some(to_wire(&view, &user)?),
+        })
+    }
+
+    pub(super) async fn list_users(
+        &self,
+        _: Actor,
+        _: v1::ListUsersRequest,
+    ) -> Result<v1::ListUsersResponse> {
+        let view = self.catalog.read().await?;
+        let users = view.users()?;
+        Ok(v1::ListUsersResponse {
+            users: users
+                .iter()
+                .map(|user| to_wire(&view, user))
+                .collect::<Result<_>>()?,
+        })
+    }
+
+    pub(super) async fn revoke_user(
+        &self,
+        actor: Actor,
+        request: v1::RevokeUserRequest,
+    ) -> Result<v1::RevokeUserResponse> {
+        let name = name_of(&request.name)?;
+        let change = AccessChange::RevokeUser { name };
+        let user = self.change_user(actor, &request.request_id, change).await?;
+        Ok(v1::RevokeUserResponse {
+            user: Some(to_wire(&self.catalog.view(), &user)?),
+        })
+    }
+
+    async fn change_user(&self, actor: Actor, request_id: &[u8], change: AccessChange) -> Result<User> {
+        let request = request_id_of(request_id)?;
+        match self
+            .catalog
+            .propose(actor, request, Command::Access(change))
+            .await?
+        {
+            Reply::User(user) => Ok(*user),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    fn certify(
+        &self,
+        spec: &UserSpec,
+        incarnation: u32,
+        expires_at: UnixMillis,
+        csr: &[u8],
+    ) -> Result<Vec<Bytes>> {
+        let own = self.certificates.current();
+        let identity = Identity {
+            cluster: own.seed.cluster,
+            role: Role::User,
+            name: spec.name.clone(),
+            incarnation,
+        };
+        let validity = (
+            holdfast_core::now(),
+            UNIX_EPOCH + Duration::from_millis(expires_at),
+        );
+        let chain = own.issuing.issue_user(&identity, csr, validity).map_err(lift)?;
+        Ok(chain.iter().map(|der| Bytes::copy_from_slice(der)).collect())
+    }
+}
+
+fn spec_of(view: &CatalogView, request: &v1::CreateUserRequest) -> Result<UserSpec> {
+    let role = UserRole::ALL
+        .into_iter()
+        .find(|role| role.as_str() == request.role);
+    let role = role.ok_or_else(|| invalid("the role must be admin, operator, viewer or auditor"))?;
+    if request.lifetime_ms < 1000 {
+        return Err(invalid("a user's lifetime must be at least one second"));
+    }
+    if request.vaults.len() > VAULTS_MAX {
+        return Err(invalid(format!(
+            "a user can be limited to at most {VAULTS_MAX} vaults"
+        )));
+    }
+    if role == UserRole::Auditor && !request.vaults.is_empty() {
+        return Err(invalid(
+            "an auditor cannot be limited to vaults, because the audit log covers all of them; use the role viewer",
+        ));
+    }
+    if request.has_keys && matches!(role, UserRole::Viewer | UserRole::Auditor) {
+        return Err(invalid(
+            "viewers and auditors cannot read backup content, so they get no keys; use the role operator",
+        ));
+    }
+    let mut vaults = BTreeSet::new();
+    for name in &request.vaults {
+        let name = name_of(name)?;
+        let unknown = || {
+            Error::refused(
+                ErrorKind::NotFound,
+                format!("there is no vault {name}; see `get vaults`"),
+            )
+        };
+        vaults.insert(view.vault_by_name(&name)?.ok_or_else(unknown)?.id);
+    }
+    Ok(UserSpec {
+        name: name_of(&request.name)?,
+        role,
+        vaults,
+        lifetime_ms: request.lifetime_ms,
+        has_keys: request.has_keys,
+    })
+}
+
+fn to_wire(view: &CatalogView, user: &User) -> Result<v1::User> {
+    let mut vaults = Vec::new();
+    for id in &user.spec.vaults {
+        vaults.push(
+            view.vault(*id)?
+                .map_or_else(|| id.to_string(), |vault| vault.name.to_string()),
+        );
+    }
+    let state = match user.revoked_at {
+        Some(_) => "revoked",
+        None if user.is_active(unix_millis(holdfast_core::now())) => "active",
+        None => "expired",
+    };
+    Ok(v1::User {
+        name: user.spec.name.to_string(),
+        role: user.spec.role.as_str().into(),
+        vaults,
+        state: state.into(),
+        created_at: user.created_at,
+        created_by: user.created_by.to_string(),
+        expires_at: user.expires_at,
+        revoked_at: user.revoked_at.unwrap_or_default(),
+        has_keys: user.spec.has_keys,
+        counts_as: user.counts_as.as_ref().map(Actor::to_string).unwrap_or_default(),
+    })
+}

@@ -1,0 +1,204 @@
+//! The rule for every RPC. The server checks it before a request reaches a service, and refuses RPCs without a rule.
+
+use crate::catalog::access::{User, UserRole};
+use Callers::{Admins, Agents, Anyone, Auditors, DataReaders, KitAdmins, Nobody, Operators, Viewers};
+use Reach::{AllVaults, OwnVaults};
+use holdfast_core::ErrorKind;
+use holdfast_net::{Fault, Identity, Role};
+
+/// Who may make a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Callers {
+    /// Every authenticated identity.
+    Anyone,
+    /// Administrators and users of every role.
+    Viewers,
+    /// Administrators and auditors.
+    Auditors,
+    /// Administrators and operators.
+    Operators,
+    /// Administrators.
+    Admins,
+    /// Administrators whose certificate was issued with the recovery kit. The kit trusts only their signing keys.
+    KitAdmins,
+    /// Agents.
+    Agents,
+    /// Agents, administrators and operators.
+    DataReaders,
+    /// Served only to members, on connections that are authenticated by pinned peer keys.
+    Nobody,
+}
+
+/// Whether a user who is limited to some vaults may make a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    /// Yes: the handler applies the caller's `Scope`, or the call reveals nothing about any vault.
+    OwnVaults,
+    /// No.
+    AllVaults,
+}
+
+/// The method's name, and who may call it.
+type Rule = (&'static str, Callers, Reach);
+
+const CONTROL: &[Rule] = &[
+    ("Status", Viewers, OwnVaults),
+    ("ListAgents", Viewers, OwnVaults),
+    ("ListApprovals", Viewers, OwnVaults),
+    ("ListJobs", Viewers, OwnVaults),
+    ("ListJournal", Viewers, OwnVaults),
+    ("ListMembers", Viewers, OwnVaults),
+    ("ListPolicies", Viewers, OwnVaults),
+    ("ListSchedule", Viewers, OwnVaults),
+    ("ListSnapshots", Viewers, OwnVaults),
+    ("ListSources", Viewers, OwnVaults),
+    ("ListTasks", Viewers, AllVaults),
+    ("ListVaults", Viewers, OwnVaults),
+    ("PlanRetention", Viewers, OwnVaults),
+    ("WatchJob", Viewers, OwnVaults),
+    ("ListAudit", Auditors, AllVaults),
+    ("ListUsers", Auditors, AllVaults),
+    ("CancelJob", Operators, OwnVaults),
+    ("CheckRecovery", Operators, AllVaults),
+    ("RunBackup", Operators, OwnVaults),
+    ("RunCheck", Operators, OwnVaults),
+    ("RunClusterRestore", Operators, OwnVaults),
+    ("RunRestore", Operators, OwnVaults),
+    ("RunTestRestore", Operators, OwnVaults),
+    ("VerifyStores", Operators, AllVaults),
+    ("AcceptChange", Admins, OwnVaults),
+    ("AddMember", Admins, AllVaults),
+    ("ClaimStore", Admins, AllVaults),
+    ("CreateToken", Admins, AllVaults),
+    ("CreateUser", Admins, AllVaults),
+    ("DecideApproval", Admins, AllVaults),
+    ("DeleteAgent", Admins, AllVaults),
+    ("DeletePolicy", Admins, AllVaults),
+    ("DeleteSnapshot", Admins, OwnVaults),
+    ("DeleteSource", Admins, OwnVaults),
+    ("DeleteStore", Admins, AllVaults),
+    ("Gc", Admins, AllVaults),
+    ("GiveUpTail", Admins, OwnVaults),
+    ("HoldSnapshot", Admins, OwnVaults),
+    ("InstallMemberCa", Admins, AllVaults),
+    ("ProtectSnapshot", Admins, AllVaults),
+    ("PruneStore", Admins, AllVaults),
+    ("PutAddress", Admins, AllVaults),
+    ("PutPolicy", Admins, AllVaults),
+    ("PutSource", Admins, OwnVaults),
+    ("PutStore", Admins, AllVaults),
+    ("RemoveMember", Admins, AllVaults),
+    ("RequestMemberCa", Admins, AllVaults),
+    ("ResetJournal", Admins, OwnVaults),
+    ("ResumeRetention", Admins, AllVaults),
+    ("RevokeUser", Admins, AllVaults),
+    ("SetApprovalRule", Admins, AllVaults),
+    ("TestChannels", Admins, AllVaults),
+    ("TransferLeader", Admins, AllVaults),
+    ("UndeleteSnapshot", Admins, OwnVaults),
+    ("BeginRenewal", KitAdmins, AllVaults),
+    ("FinishRenewal", KitAdmins, AllVaults),
+    ("PutVault", KitAdmins, AllVaults),
+    ("TakeOver", KitAdmins, AllVaults),
+];
+
+const DATA: &[Rule] = &[
+    ("BrowseJournal", DataReaders, OwnVaults),
+    ("Fetch", DataReaders, OwnVaults),
+    ("FindJournal", DataReaders, OwnVaults),
+    ("GetRoot", DataReaders, OwnVaults),
+    ("AppendJournal", Agents, OwnVaults),
+    ("CloseSession", Agents, OwnVaults),
+    ("Commit", Agents, OwnVaults),
+    ("GetUploadState", Agents, OwnVaults),
+    ("MarkTail", Agents, OwnVaults),
+    ("OpenJournal", Agents, OwnVaults),
+    ("OpenSession", Agents, OwnVaults),
+    ("Query", Agents, OwnVaults),
+    ("RenewLease", Agents, OwnVaults),
+    ("UploadPack", Agents, OwnVaults),
+];
+
+const AGENT: &[Rule] = &[
+    // The token authenticates this call.
+    ("Join", Anyone, OwnVaults),
+    ("Control", Agents, OwnVaults),
+    ("Renew", Agents, OwnVaults),
+];
+
+const PEER: &[Rule] = &[
+    ("Call", Nobody, AllVaults),
+    ("Pull", Nobody, AllVaults),
+    ("Push", Nobody, AllVaults),
+];
+
+const HEALTH: &[Rule] = &[("Check", Anyone, OwnVaults), ("Watch", Anyone, OwnVaults)];
+
+const REFLECTION: &[Rule] = &[("ServerReflectionInfo", Anyone, OwnVaults)];
+
+const SERVICES: &[(&str, &[Rule])] = &[
+    ("holdfast.v1.ControlService", CONTROL),
+    ("holdfast.v1.DataService", DATA),
+    ("holdfast.v1.AgentService", AGENT),
+    ("holdfast.v1.PeerService", PEER),
+    ("grpc.health.v1.Health", HEALTH),
+    ("grpc.reflection.v1.ServerReflection", REFLECTION),
+    ("grpc.reflection.v1alpha.ServerReflection", REFLECTION),
+];
+
+/// Checks a call to `path`, which has the form `/SERVICE/METHOD`. `user` is the record of an identity that is a user.
+pub(super) fn check(identity: &Identity, user: Option<&User>, path: &str) -> Result<(), Fault> {
+    let Some((method, callers, reach)) = rule(path) else {
+        // Clients detect an older controller by the status UNIMPLEMENTED.
+        let fault = Fault::new(
+            ErrorKind::Unsupported,
+            "this controller does not support the call",
+        );
+        return Err(fault.with_hint("upgrade the older of the two programs"));
+    };
+    let why = if !callers.include(identity.role, user.map(|user| user.spec.role)) {
+        callers.requirement()
+    } else if *reach == AllVaults && user.is_some_and(|user| !user.spec.vaults.is_empty()) {
+        "it requires access to all vaults"
+    } else {
+        return Ok(());
+    };
+    let text = format!("{} is not permitted to call {method}: {why}", identity.actor());
+    Err(Fault::new(ErrorKind::Denied, text))
+}
+
+fn rule(path: &str) -> Option<&'static Rule> {
+    let (service, method) = path.strip_prefix('/')?.split_once('/')?;
+    let (_, rules) = SERVICES.iter().find(|(name, _)| *name == service)?;
+    rules.iter().find(|(name, ..)| *name == method)
+}
+
+impl Callers {
+    fn include(self, certificate: Role, user: Option<UserRole>) -> bool {
+        let is_admin = certificate == Role::Admin || user == Some(UserRole::Admin);
+        let is_operator = is_admin || user == Some(UserRole::Operator);
+        match self {
+            Anyone => true,
+            Viewers => is_admin || user.is_some(),
+            Auditors => is_admin || user == Some(UserRole::Auditor),
+            Operators => is_operator,
+            Admins => is_admin,
+            KitAdmins => certificate == Role::Admin,
+            Agents => certificate == Role::Agent,
+            DataReaders => is_operator || certificate == Role::Agent,
+            Nobody => false,
+        }
+    }
+
+    fn requirement(self) -> &'static str {
+        match self {
+            Anyone | Viewers => "it is only for administrators and users",
+            Auditors => "it requires the role auditor or admin",
+            Operators | DataReaders => "it requires the role operator or admin",
+            Admins => "it requires the role admin",
+            KitAdmins => "it requires an administrator whose context was created by `init` or `admin renew`",
+            Agents => "it is only for agents",
+            Nobody => "it is only for cluster members",
+        }
+    }
+}

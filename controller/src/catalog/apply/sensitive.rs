@@ -1,0 +1,289 @@
+//! Decides which commands need two-person approval, and describes them for the approver.
+
+use crate::{
+    catalog::{
+        access::{AccessChange, Operation, UserSpec},
+        command::Command,
+        model::{JobWork, PolicyChange, ReplicaChange, Snapshot},
+        query::Queries,
+    },
+    error::{Error, Result},
+};
+use holdfast_core::{Name, SourceRef, UnixMillis};
+use holdfast_policy::{Policy, STANDARD};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+/// The operation to approve, or `None` if the command needs no approval. Reads the state before the command.
+///
+/// The match is exhaustive, so that each new command gets a decision.
+pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option<Operation>> {
+    Ok(match command {
+        Command::DeleteSnapshot { snapshot, .. } => view
+            .snapshot(*snapshot)?
+            .and_then(|found| on_snapshot("snapshot.delete", &found, Value::Null)),
+        Command::HoldSnapshot {
+            snapshot,
+            reason,
+            until,
+        } => view.snapshot(*snapshot)?.and_then(|found| {
+            let is_shorter = *until != 0 && (found.hold_until == 0 || *until < found.hold_until);
+            if found.hold.is_empty() || !(reason.is_empty() || is_shorter) {
+                return None;
+            }
+            let before = json!({"reason": found.hold, "until": time(found.hold_until)});
+            let after = (!reason.is_empty()).then(|| json!({"reason": reason, "until": time(*until)}));
+            on_snapshot("snapshot.release", &found, json!({"before": before, "after": after}))
+        }),
+        Command::DeleteSource { source } => needs("source.delete", source, json!({})),
+        Command::DeleteAgent {
+            agent,
+            keep_until,
+            is_chosen,
+        } => {
+            let kept = match (*is_chosen, time(*keep_until)) {
+                (false, _) => "default".to_owned(),
+                (true, until) => until.unwrap_or_else(|| "forever".to_owned()),
+            };
+            needs("agent.delete", agent, json!({"keep_until": kept}))
+        }
+        Command::CreateToken {
+            name, replace: true, ..
+        } => needs("agent.replace", name, json!({})),
+        Command::ResetJournal { source } => needs("journal.reset", source, json!({})),
+        Command::GiveUpTails { source, agent, .. } => {
+            needs("journal.give-up-tail", source, json!({"agent": agent}))
+        }
+        Command::AcceptChange { source } => needs("source.accept", source, json!({})),
+        Command::ResumeRetention => needs("retention.resume", "", json!({})),
+        Command::PutPolicy {
+            name,
+            document,
+            time_zone,
+        } => match stored_policy(view, name)? {
+            Some(before) => weaker("policy.put", name, Some(before), Some(Plan::of(document, time_zone))),
+            None => None,
+        },
+        // Any other policy can be deleted only while no source uses it.
+        Command::DeletePolicy { name } if name.as_str() == STANDARD => weaker(
+            "policy.delete",
+            name,
+            stored_policy(view, name)?,
+            Some(Plan::built_in(name)),
+        ),
+        Command::PutSource { source, policy, .. } | Command::PutSourceSpec { source, policy, .. } => {
+            other_policy(view, source, policy)?
+        }
+        Command::Replica(ReplicaChange::Delete { name }) => needs("store.delete", name, json!({})),
+        Command::Replica(ReplicaChange::Put { name, document, .. }) => {
+            let before = view.replicas()?.into_iter().find(|store| store.name == *name);
+            before.filter(|before| before.document != *document).and_then(|before| {
+                let details = json!({"before": parsed(&before.document), "after": parsed(document)});
+                needs("store.put", name, details)
+            })
+        }
+        Command::CreateJob {
+            work, source, agent, ..
+        } => restore(work, source, agent)?,
+        Command::Access(AccessChange::CreateUser { spec, .. }) => new_user(view, spec)?,
+        Command::Access(AccessChange::SetRule { required: false }) => needs("approval.disable", "", json!({})),
+        Command::Access(AccessChange::Authorize(operation)) => Some(operation.clone()),
+
+        // These destroy nothing. Revocation must not wait for a second person.
+        Command::Access(_)
+        | Command::AddAdminKey { .. }
+        | Command::CancelJob { .. }
+        | Command::CreateToken { .. }
+        | Command::DeletePolicy { .. }
+        | Command::MoveJob { .. }
+        | Command::PutAddress { .. }
+        | Command::PutVault { .. }
+        | Command::TakeBackPacks { .. }
+        | Command::TakeBackSnapshot { .. }
+        | Command::TakeOverPage { .. }
+        | Command::TakeOverSource { .. }
+        | Command::UndeleteSnapshot { .. }
+        // Steps of operations that begin with `Authorize` if they are destructive.
+        | Command::GcBegin
+        | Command::GcBeginBeside
+        | Command::Replica(_)
+        | Command::Roster(_)
+        // Only controllers and agents propose these.
+        | Command::AddStore { .. }
+        | Command::AgentHello { .. }
+        | Command::AppendJournal { .. }
+        | Command::CloseSession { .. }
+        | Command::CommitSnapshot { .. }
+        | Command::DeleteByPolicy { .. }
+        | Command::ExpireSession { .. }
+        | Command::FinishJob { .. }
+        | Command::FixDeadline { .. }
+        | Command::ForgetPages { .. }
+        | Command::ForgetSnapshots { .. }
+        | Command::GcCondemn { .. }
+        | Command::GcDelete { .. }
+        | Command::GcEnd { .. }
+        | Command::GcRegister { .. }
+        | Command::GcSpare { .. }
+        | Command::Init { .. }
+        | Command::LoseJob { .. }
+        | Command::MarkTail { .. }
+        | Command::NoteRootDamage { .. }
+        | Command::NoteScrub { .. }
+        | Command::NoteTold { .. }
+        | Command::OfferJob { .. }
+        | Command::OpenJournal { .. }
+        | Command::OpenSession { .. }
+        | Command::PauseRetention
+        | Command::PruneJournal { .. }
+        | Command::RegisterPacks { .. }
+        | Command::RootsRemoved { .. }
+        | Command::RunPlanned { .. }
+        | Command::StartJob { .. }
+        | Command::TestPlanned { .. }
+        | Command::Tick { .. }
+        | Command::UseToken { .. } => None,
+    })
+}
+
+fn needs(action: &str, object: impl ToString, details: Value) -> Option<Operation> {
+    Some(Operation {
+        action: action.to_owned(),
+        object: object.to_string(),
+        details: details.to_string(),
+    })
+}
+
+fn on_snapshot(action: &str, snapshot: &Snapshot, hold: Value) -> Option<Operation> {
+    let mut details = json!({"finished_at": time(snapshot.finished_at)});
+    if !hold.is_null() {
+        details["hold"] = hold;
+    }
+    needs(action, format!("{}@{}", snapshot.source, snapshot.id), details)
+}
+
+fn restore(work: &JobWork, source: &SourceRef, agent: &Name) -> Result<Option<Operation>> {
+    let (snapshot, target, parameters) = match work {
+        JobWork::Backup | JobWork::Check | JobWork::TestRestore(_) => return Ok(None),
+        JobWork::Restore(spec) if spec.options.as_ref().is_some_and(|options| options.dry_run) => {
+            return Ok(None);
+        }
+        JobWork::RestoreSource(spec) if spec.dry_run => return Ok(None),
+        JobWork::Restore(spec) => (spec.snapshot, &spec.target, value(spec)?),
+        JobWork::RestoreSource(spec) => (spec.snapshot, &spec.target, value(spec)?),
+        JobWork::RestoreCluster(spec) => (spec.snapshot, &spec.target, value(spec)?),
+    };
+    let object = format!("{source}@{snapshot} to {agent}:{target}");
+    Ok(needs("restore.run", object, parameters))
+}
+
+fn new_user(view: &impl Queries, spec: &UserSpec) -> Result<Option<Operation>> {
+    let mut vaults = Vec::new();
+    for id in &spec.vaults {
+        vaults.push(
+            view.vault(*id)?
+                .map_or_else(|| id.to_string(), |vault| vault.name.to_string()),
+        );
+    }
+    let details = json!({
+        "role": spec.role,
+        "vaults": if vaults.is_empty() { json!("all") } else { json!(vaults) },
+        "lifetime_seconds": spec.lifetime_ms / 1000,
+        "keys": spec.has_keys,
+    });
+    Ok(needs("user.create", &spec.name, details))
+}
+
+/// A policy as retention uses it.
+struct Plan {
+    document: String,
+    /// `None` for the built-in policy, which follows the controller's zone.
+    time_zone: Option<String>,
+}
+
+impl Plan {
+    fn of(document: &str, time_zone: &str) -> Self {
+        Self {
+            document: document.to_owned(),
+            time_zone: Some(time_zone.to_owned()),
+        }
+    }
+
+    fn built_in(name: &Name) -> Self {
+        Self {
+            document: Policy::standard(name.clone()).to_json().unwrap_or_default(),
+            time_zone: None,
+        }
+    }
+
+    fn policy(&self) -> Option<Policy> {
+        let mut policy = Policy::from_json(&self.document).ok()?;
+        policy.time_zone = policy.time_zone.or(self.time_zone.clone());
+        Some(policy)
+    }
+}
+
+fn stored_policy(view: &impl Queries, name: &Name) -> Result<Option<Plan>> {
+    let stored = view.policy(name)?;
+    let stored = stored.map(|record| Plan::of(&record.document, &record.time_zone));
+    Ok(stored.or_else(|| (name.as_str() == STANDARD).then(|| Plan::built_in(name))))
+}
+
+/// Assigning another policy to an existing source.
+fn other_policy(view: &impl Queries, source: &SourceRef, change: &PolicyChange) -> Result<Option<Operation>> {
+    let after = match change {
+        PolicyChange::Keep | PolicyChange::Standard => return Ok(None),
+        PolicyChange::None => None,
+        PolicyChange::Is(name) => Some(name),
+    };
+    let before = view.source_plan(source)?.map(|plan| plan.policy);
+    if view.source(source)?.is_none() || before.as_ref() == after {
+        return Ok(None);
+    }
+    let plan = |name: Option<&Name>| name.map_or(Ok(None), |name| stored_policy(view, name));
+    Ok(weaker("source.put", source, plan(before.as_ref())?, plan(after)?))
+}
+
+/// The operation, if `after` could retain less than `before`. Without a policy, nothing expires.
+fn weaker(
+    action: &str,
+    object: impl ToString,
+    before: Option<Plan>,
+    after: Option<Plan>,
+) -> Option<Operation> {
+    let is_safe = match (
+        before.as_ref().map(Plan::policy),
+        after.as_ref().map(Plan::policy),
+    ) {
+        // A policy that cannot be parsed cannot be compared.
+        (Some(None), _) | (_, Some(None)) => false,
+        (before, after) => {
+            holdfast_policy::retains_as_much(after.flatten().as_ref(), before.flatten().as_ref())
+        }
+    };
+    if is_safe {
+        return None;
+    }
+    let shown = |plan: Option<Plan>| plan.map(|plan| parsed(&plan.document));
+    needs(
+        action,
+        object,
+        json!({"before": shown(before), "after": shown(after)}),
+    )
+}
+
+fn parsed(document: &str) -> Value {
+    serde_json::from_str(document).unwrap_or_else(|_| document.into())
+}
+
+fn value(parameters: &impl Serialize) -> Result<Value> {
+    serde_json::to_value(parameters)
+        .map_err(|error| Error::Internal(format!("cannot describe a request: {error}")))
+}
+
+/// RFC 3339; `None` for 0, which means no limit.
+fn time(at: UnixMillis) -> Option<String> {
+    let time = i64::try_from(at).ok();
+    let time = time.and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
+    (at != 0).then(|| time.map_or_else(|| at.to_string(), |time| time.to_string()))
+}
