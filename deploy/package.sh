@@ -44,6 +44,7 @@ stage() {
             "$program" completion zsh | install -Dm 644 /dev/stdin "$share/zsh/vendor-completions/_$name"
             "$program" completion fish | install -Dm 644 /dev/stdin "$share/fish/vendor_completions.d/$name.fish"
             install -Dm 644 -t "$share/doc/$name/examples" deploy/examples/*.yaml
+            install -Dm 644 -t "$share/doc/$name/examples/kubernetes" deploy/kubernetes/rbac.yaml
             ;;
         holdfast-controller)
             install -Dm 644 -t "$usr/lib/systemd/system" deploy/systemd/holdfast-controller.service

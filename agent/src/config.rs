@@ -65,6 +65,9 @@ pub struct Config {
     /// PostgreSQL servers that may be dumped, by name.
     #[serde(default)]
     pub postgres_dump: BTreeMap<Name, holdfast_dump::ServerConfig>,
+    /// Kubernetes clusters that may be backed up, by name.
+    #[serde(default)]
+    pub kubernetes: BTreeMap<Name, holdfast_kubernetes::ClusterConfig>,
     /// Where servers on this host push and fetch their WAL; nowhere unless named.
     pub socket: Option<PathBuf>,
     /// Logs, traces, metrics.
@@ -189,6 +192,11 @@ impl Config {
         }
         for (name, server) in &self.postgres_dump {
             holdfast_dump::Server::new(server).map_err(|error| format!("[postgres_dump.{name}]: {error}"))?;
+        }
+        for (name, cluster) in &self.kubernetes {
+            cluster
+                .check()
+                .map_err(|error| format!("[kubernetes.{name}]: {error}"))?;
         }
         let mut served = BTreeSet::new();
         for (name, cluster) in &self.postgres {

@@ -8,6 +8,7 @@ mod build;
 mod classify;
 mod cutter;
 mod directory;
+mod generated;
 mod holes;
 mod large_file;
 mod leased;
@@ -31,6 +32,7 @@ mod stream;
 mod worker;
 
 pub(crate) use attributes::xattrs_above;
+pub use generated::TreeWriter;
 pub use record_cache::{Keep, RecordCache};
 pub use stats::{Progress, Stats};
 pub use stream::{StreamProducer, StreamWriter};

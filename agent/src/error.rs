@@ -56,6 +56,9 @@ pub enum AgentError {
     /// A PostgreSQL dump.
     #[error(transparent)]
     Dump(#[from] holdfast_dump::DumpError),
+    /// A Kubernetes cluster.
+    #[error(transparent)]
+    Kubernetes(#[from] holdfast_kubernetes::KubeError),
     /// A Redis server or its files.
     #[error(transparent)]
     Redis(#[from] holdfast_redis::RedisError),
@@ -79,6 +82,7 @@ impl HasKind for AgentError {
             Self::Repo(error) => error.kind(),
             Self::Server { kind, .. } => *kind,
             Self::Dump(error) => error.kind(),
+            Self::Kubernetes(error) => error.kind(),
             Self::Postgres(error) => error.kind(),
             Self::Redis(error) => error.kind(),
             Self::Interrupted(_) => ErrorKind::Interrupted,

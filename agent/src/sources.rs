@@ -6,6 +6,7 @@ mod files;
 mod git;
 pub(crate) mod hooks;
 mod interface;
+mod kubernetes;
 mod postgres;
 mod postgres_dump;
 mod redis;
@@ -71,6 +72,7 @@ pub(crate) fn open(work: Work) -> Result<Box<dyn SourceKind>> {
             holdfast_restore::command::KIND => Box::new(command::Command::new(parse(&spec.settings)?)),
             holdfast_redis::KIND => Box::new(redis::Redis(parse(&spec.settings)?)),
             holdfast_dump::KIND => Box::new(postgres_dump::PostgresDump(parse(&spec.settings)?)),
+            holdfast_kubernetes::KIND => Box::new(kubernetes::Kubernetes(parse(&spec.settings)?)),
             kind => return Err(unsupported(kind)),
         },
     })
@@ -92,6 +94,12 @@ pub(crate) fn restorer(
         Some(holdfast_restore::git::KIND) => Some(git::restorer(config, server, parse(options)?)?),
         Some(holdfast_redis::KIND) => Some(Box::new(redis::restorer(config, server, parse(options)?)?)),
         Some(holdfast_dump::KIND) => Some(Box::new(postgres_dump::restorer(
+            context,
+            source,
+            server,
+            parse(options)?,
+        )?)),
+        Some(holdfast_kubernetes::KIND) => Some(Box::new(kubernetes::restorer(
             context,
             source,
             server,

@@ -27,15 +27,20 @@ pub struct StreamWriter<'w> {
 /// A stream whose pieces may still be with other workers.
 pub(super) struct PendingStream {
     path: String,
-    section: Arc<Section>,
+    state: State,
+}
+
+enum State {
+    Reading(Arc<Section>),
+    Stored(Box<Entry>),
 }
 
 impl PendingStream {
     pub(super) fn finish(self) -> Result<RootTree> {
-        let entry = self
-            .section
-            .take_finished()
-            .and_then(|mut entries| entries.pop()?);
+        let entry = match self.state {
+            State::Reading(section) => section.take_finished().and_then(|mut entries| entries.pop()?),
+            State::Stored(entry) => Some(*entry),
+        };
         let entry =
             entry.ok_or_else(|| AgentError::Internal(format!("stream {} is incomplete", self.path)))?;
         Ok(RootTree {
@@ -54,7 +59,9 @@ impl StreamWriter<'_> {
     /// `Io` with the reader's error. The run then fails even if the producer ignores the error.
     pub fn stream(&mut self, path: &str, mut input: impl Read) -> Result<()> {
         let shared = self.shared;
-        let section = self.register(path)?;
+        let section = Section::of_roots(&self.top.directory, 1);
+        *section.slots.lock() = vec![None];
+        self.register(path, State::Reading(Arc::clone(&section)))?;
         let file = LargeFile::new(&section, 0, None);
         let previous = shared
             .settings
@@ -81,23 +88,26 @@ impl StreamWriter<'_> {
         })?;
         let size = cutter.at;
         self.sink.window = window;
-        file.finish_reading(shared, self.sink, entry(size))
+        file.finish_reading(shared, self.sink, file_entry(size))
     }
 
-    fn register(&self, path: &str) -> Result<Arc<Section>> {
+    /// Adds a tree whose chunks and nodes have been stored.
+    pub(super) fn add_tree(&self, path: &str, entry: Entry) -> Result<()> {
+        self.register(path, State::Stored(Box::new(entry)))
+    }
+
+    fn register(&self, path: &str, state: State) -> Result<()> {
         let mut streams = self.shared.streams.lock();
         if streams.len() == ROOTS_MAX || streams.iter().any(|stream| stream.path == path) {
             return Err(AgentError::Invalid(format!(
                 "cannot add {path}: a snapshot holds at most {ROOTS_MAX} streams, each with its own path"
             )));
         }
-        let section = Section::of_roots(&self.top.directory, 1);
-        *section.slots.lock() = vec![None];
         streams.push(PendingStream {
             path: path.into(),
-            section: Arc::clone(&section),
+            state,
         });
-        Ok(section)
+        Ok(())
     }
 }
 
@@ -122,7 +132,7 @@ fn fill(
     Ok(false)
 }
 
-fn entry(size: u64) -> Entry {
+pub(super) fn file_entry(size: u64) -> Entry {
     Entry {
         name: Vec::new(),
         mode: 0o600,

@@ -111,6 +111,9 @@ pub enum RestoreError {
     /// A restore into a running PostgreSQL server failed.
     #[error(transparent)]
     Dump(#[from] holdfast_dump::DumpError),
+    /// A restore into a Kubernetes cluster failed.
+    #[error(transparent)]
+    Kubernetes(#[from] holdfast_kubernetes::KubeError),
     /// A Redis snapshot cannot be restored.
     #[error(transparent)]
     Redis(#[from] holdfast_redis::RedisError),
@@ -239,6 +242,7 @@ impl HasKind for RestoreError {
             Self::Command(error) => error.kind,
             Self::Repo(error) => error.kind(),
             Self::Dump(error) => error.kind(),
+            Self::Kubernetes(error) => error.kind(),
             Self::Postgres(error) => error.kind(),
             Self::Redis(error) => error.kind(),
             Self::At { source, .. } => source.kind(),

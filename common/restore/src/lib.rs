@@ -27,6 +27,7 @@ mod file_segments;
 pub mod find;
 pub mod git;
 mod journal;
+pub mod kubernetes;
 pub mod latest;
 mod path;
 pub mod pattern;

@@ -7,6 +7,7 @@ mod examples;
 mod first_steps;
 mod fleet;
 mod groups;
+mod kubernetes;
 mod members;
 mod restore;
 mod snapshots;
@@ -18,6 +19,7 @@ pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
 pub(crate) use dump::DumpArgs;
 pub(crate) use first_steps::{CreateBackupArgs, SetupArgs};
 pub(crate) use fleet::{AddressCommand, DeleteKind};
+pub(crate) use kubernetes::{ExistingPolicy, KubernetesArgs};
 pub(crate) use members::{AddMembersArgs, ClusterCommand};
 pub(crate) use restore::{
     Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs,

@@ -53,6 +53,9 @@ pub struct SourceDocument {
     /// A Git source's settings; likewise.
     #[serde(skip_serializing_if = "Option::is_none")]
     git: Option<holdfast_restore::git::Settings>,
+    /// A Kubernetes source's settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kubernetes: Option<holdfast_kubernetes::Settings>,
     /// Resource limits for its jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
@@ -83,6 +86,8 @@ struct Spec {
     postgres_dump: Option<holdfast_dump::Settings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     git: Option<holdfast_restore::git::Settings>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kubernetes: Option<holdfast_kubernetes::Settings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
 }
@@ -122,6 +127,7 @@ enum Protected<'d> {
     PostgresDump(&'d holdfast_dump::Settings),
     Redis(&'d holdfast_redis::Settings),
     Git(&'d holdfast_restore::git::Settings),
+    Kubernetes(&'d holdfast_kubernetes::Settings),
 }
 
 impl SourceDocument {
@@ -146,17 +152,21 @@ impl SourceDocument {
             below.and_then(|spec| spec.redis.as_ref()).map(Protected::Redis),
             self.git.as_ref().map(Protected::Git),
             below.and_then(|spec| spec.git.as_ref()).map(Protected::Git),
+            self.kubernetes.as_ref().map(Protected::Kubernetes),
+            below
+                .and_then(|spec| spec.kubernetes.as_ref())
+                .map(Protected::Kubernetes),
         ];
         let mut found = all.into_iter().flatten();
         match (found.next(), found.next()) {
             (Some(protected), None) => Ok(protected),
             (None, _) => Err(
-                invalid(format!("source {}: one of `files`, `postgres`, `postgres_dump`, `redis`, `git` and `command` is required", self.name)).with_hint(
+                invalid(format!("source {}: one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes` and `command` is required", self.name)).with_hint(
                     "add, for example, `files: {roots: [/srv/uploads]}`, `postgres: {}` or `redis: {}`",
                 ),
             ),
             (Some(_), Some(_)) => Err(invalid(format!(
-                "source {}: only one of `files`, `postgres`, `postgres_dump`, `redis`, `git` and `command` may be set, and only once, at the top level or under `spec`",
+                "source {}: only one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes` and `command` may be set, and only once, at the top level or under `spec`",
                 self.name
             ))
             .with_hint("a host can have several sources; write one document for each")),
@@ -191,6 +201,11 @@ impl SourceDocument {
             Protected::Postgres(postgres) => SourceSpec::Postgres(postgres.spec(&self.name)),
             Protected::PostgresDump(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_dump::KIND.into(),
+                settings: serde_json::to_string(settings).map_err(lift_display)?,
+                members: Vec::new(),
+            }),
+            Protected::Kubernetes(settings) => SourceSpec::Other(v1::SourceSpec {
+                kind: holdfast_kubernetes::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
             }),
@@ -254,6 +269,7 @@ impl SourceDocument {
             postgres_dump: None,
             redis: None,
             git: None,
+            kubernetes: None,
             limits: self.limits()?.cloned(),
             policy: self.policy.clone(),
             spec: None,
@@ -265,6 +281,7 @@ impl SourceDocument {
             Protected::PostgresDump(settings) => normal.postgres_dump = Some(settings.clone()),
             Protected::Redis(settings) => normal.redis = Some(settings.clone()),
             Protected::Git(settings) => normal.git = Some(settings.clone()),
+            Protected::Kubernetes(settings) => normal.kubernetes = Some(settings.clone()),
         }
         Ok(normal)
     }
@@ -301,6 +318,11 @@ impl SourceDocument {
             settings
                 .check()
                 .map_err(|why| invalid(format!("source {}: {why}", self.name)))?;
+        }
+        if let Protected::Kubernetes(settings) = self.protected()? {
+            settings
+                .check()
+                .map_err(|error| invalid(format!("source {}: {error}", self.name)))?;
         }
         self.wire_limits().map(|_| ())
     }

@@ -73,6 +73,9 @@ examples! {
         "    --into postgresql://admin@db1.example.com/shop",
         "# Redis keys, into a running server",
         "holdfastctl restore cache1/main --keys 'user:*' --into redis://127.0.0.1:6379",
+        "# A Kubernetes namespace, under another name",
+        "holdfastctl restore k8s1/prod --into ~/.kube/config --kube-context staging \\",
+        "    --namespace shop --map-namespace shop=shop-copy",
     ]
     LS: [
         "holdfastctl ls web1/uploads /srv/uploads",

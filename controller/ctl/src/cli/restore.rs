@@ -26,6 +26,8 @@ pub(crate) struct RestoreArgs {
     pub(crate) dump: super::DumpArgs,
     #[command(flatten)]
     pub(crate) git: GitArgs,
+    #[command(flatten)]
+    pub(crate) kubernetes: super::KubernetesArgs,
     /// Restore on this agent's host instead of this machine. `restore_targets` in its agent.toml must allow the
     /// directory.
     #[arg(long)]
@@ -48,8 +50,8 @@ impl RestoreArgs {
 /// Options for restores into a running server, and for Redis and Valkey snapshots.
 #[derive(Debug, Args)]
 pub(crate) struct RedisArgs {
-    /// Restore into a running server instead of a directory. Takes redis://HOST:PORT or postgresql://USER@HOST:PORT/DATABASE, or
-    /// with --agent the name of a section in agent.toml.
+    /// Restore into a running server instead of a directory. Takes redis://HOST:PORT, postgresql://USER@HOST:PORT/DATABASE or
+    /// a kubeconfig file, or with --agent the name of a section in agent.toml.
     #[arg(long, value_name = "SERVER", conflicts_with_all = ["to", "start", "in_place"])]
     pub(crate) into: Option<String>,
     /// Pass the data of a command snapshot to the standard input of this bash command, on this machine. The command starts after
@@ -62,7 +64,7 @@ pub(crate) struct RedisArgs {
     /// With --into: restore only this database (a name for PostgreSQL, a number for Redis).
     #[arg(long, conflicts_with = "to")]
     pub(crate) database: Option<String>,
-    /// With --into: overwrite keys or rows that already exist. An existing PostgreSQL database is renamed and kept.
+    /// With --into: overwrite keys, rows or Kubernetes objects that already exist. An existing PostgreSQL database is renamed and kept.
     #[arg(long, conflicts_with = "to")]
     pub(crate) replace: bool,
     /// With --into: a file that contains the server's password.
@@ -287,6 +289,8 @@ pub(crate) struct RecoverArgs {
     pub(crate) dump: super::DumpArgs,
     #[command(flatten)]
     pub(crate) git: GitArgs,
+    #[command(flatten)]
+    pub(crate) kubernetes: super::KubernetesArgs,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }

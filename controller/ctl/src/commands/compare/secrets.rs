@@ -2,7 +2,7 @@
 
 pub(super) const HIDDEN: &str = "[hidden]";
 /// Parts of setting names, in lower case.
-const KEYWORDS: [&str; 17] = [
+const KEYWORDS: [&str; 18] = [
     "pass",
     "pwd",
     "pw",
@@ -20,6 +20,7 @@ const KEYWORDS: [&str; 17] = [
     "webhook",
     "dsn",
     "identified",
+    "last-applied",
 ];
 /// Parts of the names of files whose whole content is secret, in lower case.
 const SECRET_FILES: [&str; 13] = [
@@ -37,6 +38,8 @@ const SECRET_FILES: [&str; 13] = [
     "_key",
     "_passwd",
 ];
+/// The line that identifies a Kubernetes Secret, in YAML and in JSON.
+const SECRET_KINDS: [&str; 2] = ["kind: Secret", "\"kind\": \"Secret\","];
 /// Values that are shown although their setting's name contains a keyword.
 const SWITCHES: [&str; 7] = ["yes", "no", "true", "false", "on", "off", "prohibit-password"];
 /// The least length of a random-looking word with both cases and digits, and of one with digits only.
@@ -60,7 +63,8 @@ enum Continuation<'t> {
 pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
     let name = name.to_ascii_lowercase();
     let is_secret_file = SECRET_FILES.iter().any(|part| name.contains(part));
-    let hides_all_values = name.contains(".env") || lines.iter().any(|line| line.trim() == "kind: Secret");
+    let hides_all_values =
+        name.contains(".env") || lines.iter().any(|line| SECRET_KINDS.contains(&line.trim()));
     let mut continuation = Continuation::None;
     let hide_next = |line: &&'t str| {
         let (text, indent) = (line.trim(), line.len() - line.trim_start().len());
@@ -250,6 +254,8 @@ mod tests {
             "-----BEGIN RSA PRIVATE KEY-----\none\nhunter2\n-----END RSA PRIVATE KEY-----",
             "id = Ab3hunter2Xk9Lm4Qp",
             "data:\n  db: hunter2\nkind: Secret",
+            "{\n  \"data\": {\n    \"db\": \"hunter2\"\n  },\n  \"kind\": \"Secret\",",
+            "kubectl.kubernetes.io/last-applied-configuration: |\n  {\"a\":\"hunter2\"}",
             "CREATE USER a IDENTIFIED BY 'hunter2';",
         ] {
             let shown = hidden("app.conf", text);

@@ -3,11 +3,12 @@
 use super::{
     command,
     confirm::{self, Origin},
-    dump, git, redis, request,
+    dump, git, kubernetes, redis, request,
 };
 use crate::{
     cli::{
-        Action, DumpArgs, FilesArgs, GitArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs,
+        Action, DumpArgs, FilesArgs, GitArgs, KubernetesArgs, RecoverArgs, RedisArgs, RestoreArgs,
+        RestoreLayout, TargetArgs,
     },
     cluster::{Cluster, bytes_of, job_id, request_id, retry},
     commands::job,
@@ -41,6 +42,7 @@ pub(in super::super) struct Request<'a> {
     redis: &'a RedisArgs,
     is_on_agent: bool,
     git: &'a GitArgs,
+    kubernetes: &'a KubernetesArgs,
     delete: bool,
     dump: &'a DumpArgs,
     format: Format,
@@ -55,6 +57,7 @@ impl<'a> From<&'a RestoreArgs> for Request<'a> {
             redis: &args.redis,
             is_on_agent: args.agent.is_some(),
             git: &args.git,
+            kubernetes: &args.kubernetes,
             delete: args.delete,
             dump: &args.dump,
             format: args.output.output,
@@ -71,6 +74,7 @@ impl<'a> From<&'a RecoverArgs> for Request<'a> {
             redis: &args.redis,
             is_on_agent: false,
             git: &args.git,
+            kubernetes: &args.kubernetes,
             delete: false,
             dump: &args.dump,
             format: args.output.output,
@@ -99,7 +103,7 @@ impl<'a> Request<'a> {
                 Box::new(redis::restorer(self.redis, self.target)?),
                 redis::agent_options(self.redis, self.target),
             ),
-            holdfast_dump::KIND if self.to.is_some() => {
+            holdfast_dump::KIND | holdfast_kubernetes::KIND if self.to.is_some() => {
                 return redis::reject_options(self.redis).map(|()| None);
             }
             holdfast_dump::KIND => (
@@ -111,6 +115,7 @@ impl<'a> Request<'a> {
                 )?),
                 dump::agent_options(self.dump, self.redis),
             ),
+            holdfast_kubernetes::KIND => kubernetes::restorer(self.kubernetes, self.redis)?,
             holdfast_restore::git::KIND => {
                 redis::reject_options(self.redis)?;
                 let temporary = std::env::var_os("TMPDIR").unwrap_or_else(|| TEMPORARY_DIR.into());
@@ -139,6 +144,10 @@ impl<'a> Request<'a> {
             (
                 "a PostgreSQL option",
                 kind.as_str() != holdfast_dump::KIND && *self.dump != DumpArgs::default(),
+            ),
+            (
+                "a Kubernetes option",
+                kind.as_str() != holdfast_kubernetes::KIND && *self.kubernetes != KubernetesArgs::default(),
             ),
             (
                 "a recovery target",

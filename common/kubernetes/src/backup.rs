@@ -1,0 +1,379 @@
+//! Reads the selected objects, one page at a time.
+
+use crate::{
+    Client, ClusterResources, KubeError, Result, Settings,
+    client::{self, RESPONSE_MAX},
+    discovery::{self, Discovery, Resource},
+    error::{Failure, Outcome},
+    layout::{self, FORMAT, Gap, MANIFEST, Manifest, OBJECTS_MAX},
+    object::{self, CLAIMS, DEFINITIONS, Identity, NAMESPACES, VOLUMES, encode, text},
+    settings::{matches, matches_any},
+    yaml,
+};
+use holdfast_core::{ErrorKind, escape};
+use serde_json::Value;
+use std::collections::BTreeSet;
+
+/// Objects that describe the running cluster. They are backed up only if `resources` selects them, and never restored.
+pub(crate) const TRANSIENT: [&str; 11] = [
+    "events",
+    "events.events.k8s.io",
+    "nodes",
+    "leases.coordination.k8s.io",
+    "certificatesigningrequests.certificates.k8s.io",
+    "csinodes.storage.k8s.io",
+    "csistoragecapacities.storage.k8s.io",
+    "volumeattachments.storage.k8s.io",
+    "ipaddresses.networking.k8s.io",
+    "servicecidrs.networking.k8s.io",
+    "resourceslices.resource.k8s.io",
+];
+
+/// The most objects in a page. Fewer are requested if a page exceeds [`PAGE_BYTES_MAX`].
+const PAGE_LEN_MAX: usize = 250;
+/// A parsed page takes about ten times as much memory.
+const PAGE_BYTES_MAX: usize = 4 << 20;
+/// The most pages of one list, in case a server never ends it.
+const PAGES_MAX: usize = 2 * OBJECTS_MAX;
+/// How often a list is restarted because the server has discarded the revision at which it began.
+const RESTARTS_MAX: usize = 3;
+/// The most gaps in the manifest.
+const GAPS_MAX: usize = 1000;
+
+/// Receives the files of a snapshot.
+pub trait Sink {
+    /// Adds a file. `modified` is in Unix seconds.
+    ///
+    /// # Errors
+    /// Any error ends the backup.
+    fn add(&mut self, path: String, content: Vec<u8>, modified: i64) -> Result<()>;
+
+    /// Discards all but the first `len` files.
+    fn truncate(&mut self, len: usize);
+}
+
+/// The result of a backup or check.
+#[derive(Debug, Default)]
+pub struct Summary {
+    /// Whatever could not be read. The snapshot is partial unless this is empty.
+    pub gaps: Vec<Gap>,
+    /// Limitations that do not make the snapshot partial.
+    pub notes: Vec<String>,
+}
+
+/// Writes the selected objects and the manifest.
+///
+/// # Errors
+/// If the connection fails, or no list can be read.
+pub fn run(client: &Client, settings: &Settings, sink: &mut dyn Sink) -> Result<Summary> {
+    Reader::new(client, settings, Some(sink)).read_all()
+}
+
+/// Requests one object of each list that a backup would read.
+///
+/// # Errors
+/// As [`run`].
+pub fn check(client: &Client, settings: &Settings) -> Result<Summary> {
+    Reader::new(client, settings, None).read_all()
+}
+
+struct Reader<'r> {
+    client: &'r Client,
+    settings: &'r Settings,
+    /// A check has none.
+    sink: Option<&'r mut dyn Sink>,
+    objects: usize,
+    newest: i64,
+    summary: Summary,
+    /// The namespaces, definitions and volumes that the stored objects need, by resource and name.
+    related: BTreeSet<(&'static str, String)>,
+    /// The objects of those resources that are already stored.
+    stored: BTreeSet<(&'static str, String)>,
+}
+
+impl<'r> Reader<'r> {
+    fn new(client: &'r Client, settings: &'r Settings, sink: Option<&'r mut dyn Sink>) -> Self {
+        Self {
+            client,
+            settings,
+            sink,
+            objects: 0,
+            newest: 0,
+            summary: Summary::default(),
+            related: BTreeSet::new(),
+            stored: BTreeSet::new(),
+        }
+    }
+
+    fn read_all(mut self) -> Result<Summary> {
+        let settings = self.settings;
+        settings.check()?;
+        let server_version = self.client.server_version()?;
+        let discovery = discovery::discover(self.client)?;
+        let named: BTreeSet<_> = settings.namespaces.iter().map(String::as_str).collect();
+        let named: Vec<_> = named
+            .into_iter()
+            .filter(|name| settings.selects_namespace(name))
+            .collect();
+        self.related
+            .extend(named.iter().map(|name| (NAMESPACES, (*name).to_owned())));
+        let mut lists_read = 0;
+        for resource in discovery
+            .resources
+            .values()
+            .filter(|resource| selects(settings, resource))
+        {
+            let scopes: Vec<_> = if resource.is_namespaced && !settings.namespaces.is_empty() {
+                named.iter().copied().map(Some).collect()
+            } else {
+                vec![None]
+            };
+            for namespace in scopes {
+                let scope = namespace
+                    .map(|name| format!(" in namespace {name}"))
+                    .unwrap_or_default();
+                let outcome = self.read_list(resource, namespace);
+                lists_read += usize::from(outcome.is_ok());
+                self.record(format!("{}{scope}", resource.name), outcome)?;
+            }
+        }
+        self.read_related()?;
+        self.record_discovery_gaps(&discovery);
+        if lists_read == 0 || self.objects == 0 {
+            return Err(self.nothing_read());
+        }
+        if let Some(sink) = self.sink {
+            let manifest = Manifest {
+                format: FORMAT,
+                server_version,
+                objects: self.objects,
+                gaps: self.summary.gaps.iter().take(GAPS_MAX).cloned().collect(),
+            };
+            let content = serde_json::to_vec_pretty(&manifest);
+            let content = content.map_err(|error| KubeError::new(ErrorKind::Internal, error.to_string()))?;
+            sink.add(MANIFEST.into(), content, self.newest)?;
+        }
+        Ok(self.summary)
+    }
+
+    fn nothing_read(&self) -> KubeError {
+        match self.summary.gaps.first() {
+            Some(Gap { subject, reason }) => KubeError::invalid(format!(
+                "nothing could be backed up; check the permissions and the source's filters: {subject}: {reason}"
+            )),
+            None => KubeError::new(ErrorKind::NotFound, "the source's filters select no object"),
+        }
+    }
+
+    fn add_gap(&mut self, subject: &str, reason: String) {
+        self.summary.gaps.push(Gap {
+            subject: escape(subject),
+            reason,
+        });
+    }
+
+    fn record(&mut self, subject: String, outcome: Outcome<()>) -> Result<()> {
+        match outcome {
+            Ok(()) => {}
+            Err(Failure::Refused(refusal)) => self.add_gap(&subject, refusal.summary),
+            Err(Failure::Fatal(error)) => return Err(error),
+        }
+        Ok(())
+    }
+
+    fn record_discovery_gaps(&mut self, discovery: &Discovery) {
+        let settings = self.settings;
+        for (group, reason) in &discovery.unavailable {
+            let names_group =
+                |pattern: &String| pattern.split_once('.').is_none_or(|(_, named)| named == group);
+            let is_selected = (settings.resources.is_empty() || settings.resources.iter().any(names_group))
+                && !settings.exclude_resources.contains(&format!("*.{group}"));
+            if group == "metrics.k8s.io" || group.ends_with(".metrics.k8s.io") {
+                let note = format!("the API {} is unavailable; it stores no objects", escape(group));
+                self.summary.notes.push(note);
+            } else if is_selected {
+                self.add_gap(&format!("*.{group}"), format!("the API is unavailable: {reason}"));
+            }
+        }
+        for pattern in &settings.resources {
+            let mut found = discovery
+                .resources
+                .values()
+                .filter(|resource| matches(pattern, &resource.name))
+                .peekable();
+            if found.peek().is_none() {
+                self.add_gap(
+                    pattern,
+                    "the cluster has no such resource; use its plural name".into(),
+                );
+            } else if found.all(|resource| !is_in_scope(settings, resource)) && pattern != NAMESPACES {
+                self.add_gap(
+                    pattern,
+                    "the resource is cluster-scoped; set `cluster_resources: all`".into(),
+                );
+            }
+        }
+    }
+
+    /// The pages of a list show one revision. If that expires, the objects read so far are discarded.
+    fn read_list(&mut self, resource: &Resource, namespace: Option<&str>) -> Outcome<()> {
+        let (start, mut restarts) = (self.objects, 0);
+        loop {
+            match self.read_pages(resource, namespace) {
+                Err(Failure::Refused(refusal)) if refusal.code == 410 && restarts < RESTARTS_MAX => {}
+                outcome => return outcome,
+            }
+            tracing::info!(resource = %escape(&resource.name), "a list expired; restarting it");
+            restarts += 1;
+            self.objects = start;
+            self.stored.retain(|(stored, _)| *stored != resource.name);
+            if let Some(sink) = &mut self.sink {
+                sink.truncate(start);
+            }
+        }
+    }
+
+    fn read_pages(&mut self, resource: &Resource, namespace: Option<&str>) -> Outcome<()> {
+        let url = object::collection_url(&resource.api_version, &resource.name, namespace);
+        let selector = encode(self.settings.selector.as_deref().unwrap_or_default());
+        let is_check = self.sink.is_none();
+        let (mut limit, mut token) = (if is_check { 1 } else { PAGE_LEN_MAX }, String::new());
+        for _ in 0..PAGES_MAX {
+            let url = format!("{url}?limit={limit}&labelSelector={selector}&continue={token}");
+            let max = if limit == 1 { RESPONSE_MAX } else { PAGE_BYTES_MAX };
+            let body = match self.client.request("GET", &url, &[], max) {
+                Err(Failure::Refused(refusal)) if refusal.code == 413 && limit > 1 => {
+                    limit = limit.div_ceil(4);
+                    continue;
+                }
+                body => body?,
+            };
+            if body.len() < PAGE_BYTES_MAX / 4 {
+                limit = PAGE_LEN_MAX.min(2 * limit);
+            }
+            let mut page = client::parse(&body)?;
+            let objects = match page.get_mut("items").map(Value::take) {
+                Some(Value::Array(objects)) => objects,
+                Some(Value::Null) => Vec::new(),
+                _ => return Err(Failure::refused("the response is not a list")),
+            };
+            for mut object in objects {
+                // Lists of built-in resources omit both.
+                object::set(&mut object, "", "apiVersion", resource.api_version.as_str());
+                object::set(&mut object, "", "kind", resource.kind.as_str());
+                self.store(&resource.name, object)?;
+            }
+            token = encode(text(&page, "/metadata/continue"));
+            if token.is_empty() || (is_check && self.objects > 0) {
+                return Ok(());
+            }
+        }
+        Err(Failure::refused("the list does not end"))
+    }
+
+    fn store(&mut self, resource: &str, mut object: Value) -> Outcome<()> {
+        let id = Identity::of(resource, &object).ok_or_else(|| Failure::refused("an object has no name"))?;
+        let namespace = id
+            .namespace
+            .as_deref()
+            .or((resource == NAMESPACES).then_some(id.name.as_str()));
+        if namespace.is_some_and(|name| !self.settings.selects_namespace(name)) {
+            return Ok(());
+        }
+        if self.objects == OBJECTS_MAX {
+            let message =
+                format!("the source selects more than {OBJECTS_MAX} objects; split it by namespace");
+            return Err(KubeError::new(ErrorKind::TooLarge, message).into());
+        }
+        self.track_relations(&id, &object);
+        if let Some(sink) = &mut self.sink {
+            object::remove(&mut object, "/metadata", &["resourceVersion"]);
+            let modified = modified(&object);
+            self.newest = self.newest.max(modified);
+            sink.add(
+                layout::path_of(&id),
+                yaml::to_text(&object).into_bytes(),
+                modified,
+            )?;
+        }
+        self.objects += 1;
+        Ok(())
+    }
+
+    fn track_relations(&mut self, id: &Identity, object: &Value) {
+        if let Some(resource) = [NAMESPACES, DEFINITIONS, VOLUMES]
+            .into_iter()
+            .find(|name| *name == id.resource)
+        {
+            self.stored.insert((resource, id.name.clone()));
+            return;
+        }
+        self.related
+            .extend(id.namespace.clone().map(|name| (NAMESPACES, name)));
+        let note =
+            "the contents of persistent volumes are not backed up; use a file or database source for them";
+        if id.resource == CLAIMS && !self.summary.notes.iter().any(|known| known == note) {
+            self.summary.notes.push(note.into());
+        }
+        if self.settings.cluster_scope() == ClusterResources::None {
+            return;
+        }
+        // The group of a custom resource contains a dot.
+        if id.resource.matches('.').count() > 1 {
+            self.related.insert((DEFINITIONS, id.resource.clone()));
+        }
+        let volume = text(object, "/spec/volumeName");
+        if id.resource == CLAIMS && !volume.is_empty() {
+            self.related.insert((VOLUMES, volume.into()));
+        }
+    }
+
+    /// These objects are needed for a restore, so they are exempt from `resources` and `selector`.
+    fn read_related(&mut self) -> Result<()> {
+        for related in std::mem::take(&mut self.related) {
+            let (resource, name) = (related.0, &related.1);
+            let is_named = resource == NAMESPACES && self.settings.namespaces.contains(name);
+            if self.stored.contains(&related)
+                || (matches_any(&self.settings.exclude_resources, resource) && !is_named)
+            {
+                continue;
+            }
+            let id = Identity::cluster_scoped(resource, name);
+            let outcome = match self.client.find(&id.url()) {
+                Ok(Some(object)) => self.store(resource, object),
+                Ok(None) if is_named => Err(Failure::refused("the namespace does not exist")),
+                // Built-in and aggregated resources have no definition, and a claim can outlive its volume.
+                Ok(None) => Ok(()),
+                Err(failure) => Err(failure),
+            };
+            self.record(id.to_string(), outcome)?;
+        }
+        Ok(())
+    }
+}
+
+fn is_in_scope(settings: &Settings, resource: &Resource) -> bool {
+    resource.is_namespaced || settings.cluster_scope() == ClusterResources::All
+}
+
+fn selects(settings: &Settings, resource: &Resource) -> bool {
+    let name = resource.name.as_str();
+    let is_included = if settings.resources.is_empty() {
+        !TRANSIENT.contains(&name)
+    } else {
+        matches_any(&settings.resources, name)
+    };
+    is_included && is_in_scope(settings, resource) && !matches_any(&settings.exclude_resources, name)
+}
+
+/// The time of the last recorded change, so that an unchanged object yields an unchanged file.
+fn modified(object: &Value) -> i64 {
+    let changes = object::items(object, "/metadata/managedFields")
+        .iter()
+        .map(|entry| text(entry, "/time"));
+    let times = changes.chain([text(object, "/metadata/creationTimestamp")]);
+    let seconds = times
+        .filter_map(|time| time.parse().ok())
+        .map(jiff::Timestamp::as_second);
+    seconds.max().unwrap_or(0)
+}

@@ -1,0 +1,135 @@
+//! JSON requests to an API server, with bounded responses and retries.
+
+#[cfg(feature = "client")]
+mod connection;
+
+use crate::{
+    ClusterConfig, KubeError, Result,
+    error::{Failure, Outcome, Refusal},
+};
+use holdfast_core::{ErrorKind, HasKind as _};
+use serde_json::Value;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+/// The limit of a response with one object.
+pub(crate) const RESPONSE_MAX: usize = 16 << 20;
+/// How often a wait checks for cancellation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Attempts after a connection error or an unavailable backend, and while the server throttles requests.
+const ATTEMPTS_MAX: u32 = 3;
+const THROTTLED_ATTEMPTS_MAX: u32 = 8;
+/// The pause before the second attempt. It doubles each time.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Sends one request.
+pub(crate) trait Transport {
+    /// Returns the status and the body, or an error of kind `TooLarge` if the body exceeds `max`.
+    fn send(&self, method: &str, url: &str, body: Vec<u8>, max: usize) -> Result<(u16, Vec<u8>)>;
+}
+
+/// A connection to one cluster. It must not be used on a thread that runs async tasks.
+pub struct Client {
+    pub(crate) transport: Box<dyn Transport>,
+    pub(crate) cancel: Arc<AtomicBool>,
+}
+
+#[cfg(feature = "client")]
+use connection::open;
+
+#[cfg(not(feature = "client"))]
+fn open(_: &ClusterConfig, _: Arc<AtomicBool>) -> Result<Box<dyn Transport>> {
+    Err(KubeError::new(
+        ErrorKind::Unsupported,
+        "this program was built without Kubernetes support; use a build with the cargo feature `kubernetes`",
+    ))
+}
+
+impl Client {
+    /// Loads the credentials.
+    ///
+    /// # Errors
+    /// If they are unusable, or `Unsupported` in a build without the client.
+    pub fn connect(config: &ClusterConfig, cancel: Arc<AtomicBool>) -> Result<Self> {
+        config.check()?;
+        let transport = open(config, Arc::clone(&cancel))?;
+        Ok(Self { transport, cancel })
+    }
+
+    pub(crate) fn server_version(&self) -> Result<String> {
+        let version = self
+            .get("/version")
+            .map_err(|failure| failure.into_error("read the server's version"))?;
+        Ok(holdfast_core::escape(crate::object::text(
+            &version,
+            "/gitVersion",
+        )))
+    }
+
+    pub(crate) fn get(&self, url: &str) -> Outcome<Value> {
+        parse(&self.request("GET", url, &[], RESPONSE_MAX)?)
+    }
+
+    /// Like [`Self::get`], but a missing object is not a failure.
+    pub(crate) fn find(&self, url: &str) -> Outcome<Option<Value>> {
+        match self.get(url) {
+            Err(Failure::Refused(refusal)) if refusal.code == 404 => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
+    /// Sends an object, or a merge patch with `PATCH`, and returns the stored object.
+    pub(crate) fn write(&self, method: &str, url: &str, body: &Value) -> Outcome<Value> {
+        parse(&self.request(method, url, body.to_string().as_bytes(), RESPONSE_MAX)?)
+    }
+
+    /// A response above `max` is reported as status 413.
+    pub(crate) fn request(&self, method: &str, url: &str, body: &[u8], max: usize) -> Outcome<Vec<u8>> {
+        let mut attempt = 1;
+        loop {
+            match self.transport.send(method, url, body.to_vec(), max) {
+                Ok((200..=299, body)) => return Ok(body),
+                Ok((401, _)) => {
+                    let message =
+                        "the Kubernetes API server rejected the credentials; check whether they have expired";
+                    return Err(KubeError::new(ErrorKind::Denied, message).into());
+                }
+                Ok((429, _)) if attempt < THROTTLED_ATTEMPTS_MAX => {}
+                Ok((502..=504, _)) if attempt < ATTEMPTS_MAX => {}
+                Ok((code, body)) => return Err(Failure::Refused(Refusal::of(code, &body))),
+                Err(error) if error.kind() == ErrorKind::TooLarge => {
+                    return Err(Failure::Refused(Refusal {
+                        code: 413,
+                        summary: error.to_string(),
+                        ..Refusal::default()
+                    }));
+                }
+                Err(error) if error.kind() == ErrorKind::Unavailable && attempt < ATTEMPTS_MAX => {}
+                Err(error) => return Err(error.into()),
+            }
+            self.pause(RETRY_PAUSE * (1 << (attempt - 1)))?;
+            attempt += 1;
+        }
+    }
+
+    pub(crate) fn pause(&self, time: Duration) -> Result<()> {
+        let end = Instant::now() + time;
+        while !self.cancel.load(Ordering::Relaxed) {
+            match end.checked_duration_since(Instant::now()) {
+                Some(left) => std::thread::park_timeout(left.min(POLL_INTERVAL)),
+                None => return Ok(()),
+            }
+        }
+        Err(KubeError::cancelled())
+    }
+}
+
+pub(crate) fn parse(body: &[u8]) -> Outcome<Value> {
+    let object = serde_json::from_slice(body).ok().filter(Value::is_object);
+    object.ok_or_else(|| Failure::refused("the response is not a valid JSON object"))
+}

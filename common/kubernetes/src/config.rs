@@ -1,0 +1,39 @@
+//! A `[kubernetes.NAME]` section of `agent.toml`: how to reach one cluster.
+
+use crate::{KubeError, Result};
+use holdfast_core::SourceRef;
+use serde::Deserialize;
+use std::path::PathBuf;
+
+/// The connection to a cluster. `KUBECONFIG` and `~/.kube/config` are never used implicitly.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ClusterConfig {
+    /// A kubeconfig file. It is read for every job.
+    pub kubeconfig: Option<PathBuf>,
+    /// The context in that file. It is required if the file has several.
+    pub context: Option<String>,
+    /// Whether to use the service account of the Pod in which the agent runs.
+    pub in_cluster: bool,
+    /// Whether restore jobs may write to this cluster.
+    pub allow_restore: bool,
+    /// The sources whose snapshots such jobs may restore. Defaults to the agent's own.
+    pub restore_from: Option<Vec<SourceRef>>,
+}
+
+impl ClusterConfig {
+    /// Checks that exactly one way to connect is set.
+    ///
+    /// # Errors
+    /// `Invalid`.
+    pub fn check(&self) -> Result<()> {
+        match (&self.kubeconfig, self.in_cluster, &self.context) {
+            (Some(path), false, _) if path.is_absolute() => Ok(()),
+            (Some(_), false, _) => Err(KubeError::invalid("`kubeconfig` is not an absolute path")),
+            (None, true, None) => Ok(()),
+            _ => Err(KubeError::invalid(
+                "set either `kubeconfig`, optionally with `context`, or `in_cluster = true`",
+            )),
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The files of a snapshot. Paths are relative to [`ROOT`].
+//!
+//! ```text
+//! manifest.json
+//! cluster/RESOURCE/NAME.yaml
+//! namespaces/NAMESPACE/RESOURCE/NAME.yaml
+//! ```
+
+use crate::object::Identity;
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+
+/// The snapshot's only tree.
+pub const ROOT: &str = "/kubernetes";
+/// The most objects in a snapshot. Their paths are held in memory.
+pub const OBJECTS_MAX: usize = 200_000;
+/// The size limit of one file. By default, the API server accepts objects of up to 3 MiB.
+pub const FILE_MAX: usize = 32 << 20;
+
+pub(crate) const MANIFEST: &str = "manifest.json";
+pub(crate) const FORMAT: u32 = 1;
+
+/// With `.yaml`, this is the limit of common file systems.
+const NAME_MAX: usize = 250;
+/// The bytes of a longer name that precede its hash.
+const NAME_PREFIX: usize = 200;
+
+/// The description of a snapshot.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub format: u32,
+    pub server_version: String,
+    pub objects: usize,
+    /// Whatever could not be read.
+    pub gaps: Vec<Gap>,
+}
+
+/// A list, API or object that could not be read.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Gap {
+    /// Its name.
+    pub subject: String,
+    /// The reason.
+    pub reason: String,
+}
+
+pub(crate) fn path_of(id: &Identity) -> String {
+    let (resource, name) = (
+        file_name(&id.resource, NAME_MAX + 5),
+        file_name(&id.name, NAME_MAX),
+    );
+    match &id.namespace {
+        Some(namespace) => format!(
+            "namespaces/{}/{resource}/{name}.yaml",
+            file_name(namespace, NAME_MAX)
+        ),
+        None => format!("cluster/{resource}/{name}.yaml"),
+    }
+}
+
+/// The namespace and the resource of an object's path.
+pub(crate) fn parse(path: &str) -> Option<(Option<&str>, &str)> {
+    match path.split('/').collect::<Vec<_>>()[..] {
+        ["cluster", resource, _] => Some((None, resource)),
+        ["namespaces", namespace, resource, _] => Some((Some(namespace), resource)),
+        _ => None,
+    }
+}
+
+/// Object names cannot contain `%`, so a shortened name never equals another object's name.
+fn file_name(name: &str, max: usize) -> Cow<'_, str> {
+    if name.len() <= max && !name.contains(['/', '\0', '%']) {
+        return name.into();
+    }
+    let prefix = name[..name.floor_char_boundary(NAME_PREFIX)].replace(['/', '\0'], "_");
+    format!("{prefix}%{}", &blake3::hash(name.as_bytes()).to_hex()[..32]).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_name_has_its_own_valid_file_name() {
+        let path = |name: &str| path_of(&Identity::cluster_scoped("clusterroles.rbac", name));
+        assert_eq!(path("system:node"), "cluster/clusterroles.rbac/system:node.yaml");
+        let long = "é".repeat(126);
+        let paths = [path(&format!("{long}a")), path(&format!("{long}b")), path("../a")];
+        assert_ne!(paths[0], paths[1]);
+        for path in &paths {
+            assert_eq!(parse(path), Some((None, "clusterroles.rbac")));
+            assert!(path.split('/').all(|name| name.len() <= 255));
+        }
+    }
+}

@@ -1,0 +1,312 @@
+//! Runs a restore: writes the objects in order, retries refused ones, and reads everything back.
+
+use super::{
+    options::{Existing, Options},
+    order,
+    owners::{Owners, Served},
+    plan::{Files, Item, Plan},
+    report::{Audience, Report},
+    writer::{Action, Writer, is_default_account},
+};
+use crate::{
+    Client, KubeError, Result,
+    error::{Failure, Outcome},
+    object::{self, CLAIMS, DEFINITIONS, VOLUMES},
+};
+use holdfast_core::{ErrorKind, HasKind as _, count_of};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+/// The most passes over refused objects, and the most consecutive ones in which none is accepted.
+const ROUNDS_MAX: usize = 20;
+const IDLE_ROUNDS_MAX: u32 = 3;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The time for all definitions to become established. Their custom resources fail after that.
+const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(60);
+const ESTABLISH_INTERVAL: Duration = Duration::from_millis(200);
+/// The time that the cluster's controllers get to delete an object before it is read back.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// Restores the selected objects or, with `dry_run`, only compares them with the cluster. It deletes nothing.
+///
+/// # Errors
+/// `Partial` if some objects could not be restored; its message includes the report.
+pub fn run(
+    client: &Client,
+    files: &mut dyn Files,
+    options: &Options,
+    dry_run: bool,
+    audience: Audience,
+) -> Result<Report> {
+    client.server_version()?;
+    let Plan {
+        items,
+        omitted,
+        notes,
+        ..
+    } = Plan::new(files, options, audience)?;
+    let volumes = items.iter().filter(|item| item.id.resource == VOLUMES);
+    let mut run = Run {
+        writer: Writer {
+            client,
+            files,
+            options,
+            owners: Owners::new(items.iter().map(|item| item.uid.as_str())),
+            served: Served::default(),
+            volumes: volumes.map(|item| item.id.name.clone()).collect(),
+            notes,
+        },
+        items: &items,
+        audience,
+        actions: vec![None; items.len()],
+        failures: BTreeMap::new(),
+    };
+    if options.existing == Existing::Fail {
+        run.refuse_existing()?;
+    }
+    if dry_run {
+        run.preview()?;
+    } else {
+        run.write_all().map_err(|error| {
+            let message = format!("{error}; the restore is incomplete, so run it again to continue");
+            KubeError::new(error.kind(), message)
+        })?;
+    }
+    run.report(dry_run, omitted)
+}
+
+struct Run<'r> {
+    writer: Writer<'r>,
+    items: &'r [Item],
+    audience: Audience,
+    /// What was done with each item.
+    actions: Vec<Option<Action>>,
+    /// The reason of each failure, by the index of its item.
+    failures: BTreeMap<usize, String>,
+}
+
+impl Run<'_> {
+    /// Records the outcome of a step, and returns whether it succeeded.
+    fn record(&mut self, index: usize, outcome: Outcome<()>) -> Result<bool> {
+        let refusal = match outcome {
+            Ok(()) => {
+                self.failures.remove(&index);
+                return Ok(true);
+            }
+            Err(Failure::Refused(refusal)) => refusal,
+            Err(Failure::Fatal(error)) => return Err(error),
+        };
+        let mut reason = refusal.summary;
+        if self.audience == Audience::Local
+            && self.items[index].id.resource != "secrets"
+            && !refusal.message.is_empty()
+        {
+            reason += &format!(": {}", refusal.message);
+        }
+        self.failures.insert(index, reason);
+        Ok(false)
+    }
+
+    fn refuse_existing(&self) -> Result<()> {
+        let namespaced = self
+            .items
+            .iter()
+            .map(|item| &item.id)
+            .filter(|id| id.namespace.is_some());
+        for id in namespaced.filter(|id| !is_default_account(id)) {
+            let live = self.writer.client.find(&id.url());
+            if live
+                .map_err(|failure| failure.into_error(&format!("read {id}")))?
+                .is_some()
+            {
+                let message =
+                    format!("{id} already exists, so nothing was restored; use --existing skip or replace");
+                return Err(KubeError::new(ErrorKind::Conflict, message));
+            }
+        }
+        Ok(())
+    }
+
+    fn preview(&mut self) -> Result<()> {
+        (0..self.items.len()).try_for_each(|index| {
+            let outcome = self.preview_item(index);
+            self.record(index, outcome).map(drop)
+        })
+    }
+
+    fn preview_item(&mut self, index: usize) -> Outcome<()> {
+        let items = self.items;
+        let (id, writer) = (&items[index].id, &mut self.writer);
+        let (action, ..) = writer.inspect(&items[index])?;
+        let mut definitions = items.iter().take_while(|item| item.id.resource == DEFINITIONS);
+        if action == Action::Create && !definitions.any(|item| item.id.name == id.resource) {
+            let served = writer.served.of(writer.client, &id.api_version)?;
+            if !served.iter().any(|resource| resource.name == id.resource) {
+                let version = holdfast_core::escape(&id.api_version);
+                return Err(Failure::refused(format!(
+                    "the target does not serve this resource in {version}"
+                )));
+            }
+        }
+        match action {
+            Action::Create => writer.notes.add("would create", id),
+            Action::Replace | Action::Merge | Action::Resume => writer.notes.add("would update", id),
+            Action::Keep => {}
+        }
+        self.actions[index] = Some(action);
+        Ok(())
+    }
+
+    fn write_all(&mut self) -> Result<()> {
+        let items = self.items;
+        let definitions = items.partition_point(|item| item.id.resource == DEFINITIONS);
+        let restrictions = items.partition_point(|item| !order::is_restriction(&item.id.resource));
+        self.retry((0..definitions).collect(), Self::write)?;
+        self.await_definitions(definitions)?;
+        self.retry((definitions..restrictions).collect(), Self::write)?;
+        self.retry(self.written(0..restrictions), Self::complete)?;
+        // A webhook whose backend is not running refuses all further writes.
+        self.retry((restrictions..items.len()).collect(), Self::write)?;
+        self.retry(self.written(restrictions..items.len()), Self::complete)?;
+        self.read_back()
+    }
+
+    /// The items that were changed and have not failed.
+    fn written(&self, range: std::ops::Range<usize>) -> Vec<usize> {
+        let is_written = |index: &usize| self.actions[*index].is_some_and(|action| action != Action::Keep);
+        range
+            .filter(is_written)
+            .filter(|index| !self.failures.contains_key(index))
+            .collect()
+    }
+
+    fn write(&mut self, index: usize) -> Outcome<()> {
+        self.actions[index] = Some(self.writer.write(&self.items[index])?);
+        Ok(())
+    }
+
+    fn complete(&mut self, index: usize) -> Outcome<()> {
+        self.writer.complete(&self.items[index])
+    }
+
+    /// Repeats a step for the refused items while it makes progress.
+    fn retry(&mut self, mut pending: Vec<usize>, step: fn(&mut Self, usize) -> Outcome<()>) -> Result<()> {
+        let mut idle_rounds = 0;
+        for _ in 0..ROUNDS_MAX {
+            let mut refused = Vec::new();
+            for &index in &pending {
+                let outcome = step(self, index);
+                if !self.record(index, outcome)? {
+                    refused.push(index);
+                }
+            }
+            idle_rounds = if refused.len() < pending.len() {
+                0
+            } else {
+                idle_rounds + 1
+            };
+            if refused.is_empty() || idle_rounds == IDLE_ROUNDS_MAX {
+                break;
+            }
+            self.writer.client.pause(RETRY_PAUSE * (idle_rounds + 1))?;
+            pending = refused;
+        }
+        Ok(())
+    }
+
+    fn await_definitions(&mut self, count: usize) -> Result<()> {
+        let (client, started) = (self.writer.client, Instant::now());
+        for index in self.written(0..count) {
+            let url = self.items[index].id.url();
+            let outcome = loop {
+                match client.get(&url) {
+                    Ok(definition) if object::has_condition(&definition, "Established") => break Ok(()),
+                    Ok(_) if started.elapsed() < ESTABLISH_TIMEOUT => client.pause(ESTABLISH_INTERVAL)?,
+                    Ok(_) => {
+                        break Err(Failure::refused(
+                            "it did not become established; check its conditions",
+                        ));
+                    }
+                    Err(failure) => break Err(failure),
+                }
+            };
+            self.record(index, outcome)?;
+        }
+        Ok(())
+    }
+
+    fn read_back(&mut self) -> Result<()> {
+        let (client, written) = (self.writer.client, self.written(0..self.items.len()));
+        if !written.is_empty() {
+            client.pause(SETTLE_TIME)?;
+        }
+        for index in written {
+            let outcome = client
+                .find(&self.items[index].id.url())
+                .and_then(|live| match live {
+                    Some(live) if !object::is_terminating(&live) => Ok(()),
+                    _ => Err(Failure::refused("the cluster deleted it after it was restored")),
+                });
+            self.record(index, outcome)?;
+        }
+        Ok(())
+    }
+
+    fn report(mut self, dry_run: bool, omitted: u64) -> Result<Report> {
+        let (mut created, mut updated, mut kept, mut has_claims) = (0, 0, 0, false);
+        for (index, item) in self.items.iter().enumerate() {
+            has_claims |= item.id.resource == CLAIMS;
+            match self.actions[index].filter(|_| !self.failures.contains_key(&index)) {
+                Some(Action::Create) => created += 1,
+                Some(Action::Replace | Action::Merge | Action::Resume) => updated += 1,
+                Some(Action::Keep) => {
+                    kept += 1;
+                    self.writer
+                        .notes
+                        .add("existing objects that stay unchanged", &item.id);
+                }
+                None => {}
+            }
+        }
+        let objects = count_of(created, "object");
+        let summary = if dry_run {
+            format!("would create {objects}, update {updated}, keep {kept} and omit {omitted}")
+        } else {
+            format!("created {objects}, updated {updated}, kept {kept} and omitted {omitted}")
+        };
+        let mut notes = self.writer.notes.lines();
+        if has_claims {
+            notes.push("the contents of persistent volumes are not part of this snapshot".into());
+        }
+        if self.failures.is_empty() {
+            let counts = [
+                ("created", created),
+                ("updated", updated),
+                ("kept", kept),
+                ("omitted", omitted),
+            ];
+            return Ok(Report {
+                summary,
+                notes,
+                counts: counts.into(),
+            });
+        }
+        let failures = self
+            .failures
+            .iter()
+            .map(|(index, reason)| format!("{}: {reason}", self.items[*index].id));
+        if self.audience == Audience::Controller {
+            failures
+                .clone()
+                .for_each(|failure| tracing::warn!(%failure, "a Kubernetes object was not restored"));
+        }
+        let verb = if dry_run { "would fail" } else { "failed" };
+        let lines: Vec<_> = std::iter::once(format!("{summary}, but {} {verb}:", self.failures.len()))
+            .chain(failures.take(self.audience.listed_max()))
+            .chain(notes.iter().map(|note| format!("note: {note}")))
+            .collect();
+        Err(KubeError::new(ErrorKind::Partial, lines.join("\n")))
+    }
+}

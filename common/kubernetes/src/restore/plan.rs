@@ -1,0 +1,461 @@
+//! Selects, validates and orders the objects of a snapshot before anything is written. Only identities are kept in memory.
+
+use super::{
+    helm, mapping,
+    options::{Options, split_filter},
+    order,
+    report::{Audience, Notes, Report},
+    sanitise,
+};
+use crate::{
+    KubeError, Result,
+    layout::{self, FORMAT, MANIFEST, Manifest},
+    object::{CLAIMS, DEFINITIONS, Identity, NAMESPACES, VOLUMES, text},
+    settings::{matches, matches_any},
+    yaml,
+};
+use holdfast_core::{ErrorKind, count_of, escape};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The files of a snapshot.
+pub trait Files {
+    /// Their paths, relative to [`layout::ROOT`].
+    fn paths(&self) -> &[String];
+
+    /// The content of the file with that index in [`Self::paths`].
+    ///
+    /// # Errors
+    /// Any error ends the restore.
+    fn read(&mut self, index: usize) -> Result<Vec<u8>>;
+}
+
+/// An object to restore.
+pub(super) struct Item {
+    /// A namespace that the snapshot lacks has no file.
+    file: Option<usize>,
+    /// Its identity in the target.
+    pub id: Identity,
+    /// Its UID in the original cluster.
+    pub uid: String,
+    /// It is cluster-scoped, and the restore concerns only some of the objects that may use it. It is never replaced.
+    pub is_shared: bool,
+}
+
+pub(super) struct Plan {
+    /// In the order of creation.
+    pub items: Vec<Item>,
+    pub omitted: u64,
+    pub notes: Notes,
+    server_version: String,
+}
+
+impl Item {
+    /// The saved object, with its namespaces renamed.
+    pub(super) fn load(&self, files: &mut dyn Files, options: &Options) -> Result<Value> {
+        let Some(file) = self.file else {
+            return Ok(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.id.name}}));
+        };
+        let (id, object) = read_object(files, file)?;
+        Ok(renamed(options, &id, object)?.1)
+    }
+}
+
+/// Reads and validates every object, as a restore does before it contacts a cluster.
+///
+/// # Errors
+/// `Corrupt` if an object is missing or invalid.
+pub fn test(files: &mut dyn Files) -> Result<Report> {
+    let plan = Plan::new(files, &Options::default(), Audience::Controller)?;
+    let objects = files.paths().len() as u64 - 1;
+    let mut notes = plan.notes.lines();
+    notes.push("the objects were not sent to a cluster".into());
+    Ok(Report {
+        summary: format!(
+            "read and validated {} from Kubernetes {}",
+            count_of(objects, "object"),
+            escape(&plan.server_version)
+        ),
+        notes,
+        counts: [("objects", objects)].into(),
+    })
+}
+
+impl Plan {
+    pub(super) fn new(files: &mut dyn Files, options: &Options, audience: Audience) -> Result<Self> {
+        options.check()?;
+        let manifest = read_manifest(files)?;
+        let mut plan = Self {
+            items: Vec::new(),
+            omitted: 0,
+            notes: Notes::new(audience),
+            server_version: manifest.server_version,
+        };
+        for gap in manifest.gaps {
+            plan.notes
+                .add("the snapshot is partial and lacks", escape(&gap.subject));
+        }
+        let mut selection = Selection {
+            options,
+            unused_filters: options.resources.iter().collect(),
+            namespaces: BTreeSet::new(),
+            related: BTreeSet::new(),
+        };
+        let mut unselected = BTreeMap::new();
+        for file in 0..files.paths().len() {
+            let path = files.paths()[file].clone();
+            let Some((namespace, resource)) = layout::parse(&path) else {
+                continue;
+            };
+            if matches_any(&options.exclude_resources, resource) {
+                continue;
+            }
+            if selection.may_select(namespace, resource) {
+                let (id, object) = read_object(files, file)?;
+                if selection.select(&id, &object) {
+                    let is_scoped = !(options.namespaces.is_empty() && options.map_namespaces.is_empty());
+                    plan.add(options, file, &id, object, is_scoped && namespace.is_none())?;
+                    continue;
+                }
+            }
+            if namespace.is_none() {
+                unselected.insert(path, file);
+            }
+        }
+        for file in selection
+            .related
+            .iter()
+            .filter_map(|path| unselected.remove(path))
+        {
+            let (id, object) = read_object(files, file)?;
+            plan.add(options, file, &id, object, true)?;
+        }
+        selection.check_used(files.paths())?;
+        let others = unselected
+            .keys()
+            .filter(|path| !path.starts_with("cluster/namespaces/"));
+        for path in others.filter(|_| options.resources.is_empty()) {
+            let name = path.trim_start_matches("cluster/").trim_end_matches(".yaml");
+            plan.notes.add(
+                "cluster-scoped objects that --namespace does not select",
+                escape(name),
+            );
+        }
+        if !matches_any(&options.exclude_resources, NAMESPACES) {
+            plan.add_missing_namespaces();
+        }
+        plan.sort()?;
+        Ok(plan)
+    }
+
+    fn add(
+        &mut self,
+        options: &Options,
+        file: usize,
+        id: &Identity,
+        object: Value,
+        is_shared: bool,
+    ) -> Result<()> {
+        if let Some(reason) = sanitise::omission(id, &object) {
+            self.omitted += 1;
+            self.notes.add(reason, id);
+            return Ok(());
+        }
+        let (id, object) = renamed(options, id, object)?;
+        self.items.push(Item {
+            file: Some(file),
+            id,
+            uid: text(&object, "/metadata/uid").into(),
+            is_shared,
+        });
+        Ok(())
+    }
+
+    fn add_missing_namespaces(&mut self) {
+        let mut missing: BTreeSet<_> = self
+            .items
+            .iter()
+            .filter_map(|item| item.id.namespace.clone())
+            .collect();
+        for item in self.items.iter().filter(|item| item.id.resource == NAMESPACES) {
+            missing.remove(&item.id.name);
+        }
+        self.items.extend(missing.iter().map(|name| Item {
+            file: None,
+            id: Identity::cluster_scoped(NAMESPACES, name),
+            uid: String::new(),
+            is_shared: true,
+        }));
+    }
+
+    fn sort(&mut self) -> Result<()> {
+        fn key(item: &Item) -> (&str, &Option<String>, &str) {
+            (&item.id.resource, &item.id.namespace, &item.id.name)
+        }
+        self.items.sort_by(|a, b| key(a).cmp(&key(b)));
+        if let Some(pair) = self.items.windows(2).find(|pair| key(&pair[0]) == key(&pair[1])) {
+            return Err(KubeError::invalid(format!(
+                "the mapping gives two objects the name {}; select one of the namespaces with --namespace",
+                pair[0].id
+            )));
+        }
+        self.items
+            .sort_by_cached_key(|item| order::rank(&item.id.resource));
+        Ok(())
+    }
+}
+
+/// Applies the filters, and records what the selected objects need.
+struct Selection<'s> {
+    options: &'s Options,
+    unused_filters: BTreeSet<&'s String>,
+    /// The original names of the namespaces with selected objects.
+    namespaces: BTreeSet<String>,
+    /// The paths of their namespaces, definitions and volumes.
+    related: BTreeSet<String>,
+}
+
+impl Selection<'_> {
+    fn is_wanted(&self, namespace: &str) -> bool {
+        self.options.namespaces.is_empty() || self.options.namespaces.iter().any(|name| name == namespace)
+    }
+
+    /// Whether the file must be read to decide.
+    fn may_select(&self, namespace: Option<&str>, resource: &str) -> bool {
+        let Options {
+            namespaces,
+            resources,
+            ..
+        } = self.options;
+        let is_named = resources
+            .iter()
+            .any(|filter| matches(split_filter(filter).0, resource));
+        match namespace {
+            Some(namespace) => self.is_wanted(namespace) && (resources.is_empty() || is_named),
+            None => is_named || (resources.is_empty() && (namespaces.is_empty() || resource == NAMESPACES)),
+        }
+    }
+
+    fn select(&mut self, id: &Identity, object: &Value) -> bool {
+        let namespace = id
+            .namespace
+            .as_ref()
+            .or((id.resource == NAMESPACES).then_some(&id.name));
+        if namespace.is_some_and(|name| !self.is_wanted(name)) {
+            return false;
+        }
+        let mut is_selected = self.options.resources.is_empty();
+        for filter in &self.options.resources {
+            let (pattern, name) = split_filter(filter);
+            if matches(pattern, &id.resource) && name.is_none_or(|name| name == id.name) {
+                self.unused_filters.remove(filter);
+                is_selected = true;
+            }
+        }
+        if is_selected {
+            let volume = (id.resource == CLAIMS).then(|| text(object, "/spec/volumeName"));
+            let related = [
+                (NAMESPACES, id.namespace.as_deref()),
+                (DEFINITIONS, Some(id.resource.as_str())),
+                (VOLUMES, volume),
+            ];
+            let related = related
+                .into_iter()
+                .filter_map(|(resource, name)| Some(Identity::cluster_scoped(resource, name?)));
+            self.related.extend(related.map(|id| layout::path_of(&id)));
+            self.namespaces.extend(namespace.cloned());
+        }
+        is_selected
+    }
+
+    /// A mistyped name must not restore nothing, or restore into the original namespace.
+    fn check_used(&self, paths: &[String]) -> Result<()> {
+        let missing = |message: String| Err(KubeError::new(ErrorKind::NotFound, message));
+        if let Some(filter) = self.unused_filters.first() {
+            return missing(format!(
+                "no object in the selected namespaces matches {filter:?}; list them with `holdfastctl ls -r`"
+            ));
+        }
+        let mut named = self
+            .options
+            .namespaces
+            .iter()
+            .chain(self.options.map_namespaces.keys());
+        if let Some(name) = named.find(|name| !self.namespaces.contains(*name)) {
+            return missing(format!(
+                "namespace {name} is not in the snapshot, or none of its objects is selected"
+            ));
+        }
+        let resources = || paths.iter().filter_map(|path| Some(layout::parse(path)?.1));
+        let mut excluded = self.options.exclude_resources.iter();
+        match excluded.find(|pattern| !resources().any(|resource| matches(pattern, resource))) {
+            Some(pattern) => missing(format!(
+                "the excluded resource {pattern} is not in the snapshot; use its plural name"
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+fn read_manifest(files: &mut dyn Files) -> Result<Manifest> {
+    let invalid = || KubeError::corrupt("the snapshot's manifest is missing or invalid");
+    let index = files
+        .paths()
+        .iter()
+        .position(|path| path == MANIFEST)
+        .ok_or_else(invalid)?;
+    let manifest: Value = serde_json::from_slice(&files.read(index)?).map_err(|_| invalid())?;
+    if manifest["format"].as_u64().ok_or_else(invalid)? > u64::from(FORMAT) {
+        let message = "the snapshot was written by a newer version; upgrade this program";
+        return Err(KubeError::new(ErrorKind::Unsupported, message));
+    }
+    let manifest: Manifest = serde_json::from_value(manifest).map_err(|_| invalid())?;
+    let objects = files
+        .paths()
+        .iter()
+        .filter_map(|path| layout::parse(path))
+        .count();
+    if objects != manifest.objects {
+        let message = format!(
+            "the snapshot has {objects} objects, but its manifest lists {}",
+            manifest.objects
+        );
+        return Err(KubeError::corrupt(message));
+    }
+    Ok(manifest)
+}
+
+fn read_object(files: &mut dyn Files, file: usize) -> Result<(Identity, Value)> {
+    let object = yaml::parse(&files.read(file)?).unwrap_or_default();
+    let path = &files.paths()[file];
+    let id = layout::parse(path).and_then(|(_, resource)| Identity::of(resource, &object));
+    match id.filter(|id| layout::path_of(id) == *path && object["kind"].is_string()) {
+        Some(id) => Ok((id, object)),
+        None => Err(KubeError::corrupt(format!(
+            "{} does not contain the expected object",
+            escape(path)
+        ))),
+    }
+}
+
+fn renamed(options: &Options, id: &Identity, mut object: Value) -> Result<(Identity, Value)> {
+    mapping::apply(&options.map_namespaces, &mut object);
+    let id = helm::rename(&options.map_namespaces, &id.resource, &mut object)
+        .and_then(|()| Identity::of(&id.resource, &object))
+        .ok_or_else(|| {
+            let message =
+                format!("the Helm release record {id} cannot be decoded, so its namespace cannot be changed");
+            KubeError::new(ErrorKind::Unsupported, message)
+        })?;
+    Ok((id, object))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::HasKind as _;
+
+    struct Memory(Vec<String>, Vec<String>);
+
+    impl Files for Memory {
+        fn paths(&self) -> &[String] {
+            &self.0
+        }
+
+        fn read(&mut self, index: usize) -> Result<Vec<u8>> {
+            Ok(self.1[index].clone().into_bytes())
+        }
+    }
+
+    fn snapshot() -> Memory {
+        let objects = [
+            (
+                "validatingwebhookconfigurations.admissionregistration.k8s.io",
+                None,
+                "policy",
+            ),
+            ("widgets.example.com", Some("shop"), "w"),
+            ("pods", Some("shop"), "p"),
+            ("configmaps", Some("shop"), "kube-root-ca.crt"),
+            ("serviceaccounts", Some("shop"), "app"),
+            ("secrets", Some("blog"), "s"),
+            (CLAIMS, Some("shop"), "data"),
+            (VOLUMES, None, "disk"),
+            (VOLUMES, None, "unused"),
+            (NAMESPACES, None, "shop"),
+            (DEFINITIONS, None, "widgets.example.com"),
+        ];
+        let manifest = json!({"format": 1, "server_version": "v1", "objects": objects.len(), "gaps": []});
+        let mut files = Memory(vec![MANIFEST.into()], vec![manifest.to_string()]);
+        for (resource, namespace, name) in objects {
+            let metadata = json!({"name": name, "namespace": namespace});
+            let kind = if resource == NAMESPACES {
+                "Namespace"
+            } else {
+                "Other"
+            };
+            let object = json!({"apiVersion": "v1", "kind": kind, "metadata": metadata, "spec": {"volumeName": "disk"}});
+            files
+                .0
+                .push(layout::path_of(&Identity::of(resource, &object).unwrap()));
+            files.1.push(yaml::to_text(&object));
+        }
+        files
+    }
+
+    fn planned(options: Value) -> Result<String> {
+        let plan = Plan::new(
+            &mut snapshot(),
+            &serde_json::from_value(options).unwrap(),
+            Audience::Local,
+        )?;
+        Ok(plan
+            .items
+            .iter()
+            .map(|item| item.id.to_string())
+            .collect::<Vec<_>>()
+            .join(" "))
+    }
+
+    #[test]
+    fn objects_follow_their_dependencies() {
+        assert_eq!(
+            planned(json!({})).unwrap(),
+            "customresourcedefinitions/widgets.example.com namespaces/blog namespaces/shop persistentvolumes/disk \
+             persistentvolumes/unused shop/persistentvolumeclaims/data shop/serviceaccounts/app blog/secrets/s \
+             shop/pods/p shop/widgets/w validatingwebhookconfigurations/policy"
+        );
+    }
+
+    #[test]
+    fn filters_add_only_related_cluster_objects() {
+        assert_eq!(
+            planned(json!({"namespaces": ["shop"], "map_namespaces": {"shop": "blog"}, "exclude_resources": ["pods"]})).unwrap(),
+            "customresourcedefinitions/widgets.example.com namespaces/blog persistentvolumes/disk \
+             blog/persistentvolumeclaims/data blog/serviceaccounts/app blog/widgets/w"
+        );
+        assert_eq!(
+            planned(json!({"resources": ["pods/p"]})).unwrap(),
+            "namespaces/shop shop/pods/p"
+        );
+    }
+
+    #[test]
+    fn mistyped_names_and_invalid_snapshots_are_refused() {
+        for options in [
+            json!({"namespaces": ["shoe"]}),
+            json!({"map_namespaces": {"shoe": "copy"}}),
+            json!({"resources": ["pods/q"]}),
+            json!({"exclude_resources": ["pod"]}),
+        ] {
+            assert_eq!(planned(options).unwrap_err().kind(), ErrorKind::NotFound);
+        }
+        assert_eq!(test(&mut snapshot()).unwrap().counts["objects"], 11);
+        let (mut incomplete, mut swapped) = (snapshot(), snapshot());
+        incomplete.0.pop();
+        swapped.1.swap(2, 3);
+        for mut files in [incomplete, swapped] {
+            assert_eq!(test(&mut files).unwrap_err().kind(), ErrorKind::Corrupt);
+        }
+    }
+}

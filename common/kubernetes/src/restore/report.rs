@@ -1,0 +1,64 @@
+//! The outcome of a restore, with notes that are grouped and bounded.
+
+use std::collections::BTreeMap;
+
+/// The recipient of a report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Audience {
+    /// A terminal. Failures include the server's message, except for Secrets.
+    Local,
+    /// The controllers. The report is shorter and quotes no values.
+    Controller,
+}
+
+impl Audience {
+    /// The most objects that a note or a list of failures names.
+    pub(super) fn listed_max(self) -> usize {
+        match self {
+            Self::Local => 20,
+            Self::Controller => 3,
+        }
+    }
+}
+
+/// A successful restore, dry run or test.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// One sentence.
+    pub summary: String,
+    /// Changes and limitations.
+    pub notes: Vec<String>,
+    /// Counters for scripts.
+    pub counts: BTreeMap<&'static str, u64>,
+}
+
+/// The objects that each note concerns: their number and the first names.
+pub(super) struct Notes {
+    listed_max: usize,
+    groups: BTreeMap<&'static str, (usize, Vec<String>)>,
+}
+
+impl Notes {
+    pub(super) fn new(audience: Audience) -> Self {
+        Self {
+            listed_max: audience.listed_max(),
+            groups: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, note: &'static str, subject: impl ToString) {
+        let (count, listed) = self.groups.entry(note).or_default();
+        *count += 1;
+        if listed.len() < self.listed_max {
+            listed.push(subject.to_string());
+        }
+    }
+
+    pub(super) fn lines(&self) -> Vec<String> {
+        let line = |(note, (count, listed)): (&&str, &(usize, Vec<String>))| match count - listed.len() {
+            0 => format!("{note}: {}", listed.join(", ")),
+            more => format!("{note}: {} and {more} more", listed.join(", ")),
+        };
+        self.groups.iter().map(line).collect()
+    }
+}

@@ -1,0 +1,234 @@
+//! Decides which objects are restored, and removes the fields that belong to the original cluster.
+
+use crate::{
+    backup::TRANSIENT,
+    object::{self, CLAIMS, Identity, VOLUMES, has_condition, items, items_mut, remove, text},
+};
+use serde_json::Value;
+
+const SERVER_FIELDS: [&str; 7] = [
+    "uid",
+    "resourceVersion",
+    "creationTimestamp",
+    "generation",
+    "selfLink",
+    "managedFields",
+    "ownerReferences",
+];
+const BINDING_ANNOTATIONS: [&str; 3] = [
+    "pv.kubernetes.io/bind-completed",
+    "pv.kubernetes.io/bound-by-controller",
+    "volume.kubernetes.io/selected-node",
+];
+const JOB_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+
+/// The reason why an object is not restored.
+pub(super) fn omission(id: &Identity, object: &Value) -> Option<&'static str> {
+    if object::is_terminating(object) {
+        return Some("omitted because they were being deleted");
+    }
+    let is_finished = match id.resource.as_str() {
+        "jobs.batch" => has_condition(object, "Complete") || has_condition(object, "Failed"),
+        "pods" => matches!(text(object, "/status/phase"), "Succeeded" | "Failed"),
+        _ => false,
+    };
+    if is_finished {
+        return Some("omitted because they had finished");
+    }
+    is_generated(id, object).then_some("omitted because the cluster generates them")
+}
+
+fn is_generated(id: &Identity, object: &Value) -> bool {
+    let (labels, annotations) = (&object["metadata"]["labels"], &object["metadata"]["annotations"]);
+    let (namespace, name) = (id.namespace.as_deref().unwrap_or_default(), id.name.as_str());
+    let is_api_server = (namespace, name) == ("default", "kubernetes");
+    let by_resource = match id.resource.as_str() {
+        "pods" => items(object, "/metadata/ownerReferences")
+            .iter()
+            .any(|owner| owner["controller"] == true),
+        "configmaps" => matches!(
+            (namespace, name),
+            (_, "kube-root-ca.crt")
+                | ("kube-system", "extension-apiserver-authentication")
+                | (
+                    "kube-system",
+                    "kube-apiserver-legacy-service-account-token-tracking"
+                )
+        ),
+        "services" => is_api_server,
+        "endpoints" => {
+            is_api_server
+                || labels["endpoints.kubernetes.io/managed-by"] == "endpoint-controller"
+                || annotations["endpoints.kubernetes.io/last-change-trigger-time"].is_string()
+        }
+        "endpointslices.discovery.k8s.io" => {
+            let manager = labels["endpointslice.kubernetes.io/managed-by"].as_str();
+            is_api_server || manager.is_some_and(|manager| manager.ends_with("-controller.k8s.io"))
+        }
+        "priorityclasses.scheduling.k8s.io" => name.starts_with("system-"),
+        resource => TRANSIENT.contains(&resource),
+    };
+    by_resource
+        || labels["kube-aggregator.kubernetes.io/automanaged"].is_string()
+        || annotations["apf.kubernetes.io/autoupdate-spec"] == "true"
+        || (labels["kubernetes.io/bootstrapping"] == "rbac-defaults"
+            && annotations["rbac.authorization.kubernetes.io/autoupdate"] != "false")
+}
+
+/// Prepares an object for creation. Returns a note if the user must know about a change.
+pub(super) fn clean(resource: &str, object: &mut Value) -> Option<&'static str> {
+    remove(object, "/metadata", &SERVER_FIELDS);
+    match resource {
+        "services" if !matches!(text(object, "/spec/clusterIP"), "" | "None") => {
+            remove(object, "/spec", &["clusterIP", "clusterIPs"]);
+            return Some("Services with a new cluster IP");
+        }
+        "secrets" if is_token(object) => {
+            remove(object, "", &["data"]);
+            remove(
+                object,
+                "/metadata/annotations",
+                &["kubernetes.io/service-account.uid"],
+            );
+            return Some(
+                "service account tokens that were issued again, so their clients need the new value",
+            );
+        }
+        "jobs.batch" if object["spec"]["manualSelector"] != true => {
+            remove(object, "/spec", &["selector"]);
+            remove(object, "/metadata/labels", &JOB_LABELS);
+            remove(object, "/spec/template/metadata/labels", &JOB_LABELS);
+        }
+        "pods" => remove(object, "/spec", &["nodeName", "priority", "ephemeralContainers"]),
+        CLAIMS => remove(object, "/metadata/annotations", &BINDING_ANNOTATIONS),
+        VOLUMES => {
+            remove(object, "/metadata/annotations", &BINDING_ANNOTATIONS);
+            remove(object, "/spec/claimRef", &["uid", "resourceVersion"]);
+            // The original cluster may still use the storage.
+            if matches!(
+                text(object, "/spec/persistentVolumeReclaimPolicy"),
+                "Delete" | "Recycle"
+            ) {
+                object::set(object, "/spec", "persistentVolumeReclaimPolicy", "Retain");
+                return Some("volumes whose reclaim policy was changed to Retain");
+            }
+        }
+        _ => {}
+    }
+    None
+}
+
+fn is_token(secret: &Value) -> bool {
+    secret["type"] == "kubernetes.io/service-account-token"
+}
+
+/// Bindings, running workloads and issued tokens are never updated.
+pub(super) fn is_replaceable(resource: &str, object: &Value) -> bool {
+    match resource {
+        VOLUMES | CLAIMS | "pods" | "jobs.batch" => false,
+        "secrets" => !is_token(object),
+        _ => true,
+    }
+}
+
+/// Removes the node ports that the server refused, so that it assigns others. Returns their numbers.
+pub(super) fn release_ports(service: &mut Value, fields: &[String], message: &str) -> Vec<Value> {
+    let is_named = |field: &str| fields.iter().any(|named| named == field);
+    let mut released = Vec::new();
+    for (index, port) in items_mut(service, "/spec/ports").enumerate() {
+        if is_named(&format!("spec.ports[{index}].nodePort")) {
+            released.extend(port.as_object_mut().and_then(|port| port.remove("nodePort")));
+        }
+    }
+    // The server reports a taken health check port as an internal error, without a field.
+    if is_named("spec.healthCheckNodePort") || message.contains("HealthCheck NodePort") {
+        released
+            .extend(object::map_mut(service, "/spec").and_then(|spec| spec.remove("healthCheckNodePort")));
+    }
+    released
+}
+
+/// Adds the settings of a saved service account that the existing one lacks.
+pub(super) fn merge_account(live: &Value, saved: &Value) -> Value {
+    let mut merged = live.clone();
+    for list in ["secrets", "imagePullSecrets"] {
+        let pointer = format!("/{list}");
+        let existing = items(live, &pointer);
+        let added = items(saved, &pointer)
+            .iter()
+            .filter(|item| !existing.contains(item));
+        let all: Vec<_> = existing.iter().chain(added).cloned().collect();
+        if !all.is_empty() {
+            object::set(&mut merged, "", list, all);
+        }
+    }
+    for key in ["labels", "annotations"] {
+        let maps = [saved, live]
+            .into_iter()
+            .filter_map(|account| account["metadata"][key].as_object());
+        let all: serde_json::Map<_, _> = maps.flat_map(Clone::clone).collect();
+        if !all.is_empty() {
+            object::set(&mut merged, "/metadata", key, all);
+        }
+    }
+    let automount = "automountServiceAccountToken";
+    if let (None, Some(value)) = (live.get(automount), saved.get(automount)) {
+        object::set(&mut merged, "", automount, value.clone());
+    }
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn cleaned(resource: &str, mut object: Value) -> Value {
+        clean(resource, &mut object);
+        object
+    }
+
+    #[test]
+    fn fields_of_the_original_cluster_are_removed() {
+        let service = |ip| json!({"metadata": {"uid": "1"}, "spec": {"clusterIP": ip, "clusterIPs": [ip]}});
+        assert_eq!(
+            cleaned("services", service("10.0.0.1")),
+            json!({"metadata": {}, "spec": {}})
+        );
+        assert_eq!(cleaned("services", service("None"))["spec"]["clusterIP"], "None");
+
+        let job = |manual| json!({"spec": {"manualSelector": manual, "selector": {}}});
+        assert!(cleaned("jobs.batch", job(false))["spec"]["selector"].is_null());
+        assert!(cleaned("jobs.batch", job(true))["spec"]["selector"].is_object());
+
+        let volume = json!({"spec": {"persistentVolumeReclaimPolicy": "Delete", "claimRef": {"name": "a", "uid": "1"}}});
+        assert_eq!(
+            cleaned(VOLUMES, volume),
+            json!({"spec": {"persistentVolumeReclaimPolicy": "Retain", "claimRef": {"name": "a"}}})
+        );
+
+        let secret = |kind| json!({"type": kind, "data": {"token": "YQ=="}});
+        assert!(cleaned("secrets", secret("kubernetes.io/service-account-token"))["data"].is_null());
+        assert_eq!(cleaned("secrets", secret("Opaque")), secret("Opaque"));
+    }
+
+    #[test]
+    fn only_refused_ports_are_released() {
+        let mut service =
+            json!({"spec": {"healthCheckNodePort": 3, "ports": [{"nodePort": 1}, {"nodePort": 2}]}});
+        let fields = ["spec.ports[1].nodePort".to_owned()];
+        assert_eq!(release_ports(&mut service, &fields, ""), [json!(2)]);
+        assert!(release_ports(&mut service, &fields, "").is_empty());
+        assert_eq!(service["spec"]["healthCheckNodePort"], 3);
+    }
+
+    #[test]
+    fn a_merge_keeps_the_settings_of_the_existing_account() {
+        let live = json!({"metadata": {"labels": {"a": "live"}}, "imagePullSecrets": [{"name": "a"}]});
+        let saved = json!({"metadata": {"labels": {"a": "saved", "b": "saved"}}, "imagePullSecrets": [{"name": "b"}]});
+        let merged = merge_account(&live, &saved);
+        assert_eq!(merged["metadata"]["labels"], json!({"a": "live", "b": "saved"}));
+        assert_eq!(merged["imagePullSecrets"], json!([{"name": "a"}, {"name": "b"}]));
+        assert_eq!(merge_account(&merged, &saved), merged);
+    }
+}

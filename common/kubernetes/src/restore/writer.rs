@@ -1,0 +1,219 @@
+//! Writes one object: first its content, and later its owners, status and field managers.
+
+use super::{
+    options::{Existing, Options},
+    owners::{self, Owners, Served},
+    plan::{Files, Item},
+    report::Notes,
+    sanitise, volumes,
+};
+use crate::{
+    Client,
+    error::{Failure, Outcome},
+    object::{self, CLAIMS, Identity, items},
+};
+use serde_json::{Value, json};
+use std::collections::HashSet;
+
+/// The field manager of our writes. The last step removes it, so it marks an object whose restore was interrupted.
+const MANAGER: &str = "holdfast-restore";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    Create,
+    Replace,
+    /// Adds settings to the service account that the cluster creates in each namespace.
+    Merge,
+    /// Completes an object that an earlier restore created.
+    Resume,
+    Keep,
+}
+
+pub(super) struct Writer<'w> {
+    pub client: &'w Client,
+    pub files: &'w mut dyn Files,
+    pub options: &'w Options,
+    pub owners: Owners,
+    pub served: Served,
+    /// The volumes that are part of the restore.
+    pub volumes: HashSet<String>,
+    pub notes: Notes,
+}
+
+impl Writer<'_> {
+    /// Returns the action, the saved object and the existing object.
+    ///
+    /// Existence is checked first, because creating an existing Service is refused as invalid, not as a conflict.
+    pub(super) fn inspect(&mut self, item: &Item) -> Outcome<(Action, Value, Value)> {
+        let (id, options) = (&item.id, self.options);
+        let saved = item.load(self.files, options)?;
+        let Some(live) = self.client.find(&id.url())? else {
+            return Ok((Action::Create, saved, Value::Null));
+        };
+        if object::is_terminating(&live) {
+            return Err(Failure::refused("it is being deleted in the target"));
+        }
+        let action = if options.existing == Existing::Replace
+            && !item.is_shared
+            && sanitise::is_replaceable(&id.resource, &saved)
+        {
+            Action::Replace
+        } else if is_default_account(id) && sanitise::merge_account(&live, &saved) != live {
+            Action::Merge
+        } else if items(&live, "/metadata/managedFields")
+            .iter()
+            .any(|entry| entry["manager"] == MANAGER)
+        {
+            Action::Resume
+        } else {
+            Action::Keep
+        };
+        Ok((action, saved, live))
+    }
+
+    pub(super) fn write(&mut self, item: &Item) -> Outcome<Action> {
+        let (id, (action, saved, live)) = (&item.id, self.inspect(item)?);
+        let stored = match action {
+            Action::Create => self.create(id, saved)?,
+            Action::Replace => self.replace(id, saved, &live)?,
+            Action::Merge => self.send("PUT", &id.url(), id, sanitise::merge_account(&live, &saved))?,
+            Action::Resume | Action::Keep => live,
+        };
+        self.owners.record(&item.uid, &stored);
+        Ok(action)
+    }
+
+    fn create(&mut self, id: &Identity, mut object: Value) -> Outcome<Value> {
+        let references = self.owners.known(&object);
+        let mut note = sanitise::clean(&id.resource, &mut object);
+        if !references.is_empty() {
+            object::set(&mut object, "/metadata", "ownerReferences", references);
+        }
+        if id.resource == CLAIMS {
+            note = volumes::prepare_claim(self.client, id, &mut object, &self.volumes)?;
+        }
+        let stored = self.send("POST", &id.collection_url(), id, object)?;
+        if let Some(note) = note {
+            self.notes.add(note, id);
+        }
+        Ok(stored)
+    }
+
+    /// An update keeps the UID, so the object's dependents survive.
+    fn replace(&mut self, id: &Identity, mut object: Value, live: &Value) -> Outcome<Value> {
+        sanitise::clean(&id.resource, &mut object);
+        for key in ["uid", "resourceVersion", "ownerReferences", "finalizers"] {
+            if let Some(value) = live["metadata"].get(key) {
+                object::set(&mut object, "/metadata", key, value.clone());
+            }
+        }
+        self.send("PUT", &id.url(), id, object)
+    }
+
+    /// Each repetition removes a port or ends strict validation, so the loop ends.
+    fn send(&mut self, method: &str, url: &str, id: &Identity, mut object: Value) -> Outcome<Value> {
+        let (mut validation, mut ports) = ("Strict", Vec::new());
+        let stored = loop {
+            let url = format!("{url}?fieldManager={MANAGER}&fieldValidation={validation}");
+            let refusal = match self.client.write(method, &url, &object) {
+                Err(Failure::Refused(refusal)) => refusal,
+                stored => break stored?,
+            };
+            let before = ports.len();
+            if id.resource == "services" {
+                ports.extend(sanitise::release_ports(
+                    &mut object,
+                    &refusal.fields,
+                    &refusal.message,
+                ));
+            }
+            if validation == "Strict" && refusal.message.contains("strict decoding error") {
+                validation = "Ignore";
+            } else if ports.len() == before {
+                return Err(Failure::Refused(refusal));
+            }
+        };
+        if validation != "Strict" {
+            self.notes
+                .add("restored without fields that the target does not know", id);
+        }
+        for port in ports.iter().filter_map(Value::as_u64) {
+            self.notes.add(
+                "node ports that were unavailable and were reassigned",
+                format!("{port} of {id}"),
+            );
+        }
+        Ok(stored)
+    }
+
+    /// Sets what creation cannot set. An object that has vanished is reported by the final read.
+    pub(super) fn complete(&mut self, item: &Item) -> Outcome<()> {
+        let saved = item.load(self.files, self.options)?;
+        match self.patch_metadata(&item.id, &saved) {
+            Err(Failure::Refused(refusal)) if refusal.code == 404 => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    fn patch_metadata(&mut self, id: &Identity, saved: &Value) -> Outcome<()> {
+        let (client, url) = (self.client, id.url());
+        let patch = |subresource: &str, patch: Value| {
+            client
+                .write(
+                    "PATCH",
+                    &format!("{url}{subresource}?fieldManager={MANAGER}"),
+                    &patch,
+                )
+                .map(drop)
+        };
+        let mut references = Vec::new();
+        let wanted = items(saved, "/metadata/ownerReferences");
+        for reference in wanted {
+            references.extend(self.owners.resolve(client, &mut self.served, id, reference)?);
+        }
+        let lacks_owner = references.len() < wanted.len();
+        if !references.is_empty() {
+            let live = client.get(&url)?;
+            let existing = items(&live, "/metadata/ownerReferences");
+            let merged = owners::merge(existing, references);
+            if merged != existing {
+                let version = &live["metadata"]["resourceVersion"];
+                patch(
+                    "",
+                    json!({"metadata": {"resourceVersion": version, "ownerReferences": merged}}),
+                )?;
+            }
+        }
+        if self.options.status && saved["status"].is_object() && self.is_custom(id)? {
+            match patch("/status", json!({"status": saved["status"]})) {
+                // Without this subresource, the status was written with the object.
+                Err(Failure::Refused(refusal)) if refusal.code == 404 => {}
+                outcome => outcome?,
+            }
+        }
+        // Otherwise the next server-side apply, such as `helm upgrade`, conflicts with our field manager.
+        let managers = items(saved, "/metadata/managedFields")
+            .iter()
+            .filter(|entry| entry["manager"] != MANAGER);
+        let mut managers: Vec<_> = managers.cloned().collect();
+        if managers.is_empty() {
+            // An empty list would be ignored.
+            managers.push(json!({}));
+        }
+        patch("", json!({"metadata": {"managedFields": managers}}))?;
+        if lacks_owner {
+            self.notes
+                .add("restored without an owner that does not exist in the target", id);
+        }
+        Ok(())
+    }
+
+    fn is_custom(&self, id: &Identity) -> Outcome<bool> {
+        let definition = Identity::cluster_scoped(object::DEFINITIONS, &id.resource);
+        Ok(id.resource.matches('.').count() > 1 && self.client.find(&definition.url())?.is_some())
+    }
+}
+
+pub(super) fn is_default_account(id: &Identity) -> bool {
+    id.resource == "serviceaccounts" && id.name == "default"
+}

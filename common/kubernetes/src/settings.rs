@@ -1,0 +1,133 @@
+//! The `kubernetes` section of a Source document. `holdfastctl` and the agent validate it with this type.
+
+use crate::{KubeError, Result};
+use holdfast_core::Name;
+use serde::{Deserialize, Serialize};
+
+/// The name of this source kind in the catalog and in snapshots.
+pub const KIND: &str = "kubernetes";
+
+const NAMESPACE_LEN_MAX: usize = 63;
+
+/// Settings of a Kubernetes source. Credentials are set in `agent.toml`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Settings {
+    /// The `[kubernetes.NAME]` section of `agent.toml`. Defaults to the source's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub instance: Option<Name>,
+    /// The namespaces to back up. Defaults to all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub namespaces: Vec<String>,
+    /// Namespaces that are not backed up.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub exclude_namespaces: Vec<String>,
+    /// The resources to back up, as `PLURAL`, `PLURAL.GROUP` or `*.GROUP`. Defaults to all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub resources: Vec<String>,
+    /// Resources that are not backed up.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub exclude_resources: Vec<String>,
+    /// A label selector, in the syntax of `kubectl get --selector`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub selector: Option<String>,
+    /// Defaults to `related` if `namespaces` is set, and to `all` otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster_resources: Option<ClusterResources>,
+}
+
+/// The cluster-scoped objects that are backed up in addition to the Namespace objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ClusterResources {
+    /// All that pass the filters, and the related ones.
+    All,
+    /// The definitions of the selected custom resources, and the volumes of the selected claims.
+    Related,
+    /// No others.
+    None,
+}
+
+impl Settings {
+    /// Checks the names and patterns.
+    ///
+    /// # Errors
+    /// `Invalid`.
+    pub fn check(&self) -> Result<()> {
+        for namespace in self.namespaces.iter().chain(&self.exclude_namespaces) {
+            check_namespace(namespace)?;
+        }
+        (self.resources.iter().chain(&self.exclude_resources)).try_for_each(|pattern| check_pattern(pattern))
+    }
+
+    pub(crate) fn cluster_scope(&self) -> ClusterResources {
+        self.cluster_resources.unwrap_or(if self.namespaces.is_empty() {
+            ClusterResources::All
+        } else {
+            ClusterResources::Related
+        })
+    }
+
+    pub(crate) fn selects_namespace(&self, name: &str) -> bool {
+        let lists = |names: &[String]| names.iter().any(|listed| listed == name);
+        (self.namespaces.is_empty() || lists(&self.namespaces)) && !lists(&self.exclude_namespaces)
+    }
+}
+
+pub(crate) fn check_namespace(name: &str) -> Result<()> {
+    if name.len() <= NAMESPACE_LEN_MAX && is_label(name) {
+        return Ok(());
+    }
+    Err(KubeError::invalid(format!(
+        "{name:?} is not a valid namespace name"
+    )))
+}
+
+pub(crate) fn check_pattern(pattern: &str) -> Result<()> {
+    if pattern
+        .strip_prefix("*.")
+        .unwrap_or(pattern)
+        .split('.')
+        .all(is_label)
+    {
+        return Ok(());
+    }
+    Err(KubeError::invalid(format!(
+        "{pattern:?} is not a valid resource; use a lower-case plural such as secrets, deployments.apps or *.example.com"
+    )))
+}
+
+fn is_label(text: &str) -> bool {
+    !text.is_empty()
+        && text
+            .bytes()
+            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+}
+
+/// Whether a pattern matches a resource, which is `PLURAL.GROUP`, or `PLURAL` in the core group.
+pub(crate) fn matches(pattern: &str, resource: &str) -> bool {
+    let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
+    pattern == resource || pattern == plural || pattern.strip_prefix("*.") == Some(group)
+}
+
+pub(crate) fn matches_any(patterns: &[String], resource: &str) -> bool {
+    patterns.iter().any(|pattern| matches(pattern, resource))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_match_plurals_and_groups() {
+        for pattern in ["widgets", "widgets.example.com", "*.example.com"] {
+            assert!(check_pattern(pattern).is_ok() && matches(pattern, "widgets.example.com"));
+        }
+        for pattern in ["widget", "widgets.example", "*.com"] {
+            assert!(!matches(pattern, "widgets.example.com"), "{pattern}");
+        }
+        for pattern in ["", "*", "*.", "Secret", "pods/exec"] {
+            assert!(check_pattern(pattern).is_err(), "{pattern}");
+        }
+    }
+}

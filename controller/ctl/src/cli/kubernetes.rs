@@ -1,0 +1,60 @@
+//! Arguments of `restore` and `recover` for restores into a Kubernetes cluster.
+
+use clap::{Args, ValueEnum};
+
+/// Options for Kubernetes snapshots.
+#[derive(Debug, Default, PartialEq, Eq, Args)]
+pub(crate) struct KubernetesArgs {
+    /// The context in the kubeconfig file of --into. It is required if the file has several.
+    #[arg(long, value_name = "NAME", conflicts_with = "to", help_heading = "Kubernetes")]
+    pub(crate) kube_context: Option<String>,
+    /// Restore only this namespace of the snapshot, with the definitions and volumes that it uses. May be repeated.
+    #[arg(
+        long = "namespace",
+        value_name = "NAME",
+        conflicts_with = "to",
+        help_heading = "Kubernetes"
+    )]
+    pub(crate) namespaces: Vec<String>,
+    /// Restore a namespace under another name. May be repeated.
+    #[arg(
+        long = "map-namespace",
+        value_name = "OLD=NEW",
+        conflicts_with = "to",
+        help_heading = "Kubernetes"
+    )]
+    pub(crate) map_namespaces: Vec<String>,
+    /// Restore only this resource or object, such as secrets, deployments.apps or configmaps/app. May be repeated.
+    #[arg(
+        long = "resource",
+        value_name = "RESOURCE[/NAME]",
+        conflicts_with = "to",
+        help_heading = "Kubernetes"
+    )]
+    pub(crate) resources: Vec<String>,
+    /// Do not restore this resource. May be repeated.
+    #[arg(
+        long = "exclude-resource",
+        value_name = "RESOURCE",
+        conflicts_with = "to",
+        help_heading = "Kubernetes"
+    )]
+    pub(crate) exclude_resources: Vec<String>,
+    /// The policy for objects that already exist [default: skip].
+    #[arg(long, value_name = "POLICY", conflicts_with_all = ["to", "replace"], help_heading = "Kubernetes")]
+    pub(crate) existing: Option<ExistingPolicy>,
+    /// Also restore the status of custom resources.
+    #[arg(long, conflicts_with = "to", help_heading = "Kubernetes")]
+    pub(crate) restore_status: bool,
+}
+
+/// The policy for existing Kubernetes objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ExistingPolicy {
+    /// Keep them.
+    Skip,
+    /// Update them to the state in the snapshot.
+    Replace,
+    /// Restore nothing if a namespaced object exists.
+    Fail,
+}

@@ -1,0 +1,72 @@
+//! Translates command-line options into a restore into a Kubernetes cluster.
+
+use crate::{
+    cli::{ExistingPolicy, KubernetesArgs, RedisArgs},
+    error::{Result, invalid, io, lift, lift_display},
+};
+use holdfast_kubernetes::{
+    ClusterConfig,
+    restore::{Audience, Existing, Options},
+};
+use holdfast_restore::{kubernetes::KubernetesRestorer, restorer::Restorer};
+use std::collections::BTreeMap;
+
+/// The restorer for this machine, and the options for an agent as JSON.
+pub(super) fn restorer(
+    args: &KubernetesArgs,
+    shared: &RedisArgs,
+) -> Result<(Box<dyn Restorer>, Result<String>)> {
+    let files = [&shared.password_file, &shared.tls_ca_file, &shared.server_program];
+    if shared.keys.is_some() || shared.database.is_some() || files.iter().any(|file| file.is_some()) {
+        return Err(invalid(
+            "--keys, --database, --password-file, --tls-ca-file and --server-program do not apply to a Kubernetes snapshot",
+        ));
+    }
+    let Some(kubeconfig) = shared.into.as_deref().filter(|path| !path.is_empty()) else {
+        return Err(invalid(
+            "a Kubernetes snapshot requires --into KUBECONFIG or --to DIRECTORY",
+        ));
+    };
+    let options = options(args, shared)?;
+    let for_agent = match args.kube_context {
+        Some(_) => Err(invalid("--kube-context cannot be used with --agent")
+            .with_hint("set `context` in agent.toml on that host")),
+        None => serde_json::to_string(&options).map_err(lift_display),
+    };
+    let restorer = KubernetesRestorer {
+        options,
+        into: Some(ClusterConfig {
+            kubeconfig: Some(std::path::absolute(kubeconfig).map_err(io("resolve the path of --into"))?),
+            context: args.kube_context.clone(),
+            ..ClusterConfig::default()
+        }),
+        audience: Audience::Local,
+    };
+    Ok((Box::new(restorer), for_agent))
+}
+
+fn options(args: &KubernetesArgs, shared: &RedisArgs) -> Result<Options> {
+    let mut map_namespaces = BTreeMap::new();
+    for pair in &args.map_namespaces {
+        let (old, new) = (pair.split_once('='))
+            .ok_or_else(|| invalid(format!("--map-namespace takes OLD=NEW, not {pair:?}")))?;
+        if map_namespaces.insert(old.to_owned(), new.to_owned()).is_some() {
+            return Err(invalid(format!("--map-namespace names {old:?} twice")));
+        }
+    }
+    let options = Options {
+        namespaces: args.namespaces.clone(),
+        map_namespaces,
+        resources: args.resources.clone(),
+        exclude_resources: args.exclude_resources.clone(),
+        existing: match args.existing {
+            Some(ExistingPolicy::Replace) => Existing::Replace,
+            Some(ExistingPolicy::Fail) => Existing::Fail,
+            None if shared.replace => Existing::Replace,
+            Some(ExistingPolicy::Skip) | None => Existing::Skip,
+        },
+        status: args.restore_status,
+    };
+    options.check().map_err(lift)?;
+    Ok(options)
+}
