@@ -8,7 +8,7 @@ usage() {
 usage: integration/run.sh [--long | --bench | --fuzz] [--no-install]
 
   (nothing)     format, lints, documentation and tests with short counts
-  --long        the same with the long counts (HOLDFAST_LONG=1), cargo-deny, PostgreSQL 13 to 19, Redis 8, Valkey 9, Gitea, SeaweedFS and rclone (needs micromamba and npm)
+  --long        the same with the long counts (HOLDFAST_LONG=1), cargo-deny, PostgreSQL 13 to 19, Redis 8, Valkey 9, Gitea, Kubernetes, SeaweedFS and rclone (needs micromamba and npm)
   --bench       the bench against restic, borg, rustic, rsync, cp and tar|zstd; nothing else
   --fuzz        each fuzz target from its committed corpus, one after the other; needs a nightly Rust
   --no-install  fail instead of installing what is missing
@@ -234,6 +234,21 @@ test_gitea() (
     fi
 )
 
+# Runs the tests that need a control plane, one at a time, and checks the build without the Kubernetes client.
+test_kubernetes() (
+    step "build without Kubernetes" cargo clippy --locked --no-default-features -p holdfast-agent -p holdfastctl -- -D warnings
+    prefix=$(mktemp -d)
+    trap 'rm -rf "$prefix"' EXIT
+    if [ "$install" = yes ] && command -v micromamba >/dev/null &&
+        micromamba create -q -y -p "$prefix/env" --override-channels -c conda-forge \
+            kubernetes-server=1.34 kubernetes-client=1.34 etcd kubernetes-helm=4; then
+        need openssl openssl
+        PATH=$prefix/env/bin:$PATH step "Kubernetes" cargo test --workspace --locked --test end_to_end -- --ignored --test-threads 1 kubernetes::
+    else
+        printf '\n=== Kubernetes: NOT TESTED, it could not be installed with micromamba\n'
+    fi
+)
+
 # Servers of S3 and Azure, beside the build. MinIO checks signatures, which moto does not; Debian has no package of it.
 need_object_servers() {
     local tools=$CARGO_TARGET_DIR/tools
@@ -422,6 +437,7 @@ run_tests() {
     if [ "$mode" = long ]; then test_postgres_versions; fi
     if [ "$mode" = long ]; then test_redis_versions; fi
     if [ "$mode" = long ]; then test_gitea; fi
+    if [ "$mode" = long ]; then test_kubernetes; fi
     if [ "$mode" = long ]; then test_s3_gateways; fi
     if [ "$mode" = long ]; then test_console_in_browser; fi
 }

@@ -12,6 +12,7 @@ pub mod git;
 pub mod http_mock;
 mod jobs;
 mod kills;
+pub mod kubernetes;
 mod line;
 mod members;
 mod object_server;

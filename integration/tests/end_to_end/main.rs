@@ -29,6 +29,7 @@ mod hosts_change;
 mod interruptions_cost_time;
 mod job_cancel;
 mod kill_everywhere;
+mod kubernetes;
 mod limits_hold;
 mod lines_break;
 mod memory_bound;

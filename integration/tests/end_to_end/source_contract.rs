@@ -2,6 +2,7 @@
 
 mod command;
 mod git;
+mod kubernetes;
 mod postgres_dump;
 mod redis;
 
