@@ -12,6 +12,7 @@
     reason = "tests and measurements tell what they saw"
 )]
 
+mod access;
 mod agent_certificate_is_powerless;
 mod all_metadata_comes_back;
 mod captured_controller;

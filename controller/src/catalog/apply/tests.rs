@@ -12,6 +12,7 @@ use holdfast_core::{
     ClusterId, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, VaultId, limits,
 };
 
+mod access;
 mod clock;
 mod cluster_restores;
 mod clusters;
