@@ -22,7 +22,7 @@ use holdfast_proto::v1;
 use minijinja::{Value, context, value::Serde};
 use serde::Deserialize;
 
-const PAGE_SIZE: usize = 15;
+const PAGE_SIZE: usize = 10;
 /// Snapshots in the size and duration charts.
 const CHARTED_MAX: usize = 60;
 const JOBS_SHOWN: usize = 5;
