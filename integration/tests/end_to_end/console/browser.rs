@@ -1,3 +1,4 @@
 //! The console in headless Chromium. With `HOLDFAST_SCREENSHOTS=DIR`, these tests save every page in both themes.
 
 mod monitor;
+mod restore;

@@ -70,19 +70,19 @@ fn an_operator_finds_the_problem_and_controls_jobs() {
     browser.press("Back up now");
     browser.wait_for("//progress");
     browser.capture("job");
-    browser.click("//nav//a[contains(., 'Jobs')]");
+    browser.press("Jobs");
     browser.wait_for("//table//progress");
     browser.capture("jobs");
     browser.press("Cancel");
     browser.wait_for("//h1[contains(., 'Cancelled')]");
 
     for (label, name) in [("Cluster", "cluster"), ("Audit log", "audit")] {
-        browser.click(&format!("//nav//a[contains(., '{label}')]"));
+        browser.press(label);
         browser.wait_for(&format!("//h1[.='{label}']"));
         browser.capture(name);
     }
     cluster.stop_controller();
-    browser.click("//nav//a[contains(., 'Overview')]");
+    browser.press("Overview");
     browser.wait_for_text("Cluster unavailable");
     browser.capture("unavailable");
 }
