@@ -3,7 +3,7 @@
 mod address;
 mod admin;
 mod apply;
-mod approve;
+pub(crate) mod approve;
 mod audit;
 mod backup;
 pub(crate) mod browse;

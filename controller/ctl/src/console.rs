@@ -4,6 +4,7 @@
 //! To add a page, write a handler that takes a [`page::Page`], add its route here and its template to [`templates`].
 //! A `GET` handler must not change anything.
 
+mod approvals;
 mod audit;
 mod chart;
 mod failure;
@@ -65,6 +66,8 @@ fn routes() -> Router {
         .route("/job", get(jobs::show))
         .route("/job/cancel", post(jobs::cancel))
         .route("/cluster", get(infrastructure::show))
+        .route("/approvals", get(approvals::show))
+        .route("/approvals/decide", post(approvals::decide))
         .route("/audit", get(audit::show))
         .route("/theme", post(theme::switch))
         .merge(files::routes())

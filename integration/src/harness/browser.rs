@@ -90,7 +90,9 @@ impl Browser {
 
     /// Clicks the first link or button that contains exactly this text.
     pub fn press(&self, label: &str) {
-        self.click(&format!("//*[self::a or self::button][.//text()[normalize-space()='{label}']]"));
+        self.click(&format!(
+            "//*[self::a or self::button][.//text()[normalize-space()='{label}']]"
+        ));
     }
 
     /// Replaces the content of the input with this name.

@@ -44,6 +44,20 @@ impl Console {
         Self::start_as(cluster, &cluster.config_dir())
     }
 
+    /// Creates a user with these options of `user create`, and starts a console as that user.
+    #[must_use]
+    pub fn start_for_new_user(cluster: &Cluster, name: &str, options: &[&str]) -> Self {
+        let dir = cluster.dir().join(format!("user-{name}"));
+        let _ = cluster
+            .ctl(
+                ["user", "create", name, "--out", dir.to_str().unwrap()]
+                    .iter()
+                    .chain(options),
+            )
+            .ok();
+        Self::start_as(cluster, &dir)
+    }
+
     /// Starts a console with the context in `config_dir` and signs in.
     #[must_use]
     pub fn start_as(cluster: &Cluster, config_dir: &Path) -> Self {

@@ -3,4 +3,5 @@
 mod browser;
 mod guards;
 mod pages;
+mod roles;
 mod speed;

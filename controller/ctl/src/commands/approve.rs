@@ -57,7 +57,7 @@ pub(super) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
 }
 
 /// Whether approvals are required, and the open requests.
-async fn list(cluster: &Cluster) -> Result<(bool, Vec<ApprovalRow>)> {
+pub(crate) async fn list(cluster: &Cluster) -> Result<(bool, Vec<ApprovalRow>)> {
     let required = AtomicBool::new(false);
     let approvals = pages(|after| async {
         let request = v1::ListApprovalsRequest { after };
@@ -100,12 +100,12 @@ async fn set_rule(cluster: &Cluster, required: bool, format: Format) -> Result<(
 
 /// A request in its stable JSON form.
 #[derive(Serialize)]
-struct ApprovalRow {
+pub(crate) struct ApprovalRow {
     id: u64,
     state: String,
     action: String,
     object: String,
-    details: serde_json::Value,
+    pub(crate) details: serde_json::Value,
     requested_by: String,
     requested_at: Option<String>,
     approved_by: Option<String>,

@@ -11,6 +11,7 @@ macro_rules! embedded {
 }
 
 const TEMPLATES: &[(&str, &str)] = embedded![
+    "approvals.html",
     "audit.html",
     "base.html",
     "cluster.html",

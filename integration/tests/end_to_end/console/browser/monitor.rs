@@ -76,11 +76,18 @@ fn an_operator_finds_the_problem_and_controls_jobs() {
     browser.press("Cancel");
     browser.wait_for("//h1[contains(., 'Cancelled')]");
 
-    for (label, name) in [("Cluster", "cluster"), ("Audit log", "audit")] {
+    for (label, name) in [
+        ("Cluster", "cluster"),
+        ("Approvals", "approvals-disabled"),
+        ("Audit log", "audit"),
+    ] {
         browser.press(label);
         browser.wait_for(&format!("//h1[.='{label}']"));
         browser.capture(name);
     }
+    let second = Console::start_for_new_user(&cluster, "robin", &["--role", "admin"]);
+    browser.open(&second.link());
+    a_second_person_approves(&cluster, &browser);
     cluster.stop_controller();
     browser.press("Overview");
     browser.wait_for_text("Cluster unavailable");
@@ -101,6 +108,19 @@ fn the_keyboard_and_the_theme_switch_work(browser: &Browser) {
         browser.evaluate("getComputedStyle(document.querySelector('.card')).backgroundColor")
     });
     assert_ne!(backgrounds[0], backgrounds[1]);
+}
+
+fn a_second_person_approves(cluster: &Cluster, browser: &Browser) {
+    let _ = cluster.ctl(["approve", "--enable"]).ok();
+    let snapshot = cluster.snapshots(MANUAL).remove(0);
+    let delete = || cluster.ctl(["snapshot", "delete", &snapshot]);
+    let _ = delete().expect_code(14);
+    browser.press("Approvals");
+    browser.wait_for_text(&snapshot);
+    browser.capture("approvals");
+    browser.press("Approve");
+    browser.wait_for_text("Approved by");
+    let _ = delete().ok();
 }
 
 fn root(cluster: &Cluster, source: &str) -> PathBuf {

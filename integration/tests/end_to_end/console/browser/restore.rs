@@ -41,8 +41,16 @@ fn restore_files(cluster: &mut Cluster, browser: &Browser) {
     let root = cluster.dir().join("shared");
     let finance = root.join("finance");
     fs::create_dir_all(finance.join("invoices")).unwrap();
-    for (name, len) in [("invoices/0001.pdf", 48_000), ("ledger.ods", 910_000), ("notes.txt", 700)] {
-        fs::write(finance.join(name), name.bytes().cycle().take(len).collect::<Vec<_>>()).unwrap();
+    for (name, len) in [
+        ("invoices/0001.pdf", 48_000),
+        ("ledger.ods", 910_000),
+        ("notes.txt", 700),
+    ] {
+        fs::write(
+            finance.join(name),
+            name.bytes().cycle().take(len).collect::<Vec<_>>(),
+        )
+        .unwrap();
     }
     cluster.add_agent("files1", &[&root]);
     cluster.apply_source("files1/shared", &root);
@@ -62,8 +70,12 @@ fn restore_files(cluster: &mut Cluster, browser: &Browser) {
     browser.capture("versions");
     browser.click("//tbody/tr[2]//a[normalize-space()='Download']");
     let downloaded = wait::until("the download", || {
-        let mut files = fs::read_dir(browser.downloads()).ok()?.flatten().map(|entry| entry.path());
-        let content = fs::read_to_string(files.find(|path| path.extension().is_some_and(|ending| ending == "csv"))?);
+        let mut files = fs::read_dir(browser.downloads())
+            .ok()?
+            .flatten()
+            .map(|entry| entry.path());
+        let content =
+            fs::read_to_string(files.find(|path| path.extension().is_some_and(|ending| ending == "csv"))?);
         content.ok().filter(|content| !content.is_empty())
     });
     assert_eq!(downloaded, "first version\n");
@@ -75,7 +87,11 @@ fn restore_files(cluster: &mut Cluster, browser: &Browser) {
     let target = cluster.dir().join("restored");
     browser.fill("to", target.to_str().unwrap());
     preview_and_restore(browser, "restore");
-    tree::assert_same("the restored directory", &tree::read(&finance), &tree::read(&target));
+    tree::assert_same(
+        "the restored directory",
+        &tree::read(&finance),
+        &tree::read(&target),
+    );
 }
 
 fn recover_database(database: &Archiving, browser: &Browser) {
@@ -86,7 +102,8 @@ fn recover_database(database: &Archiving, browser: &Browser) {
     server.execute("INSERT INTO orders SELECT generate_series(1, 100)");
     // The time lies after this commit and after the end of the backup, and before the deletion.
     database.archive_all();
-    let time = server.query("SELECT to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US') || ' UTC'");
+    let time = server
+        .query("SELECT to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US') || ' UTC'");
     server.execute("DELETE FROM orders");
     database.archive_all();
 
@@ -103,7 +120,9 @@ fn recover_database(database: &Archiving, browser: &Browser) {
 
     let mut recovered = Server::at(&target, &database.path("recovered.socket"));
     recovered.start();
-    wait::until("the end of recovery", || (recovered.query("SELECT pg_is_in_recovery()") == "f").then_some(()));
+    wait::until("the end of recovery", || {
+        (recovered.query("SELECT pg_is_in_recovery()") == "f").then_some(())
+    });
     assert_eq!(recovered.number("SELECT count(*) FROM orders"), 100);
     assert_eq!(server.number("SELECT count(*) FROM orders"), 0);
 }

@@ -1,0 +1,49 @@
+//! Requests for two-person approval, and the decision on one.
+
+use super::{failure::Reply, page::Page, paging::Paged};
+use crate::{
+    cluster::{request_id, retry},
+    commands::approve,
+};
+use axum::{Form, extract::Query};
+use holdfast_proto::v1;
+use minijinja::{Value, context, value::Serde};
+use serde::Deserialize;
+
+const PAGE_SIZE: usize = 20;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Selection {
+    page: usize,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Decision {
+    id: u64,
+    approve: bool,
+}
+
+pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Reply {
+    let (required, requests) = approve::list(page.cluster()).await?;
+    let requests = Paged::of(requests, selection.page, PAGE_SIZE).map(|request| {
+        context! {
+            details => format!("{:#}", request.details),
+            request => Value::from(Serde(request)),
+        }
+    });
+    page.render(
+        "approvals.html",
+        context! { required, requests => Value::from(Serde(requests)) },
+    )
+}
+
+pub(super) async fn decide(page: Page, Form(Decision { id, approve }): Form<Decision>) -> Reply {
+    let request = v1::DecideApprovalRequest {
+        request_id: request_id(),
+        id,
+        approve,
+    };
+    retry(|| async { page.cluster().control().decide_approval(request.clone()).await }).await?;
+    page.redirect("/approvals")
+}
