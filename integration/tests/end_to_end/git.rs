@@ -104,6 +104,8 @@ fn repositories_refs_and_bundles_are_restored() {
     populate(&dir, &tools.path().join("trap"));
     cluster.apply_git(&format!("roots: [{root:?}]"));
     assert_reports(cluster.ctl(["check", SOURCE]), 4, "partial clone");
+    // `check` runs `git version`.
+    fs::remove_file(tools.path().join("uid-0")).unwrap();
     assert_reports(cluster.backup(SOURCE), 3, "partial clone");
     cluster.apply_git(&format!("roots: [{root:?}], allow_partial_clones: true"));
     assert_reports(cluster.backup(SOURCE), 0, "need their origin");
