@@ -60,7 +60,13 @@ impl Archive<'_> {
         let replaced = replace.then(|| format!("holdfast_replaced_{id}"));
         let result = self.create(&temporary).and_then(|properties| {
             let client = self.client.in_database(&temporary);
-            self.load(&client, &[format!("--jobs={}", self.jobs)])?;
+            // In one parallel run, a partitioned table's triggers can be created before its rows are loaded.
+            let jobs = format!("--jobs={}", self.jobs);
+            self.load(
+                &client,
+                &[jobs.clone(), "--section=pre-data".into(), "--section=data".into()],
+            )?;
+            self.load(&client, &[jobs, "--section=post-data".into()])?;
             // It evaluates the expressions of indexes.
             let path = literal(self.search_path.unwrap_or_default());
             client.execute(&format!(

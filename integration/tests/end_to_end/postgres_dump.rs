@@ -278,6 +278,7 @@ fn triggers_partitions_sequences_and_child_tables_do_not_corrupt_a_restore() {
         "--database a --as c --search-path other,public --jobs 2",
     )
     .ok();
+    assert_eq!(server.query_in("c", "TABLE balance"), "60", "a trigger fired");
     let indexes = "SELECT count(*) FROM pg_indexes WHERE tablename = 'posts'";
     assert_eq!(server.query_in("c", indexes), "1");
     server.query_in("a", "DROP TABLE posts");
