@@ -253,8 +253,8 @@ fn a_failed_backup_passes_through_a_real_collector() {
     command.args([
         "--otlp-exporter-endpoint",
         &receiver.url,
-        "--otlp-exporter-compression",
-        "none",
+        "--otlp-exporter-protocol",
+        "http",
     ]);
     let _collector = Process::start("rotel", command, None);
     let options = options(

@@ -7,8 +7,10 @@ use crate::{
     error::Result,
     output::{self, Format},
 };
+use holdfast_core::message;
 use holdfast_proto::v1;
 use serde::Serialize;
+use std::net::SocketAddr;
 
 #[derive(Serialize)]
 struct Told {
@@ -33,6 +35,20 @@ pub(super) async fn run(cluster: &Cluster, command: AddressCommand) -> Result<()
         }
         _ => format!("advertised addresses: {}\n", told.addresses.join(", ")),
     })
+}
+
+/// Advertises the host name that this client uses, if the controller advertises nothing. A controller that listens on all
+/// interfaces may not know its name, and other gRPC clients require that name in its certificate.
+pub(super) async fn advertise_host_name(cluster: &Cluster) -> Result<()> {
+    let is_named =
+        |address: &String| address.parse::<SocketAddr>().is_err() && !address.starts_with("localhost:");
+    if let Some(address) = cluster.addresses.in_order().into_iter().next().filter(is_named)
+        && status::ask(cluster).await?.addresses.is_empty()
+    {
+        put(cluster, address.clone(), false).await?;
+        message!("note: advertised {address}, so that the controller's certificate is valid for it");
+    }
+    Ok(())
 }
 
 async fn put(cluster: &Cluster, address: String, remove: bool) -> Result<Vec<String>> {

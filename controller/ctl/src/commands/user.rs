@@ -1,6 +1,6 @@
 //! `user create`, `list` and `revoke`.
 
-use super::get;
+use super::{address, get};
 use crate::{
     cli::{CreateUserArgs, UserCommand},
     cluster::{Cluster, request_id, retry},
@@ -48,6 +48,11 @@ async fn create(cluster: &Cluster, args: &CreateUserArgs) -> Result<()> {
             "remove {out}, run `holdfastctl user revoke {name}`, and create the user again"
         ))
     })?;
+    if let Err(fault) = address::advertise_host_name(cluster).await {
+        message!(
+            "warning: cannot add the controller's host name to its certificate: {fault}; use `holdfastctl address add`"
+        );
+    }
     output::report_as(&user, args.output.output, || {
         let keys = match granted.len() {
             0 => "no vault keys".to_owned(),

@@ -1,6 +1,7 @@
 //! An OTLP receiver on loopback that accepts gRPC and HTTP/protobuf on one port.
 
 use axum::{body::Bytes, http::HeaderMap, routing::post};
+use holdfast_integration::harness::Output;
 use holdfast_net::pki::verify::provider;
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{
@@ -16,6 +17,7 @@ use std::{
     collections::BTreeMap,
     fs,
     path::Path,
+    process::Command,
     sync::{Arc, Mutex},
 };
 use tokio::{net::TcpListener, runtime::Runtime};
@@ -91,6 +93,11 @@ impl Receiver {
         let url = format!("{scheme}://{}", listener.local_addr().unwrap());
         let http_sink = sink.clone();
         let over_http = move |headers: HeaderMap, body: Bytes| async move {
+            let body = if headers.contains_key("content-encoding") {
+                gunzip(&body)
+            } else {
+                body
+            };
             http_sink.add(ExportTraceServiceRequest::decode(body).unwrap(), "http", &headers);
         };
         let router = Routes::new(TraceServiceServer::new(sink.clone())).into_axum_router();
@@ -113,6 +120,15 @@ impl Receiver {
     pub fn spans(&self) -> Vec<Seen> {
         self.sink.0.lock().unwrap().clone()
     }
+}
+
+/// Collectors compress what they forward.
+fn gunzip(body: &[u8]) -> Bytes {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, body).unwrap();
+    let mut command = Command::new("gzip");
+    command.arg("-dc").arg(file.path());
+    Output::of(command).ok().stdout.into()
 }
 
 fn acceptor(dir: &Path) -> TlsAcceptor {
