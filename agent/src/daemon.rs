@@ -312,6 +312,12 @@ fn receive(
         Some(Body::Addresses(told)) => state.learn_addresses(&told.addresses),
         Some(Body::AskQueues(asked)) => tell_queues(archives, asked.question, outbox),
         Some(Body::Watch(sources)) => jobs.watches.configure(sources, &jobs.settings()),
+        Some(Body::Keys(grant)) => {
+            // If the outbox is full, the controllers repeat the grant.
+            let _ = outbox.try_send(AgentMessage {
+                body: Some(agent_message::Body::Keys(state.receive_keys(&grant.sealed_keys))),
+            });
+        }
         Some(Body::Offer(offer)) => jobs.offered(offer),
         Some(Body::Start(start)) => jobs.started(&start.job, start.attempt),
         Some(Body::Cancel(cancel)) => jobs.cancel(&cancel.job),

@@ -1,6 +1,7 @@
 //! What an agent keeps on its disk: who it is, its vault's keys, and what it last saw.
 
 mod journal;
+mod rotation;
 mod servers;
 
 use crate::error::{AgentError, Result};

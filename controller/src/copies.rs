@@ -6,7 +6,7 @@ mod partial;
 mod presence;
 mod records;
 
-pub(crate) use keys::{key_objects_in, repair_keys};
+pub(crate) use keys::{check_key_objects, key_objects_in, repair_keys};
 pub(crate) use partial::{PartialCopies, Prepared};
 pub use records::CatalogCopy;
 

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod hooks;
+mod keys;
 mod members;
 pub(crate) mod protection;
 mod recoverable;
@@ -247,6 +248,7 @@ impl Health {
         report.concerns.extend(members::concerns(&self.member.statuses()));
         report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
         count_agents(&view, scope, &mut report.counts)?;
+        keys::concerns(&view, now, &mut report.concerns)?;
         report.counts.scrubbed_at = view.scrub()?.finished_at;
         report.counts.failed_last_day = failed_jobs(&view, scope, now)?;
         if scope.is_limited() {

@@ -112,6 +112,11 @@ impl Ingest {
         self.check_space(session, len).await?;
         let receiving = self.begin(&turn, session, announced, offset).await?;
         let received = take(&turn, session, receiving, frames).await?;
+        // Checked before registration: later backups would otherwise deduplicate against chunks that nobody can read.
+        if let Err(error) = crate::key_epoch::check(&self.view, session, received.epoch.unwrap_or(0)) {
+            received.upload.abort().await;
+            return Err(error);
+        }
         // In place of whatever an earlier attempt left, or a disk made of it: these bytes were checked.
         received.upload.replace(&ObjectName::pack(&pack)).await?;
         let outcome = self.register(session, announced).await?;

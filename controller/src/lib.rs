@@ -30,6 +30,7 @@ pub mod health;
 pub mod index;
 pub mod ingest;
 pub mod jobs;
+mod key_epoch;
 pub mod maintenance;
 mod moved;
 mod object;

@@ -23,6 +23,11 @@ pub trait Maintenance: Send + Sync {
     /// # Errors
     /// Those of the stores.
     async fn keep_key_object(&self, vault: VaultId, object: &Bytes) -> Result<()>;
+    /// Ensures that the primary store holds all of the vault's key objects that the catalog has, by reading them back.
+    ///
+    /// # Errors
+    /// Those of the store.
+    async fn store_key_objects(&self, vault: VaultId) -> Result<()>;
     /// Refuses a new vault under the name of one that waits in the store to be taken over.
     ///
     /// # Errors

@@ -8,6 +8,7 @@ mod acknowledge;
 mod backlog;
 mod check;
 mod heal;
+mod keys;
 mod location;
 mod locks;
 mod ownership;

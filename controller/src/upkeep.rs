@@ -2,7 +2,7 @@
 
 use crate::{
     catalog::{Actor, Queries as _},
-    copies::{Copies, key_objects_in},
+    copies::{Copies, check_key_objects, key_objects_in},
     error::{Error, Result},
     gc::{Gc, GcOptions, TAKEOVER, Takeover, UnknownRoots},
     index::ChunkIndex,
@@ -88,6 +88,15 @@ impl Maintenance for Upkeep {
             ErrorKind::Conflict,
             format!("the store has key objects for vault {vault} that are not in the catalog"),
         ))
+    }
+
+    async fn store_key_objects(&self, vault: VaultId) -> Result<()> {
+        let wanted = self.catalog.read().await?.key_objects(vault)?;
+        if check_key_objects(&*self.store, vault, &wanted).await.is_ok() {
+            return Ok(());
+        }
+        self.copies.update(true).await?;
+        check_key_objects(&*self.store, vault, &wanted).await
     }
 
     async fn check_vault_name(&self, vault: VaultId, name: &Name) -> Result<()> {

@@ -452,6 +452,9 @@ pub fn wire_agent(agent: &Agent, vault_name: String, connected: bool, last_seen_
         signing_key: agent.signing_key.clone().into(),
         sealing_key: agent.sealing_key.clone().into(),
         keys_mac: agent.keys_mac.clone().into(),
+        key_epoch: agent.rotation.epoch,
+        granted_epoch: agent.rotation.granted_epoch,
+        has_key_conflict: agent.rotation.has_conflict,
     }
 }
 

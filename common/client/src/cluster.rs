@@ -265,11 +265,24 @@ impl Cluster {
             .is_some_and(|named| named.lock().contains(&snapshot))
     }
 
-    /// A vault's keys: from the keyring, or from the key object that the cluster keeps.
+    /// A vault's keys for reading. If the current epoch is not available, the keyring's older keys are returned with a warning.
     pub async fn vault_keys(&self, vault: VaultId) -> Result<VaultKeys> {
-        if let Some(keys) = self.context.keys(vault)? {
-            return Ok(keys);
+        let current = self.vault(vault).await;
+        match current.and_then(|found| self.context.current_keys(&found)) {
+            Ok(keys) => Ok(keys),
+            Err(fault) => {
+                let Some(keys) = self.context.keys(vault)? else {
+                    return Err(fault);
+                };
+                let hint = fault.hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+                let text = format!("newer backups may be unreadable: {}{hint}", fault.message);
+                self.notices.once(Notice::Warning(text));
+                Ok(keys)
+            }
         }
+    }
+
+    async fn vault(&self, vault: VaultId) -> Result<VaultRow> {
         let answer = retry(|| async { self.control().list_vaults(v1::ListVaultsRequest {}).await })
             .await?
             .into_inner();
@@ -279,7 +292,7 @@ impl Cluster {
             .find(|found| found.id == vault.as_bytes()[..]);
         let found =
             found.ok_or_else(|| fault(ErrorKind::NotFound, format!("vault {vault} does not exist")))?;
-        self.context.open_keys(&VaultRow::try_from(found)?)
+        VaultRow::try_from(found)
     }
 }
 

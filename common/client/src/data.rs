@@ -24,6 +24,8 @@ pub async fn open_address(cluster: &Cluster, address: &Address) -> Result<Snapsh
 pub struct Opener<'c> {
     cluster: &'c Cluster,
     connections: Vec<Connection>,
+    /// The keys that were used last, so that the cluster is not asked about rotations for every WAL page.
+    keys: parking_lot::Mutex<Option<Arc<holdfast_repo::VaultKeys>>>,
 }
 
 impl<'c> Opener<'c> {
@@ -33,18 +35,32 @@ impl<'c> Opener<'c> {
         let connections = connect_pool(addresses, &tls, &ConnectOptions::default(), CONNECTIONS)
             .await
             .map_err(lift)?;
-        Ok(Self { cluster, connections })
+        Ok(Self { cluster, connections, keys: parking_lot::Mutex::default() })
+    }
+
+    async fn keys(&self, vault: VaultId) -> Result<Arc<holdfast_repo::VaultKeys>> {
+        let cached = self.keys.lock().clone();
+        if let Some(keys) = cached.filter(|keys| keys.vault() == vault) {
+            return Ok(keys);
+        }
+        let keys = Arc::new(self.cluster.vault_keys(vault).await?);
+        *self.keys.lock() = Some(Arc::clone(&keys));
+        Ok(keys)
     }
 
     /// Reads over the cluster's existing connection, which is faster for a few small reads.
     pub fn shared(cluster: &'c Cluster) -> Self {
         let connections = vec![cluster.connection.clone()];
-        Self { cluster, connections }
+        Self {
+            cluster,
+            connections,
+            keys: parking_lot::Mutex::default(),
+        }
     }
 
     /// Opens a page of a source's journal, and makes sure that it is that page.
     pub async fn page(&self, source: &SourceRef, vault: VaultId, page: SnapshotId) -> Result<Snapshot> {
-        let keys = Arc::new(self.cluster.vault_keys(vault).await?);
+        let keys = self.keys(vault).await?;
         let (root, store) = GrpcSource::root(self.cluster.connection.clone(), page)
             .await
             .map_err(lift)?;
@@ -66,7 +82,7 @@ impl<'c> Opener<'c> {
     /// Opens one snapshot, and makes sure that it is the one that was asked for: a controller could hand out the
     /// genuine root of another.
     pub async fn open(&self, row: &SnapshotRow) -> Result<Snapshot> {
-        let keys = Arc::new(self.cluster.vault_keys(row.vault).await?);
+        let keys = self.keys(row.vault).await?;
         let (root, store) = GrpcSource::root(self.cluster.connection.clone(), row.id)
             .await
             .map_err(lift)?;

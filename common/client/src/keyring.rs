@@ -111,14 +111,45 @@ impl Context {
         sealed::newest_keys(&vault.key_objects, &self.admin_public_keys, vault.id)
     }
 
-    /// Puts keys into the keyring.
+    /// Puts keys into the keyring, unless it already has them or a later epoch. An existing key is never discarded.
     pub fn keep_keys(&self, keys: &VaultKeys) -> Result<()> {
+        match self.keys(keys.vault()) {
+            Ok(Some(kept)) if kept.extends(keys) => return Ok(()),
+            Ok(Some(kept)) if !keys.extends(&kept) => {
+                let file = self.key_file(keys.vault());
+                let text = format!("the keys in {} conflict with the vault's other keys", file.display());
+                return Err(fault(ErrorKind::Conflict, text).with_hint(
+                    "move that file elsewhere and keep it, because some backups may need it; then repeat this command",
+                ));
+            }
+            _ => {}
+        }
         durable::write(
             &self.key_file(keys.vault()),
             &keys.encode(),
             durable::PRIVATE_FILE,
         )
         .map_err(lift)
+    }
+
+    /// A vault's keys including its current epoch: from the keyring, or else from its key object.
+    pub fn current_keys(&self, vault: &VaultRow) -> Result<VaultKeys> {
+        let epoch = vault.epoch();
+        let is_current = |keys: &VaultKeys| keys.current_epoch() >= epoch;
+        let kept = match self.keys(vault.id)? {
+            Some(keys) if is_current(&keys) => return Ok(keys),
+            kept => kept,
+        };
+        match self.open_keys(vault) {
+            Ok(keys) if is_current(&keys) => Ok(keys),
+            Err(fault) if kept.is_none() || fault.kind != ErrorKind::Denied => Err(fault),
+            _ => {
+                let text = format!("this context does not have key epoch {epoch} of vault {}", vault.name);
+                Err(fault(ErrorKind::Denied, text).with_hint(
+                    "administrators obtain it with `holdfastctl admin renew --kit FILE`; users need new credentials",
+                ))
+            }
+        }
     }
 
     /// Opens a vault's newest key object, and keeps what is inside.
@@ -169,7 +200,8 @@ impl Context {
             vault: keys.vault(),
             number,
         };
-        sealed::seal_and_sign(&keys.encode(), name, &recipients, &self.signing, header).map_err(lift)
+        let label = (name, keys.current_epoch());
+        sealed::seal_and_sign_epoch(&keys.encode(), label, &recipients, &self.signing, header).map_err(lift)
     }
 }
 
@@ -227,6 +259,23 @@ mod tests {
                 .is_err()
         );
         assert!(context.open_keys(&row(vault, vec![other])).is_err());
+    }
+
+    #[test]
+    fn the_keyring_follows_rotations_and_never_discards_a_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let context = context(dir.path());
+        context.save().unwrap();
+        let first = VaultKeys::generate(VaultId::generate()).unwrap();
+        let (second, fork) = (first.rotated().unwrap(), first.rotated().unwrap());
+        context.keep_keys(&first).unwrap();
+        let seal = |keys, number| context.seal_keys(keys, &"web".parse().unwrap(), number).unwrap();
+        // The epoch takes precedence over the object's number.
+        let vault = row(first.vault(), vec![seal(&second, 2), seal(&first, 3)]);
+        assert!(context.current_keys(&vault).unwrap() == second);
+        context.keep_keys(&first).unwrap();
+        assert_eq!(context.keep_keys(&fork).unwrap_err().kind, ErrorKind::Conflict);
+        assert!(context.keys(first.vault()).unwrap().unwrap() == second);
     }
 
     #[test]

@@ -6,7 +6,8 @@
 //! `"holdfast v1 sealed object"` and everything before it.
 //!
 //! The header of the age file names the vault, in a stanza `holdfast-vault NAME` that other readers of age pass over: so an admin has
-//! signed which name belongs to which keys. Objects of the first version have none.
+//! signed which name belongs to which keys. Objects of the first version have none. After a key rotation, the stanza has a second
+//! argument: the newest epoch in the object.
 
 use crate::{
     error::{NetError, Result},
@@ -15,7 +16,7 @@ use crate::{
 use age_core::format::{FileKey, Stanza};
 use holdfast_core::{Name, VaultId, limits};
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::HashSet,
     io::{Read as _, Write as _},
 };
@@ -29,6 +30,8 @@ const SIGNATURE_CONTEXT: &[u8] = b"holdfast v1 sealed object";
 const RECIPIENTS_MAX: usize = 64;
 /// Type of the stanza that names a vault.
 const NAME_TAG: &str = "holdfast-vault";
+/// The epoch of a vault whose keys were never rotated.
+pub const FIRST_EPOCH: u32 = 1;
 
 /// What a sealed object is for; part of what is signed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +83,21 @@ pub fn seal_and_sign(
     signer: &SigningKey,
     header: SealedHeader,
 ) -> Result<Vec<u8>> {
-    let sealed = age_seal_with(plaintext, recipients, Some(&NameStanza(vault_name)))?;
+    seal_and_sign_epoch(plaintext, (vault_name, FIRST_EPOCH), recipients, signer, header)
+}
+
+/// Like [`seal_and_sign`], and also states the newest key epoch in the plaintext, which [`epoch`] reads without keys.
+///
+/// # Errors
+/// As there.
+pub fn seal_and_sign_epoch(
+    plaintext: &[u8],
+    (vault_name, epoch): (&Name, u32),
+    recipients: &[SealingRecipient],
+    signer: &SigningKey,
+    header: SealedHeader,
+) -> Result<Vec<u8>> {
+    let sealed = age_seal_with(plaintext, recipients, Some(&NameStanza(vault_name, epoch)))?;
     let mut bytes = Vec::with_capacity(HEADER_LEN + sealed.len() + SIGNATURE_LEN);
     bytes.extend_from_slice(MAGIC);
     bytes.push(VERSION);
@@ -118,7 +135,7 @@ pub fn signer(bytes: &[u8], vault: VaultId) -> Option<PublicKey> {
         .then_some(signer)
 }
 
-/// The vault's keys with the highest number among some objects, and the name that was signed with them; none where no trusted
+/// The vault's keys with the highest epoch and number among some objects, and the name that was signed with them; none where no trusted
 /// admin signed any.
 #[must_use]
 pub fn newest_keys<'a, O: AsRef<[u8]>>(
@@ -128,48 +145,69 @@ pub fn newest_keys<'a, O: AsRef<[u8]>>(
 ) -> Option<(SealedHeader, Option<Name>, &'a [u8])> {
     let genuine = objects.iter().filter_map(|object| {
         let (header, sealed) = parse(object.as_ref(), trusted, vault).ok()?;
-        (header.kind == SealedKind::VaultKeys).then(|| (header, name_in(sealed), object.as_ref()))
+        (header.kind == SealedKind::VaultKeys).then(|| (header, stanza_of(sealed).name.into_inner(), object.as_ref()))
     });
-    genuine.max_by_key(|(header, ..)| header.number)
+    genuine.max_by_key(|(header, _, object)| (epoch(object), header.number))
 }
 
-/// Writes the name, and wraps no key.
-struct NameStanza<'a>(&'a Name);
+/// The newest key epoch that an object claims to contain. The signature is not checked.
+#[must_use]
+pub fn epoch(object: &[u8]) -> u32 {
+    let stated = object.get(HEADER_LEN..).and_then(|sealed| stanza_of(sealed).epoch.get());
+    stated.unwrap_or(FIRST_EPOCH)
+}
+
+/// The highest [`epoch`] of a vault's objects.
+#[must_use]
+pub fn newest_epoch<O: AsRef<[u8]>>(objects: &[O]) -> u32 {
+    let epochs = objects.iter().map(|object| epoch(object.as_ref()));
+    epochs.max().unwrap_or(FIRST_EPOCH)
+}
+
+/// Writes the name and the epoch, and wraps no key.
+struct NameStanza<'a>(&'a Name, u32);
 
 impl age::Recipient for NameStanza<'_> {
     fn wrap_file_key(
         &self,
         _: &FileKey,
     ) -> std::result::Result<(Vec<Stanza>, HashSet<String>), age::EncryptError> {
+        let mut args = vec![self.0.to_string()];
+        args.extend((self.1 != FIRST_EPOCH).then(|| self.1.to_string()));
         let stanza = Stanza {
             tag: NAME_TAG.into(),
-            args: vec![self.0.to_string()],
+            args,
             body: Vec::new(),
         };
         Ok((vec![stanza], HashSet::new()))
     }
 }
 
-/// Finds the name, and opens nothing.
+/// Finds the name and the epoch, and opens nothing.
 #[derive(Default)]
-struct NameReader(RefCell<Option<Name>>);
+struct NameReader {
+    name: RefCell<Option<Name>>,
+    epoch: Cell<Option<u32>>,
+}
 
 impl age::Identity for NameReader {
     fn unwrap_stanza(&self, stanza: &Stanza) -> Option<std::result::Result<FileKey, age::DecryptError>> {
         if stanza.tag == NAME_TAG {
-            self.0
+            self.name
                 .replace(stanza.args.first().and_then(|name| name.parse().ok()));
+            self.epoch.set(stanza.args.get(1).and_then(|epoch| epoch.parse().ok()));
         }
         None
     }
 }
 
-fn name_in(sealed: &[u8]) -> Option<Name> {
+fn stanza_of(sealed: &[u8]) -> NameReader {
     let reader = NameReader::default();
-    let decryptor = age::Decryptor::new_buffered(sealed).ok()?;
-    // An error in any case: it has no key.
-    let _ = decryptor.decrypt(std::iter::once(&reader as &dyn age::Identity));
-    reader.0.into_inner()
+    if let Ok(decryptor) = age::Decryptor::new_buffered(sealed) {
+        // An error in any case: it has no key.
+        let _ = decryptor.decrypt(std::iter::once(&reader as &dyn age::Identity));
+    }
+    reader
 }
 
 /// Opens a sealed object, after [`verify_signature_only`].

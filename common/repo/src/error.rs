@@ -28,7 +28,7 @@ pub enum RepoError {
         why: &'static str,
     },
     /// A key that this vault's keyring does not hold.
-    #[error("key {number} of this vault is not in the keyring: obtain a newer grant")]
+    #[error("the data is encrypted with key epoch {number}, which is not available here; see `holdfastctl key status`")]
     UnknownKey {
         /// Number of the epoch key.
         number: u32,

@@ -7,7 +7,10 @@ use crate::{
 };
 use aws_lc_rs::rand;
 use holdfast_core::{ChunkId, VaultId};
-use std::fmt;
+use std::{
+    fmt,
+    sync::{PoisonError, RwLock, RwLockReadGuard},
+};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 const MAGIC: &[u8; 4] = b"HFVK";
@@ -25,9 +28,38 @@ pub struct VaultKeys {
     #[zeroize(skip)]
     vault: VaultId,
     id_keys: Vec<Key>,
-    epochs: Vec<Key>,
+    // Each key zeroizes itself.
+    #[zeroize(skip)]
+    epochs: Epochs,
     derived: Derived,
 }
+
+/// The epoch keys. They can grow while shared, so that long-running writers switch to a new epoch with their next blob.
+struct Epochs(RwLock<Vec<Key>>);
+
+impl Epochs {
+    fn read(&self) -> RwLockReadGuard<'_, Vec<Key>> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn to_vec(&self) -> Vec<Key> {
+        self.read().clone()
+    }
+}
+
+impl Clone for Epochs {
+    fn clone(&self) -> Self {
+        Self(RwLock::new(self.to_vec()))
+    }
+}
+
+impl PartialEq for Epochs {
+    fn eq(&self, other: &Self) -> bool {
+        self.to_vec() == other.to_vec()
+    }
+}
+
+impl Eq for Epochs {}
 
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
 struct Key {
@@ -103,20 +135,63 @@ impl VaultKeys {
         Self {
             vault,
             id_keys,
-            epochs,
+            epochs: Epochs(RwLock::new(epochs)),
             derived,
+        }
+    }
+
+    /// These keys with one more epoch. The ID key is unchanged, so existing chunks are still deduplicated.
+    ///
+    /// # Errors
+    /// `TooLarge` if the vault has the maximum number of epochs; `Primitive` without random bytes.
+    pub fn rotated(&self) -> Result<Self, RepoError> {
+        let current = self.epochs.read();
+        let number = current.last().and_then(|key| key.number.checked_add(1));
+        let number = number.filter(|_| current.len() < KEYS_MAX).ok_or(RepoError::TooLarge {
+            what: "the number of key epochs",
+            limit: KEYS_MAX,
+        })?;
+        let mut key = Key {
+            number,
+            secret: [0; 32],
+        };
+        rand::fill(&mut key.secret).map_err(|_| RepoError::Primitive("the random number generator"))?;
+        let epochs = current.iter().cloned().chain([key]).collect();
+        Ok(Self::assemble(self.vault, self.id_keys.clone(), epochs))
+    }
+
+    /// Whether these keys equal `older`, or result from rotating it. Only a holder of `older` can create such keys.
+    #[must_use]
+    pub fn extends(&self, older: &Self) -> bool {
+        self.vault == older.vault
+            && self.id_keys.len() == older.id_keys.len()
+            && starts_with(&self.id_keys, &older.id_keys)
+            && starts_with(&self.epochs.to_vec(), &older.epochs.to_vec())
+    }
+
+    /// Adds the epochs of `newer` for all users of this value. Changes nothing unless `newer` [extends](Self::extends) it.
+    pub fn adopt(&self, newer: &Self) {
+        if !newer.extends(self) {
+            return;
+        }
+        let newer = newer.epochs.to_vec();
+        let mut epochs = self.epochs.0.write().unwrap_or_else(PoisonError::into_inner);
+        // Another caller may have added epochs since the check above.
+        if starts_with(&newer, &epochs) {
+            *epochs = newer;
         }
     }
 
     /// The secret form that grants and key objects carry.
     #[must_use]
     pub fn encode(&self) -> Zeroizing<Vec<u8>> {
-        let keys = self.id_keys.len() + self.epochs.len();
+        let epochs = self.epochs.read();
+        let keys = self.id_keys.len() + epochs.len();
         let mut out = Zeroizing::new(Vec::with_capacity(64 + keys * (KEY_ENCODED_LEN + 4)));
         out.extend_from_slice(MAGIC);
         out.extend_from_slice(&VERSION.to_le_bytes());
         out.extend_from_slice(self.vault.as_bytes());
-        for list in [&self.id_keys, &self.epochs] {
+        for list in [&self.id_keys, &*epochs] {
             put_varint(&mut out, list.len() as u64);
             for key in list {
                 put_varint(&mut out, u64::from(key.number));
@@ -159,7 +234,7 @@ impl VaultKeys {
     /// Number of the epoch key that new blobs are sealed with.
     #[must_use]
     pub fn current_epoch(&self) -> u32 {
-        self.epochs.last().map_or(0, |key| key.number)
+        self.epochs.read().last().map_or(0, |key| key.number)
     }
 
     /// The id of a data chunk.
@@ -270,8 +345,8 @@ impl VaultKeys {
     }
 
     fn subkey(&self, epoch: u32, label: &[u8], id: &[u8]) -> Result<Zeroizing<[u8; 32]>, RepoError> {
-        let key = self
-            .epochs
+        let epochs = self.epochs.read();
+        let key = epochs
             .iter()
             .find(|key| key.number == epoch)
             .ok_or(RepoError::UnknownKey { number: epoch })?;
@@ -280,6 +355,12 @@ impl VaultKeys {
         hasher.update(id);
         Ok(Zeroizing::new(*hasher.finalize().as_bytes()))
     }
+}
+
+fn starts_with(keys: &[Key], prefix: &[Key]) -> bool {
+    // Comparison of `blake3::Hash` is constant-time.
+    let parts = |key: &Key| (key.number, blake3::Hash::from_bytes(key.secret));
+    keys.len() >= prefix.len() && keys.iter().zip(prefix).all(|(a, b)| parts(a) == parts(b))
 }
 
 fn read_keys(reader: &mut Reader<'_>) -> Result<Vec<Key>, RepoError> {
@@ -324,6 +405,31 @@ mod tests {
             !shown.contains(&format!("{:?}", &keys.id_keys[0].secret[..4])),
             "{shown}"
         );
+    }
+
+    #[test]
+    fn only_keys_that_contain_the_current_ones_are_adopted() {
+        let keys = VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [3; 32]);
+        let (first, second, fork) = (keys.clone(), keys.rotated().unwrap(), keys.rotated().unwrap());
+        for (id_key, epoch) in [([9; 32], [3; 32]), ([2; 32], [9; 32])] {
+            keys.adopt(&VaultKeys::from_secrets(keys.vault(), id_key, epoch).rotated().unwrap());
+            assert!(keys == first);
+        }
+        keys.adopt(&second);
+        assert_eq!((keys.current_epoch(), first.current_epoch()), (2, 1));
+        assert_eq!(keys.data_id(b"content"), first.data_id(b"content"));
+        keys.adopt(&first);
+        keys.adopt(&fork.rotated().unwrap());
+        assert!(keys == second);
+    }
+
+    #[test]
+    fn rotation_stops_while_the_keys_can_still_be_decoded() {
+        let mut keys = VaultKeys::generate(VaultId([1; 16])).unwrap();
+        while let Ok(next) = keys.rotated() {
+            keys = next;
+        }
+        assert_eq!(VaultKeys::decode(&keys.encode()).unwrap().current_epoch(), 900);
     }
 
     #[test]

@@ -407,6 +407,17 @@ pub fn pack_vault(bytes: &[u8]) -> Result<VaultId, RepoError> {
     }
 }
 
+/// Bytes at the start of a pack that [`first_epoch`] needs.
+pub const FIRST_EPOCH_END: usize = HEADER_LEN + 16;
+
+/// The key epoch of a pack's first blob; none if the bytes are too short or no blob starts there.
+#[must_use]
+pub fn first_epoch(bytes: &[u8]) -> Option<u32> {
+    let blob = bytes.get(HEADER_LEN..FIRST_EPOCH_END)?;
+    let epoch = blob.strip_prefix(&crate::blob::MAGIC)?.last_chunk()?;
+    Some(u32::from_le_bytes(*epoch))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -395,7 +395,7 @@ impl Recovery {
             name: None,
             objects: Vec::new(),
         });
-        if known.number <= header.number {
+        if (known.keys.current_epoch(), known.number) <= (keys.current_epoch(), header.number) {
             (known.keys, known.number, known.name) = (keys, header.number, name);
         }
         if !known.objects.iter().any(|object| object == bytes) {

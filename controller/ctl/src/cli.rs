@@ -8,6 +8,7 @@ mod first_steps;
 mod fleet;
 mod groups;
 mod kubernetes;
+mod keys;
 mod members;
 mod restore;
 mod snapshots;
@@ -20,6 +21,7 @@ pub(crate) use dump::DumpArgs;
 pub(crate) use first_steps::{CreateBackupArgs, SetupArgs};
 pub(crate) use fleet::{AddressCommand, DeleteKind};
 pub(crate) use kubernetes::{ExistingPolicy, KubernetesArgs};
+pub(crate) use keys::{KeyArgs, KeyCommand};
 pub(crate) use members::{AddMembersArgs, ClusterCommand};
 pub(crate) use restore::{
     Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs,
@@ -249,6 +251,9 @@ pub(crate) enum Command {
     /// After another administrator has approved the request, its requester repeats the command.
     #[command(after_help = examples::APPROVE)]
     Approve(ApproveArgs),
+    /// Rotate the keys that encrypt backups.
+    #[command(subcommand)]
+    Key(KeyCommand),
     /// Restore from a store and the recovery kit, without a controller.
     #[command(after_help = examples::RECOVER)]
     Recover(RecoverArgs),

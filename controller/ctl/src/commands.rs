@@ -18,6 +18,7 @@ pub(crate) mod get;
 mod init;
 pub(crate) mod job;
 mod journal;
+mod key;
 mod manual;
 mod members;
 mod notify;
@@ -231,6 +232,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             notify::test(&connect(config_dir).await?, channel.as_ref(), output.output).await
         }
         Command::Takeover(args) => takeover::run(&connect(config_dir).await?, &args).await,
+        Command::Key(command) => key::run(&connect(config_dir).await?, command).await,
         Command::Gc(args) => gc::run(&connect(config_dir).await?, &args).await,
         Command::Job(JobCommand::Cancel { job, output }) => {
             job::cancel(&connect(config_dir).await?, &job, output.output).await

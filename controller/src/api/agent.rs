@@ -1,5 +1,6 @@
 //! AgentService: joining, renewal, and the control stream.
 
+mod keys;
 mod on_change;
 
 use super::authorise::{Right, require};
@@ -233,11 +234,14 @@ impl Agents {
         self.hub.set_hooks(agent, hooks);
         tracing::info!(%agent, "connected");
         self.welcome(&messages)?;
+        // Before any job is offered, so that an agent that missed a rotation starts with the new key.
+        let mut keys = keys::KeyDelivery::new(&self.catalog, &self.hub, &identity);
+        keys.send().map_err(|error| to_status(&error))?;
         self.settle(agent, &carried)
             .await
             .map_err(|error| to_status(&error))?;
         drop(messages);
-        let served = self.receive(agent, &mut incoming, &registration).await;
+        let served = self.receive(agent, &mut incoming, &registration, keys).await;
         drop(registration);
         served
     }
@@ -327,6 +331,7 @@ impl Agents {
         agent: &Name,
         incoming: &mut Streaming<AgentMessage>,
         registration: &Registration,
+        mut keys: keys::KeyDelivery<'_>,
     ) -> Result<(), Status> {
         let mut on_change = on_change::OnChange::new(&self.catalog, &self.hub, agent);
         let mut refresh = tokio::time::interval(on_change::REFRESH_INTERVAL);
@@ -338,6 +343,9 @@ impl Agents {
                 _ = refresh.tick() => {
                     if let Err(error) = on_change.send_sources() {
                         tracing::warn!(%agent, %error, "cannot list the sources to watch");
+                    }
+                    if let Err(error) = keys.send() {
+                        tracing::warn!(%agent, %error, "cannot send the vault keys");
                     }
                     continue;
                 }
@@ -357,6 +365,11 @@ impl Agents {
                 Some(agent_message::Body::SourceChanged(source)) => {
                     if let Err(error) = on_change.source_changed(&source).await {
                         tracing::warn!(%agent, %error, "cannot start a backup after a change");
+                    }
+                }
+                Some(agent_message::Body::Keys(report)) => {
+                    if let Err(error) = keys.reported(report).await {
+                        tracing::warn!(%agent, %error, "cannot record the agent's key epoch");
                     }
                 }
                 Some(agent_message::Body::Hello(_)) | None => {}

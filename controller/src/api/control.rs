@@ -8,6 +8,7 @@ mod lists;
 mod members;
 mod policies;
 mod renewal;
+mod rotation;
 mod status;
 mod stores;
 mod takeover;
@@ -155,6 +156,7 @@ impl Control {
                 limits::TOKEN_TTL_MAX.as_secs() / 3600
             )));
         }
+        self.store_rotated_keys(vault).await?;
         let command = Command::CreateToken {
             auth_hash: join_auth_hash[..]
                 .try_into()
@@ -467,6 +469,8 @@ control_service! {
     status: StatusRequest -> StatusResponse;
     put_vault: PutVaultRequest -> PutVaultResponse;
     list_vaults: ListVaultsRequest -> ListVaultsResponse;
+    rotate_key: RotateKeyRequest -> RotateKeyResponse;
+    distribute_keys: DistributeKeysRequest -> DistributeKeysResponse;
     create_token: CreateTokenRequest -> CreateTokenResponse;
     put_source: PutSourceRequest -> PutSourceResponse;
     put_store: PutStoreRequest -> PutStoreResponse;

@@ -97,8 +97,10 @@ const CONTROL: &[Rule] = &[
     ("TransferLeader", Admins, AllVaults),
     ("UndeleteSnapshot", Admins, OwnVaults),
     ("BeginRenewal", KitAdmins, AllVaults),
+    ("DistributeKeys", KitAdmins, AllVaults),
     ("FinishRenewal", KitAdmins, AllVaults),
     ("PutVault", KitAdmins, AllVaults),
+    ("RotateKey", KitAdmins, AllVaults),
     ("TakeOver", KitAdmins, AllVaults),
 ];
 

@@ -23,6 +23,7 @@ mod replicas;
 mod requests;
 mod roster;
 mod sensitive;
+mod rotation;
 mod sessions;
 mod shortfalls;
 mod snapshots;
@@ -37,6 +38,7 @@ mod users;
 pub(crate) use gc::GC_BATCH;
 pub(crate) use policies::{TOLD_MAX, of_job as policy_of_job};
 pub(crate) use roster::check_removal;
+pub(crate) use rotation::CONCURRENT_ROTATION;
 
 use super::{
     command::{Actor, Command, Proposal, Refusal, Reply},
@@ -193,6 +195,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         Command::Access(change) => users::change(cx, change),
         Command::Roster(change) => roster::change(cx, change),
         Command::Replica(change) => replicas::change(cx, change),
+        Command::Keys(change) => rotation::change(cx, change),
         Command::AddStore { store, site, path } => identity::add_store(cx, *store, site, path),
         Command::PutSource {
             source,

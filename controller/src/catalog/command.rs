@@ -3,7 +3,7 @@
 use super::access::{AccessChange, User};
 use super::model::{
     Admin, AdminKey, Agent, Deadline, FileCount, FilesSpec, Findings, Job, JobOutcome, JobWork,
-    JournalOutcome, Meta, Peer, PolicyChange, PostgresSpec, Problem, RecoverySpec, ReplicaChange,
+    JournalOutcome, KeyChange, Meta, Peer, PolicyChange, PostgresSpec, Problem, RecoverySpec, ReplicaChange,
     Replication, RosterChange, RunStats, Scrub, Session, Snapshot, Source, SourceSpec, Token, TokenRole,
     Told, WalRange, is_zero,
 };
@@ -437,6 +437,8 @@ pub enum Command {
     },
     /// Changes what is known of stores that hold copies.
     Replica(ReplicaChange),
+    /// Rotates a vault's keys.
+    Keys(KeyChange),
     /// Changes the members of the cluster.
     Roster(RosterChange),
     /// Changes users or approvals.

@@ -9,6 +9,7 @@ mod plans;
 mod replica;
 mod restore;
 mod roster;
+mod rotation;
 mod shortfall;
 mod snapshot;
 mod source_spec;
@@ -29,6 +30,7 @@ pub use roster::{
     Applicants, CLUSTER_LEVEL, Member, Peer, PendingRoot, Replication, Roster, RosterChange, VOTERS_MAX,
 };
 pub use shortfall::{Deadline, FileCount, Findings, Loss, NewRoots, Shortfall};
+pub use rotation::{AgentGrant, KeyChange, Rotation};
 pub use snapshot::{Now, RootDamage, Snapshot, SnapshotState, WalRange};
 pub use source_spec::{SourceRestoreSpec, SourceSpec};
 pub use test_restore::{
@@ -124,6 +126,9 @@ pub struct Agent {
     pub allow: Vec<String>,
     /// Program version, as it last said.
     pub version: String,
+    /// Its key epoch.
+    #[serde(default, skip_serializing_if = "Rotation::is_empty")]
+    pub rotation: Rotation,
 }
 
 /// An administrator whose certificate was renewed. Of others every certificate of the root counts.

@@ -2,7 +2,7 @@
 
 use crate::{
     catalog::{CatalogView, Queries as _},
-    error::Result,
+    error::{Error, Result},
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, HasKind as _, VaultId, limits};
@@ -29,6 +29,18 @@ pub(crate) async fn key_objects_in(store: &dyn Store) -> Result<BTreeMap<VaultId
             all.entry(vault).or_default().insert(number, bytes);
         }
     }
+}
+
+/// Fails unless all of these key objects of a vault can be read from the store.
+pub(crate) async fn check_key_objects(store: &dyn Store, vault: VaultId, wanted: &[Vec<u8>]) -> Result<()> {
+    let stored = key_objects_in(store).await?.remove(&vault).unwrap_or_default();
+    if wanted.iter().all(|object| stored.values().any(|bytes| bytes == object)) {
+        return Ok(());
+    }
+    Err(Error::refused(
+        ErrorKind::Unavailable,
+        format!("a key object of vault {vault} cannot be read back from the store"),
+    ))
 }
 
 /// Writes the catalog's key objects that the store lacks, and names them. A whole object is never replaced, whoever signed it.

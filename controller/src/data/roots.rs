@@ -65,6 +65,7 @@ impl Data {
         if clear.vault != session.vault || clear.source != session.source {
             return denied("its vault or source differs from that of the session");
         }
+        crate::key_epoch::check(&self.parts.catalog.view(), session, clear.epoch)?;
         Ok(clear)
     }
 

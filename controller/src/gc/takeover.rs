@@ -321,6 +321,7 @@ impl<'t> Run<'t> {
             joined_at: now,
             allow: Vec::new(),
             version: String::new(),
+            rotation: Default::default(),
         };
         let mut policy = copy
             .plans

@@ -7,7 +7,7 @@ use futures::{Stream, StreamExt};
 use holdfast_core::{ErrorKind, HasKind as _, PackId, VaultId};
 use holdfast_repo::{
     PackDirectory,
-    pack::{DIRECTORY_MAX, HEADER_LEN, TRAILER_LEN, Trailer, pack_vault},
+    pack::{DIRECTORY_MAX, FIRST_EPOCH_END, HEADER_LEN, TRAILER_LEN, Trailer, first_epoch, pack_vault},
 };
 use holdfast_store::Upload;
 use std::collections::VecDeque;
@@ -24,6 +24,8 @@ pub struct Received {
     pub upload: Box<dyn Upload>,
     /// What it holds.
     pub directory: PackDirectory,
+    /// The key epoch of its first blob.
+    pub epoch: Option<u32>,
 }
 
 /// A pack on its way: what has arrived is written and hashed.
@@ -52,7 +54,7 @@ impl Receiving {
             announced,
             vault,
             hashing: Hashing::new(announced.len - HASH_LEN),
-            head: Vec::with_capacity(HEADER_LEN),
+            head: Vec::with_capacity(FIRST_EPOCH_END),
             tail: Tail::default(),
             taken: 0,
         }
@@ -92,11 +94,11 @@ impl Receiving {
         if self.taken > announced.len {
             return Err(refused(announced.pack, "received more bytes than announced"));
         }
-        if self.head.len() < HEADER_LEN {
-            let wanted = HEADER_LEN - self.head.len();
+        if self.head.len() < FIRST_EPOCH_END {
+            let wanted = FIRST_EPOCH_END - self.head.len();
             self.head.extend_from_slice(&frame[..frame.len().min(wanted)]);
             // As early as can be: a foreign pack is not worth its transfer.
-            if self.head.len() == HEADER_LEN && pack_vault(&self.head)? != self.vault {
+            if self.head.len() >= HEADER_LEN && pack_vault(&self.head)? != self.vault {
                 return Err(Error::refused(
                     ErrorKind::Denied,
                     format!("pack {} does not belong to the session's vault", announced.pack),
@@ -116,12 +118,13 @@ impl Receiving {
             upload,
             announced,
             hashing,
+            head,
             tail,
             taken,
             ..
         } = self;
         match check(announced, taken, hashing, &tail).await {
-            Ok(directory) => Ok(Received { upload, directory }),
+            Ok(directory) => Ok(Received { upload, directory, epoch: first_epoch(&head) }),
             Err(error) => {
                 upload.abort().await;
                 Err(error)

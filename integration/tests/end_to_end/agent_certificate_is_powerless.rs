@@ -75,6 +75,8 @@ async fn operators_calls(connection: Connection, codes: &[Code]) -> Vec<String> 
         status: StatusRequest,
         put_vault: PutVaultRequest,
         list_vaults: ListVaultsRequest,
+        rotate_key: RotateKeyRequest,
+        distribute_keys: DistributeKeysRequest,
         create_token: CreateTokenRequest,
         put_source: PutSourceRequest,
         put_address: PutAddressRequest,

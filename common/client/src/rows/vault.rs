@@ -20,6 +20,13 @@ pub struct VaultRow {
     pub key_objects: Vec<Vec<u8>>,
 }
 
+impl VaultRow {
+    /// The vault's current key epoch, according to the controller.
+    pub fn epoch(&self) -> u32 {
+        holdfast_net::sealed::newest_epoch(&self.key_objects)
+    }
+}
+
 impl TryFrom<v1::Vault> for VaultRow {
     type Error = Fault;
     fn try_from(

@@ -124,6 +124,7 @@ examples! {
         "holdfastctl gc",
     ]
     AUDIT: ["holdfastctl audit -o json"]
+    KEY_ROTATE: ["holdfastctl key rotate web1", "holdfastctl key status web1"]
     ADDRESS_ADD: ["holdfastctl address add backup.example.com:7443"]
     CLUSTER_ADD: ["holdfastctl cluster add ctl2 ctl3 --kit kit.txt --wait"]
     USER_CREATE: [

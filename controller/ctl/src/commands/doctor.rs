@@ -274,7 +274,12 @@ async fn agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
             continue;
         }
         let keys = &agent.keys;
-        match cluster.vault_keys(agent.vault).await {
+        // Endorsements do not depend on the epoch, so the cluster is asked only for missing keys.
+        let vault = match cluster.context.keys(agent.vault) {
+            Ok(Some(vault)) => Ok(vault),
+            _ => cluster.vault_keys(agent.vault).await,
+        };
+        match vault {
             Ok(vault) if vault.is_endorsed(&keys.signing, &keys.sealing, &keys.mac) => {
                 checks.good(&what, "connected; its keys are endorsed by its vault");
             }

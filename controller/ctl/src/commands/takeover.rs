@@ -164,10 +164,11 @@ async fn parts(
             .find(|known| known.id == id)
             .and_then(|known| context.newest_keys(known));
         let key_object = match before {
-            Some((.., object)) => object.to_vec(),
-            None => {
+            Some((.., object)) if holdfast_net::sealed::epoch(object) >= vault.keys.current_epoch() => object.to_vec(),
+            before => {
+                let number = vault.number.max(before.map_or(0, |(header, ..)| header.number));
                 context.keep_keys(&vault.keys)?;
-                context.seal_keys(&vault.keys, &name, vault.number.saturating_add(1))?
+                context.seal_keys(&vault.keys, &name, number.saturating_add(1))?
             }
         };
         for agent in recovery.agents(id) {

@@ -36,6 +36,10 @@ pub(crate) struct AgentKeys {
     pub(crate) signing: Vec<u8>,
     pub(crate) sealing: Vec<u8>,
     pub(crate) mac: Vec<u8>,
+    /// The key epoch that the agent reported; 0 if unknown.
+    pub(crate) epoch: u32,
+    pub(crate) granted_epoch: u32,
+    pub(crate) has_conflict: bool,
 }
 
 impl TryFrom<v1::Agent> for AgentRow {
@@ -54,6 +58,9 @@ impl TryFrom<v1::Agent> for AgentRow {
             signing_key,
             sealing_key,
             keys_mac,
+            key_epoch,
+            granted_epoch,
+            has_key_conflict,
         } = wire;
         Ok(Self {
             name,
@@ -71,6 +78,9 @@ impl TryFrom<v1::Agent> for AgentRow {
                 signing: signing_key.to_vec(),
                 sealing: sealing_key.to_vec(),
                 mac: keys_mac.to_vec(),
+                epoch: key_epoch,
+                granted_epoch,
+                has_conflict: has_key_conflict,
             },
             last_seen_millis: last_seen_at,
         })

@@ -5,7 +5,7 @@ use crate::catalog::{
     command::Reply,
     keys,
     kv::Read,
-    model::{AdminKey, Agent, Meta, Peer, SessionState, Store, Token, TokenRole, Vault},
+    model::{AdminKey, Agent, Meta, Peer, Rotation, SessionState, Store, Token, TokenRole, Vault},
     query::Queries,
 };
 use holdfast_core::{ErrorKind, Name, StoreId, VaultId, limits};
@@ -284,6 +284,7 @@ pub(super) fn use_token<R: Read>(
                 joined_at: cx.now,
                 allow: Vec::new(),
                 version: version.chars().take(64).collect(),
+                rotation: Rotation::default(),
             };
             cx.txn.put(keys::agent(name), &agent)?;
             cx.txn.delete(keys::agent_deleted(name));

@@ -95,6 +95,7 @@ pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         | Command::CancelJob { .. }
         | Command::CreateToken { .. }
         | Command::DeletePolicy { .. }
+        | Command::Keys(_)
         | Command::MoveJob { .. }
         | Command::PutAddress { .. }
         | Command::PutVault { .. }

@@ -97,10 +97,7 @@ async fn known(
     };
     let notes = context.vault_notes()?;
     check(&told, agent, &notes)?;
-    let keys = match context.keys(found.id)? {
-        Some(keys) => keys,
-        None => context.open_keys(found)?,
-    };
+    let keys = context.current_keys(found)?;
     if signed.is_none() {
         if !notes.contains_key(&found.id) {
             message!(

@@ -1,0 +1,68 @@
+//! Key rotation: the keys that wait for an agent, and the epoch that it uses.
+
+use holdfast_core::{Name, UnixMillis, VaultId};
+use serde::{Deserialize, Serialize};
+
+/// An agent's part in the rotation of its vault's keys.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rotation {
+    /// The vault's keys, encrypted to the agent; empty if none were granted.
+    #[serde(with = "serde_bytes")]
+    pub sealed_keys: Vec<u8>,
+    /// Their newest epoch.
+    pub granted_epoch: u32,
+    /// When that epoch was granted.
+    pub granted_at: UnixMillis,
+    /// The epoch that the agent last reported; 0 if unknown.
+    pub epoch: u32,
+    /// The agent reported that its keys differ from the granted ones.
+    pub has_conflict: bool,
+}
+
+impl Rotation {
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A vault's keys, encrypted to one agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentGrant {
+    /// The agent.
+    pub agent: Name,
+    /// The public key to which they are encrypted.
+    #[serde(with = "serde_bytes")]
+    pub sealing_key: Vec<u8>,
+    /// An age file.
+    #[serde(with = "serde_bytes")]
+    pub sealed_keys: Vec<u8>,
+}
+
+/// A step of a key rotation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are those of the records")]
+pub enum KeyChange {
+    /// Adds a key object with a new epoch, if the vault still has exactly `known_objects`.
+    Rotate {
+        vault: VaultId,
+        name: Name,
+        epoch: u32,
+        #[serde(with = "serde_bytes")]
+        key_object: Vec<u8>,
+        known_objects: usize,
+    },
+    /// Records keys for delivery to agents.
+    Distribute {
+        vault: VaultId,
+        name: Name,
+        epoch: u32,
+        grants: Vec<AgentGrant>,
+    },
+    /// Records the epoch that an agent uses.
+    Report {
+        agent: Name,
+        incarnation: u32,
+        epoch: u32,
+        has_conflict: bool,
+    },
+}

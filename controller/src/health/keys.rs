@@ -1,0 +1,56 @@
+//! Agents that do not use their vault's current key epoch.
+
+use super::Concern;
+use crate::{
+    catalog::{CatalogView, Queries as _, model::Agent},
+    error::Result,
+    key_epoch,
+};
+use holdfast_core::{UnixMillis, limits};
+use holdfast_net::sealed::FIRST_EPOCH;
+use std::collections::HashMap;
+
+/// An unfinished rotation is shown at once, but causes a notification only after this time.
+const QUIET_MS: u64 = 15 * 60 * 1000;
+
+pub(super) fn concerns(view: &CatalogView, now: UnixMillis, concerns: &mut Vec<Concern>) -> Result<()> {
+    let mut vaults = HashMap::new();
+    for vault in view.vaults()? {
+        vaults.insert(vault.id, (vault.name, key_epoch::current(view, vault.id)?));
+    }
+    let mut after = None;
+    loop {
+        let page = view.agents(after.as_deref(), limits::LIST_PAGE)?;
+        concerns.extend(page.items.iter().filter_map(|agent| {
+            let (vault, epoch) = vaults.get(&agent.vault)?;
+            concern(agent, vault.as_str(), *epoch, now)
+        }));
+        after = page.next;
+        if after.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+fn concern(agent: &Agent, vault: &str, epoch: u32, now: UnixMillis) -> Option<Concern> {
+    let (name, rotation) = (&agent.name, &agent.rotation);
+    if rotation.has_conflict || rotation.epoch > epoch {
+        let text = format!("its uploads are rejected because it uses a key that is missing from vault {vault}");
+        let concern = Concern::new(format!("key missing {name}"), format!("agent {name}"), text);
+        return Some(concern.broken().helps(format!("see `holdfastctl key status {vault}`")));
+    }
+    // An agent without a signing key has never connected, and cannot store backups.
+    if epoch <= FIRST_EPOCH || rotation.epoch == epoch || agent.signing_key.is_empty() {
+        return None;
+    }
+    let text = format!("it has not switched to key epoch {epoch} of vault {vault}, and may still encrypt with an older key");
+    let remedy = if rotation.granted_epoch < epoch {
+        format!("run `holdfastctl key distribute {vault}`")
+    } else {
+        "start or upgrade the agent, and check its log".to_owned()
+    };
+    Some(Concern {
+        is_quiet: now.saturating_sub(agent.joined_at.max(rotation.granted_at)) < QUIET_MS,
+        ..Concern::new(format!("key epoch {name}"), format!("agent {name}"), text).helps(remedy)
+    })
+}
