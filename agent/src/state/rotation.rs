@@ -19,7 +19,9 @@ impl State {
                 true
             });
         if !is_compatible {
-            tracing::error!("the vault keys from the controllers conflict with this agent's keys and were rejected");
+            tracing::error!(
+                "the vault keys from the controllers conflict with this agent's keys and were rejected"
+            );
         }
         KeyReport {
             epoch: self.keys.current_epoch(),
@@ -37,7 +39,11 @@ impl State {
             return Ok(false);
         }
         // Saved first: after a restart, the agent must be able to read what it spooled.
-        durable::write(&Layout(&self.dir).vault(), &granted.encode(), durable::PRIVATE_FILE)?;
+        durable::write(
+            &Layout(&self.dir).vault(),
+            &granted.encode(),
+            durable::PRIVATE_FILE,
+        )?;
         self.keys.adopt(&granted);
         tracing::info!(epoch = granted.current_epoch(), "switched to a new key epoch");
         Ok(true)

@@ -35,7 +35,11 @@ impl<'c> Opener<'c> {
         let connections = connect_pool(addresses, &tls, &ConnectOptions::default(), CONNECTIONS)
             .await
             .map_err(lift)?;
-        Ok(Self { cluster, connections, keys: parking_lot::Mutex::default() })
+        Ok(Self {
+            cluster,
+            connections,
+            keys: parking_lot::Mutex::default(),
+        })
     }
 
     async fn keys(&self, vault: VaultId) -> Result<Arc<holdfast_repo::VaultKeys>> {

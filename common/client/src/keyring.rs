@@ -117,7 +117,10 @@ impl Context {
             Ok(Some(kept)) if kept.extends(keys) => return Ok(()),
             Ok(Some(kept)) if !keys.extends(&kept) => {
                 let file = self.key_file(keys.vault());
-                let text = format!("the keys in {} conflict with the vault's other keys", file.display());
+                let text = format!(
+                    "the keys in {} conflict with the vault's other keys",
+                    file.display()
+                );
                 return Err(fault(ErrorKind::Conflict, text).with_hint(
                     "move that file elsewhere and keep it, because some backups may need it; then repeat this command",
                 ));
@@ -144,7 +147,10 @@ impl Context {
             Ok(keys) if is_current(&keys) => Ok(keys),
             Err(fault) if kept.is_none() || fault.kind != ErrorKind::Denied => Err(fault),
             _ => {
-                let text = format!("this context does not have key epoch {epoch} of vault {}", vault.name);
+                let text = format!(
+                    "this context does not have key epoch {epoch} of vault {}",
+                    vault.name
+                );
                 Err(fault(ErrorKind::Denied, text).with_hint(
                     "administrators obtain it with `holdfastctl admin renew --kit FILE`; users need new credentials",
                 ))

@@ -13,6 +13,7 @@
 )]
 
 mod access;
+pub mod audit;
 pub mod catalog_copy;
 pub mod client;
 pub mod durable;

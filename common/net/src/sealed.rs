@@ -145,7 +145,8 @@ pub fn newest_keys<'a, O: AsRef<[u8]>>(
 ) -> Option<(SealedHeader, Option<Name>, &'a [u8])> {
     let genuine = objects.iter().filter_map(|object| {
         let (header, sealed) = parse(object.as_ref(), trusted, vault).ok()?;
-        (header.kind == SealedKind::VaultKeys).then(|| (header, stanza_of(sealed).name.into_inner(), object.as_ref()))
+        (header.kind == SealedKind::VaultKeys)
+            .then(|| (header, stanza_of(sealed).name.into_inner(), object.as_ref()))
     });
     genuine.max_by_key(|(header, _, object)| (epoch(object), header.number))
 }
@@ -153,7 +154,9 @@ pub fn newest_keys<'a, O: AsRef<[u8]>>(
 /// The newest key epoch that an object claims to contain. The signature is not checked.
 #[must_use]
 pub fn epoch(object: &[u8]) -> u32 {
-    let stated = object.get(HEADER_LEN..).and_then(|sealed| stanza_of(sealed).epoch.get());
+    let stated = object
+        .get(HEADER_LEN..)
+        .and_then(|sealed| stanza_of(sealed).epoch.get());
     stated.unwrap_or(FIRST_EPOCH)
 }
 
@@ -195,7 +198,8 @@ impl age::Identity for NameReader {
         if stanza.tag == NAME_TAG {
             self.name
                 .replace(stanza.args.first().and_then(|name| name.parse().ok()));
-            self.epoch.set(stanza.args.get(1).and_then(|epoch| epoch.parse().ok()));
+            self.epoch
+                .set(stanza.args.get(1).and_then(|epoch| epoch.parse().ok()));
         }
         None
     }

@@ -28,7 +28,9 @@ pub enum RepoError {
         why: &'static str,
     },
     /// A key that this vault's keyring does not hold.
-    #[error("the data is encrypted with key epoch {number}, which is not available here; see `holdfastctl key status`")]
+    #[error(
+        "the data is encrypted with key epoch {number}, which is not available here; see `holdfastctl key status`"
+    )]
     UnknownKey {
         /// Number of the epoch key.
         number: u32,

@@ -147,10 +147,12 @@ impl VaultKeys {
     pub fn rotated(&self) -> Result<Self, RepoError> {
         let current = self.epochs.read();
         let number = current.last().and_then(|key| key.number.checked_add(1));
-        let number = number.filter(|_| current.len() < KEYS_MAX).ok_or(RepoError::TooLarge {
-            what: "the number of key epochs",
-            limit: KEYS_MAX,
-        })?;
+        let number = number
+            .filter(|_| current.len() < KEYS_MAX)
+            .ok_or(RepoError::TooLarge {
+                what: "the number of key epochs",
+                limit: KEYS_MAX,
+            })?;
         let mut key = Key {
             number,
             secret: [0; 32],
@@ -412,7 +414,11 @@ mod tests {
         let keys = VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [3; 32]);
         let (first, second, fork) = (keys.clone(), keys.rotated().unwrap(), keys.rotated().unwrap());
         for (id_key, epoch) in [([9; 32], [3; 32]), ([2; 32], [9; 32])] {
-            keys.adopt(&VaultKeys::from_secrets(keys.vault(), id_key, epoch).rotated().unwrap());
+            keys.adopt(
+                &VaultKeys::from_secrets(keys.vault(), id_key, epoch)
+                    .rotated()
+                    .unwrap(),
+            );
             assert!(keys == first);
         }
         keys.adopt(&second);

@@ -1,14 +1,15 @@
 //! The command line, as clap reads it.
 
 mod access;
+mod audit;
 mod disaster;
 mod dump;
 mod examples;
 mod first_steps;
 mod fleet;
 mod groups;
-mod kubernetes;
 mod keys;
+mod kubernetes;
 mod members;
 mod restore;
 mod snapshots;
@@ -16,12 +17,13 @@ mod stores;
 mod watch;
 
 pub(crate) use access::{ApproveArgs, CreateUserArgs, UserCommand};
+pub(crate) use audit::{AuditArgs, AuditCommand};
 pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
 pub(crate) use dump::DumpArgs;
 pub(crate) use first_steps::{CreateBackupArgs, SetupArgs};
 pub(crate) use fleet::{AddressCommand, DeleteKind};
-pub(crate) use kubernetes::{ExistingPolicy, KubernetesArgs};
 pub(crate) use keys::{KeyArgs, KeyCommand};
+pub(crate) use kubernetes::{ExistingPolicy, KubernetesArgs};
 pub(crate) use members::{AddMembersArgs, ClusterCommand};
 pub(crate) use restore::{
     Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs,
@@ -230,9 +232,9 @@ pub(crate) enum Command {
     /// Watch or cancel a job.
     #[command(subcommand)]
     Job(JobCommand),
-    /// Show the audit log of administrative actions.
+    /// Show, export or verify the audit log of administrative actions.
     #[command(after_help = examples::AUDIT)]
-    Audit(OutputArgs),
+    Audit(AuditArgs),
     /// Manage the controller addresses advertised to agents.
     #[command(subcommand)]
     Address(AddressCommand),

@@ -240,7 +240,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Job(JobCommand::Watch { job, output }) => {
             job::watch(&connect(config_dir).await?, &job, output.output).await
         }
-        Command::Audit(args) => audit::run(&connect(config_dir).await?, args.output).await,
+        Command::Audit(args) => audit::run(config_dir, args).await,
     }
 }
 

@@ -18,6 +18,7 @@ mod test_restore;
 pub use cluster_restore::{
     ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, RestoredTablespace, StartedServer,
 };
+pub use holdfast_net::audit::Record as Audit;
 pub use journal::{
     ClosedJournal, Divergent, Journal, JournalFile, JournalOutcome, JournalPage, RefusedFile, Tail,
     segment_of,
@@ -29,8 +30,8 @@ pub use restore::{RestoreOptions, RestoreSpec};
 pub use roster::{
     Applicants, CLUSTER_LEVEL, Member, Peer, PendingRoot, Replication, Roster, RosterChange, VOTERS_MAX,
 };
-pub use shortfall::{Deadline, FileCount, Findings, Loss, NewRoots, Shortfall};
 pub use rotation::{AgentGrant, KeyChange, Rotation};
+pub use shortfall::{Deadline, FileCount, Findings, Loss, NewRoots, Shortfall};
 pub use snapshot::{Now, RootDamage, Snapshot, SnapshotState, WalRange};
 pub use source_spec::{SourceRestoreSpec, SourceSpec};
 pub use test_restore::{
@@ -578,23 +579,4 @@ pub struct Session {
     /// Its agent itself said that no snapshot comes of it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub given_up: bool,
-}
-
-/// What an operator did, and what came of it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Audit {
-    /// 1, 2, 3 …
-    pub sequence: u64,
-    /// When.
-    pub at: UnixMillis,
-    /// Who, for example `admin/alice`.
-    pub actor: String,
-    /// What, for example `snapshot.delete`.
-    pub action: String,
-    /// To what.
-    pub object: String,
-    /// `ok`, or the kind and text of the refusal.
-    pub outcome: String,
-    /// BLAKE3 over the hash before it and all fields above, without the text of a refusal.
-    pub hash: [u8; 32],
 }

@@ -34,7 +34,10 @@ pub(crate) async fn key_objects_in(store: &dyn Store) -> Result<BTreeMap<VaultId
 /// Fails unless all of these key objects of a vault can be read from the store.
 pub(crate) async fn check_key_objects(store: &dyn Store, vault: VaultId, wanted: &[Vec<u8>]) -> Result<()> {
     let stored = key_objects_in(store).await?.remove(&vault).unwrap_or_default();
-    if wanted.iter().all(|object| stored.values().any(|bytes| bytes == object)) {
+    if wanted
+        .iter()
+        .all(|object| stored.values().any(|bytes| bytes == object))
+    {
         return Ok(());
     }
     Err(Error::refused(

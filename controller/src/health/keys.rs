@@ -35,15 +35,22 @@ pub(super) fn concerns(view: &CatalogView, now: UnixMillis, concerns: &mut Vec<C
 fn concern(agent: &Agent, vault: &str, epoch: u32, now: UnixMillis) -> Option<Concern> {
     let (name, rotation) = (&agent.name, &agent.rotation);
     if rotation.has_conflict || rotation.epoch > epoch {
-        let text = format!("its uploads are rejected because it uses a key that is missing from vault {vault}");
+        let text =
+            format!("its uploads are rejected because it uses a key that is missing from vault {vault}");
         let concern = Concern::new(format!("key missing {name}"), format!("agent {name}"), text);
-        return Some(concern.broken().helps(format!("see `holdfastctl key status {vault}`")));
+        return Some(
+            concern
+                .broken()
+                .helps(format!("see `holdfastctl key status {vault}`")),
+        );
     }
     // An agent without a signing key has never connected, and cannot store backups.
     if epoch <= FIRST_EPOCH || rotation.epoch == epoch || agent.signing_key.is_empty() {
         return None;
     }
-    let text = format!("it has not switched to key epoch {epoch} of vault {vault}, and may still encrypt with an older key");
+    let text = format!(
+        "it has not switched to key epoch {epoch} of vault {vault}, and may still encrypt with an older key"
+    );
     let remedy = if rotation.granted_epoch < epoch {
         format!("run `holdfastctl key distribute {vault}`")
     } else {

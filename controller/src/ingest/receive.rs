@@ -124,7 +124,11 @@ impl Receiving {
             ..
         } = self;
         match check(announced, taken, hashing, &tail).await {
-            Ok(directory) => Ok(Received { upload, directory, epoch: first_epoch(&head) }),
+            Ok(directory) => Ok(Received {
+                upload,
+                directory,
+                epoch: first_epoch(&head),
+            }),
             Err(error) => {
                 upload.abort().await;
                 Err(error)

@@ -124,6 +124,12 @@ examples! {
         "holdfastctl gc",
     ]
     AUDIT: ["holdfastctl audit -o json"]
+    AUDIT_EXPORT: ["holdfastctl audit export --out audit-june.jsonl"]
+    AUDIT_VERIFY: [
+        "holdfastctl audit verify audit-june.jsonl",
+        "# Check that the cluster still has the exported records",
+        "holdfastctl audit verify --against audit-june.jsonl",
+    ]
     KEY_ROTATE: ["holdfastctl key rotate web1", "holdfastctl key status web1"]
     ADDRESS_ADD: ["holdfastctl address add backup.example.com:7443"]
     CLUSTER_ADD: ["holdfastctl cluster add ctl2 ctl3 --kit kit.txt --wait"]

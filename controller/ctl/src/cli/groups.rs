@@ -13,7 +13,10 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "status", "console", "get", "describe", "doctor", "verify", "audit", "notify",
         ],
     ),
-    ("Storage commands", &["snapshot", "retention", "store", "gc", "key"]),
+    (
+        "Storage commands",
+        &["snapshot", "retention", "store", "gc", "key"],
+    ),
     ("Cluster commands", &["cluster", "address", "admin"]),
     ("Access commands", &["user", "approve"]),
     ("Disaster recovery commands", &["recover", "takeover"]),

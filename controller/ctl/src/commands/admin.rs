@@ -255,7 +255,10 @@ async fn finish(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Result<u64>
     let vaults = control.list_vaults(v1::ListVaultsRequest {}).await?.into_inner();
     for vault in vaults.vaults {
         let vault = VaultRow::try_from(vault)?;
-        if context.keys(vault.id)?.is_none_or(|keys| keys.current_epoch() < vault.epoch()) {
+        if context
+            .keys(vault.id)?
+            .is_none_or(|keys| keys.current_epoch() < vault.epoch())
+        {
             context.open_keys_with(&kit.recovery_key, &vault)?;
             if let Some((_, Some(name), _)) = context.newest_keys(&vault) {
                 context.note_vault(vault.id, &name, None)?;

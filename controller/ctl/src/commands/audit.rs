@@ -1,14 +1,48 @@
-//! `audit`: who did what.
+//! `audit`: shows, exports and verifies the audit log.
 
+mod file;
+mod live;
+
+use super::connect;
 use crate::{
+    cli::{AuditArgs, AuditCommand},
     cluster::{Cluster, pages},
-    error::Result,
-    output::{self, Format},
+    error::{Result, fault, invalid, io},
+    output::{self, Format, count_of},
     rows::AuditRow,
 };
+use file::{Export, Header};
+use holdfast_core::{ClusterId, ErrorKind, message};
+use holdfast_net::audit::{Break, Head, Record};
 use holdfast_proto::v1;
+use live::LiveLog;
+use serde::Serialize;
+use std::{
+    fs::File,
+    io::{BufWriter, Write},
+    path::{Path, PathBuf},
+};
 
-pub(super) async fn run(cluster: &Cluster, format: Format) -> Result<()> {
+pub(super) async fn run(config_dir: Option<PathBuf>, args: AuditArgs) -> Result<()> {
+    match args.command {
+        None => list(&connect(config_dir).await?, args.output.output).await,
+        Some(AuditCommand::Export { out }) => export(&connect(config_dir).await?, out.as_deref()).await,
+        Some(AuditCommand::Verify {
+            file,
+            against,
+            output,
+        }) => {
+            let earlier = against.as_deref().map(Export::open).transpose()?;
+            let verified = match file {
+                Some(file) => verify_file(&file, earlier)?,
+                None => verify_live(&connect(config_dir).await?, earlier).await?,
+            };
+            output::report_as(&verified, output.output, || verified.text())
+        }
+    }
+}
+
+async fn list(cluster: &Cluster, format: Format) -> Result<()> {
     let records = pages(|after| async {
         let answer = cluster
             .control()
@@ -20,4 +54,170 @@ pub(super) async fn run(cluster: &Cluster, format: Format) -> Result<()> {
     .await?;
     let rows: Vec<AuditRow> = records.into_iter().map(AuditRow::from).collect();
     output::print(&output::rows(&rows, format)?)
+}
+
+async fn export(cluster: &Cluster, out: Option<&Path>) -> Result<()> {
+    let (records, broken) = match out {
+        Some(path) => export_to_file(cluster, path).await?,
+        None => write_log(cluster, std::io::stdout()).await?,
+    };
+    message!("Exported {}.", count_of(records, "audit record"));
+    match broken {
+        None => Ok(()),
+        Some(broken) => Err(fault(ErrorKind::Findings, format!("{LIVE}: {broken}"))),
+    }
+}
+
+/// The file appears only when it is complete.
+async fn export_to_file(cluster: &Cluster, path: &Path) -> Result<(u64, Option<Break>)> {
+    if path.symlink_metadata().is_ok() {
+        return Err(
+            fault(ErrorKind::Conflict, format!("{} already exists", path.display()))
+                .with_hint("choose another file for --out"),
+        );
+    }
+    let failed = || io(format!("write {}", path.display()));
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let dir = dir.unwrap_or(Path::new("."));
+    let file = tempfile::NamedTempFile::new_in(dir).map_err(failed())?;
+    let written = write_log(cluster, file.as_file()).await?;
+    file.as_file().sync_all().map_err(failed())?;
+    file.persist_noclobber(path)
+        .map_err(|error| failed()(error.error))?;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed())?;
+    Ok(written)
+}
+
+/// Returns the number of records and the first break in their chain. A broken log is still exported, as evidence.
+async fn write_log(cluster: &Cluster, out: impl Write) -> Result<(u64, Option<Break>)> {
+    let (mut log, mut out) = (LiveLog::open(cluster).await?, BufWriter::new(out));
+    let failed = || io("write the export");
+    file::write_header(&mut out, &Header::new(cluster.context.cluster, log.head)).map_err(failed())?;
+    let (mut head, mut broken, mut count) = (Head::default(), None, 0);
+    while let Some(record) = log.next_record().await? {
+        file::write_record(&mut out, &record).map_err(failed())?;
+        broken = broken.or_else(|| head.push(&record).err());
+        count += 1;
+    }
+    out.flush().map_err(failed())?;
+    Ok((count, broken))
+}
+
+fn verify_file(path: &Path, earlier: Option<Export>) -> Result<Verified> {
+    let mut export = Export::open(path)?;
+    let mut check = Check::new(export.name.clone(), export.cluster(), earlier)?;
+    while let Some(record) = export.next_record()? {
+        check.push(&record)?;
+    }
+    check.finish()
+}
+
+async fn verify_live(cluster: &Cluster, earlier: Option<Export>) -> Result<Verified> {
+    let mut check = Check::new(LIVE.into(), cluster.context.cluster, earlier)?;
+    let mut log = LiveLog::open(cluster).await?;
+    while let Some(record) = log.next_record().await? {
+        check.push(&record)?;
+    }
+    check.finish()
+}
+
+/// The name of the cluster's log in messages.
+const LIVE: &str = "the cluster's audit log";
+
+/// Verifies a log one record at a time, and compares it with an earlier export.
+struct Check {
+    name: String,
+    cluster: ClusterId,
+    head: Head,
+    earlier: Option<Export>,
+    compared: u64,
+}
+
+impl Check {
+    fn new(name: String, cluster: ClusterId, earlier: Option<Export>) -> Result<Self> {
+        if let Some(earlier) = earlier.as_ref().filter(|earlier| earlier.cluster() != cluster) {
+            return Err(invalid(format!(
+                "{} was exported from cluster {}, but {name} belongs to cluster {cluster}",
+                earlier.name,
+                earlier.cluster()
+            )));
+        }
+        Ok(Self {
+            name,
+            cluster,
+            head: Head::default(),
+            earlier,
+            compared: 0,
+        })
+    }
+
+    fn push(&mut self, record: &Record) -> Result<()> {
+        let name = &self.name;
+        self.head
+            .push(record)
+            .map_err(|broken| fault(ErrorKind::Findings, format!("{name}: {broken}")))?;
+        if let Some(earlier) = &mut self.earlier
+            && let Some(expected) = earlier.next_record()?
+        {
+            if expected != *record {
+                let text = format!(
+                    "the history was rewritten: record {} differs between {name} and {}",
+                    record.sequence, earlier.name
+                );
+                return Err(fault(ErrorKind::Findings, text));
+            }
+            self.compared += 1;
+        }
+        Ok(())
+    }
+
+    fn finish(mut self) -> Result<Verified> {
+        let name = &self.name;
+        if self.head.sequence == 0 {
+            // Every log starts with the record of `init`.
+            return Err(fault(ErrorKind::Findings, format!("{name} contains no records")));
+        }
+        if let Some(earlier) = &mut self.earlier
+            && earlier.next_record()?.is_some()
+        {
+            let text = format!(
+                "{name} ends at record {}, but {} has later records: the log was truncated or rolled back, or is the \
+                 older of the two",
+                self.head.sequence, earlier.name
+            );
+            return Err(fault(ErrorKind::Findings, text));
+        }
+        Ok(Verified {
+            cluster: self.cluster,
+            records: self.head.sequence,
+            last_hash: hex::encode(self.head.hash),
+            compared_records: self.compared,
+        })
+    }
+}
+
+#[derive(Serialize)]
+struct Verified {
+    cluster: ClusterId,
+    records: u64,
+    last_hash: String,
+    /// Records that are identical in the earlier export.
+    compared_records: u64,
+}
+
+impl Verified {
+    fn text(&self) -> String {
+        let comparison = match self.compared_records {
+            0 => "To detect a rewritten history, add --against with an earlier export.".to_owned(),
+            count => format!(
+                "The log starts with the earlier export's {}.",
+                count_of(count, "record")
+            ),
+        };
+        format!(
+            "The hash chain of {} is intact. Last hash: {}\n{comparison}\n",
+            count_of(self.records, "record"),
+            self.last_hash
+        )
+    }
 }

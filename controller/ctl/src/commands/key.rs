@@ -92,11 +92,17 @@ async fn agents_of(cluster: &Cluster, vault: &VaultRow) -> Result<Vec<AgentRow>>
 
 /// Refuses to reuse the number of an epoch that an agent already has.
 fn check_agents(agents: &[AgentRow], keys: &VaultKeys) -> Result<()> {
-    match agents.iter().find(|agent| agent.keys.epoch > keys.current_epoch()) {
+    match agents
+        .iter()
+        .find(|agent| agent.keys.epoch > keys.current_epoch())
+    {
         None => Ok(()),
         Some(agent) => Err(fault(
             ErrorKind::Conflict,
-            format!("agent {} already uses the newer key epoch {}", agent.name, agent.keys.epoch),
+            format!(
+                "agent {} already uses the newer key epoch {}",
+                agent.name, agent.keys.epoch
+            ),
         )
         .with_hint("holdfastctl key status")),
     }
@@ -118,14 +124,18 @@ async fn publish(cluster: &Cluster, vault: &VaultRow, name: &Name, keys: &VaultK
 
 async fn distribute(cluster: &Cluster, vault: &VaultRow, keys: &VaultKeys, args: &KeyArgs) -> Result<()> {
     let (name, epoch) = (&args.vault, keys.current_epoch());
-    let skipped_stores = send_grants(cluster, vault, keys).await.map_err(|fault| match fault.hint {
-        None if fault.kind != ErrorKind::Conflict => {
-            fault.with_hint(format!("complete the rotation with: holdfastctl key distribute {name}"))
-        }
-        _ => fault,
-    })?;
+    let skipped_stores = send_grants(cluster, vault, keys)
+        .await
+        .map_err(|fault| match fault.hint {
+            None if fault.kind != ErrorKind::Conflict => fault.with_hint(format!(
+                "complete the rotation with: holdfastctl key distribute {name}"
+            )),
+            _ => fault,
+        })?;
     for (store, reason) in &skipped_stores {
-        message!("warning: store {store} will receive the key before any further data; it was skipped: {reason}");
+        message!(
+            "warning: store {store} will receive the key before any further data; it was skipped: {reason}"
+        );
     }
     let rows = wait(cluster, vault, epoch, args.timeout).await?;
     let report = Report {
@@ -156,7 +166,9 @@ async fn send_grants(
     for agent in agents_of(cluster, vault).await? {
         if let Some(recipient) = recipient(&agent, keys) {
             grants.push(v1::AgentGrant {
-                sealed_keys: sealed::age_seal(&keys.encode(), &[recipient]).map_err(lift)?.into(),
+                sealed_keys: sealed::age_seal(&keys.encode(), &[recipient])
+                    .map_err(lift)?
+                    .into(),
                 sealing_key: agent.keys.sealing.into(),
                 agent: agent.name,
             });
@@ -189,7 +201,9 @@ async fn send_grants(
 fn recipient(agent: &AgentRow, keys: &VaultKeys) -> Option<SealingRecipient> {
     let public = &agent.keys;
     let is_endorsed = keys.is_endorsed(&public.signing, &public.sealing, &public.mac);
-    let text = std::str::from_utf8(&public.sealing).ok().filter(|_| is_endorsed)?;
+    let text = std::str::from_utf8(&public.sealing)
+        .ok()
+        .filter(|_| is_endorsed)?;
     text.parse().ok()
 }
 
@@ -201,7 +215,10 @@ async fn wait(cluster: &Cluster, vault: &VaultRow, epoch: u32, timeout: Duration
         // A later rotation may have overtaken this one.
         let granted = agents.iter().map(|agent| agent.keys.granted_epoch);
         let epoch = granted.fold(epoch, u32::max);
-        let rows: Vec<_> = agents.iter().map(|agent| KeyRow::new(&vault.name, epoch, agent)).collect();
+        let rows: Vec<_> = agents
+            .iter()
+            .map(|agent| KeyRow::new(&vault.name, epoch, agent))
+            .collect();
         if rows.iter().all(|row| row.state != State::Unconfirmed) || Instant::now() >= deadline {
             return Ok(rows);
         }
@@ -218,7 +235,10 @@ async fn status(cluster: &Cluster, name: Option<&Name>, format: Format) -> Resul
     };
     let mut rows = Vec::new();
     for vault in &vaults {
-        let (epoch, own) = (vault.epoch(), agents.iter().filter(|agent| agent.vault == vault.id));
+        let (epoch, own) = (
+            vault.epoch(),
+            agents.iter().filter(|agent| agent.vault == vault.id),
+        );
         rows.extend(own.map(|agent| KeyRow::new(&vault.name, epoch, agent)));
     }
     output::print(&output::rows(&rows, format)?)?;

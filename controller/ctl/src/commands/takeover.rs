@@ -164,7 +164,9 @@ async fn parts(
             .find(|known| known.id == id)
             .and_then(|known| context.newest_keys(known));
         let key_object = match before {
-            Some((.., object)) if holdfast_net::sealed::epoch(object) >= vault.keys.current_epoch() => object.to_vec(),
+            Some((.., object)) if holdfast_net::sealed::epoch(object) >= vault.keys.current_epoch() => {
+                object.to_vec()
+            }
             before => {
                 let number = vault.number.max(before.map_or(0, |(header, ..)| header.number));
                 context.keep_keys(&vault.keys)?;

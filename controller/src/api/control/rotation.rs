@@ -76,7 +76,9 @@ impl Control {
         request: v1::DistributeKeysRequest,
     ) -> Result<v1::DistributeKeysResponse> {
         if request.grants.len() > GRANTS_MAX {
-            return Err(invalid(format!("a request can contain at most {GRANTS_MAX} grants")));
+            return Err(invalid(format!(
+                "a request can contain at most {GRANTS_MAX} grants"
+            )));
         }
         let grants: Vec<_> = request.grants.into_iter().map(grant).collect::<Result<_>>()?;
         let (vault, epoch) = (id(&request.vault)?, request.epoch);

@@ -12,6 +12,8 @@ use crate::{
     error::Result,
 };
 use holdfast_core::UnixMillis;
+pub(super) use holdfast_net::audit::chain;
+use holdfast_net::audit::{OK, REFUSED};
 use serde::{Deserialize, Serialize};
 
 /// The end of the chain.
@@ -35,9 +37,9 @@ pub(super) fn record<R: Read>(
     let (action, object) = describe(&proposal.command);
     let outcome = match reply {
         // Members may run versions that word a refusal differently, and must still store identical records.
-        Reply::Refused(refusal) if txn.roster()?.is_some() => format!("{}: refused", refusal.kind.as_str()),
+        Reply::Refused(refusal) if txn.roster()?.is_some() => format!("{}{REFUSED}", refusal.kind.as_str()),
         Reply::Refused(refusal) => format!("{}: {}", refusal.kind.as_str(), refusal.text),
-        _ => "ok".to_owned(),
+        _ => OK.to_owned(),
     };
     let mut audit = Audit {
         sequence: head.sequence + 1,
@@ -57,20 +59,6 @@ pub(super) fn record<R: Read>(
         },
     )?;
     txn.put(keys::audit(audit.sequence), &audit)
-}
-
-/// The hash that a record must have, given the one before it. It covers the kind of a refusal, but not its message.
-pub fn chain(before: &[u8; 32], audit: &Audit) -> [u8; 32] {
-    let mut hasher = blake3::Hasher::new();
-    hasher.update(before);
-    hasher.update(&audit.sequence.to_le_bytes());
-    hasher.update(&audit.at.to_le_bytes());
-    let outcome = audit.outcome.split(':').next().unwrap_or_default();
-    for text in [audit.actor.as_str(), &audit.action, &audit.object, outcome] {
-        hasher.update(&(text.len() as u64).to_le_bytes());
-        hasher.update(text.as_bytes());
-    }
-    *hasher.finalize().as_bytes()
 }
 
 /// What a command does, and to what, as audit records say it. Never a secret.

@@ -65,7 +65,10 @@ pub(super) fn describe(change: &KeyChange) -> (&'static str, String) {
             name, epoch, grants, ..
         } => {
             let agents: Vec<_> = grants.iter().map(|grant| grant.agent.as_str()).collect();
-            ("key.distribute", format!("{name} (epoch {epoch}) to {}", agents.join(", ")))
+            (
+                "key.distribute",
+                format!("{name} (epoch {epoch}) to {}", agents.join(", ")),
+            )
         }
         KeyChange::Report { agent, epoch, .. } => ("key.report", format!("{agent} (epoch {epoch})")),
     }

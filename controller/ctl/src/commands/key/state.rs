@@ -66,7 +66,9 @@ impl KeyRow {
                 format!("check the log of agent {agent}, and upgrade it if its version lacks key rotation")
             }
             State::NotSent => {
-                format!("when agent {agent} has connected at least once, run: holdfastctl key distribute {vault}")
+                format!(
+                    "when agent {agent} has connected at least once, run: holdfastctl key distribute {vault}"
+                )
             }
             State::UnknownKey => format!(
                 "the cluster lacks the key of agent {agent} and rejects its uploads; restore the key with \
@@ -97,7 +99,8 @@ impl Row for KeyRow {
             self.vault.clone(),
             self.vault_epoch.to_string(),
             self.agent.clone(),
-            self.agent_epoch.map_or_else(|| "-".into(), |epoch| epoch.to_string()),
+            self.agent_epoch
+                .map_or_else(|| "-".into(), |epoch| epoch.to_string()),
             state.into(),
         ]
     }

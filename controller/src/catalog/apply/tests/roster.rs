@@ -164,7 +164,7 @@ fn the_catalog_keeps_the_committed_root_until_enough_stores_have_it() {
 }
 
 #[test]
-fn the_audit_hash_covers_the_kind_of_a_refusal_but_not_its_wording() {
+fn the_audit_hash_covers_the_whole_outcome() {
     let record = World::new().kv.audit(None, 1).unwrap().items.remove(0);
     let hash = |outcome: &str| {
         audit::chain(
@@ -175,7 +175,8 @@ fn the_audit_hash_covers_the_kind_of_a_refusal_but_not_its_wording() {
             },
         )
     };
-    assert_eq!(hash("conflict: one wording"), hash("conflict: another"));
+    assert_ne!(hash("conflict: one wording"), hash("conflict: another"));
+    assert_ne!(hash("ok"), hash("ok: refused"));
     assert_ne!(hash("conflict: one wording"), hash("denied: one wording"));
 }
 

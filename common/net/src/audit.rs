@@ -1,0 +1,86 @@
+//! Audit records and their hash chain, shared by the controller that writes them and the client that verifies them.
+
+use holdfast_core::UnixMillis;
+use serde::{Deserialize, Serialize};
+
+/// The outcome of an action that was performed.
+pub const OK: &str = "ok";
+/// In a cluster, this follows the kind of a refusal instead of its message.
+pub const REFUSED: &str = ": refused";
+
+/// An administrative action and its outcome.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// 1, 2, 3 …
+    pub sequence: u64,
+    /// When.
+    pub at: UnixMillis,
+    /// Who, for example `admin/alice`.
+    pub actor: String,
+    /// What, for example `snapshot.delete`.
+    pub action: String,
+    /// To what.
+    pub object: String,
+    /// `ok`, or the kind and text of the refusal.
+    pub outcome: String,
+    /// See [`chain`].
+    pub hash: [u8; 32],
+}
+
+/// The hash that a record must have, given the hash of the previous one, or zeros for the first.
+#[must_use]
+pub fn chain(before: &[u8; 32], record: &Record) -> [u8; 32] {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(before);
+    hasher.update(&record.sequence.to_le_bytes());
+    hasher.update(&record.at.to_le_bytes());
+    let kind = record.outcome.strip_suffix(REFUSED).filter(|kind| *kind != OK);
+    let outcome = kind.unwrap_or(&record.outcome);
+    for text in [record.actor.as_str(), &record.action, &record.object, outcome] {
+        hasher.update(&(text.len() as u64).to_le_bytes());
+        hasher.update(text.as_bytes());
+    }
+    *hasher.finalize().as_bytes()
+}
+
+/// Why a record does not continue the chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum Break {
+    #[error(
+        "expected record {expected}, but found record {found}: records were removed, repeated or reordered"
+    )]
+    Sequence { expected: u64, found: u64 },
+    #[error("record {sequence} does not match its hash: it or an earlier record was changed")]
+    Hash { sequence: u64 },
+}
+
+/// The end of a verified chain, which starts at record 1.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Head {
+    /// The number of records.
+    pub sequence: u64,
+    /// The hash of the last one.
+    pub hash: [u8; 32],
+}
+
+impl Head {
+    /// Verifies and appends the next record.
+    ///
+    /// # Errors
+    /// If the record does not continue the chain.
+    pub fn push(&mut self, record: &Record) -> Result<(), Break> {
+        let (expected, sequence) = (self.sequence.saturating_add(1), record.sequence);
+        if sequence != expected {
+            return Err(Break::Sequence {
+                expected,
+                found: sequence,
+            });
+        }
+        if record.hash != chain(&self.hash, record) {
+            return Err(Break::Hash { sequence });
+        }
+        (self.sequence, self.hash) = (sequence, record.hash);
+        Ok(())
+    }
+}
