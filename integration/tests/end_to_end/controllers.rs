@@ -55,7 +55,7 @@ fn client_tls(cluster: &Cluster, identity: &TlsIdentity) -> ClientTls {
     ClientTls::new(identity, &pem::certificates(&root).unwrap()[0]).unwrap()
 }
 
-fn admin_tls(cluster: &Cluster) -> ClientTls {
+pub(crate) fn admin_tls(cluster: &Cluster) -> ClientTls {
     client_tls(
         cluster,
         &TlsIdentity::load(&cluster.config_dir().join("admin.pem")).unwrap(),

@@ -15,6 +15,7 @@
 mod access;
 mod agent_certificate_is_powerless;
 mod all_metadata_comes_back;
+mod audit_log;
 mod captured_controller;
 mod commands;
 mod console;
@@ -29,6 +30,7 @@ mod git_remotes;
 mod hosts_change;
 mod interruptions_cost_time;
 mod job_cancel;
+mod key_rotation;
 mod kill_everywhere;
 mod kubernetes;
 mod limits_hold;

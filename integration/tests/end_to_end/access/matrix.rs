@@ -14,7 +14,7 @@ const AUDITOR: &str = "ListAudit ListUsers";
 const OPERATOR: &str =
     "CancelJob CheckRecovery RunBackup RunCheck RunClusterRestore RunRestore RunTestRestore VerifyStores";
 const DATA_READS: &str = "BrowseJournal Fetch FindJournal GetRoot";
-const KIT_ADMIN: &str = "BeginRenewal FinishRenewal PutVault TakeOver";
+const KIT_ADMIN: &str = "BeginRenewal DistributeKeys FinishRenewal PutVault RotateKey TakeOver";
 /// The calls of `ControlService` that a limited user may make. `tenants` checks each of them.
 pub(super) const LIMITED: &str = "Status ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies \
     ListSchedule ListSnapshots ListSources ListVaults PlanRetention WatchJob CancelJob RunBackup RunCheck \
