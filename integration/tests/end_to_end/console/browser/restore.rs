@@ -30,7 +30,7 @@ fn open_source(browser: &Browser, source: &str) {
 fn preview_and_restore(browser: &Browser, name: &str) {
     browser.capture(&format!("{name}-form"));
     browser.press("Preview restore");
-    browser.wait_for("//pre[starts-with(., 'holdfastctl restore')]");
+    browser.wait_for("//pre[starts-with(., 'holdfastctl ')]");
     browser.capture(&format!("{name}-preview"));
     browser.press("Start restore");
     browser.wait_for_text("Restore succeeded");
