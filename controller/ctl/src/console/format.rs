@@ -4,6 +4,7 @@ use holdfast_core::{count_of, escape_lines, format_size};
 use jiff::Timestamp;
 use minijinja::{Environment, Value};
 
+const YEAR: u64 = 365 * 24 * 3600 * 1000;
 const MISSING: &str = "–";
 
 pub(super) fn add_filters(environment: &mut Environment<'static>) {
@@ -68,8 +69,15 @@ fn instant(value: &Value) -> Option<u64> {
 fn relative(at: u64, now: u64) -> String {
     match now.checked_sub(at) {
         Some(0..1000) => "just now".to_owned(),
-        Some(age) => format!("{} ago", holdfast_policy::words(age)),
-        None => format!("in {}", holdfast_policy::words(at - now)),
+        Some(age) => format!("{} ago", period(age)),
+        None => format!("in {}", period(at - now)),
+    }
+}
+
+fn period(millis: u64) -> String {
+    match millis / YEAR {
+        0 | 1 => holdfast_policy::words(millis),
+        years => format!("{years} years"),
     }
 }
 
