@@ -162,10 +162,12 @@ impl Run<'_> {
     fn write_all(&mut self) -> Result<()> {
         let items = self.items;
         let definitions = items.partition_point(|item| item.id.resource == DEFINITIONS);
+        let workloads = items.partition_point(|item| order::is_prerequisite(&item.id.resource));
         let restrictions = items.partition_point(|item| !order::is_restriction(&item.id.resource));
         self.retry((0..definitions).collect(), Self::write)?;
         self.await_definitions(definitions)?;
-        self.retry((definitions..restrictions).collect(), Self::write)?;
+        self.retry((definitions..workloads).collect(), Self::write)?;
+        self.retry((workloads..restrictions).collect(), Self::write)?;
         self.retry(self.written(0..restrictions), Self::complete)?;
         // A webhook whose backend is not running refuses all further writes.
         self.retry((restrictions..items.len()).collect(), Self::write)?;

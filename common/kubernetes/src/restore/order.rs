@@ -4,6 +4,8 @@ use crate::object::{CLAIMS, DEFINITIONS, NAMESPACES, VOLUMES};
 
 /// Stands for custom resources and all others that are not listed.
 const OTHER: &str = "*";
+/// The first resource whose controllers can generate claims and Secrets.
+const FIRST_WORKLOAD: &str = "pods";
 /// The first resource that can make the server refuse other objects.
 const FIRST_RESTRICTION: &str = "resourcequotas";
 
@@ -29,7 +31,7 @@ const ORDER: &[&str] = &[
     "limitranges",
     "networkpolicies.networking.k8s.io",
     "services",
-    "pods",
+    FIRST_WORKLOAD,
     "controllerrevisions.apps",
     "replicasets.apps",
     "replicationcontrollers",
@@ -52,6 +54,11 @@ const ORDER: &[&str] = &[
 pub(super) fn rank(resource: &str) -> usize {
     let position = |name: &str| ORDER.iter().position(|listed| *listed == name);
     position(resource).or_else(|| position(OTHER)).unwrap_or(0)
+}
+
+/// Whether the resource is restored, including all retries, before any workload.
+pub(super) fn is_prerequisite(resource: &str) -> bool {
+    rank(resource) < rank(FIRST_WORKLOAD)
 }
 
 /// Whether the resource is restored only after all other objects are complete.
