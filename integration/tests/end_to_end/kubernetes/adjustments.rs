@@ -187,7 +187,14 @@ fn objects_survive_a_restore_into_a_new_and_into_a_used_cluster() {
 }
 
 fn back_up_with_filters(cluster: &Cluster, plane: &ControlPlane) {
-    let list = || ctl(cluster, &format!("ls -r {SOURCE}")).ok().text();
+    let list = || {
+        ctl(
+            cluster,
+            &format!("ls -r {SOURCE}@{}", cluster.snapshots(SOURCE)[0]),
+        )
+        .ok()
+        .text()
+    };
     apply_source(cluster, "{namespaces: [shop], selector: 'tier in (front, back)'}");
     let _ = cluster.backup(SOURCE).ok();
     assert_eq!(list().matches(".yaml").count(), 2, "{}", list());

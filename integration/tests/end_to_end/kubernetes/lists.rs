@@ -106,7 +106,12 @@ fn a_snapshot_is_complete_only_if_every_list_was_read() {
         0,
         &["4 objects"],
     );
-    let diff = || ctl(cluster, &format!("diff {SOURCE}@{first} {SOURCE} --text"));
+    let diff = || {
+        ctl(
+            cluster,
+            &format!("diff {SOURCE}@{first} {SOURCE}@{} --text", newest()),
+        )
+    };
     let _ = back_up(Fault::None).ok();
     let _ = diff().ok();
 
