@@ -131,15 +131,16 @@ impl Plan {
             plan.add(options, file, &id, object, true)?;
         }
         selection.check_used(files.paths())?;
-        let others = unselected
-            .keys()
-            .filter(|path| !path.starts_with("cluster/namespaces/"));
-        for path in others.filter(|_| options.resources.is_empty()) {
-            let name = path.trim_start_matches("cluster/").trim_end_matches(".yaml");
-            plan.notes.add(
-                "cluster-scoped objects that --namespace does not select",
-                escape(name),
-            );
+        if options.resources.is_empty() {
+            let others = unselected.keys().filter_map(|path| Some(layout::parse(path)?.1));
+            let others: BTreeSet<_> = others.filter(|resource| *resource != NAMESPACES).collect();
+            for plural in others
+                .into_iter()
+                .filter_map(|resource| resource.split('.').next())
+            {
+                plan.notes
+                    .add("cluster-scoped resources that --namespace omits", escape(plural));
+            }
         }
         if !matches_any(&options.exclude_resources, NAMESPACES) {
             plan.add_missing_namespaces();
@@ -156,6 +157,10 @@ impl Plan {
         object: Value,
         is_shared: bool,
     ) -> Result<()> {
+        if sanitise::is_generated(id, &object) {
+            self.omitted += 1;
+            return Ok(());
+        }
         if let Some(reason) = sanitise::omission(id, &object) {
             self.omitted += 1;
             self.notes.add(reason, id);

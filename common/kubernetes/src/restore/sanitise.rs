@@ -22,7 +22,7 @@ const BINDING_ANNOTATIONS: [&str; 3] = [
 ];
 const JOB_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
 
-/// The reason why an object is not restored.
+/// The reason why a user's object is not restored.
 pub(super) fn omission(id: &Identity, object: &Value) -> Option<&'static str> {
     if object::is_terminating(object) {
         return Some("omitted because they were being deleted");
@@ -32,13 +32,11 @@ pub(super) fn omission(id: &Identity, object: &Value) -> Option<&'static str> {
         "pods" => matches!(text(object, "/status/phase"), "Succeeded" | "Failed"),
         _ => false,
     };
-    if is_finished {
-        return Some("omitted because they had finished");
-    }
-    is_generated(id, object).then_some("omitted because the cluster generates them")
+    is_finished.then_some("omitted because they had finished")
 }
 
-fn is_generated(id: &Identity, object: &Value) -> bool {
+/// Whether every cluster creates the object by itself. There are hundreds, so a report only counts them.
+pub(super) fn is_generated(id: &Identity, object: &Value) -> bool {
     let (labels, annotations) = (&object["metadata"]["labels"], &object["metadata"]["annotations"]);
     let (namespace, name) = (id.namespace.as_deref().unwrap_or_default(), id.name.as_str());
     let is_api_server = (namespace, name) == ("default", "kubernetes");
