@@ -28,7 +28,7 @@ impl Control {
         let user = view.user_of(&actor)?;
         let sees_all = matches!(actor, Actor::Admin(_))
             || user.is_some_and(|user| user.is_approver() || user.spec.role == UserRole::Auditor);
-        let now = self.catalog.now();
+        let (now, redact) = (self.catalog.now(), self.scope(&actor)?.redactor()?);
         fitting(limits::LIST_PAGE, |limit| {
             let page = visible_page(
                 after.as_deref(),
@@ -45,7 +45,7 @@ impl Control {
                     requested_at: approval.requested_at,
                     action: approval.operation.action.clone(),
                     object: approval.operation.object.clone(),
-                    details: approval.operation.details.clone(),
+                    details: redact(&approval.operation.details),
                     approved_by: approval
                         .approved_by
                         .as_ref()

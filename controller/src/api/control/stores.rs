@@ -63,7 +63,11 @@ impl Control {
         actor: Actor,
         request: v1::ClaimStoreRequest,
     ) -> Result<v1::ClaimStoreResponse> {
-        self.health.sites.claim(actor, &name_of(&request.name)?).await
+        let name = name_of(&request.name)?;
+        // A claim resumes deletion in the store.
+        self.authorize(&actor, "store.claim", name.as_str(), serde_json::json!({}))
+            .await?;
+        self.health.sites.claim(actor, &name).await
     }
 
     pub(super) async fn prune_store(

@@ -7,7 +7,7 @@ use crate::{
     gc::{GenuineRoot, OldVault, Takeover},
     wire::{id, invalid},
 };
-use holdfast_core::{ErrorKind, limits};
+use holdfast_core::{ErrorKind, StoreId, limits};
 use holdfast_proto::v1;
 use prost::Message as _;
 
@@ -67,6 +67,16 @@ impl Control {
             takeover.copy = rmp_serde::from_slice(&records)
                 .map_err(|error| invalid(format!("the copy of the old catalog cannot be read: {error}")))?;
         }
+        // Imported policies and snapshots change what retention keeps.
+        let vaults: Vec<_> = takeover.vaults.iter().map(|vault| &vault.name).collect();
+        let object = store.as_ref().map_or_else(String::new, StoreId::to_string);
+        self.authorize(
+            &actor,
+            "store.take-over",
+            &object,
+            serde_json::json!({"vaults": vaults}),
+        )
+        .await?;
         if let Some(store) = store {
             takeover.from = self.health.sites.open_for_import(store).await?;
         }

@@ -66,6 +66,8 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
         "token create foreign --replace".into(),
         "delete store second".into(),
         "store prune second --yes".into(),
+        "store claim second".into(),
+        format!("takeover --from {} --kit kit.txt", cluster.store_dir().display()),
         apply("changed.yaml", store("removable: true\n")),
         "gc --ignore-undo-period".into(),
         "gc --discard-unknown".into(),

@@ -99,4 +99,20 @@ pub(super) fn revoked_and_expired_users_stay_out(cluster: &mut Cluster) {
     let users = admin(cluster, "user list -o json").ok().rows();
     let brief = users.iter().find(|user| user["name"] == "brief").unwrap();
     assert_eq!(brief["state"], "expired");
+
+    // The controller keeps its identity, but its catalog is rebuilt from the copy in the store.
+    cluster.stop_controller();
+    fs::remove_dir_all(&state).unwrap();
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    let _ = admin(
+        cluster,
+        &format!("takeover --from {} --kit kit.txt", cluster.store_dir().display()),
+    )
+    .ok();
+    let _ = admin(cluster, "user create all-viewer --role viewer --out rebuilt").ok();
+    let _ = as_user(cluster, "rebuilt", "get sources").ok();
+    for old in ["all-viewer", "successor", "bob"] {
+        let _ = as_user(cluster, old, "status").expect_code(DENIED);
+    }
 }
