@@ -65,7 +65,7 @@ fn exit_codes_are_current() {
             11 => "Conflict",
             12 => "Access denied",
             13 => "No quorum of controllers",
-            14 => "Reserved",
+            14 => "A second person must approve the operation",
             130 => "Interrupted",
             _ => panic!("describe exit code {code} here"),
         };
