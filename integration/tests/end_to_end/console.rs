@@ -1,7 +1,9 @@
 //! The web console: its guards and pages over HTTP, its use in a real browser, and its speed.
 
 mod browser;
+mod files;
 mod guards;
 mod pages;
+mod restore;
 mod roles;
 mod speed;

@@ -19,8 +19,6 @@ mod audit_log;
 mod captured_controller;
 mod commands;
 mod console;
-mod console_files;
-mod console_restore;
 mod controllers;
 mod damage_is_not_inherited;
 mod ended_session_changes_nothing;

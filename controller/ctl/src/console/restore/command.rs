@@ -77,6 +77,13 @@ pub(super) fn for_kind(cluster: &Cluster, kind: &str, row: &SnapshotRow) -> Valu
             ("Rebuild one repository", "--repository NAME --to DIRECTORY"),
         ],
         holdfast_restore::command::KIND => &[("Pass the data to a command", "--into-command 'COMMAND'")],
+        "kubernetes" => &[
+            ("List the changes to a cluster", "--into KUBECONFIG --dry-run"),
+            (
+                "Recreate the objects of one namespace",
+                "--into KUBECONFIG --namespace NAME",
+            ),
+        ],
         _ => &[("List the options for this source kind", "--help")],
     };
     let program = program(cluster);

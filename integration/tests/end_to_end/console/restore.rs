@@ -1,6 +1,6 @@
 //! The console's restores: a preview writes nothing, and starting it executes exactly that plan, once.
 
-use crate::console_files::{ODD_NAMES, SOURCE, files_at, links, site};
+use super::files::{ODD_NAMES, SOURCE, files_at, links, site};
 use holdfast_integration::{
     harness::{
         Archiving, Cluster, Output, Server, archiving,
@@ -142,6 +142,9 @@ fn files_are_restored_exactly_as_previewed() {
         assert_eq!(check(), restored);
     }
 
+    other_kinds_are_restored_as_files(&cluster, &console);
+    a_local_restore_stops_on_request_and_with_the_console(&cluster);
+
     // On an agent: a dry run, a restore, a target that it does not allow, and a cancellation.
     let on_agent = cluster.dir().join("agent-restores/docs");
     fs::create_dir_all(&on_agent).unwrap();
@@ -153,7 +156,8 @@ fn files_are_restored_exactly_as_previewed() {
     let outside = cluster.dir().join("outside");
     let _ = run(&console, &form(&outside, &[agent]).0).shows(&["Restore failed", "Not permitted"]);
     assert!(!outside.exists());
-    let (address, _) = form(&on_agent, &[agent, ("existing", "replace")]);
+    users_need_keys_rights_and_approval(&cluster, &root);
+    let (address, _) = form(&on_agent, &[agent, ("existing", "replace"), ("dry_run", "on")]);
     cluster.kill_agent("web1");
     let _ = console.post(&format!("{address}/start"), &[]).expect(303);
     wait::until("the queued job", || {
@@ -164,7 +168,88 @@ fn files_are_restored_exactly_as_previewed() {
             .then_some(())
     });
     let _ = console.post(&format!("{address}/cancel"), &[]).expect(303);
-    let _ = settled(&console, &address).shows(&["Restore was interrupted"]);
+    let _ = settled(&console, &address).shows(&["Dry run was interrupted"]);
+}
+
+fn other_kinds_are_restored_as_files(cluster: &Cluster, console: &Console) {
+    cluster.apply("kind: Source\nname: web1/dump\ncommand: {}\n");
+    let _ = cluster.backup("web1/dump").ok();
+    let form = console
+        .get("/restore?source=web1/dump")
+        .shows(&["as plain files", "--into-command"]);
+    let (as_files, to) = (form.field("as_files"), cluster.dir().join("dump"));
+    let (address, page) = preview(
+        console,
+        &[
+            ("source", "web1/dump"),
+            ("as_files", &as_files),
+            ("to", text(&to)),
+        ],
+    );
+    let _ = page.shows(&["--layout files"]);
+    let _ = run(console, &address).shows(&["Restore succeeded"]);
+    let contents = super::files::files_below(&to)
+        .into_iter()
+        .map(|file| fs::read(file).unwrap());
+    assert_eq!(contents.filter(|content| content == b"dumped\n").count(), 1);
+}
+
+/// The suspended controller keeps each restore running.
+fn a_local_restore_stops_on_request_and_with_the_console(cluster: &Cluster) {
+    let console = Console::start(cluster);
+    let [first, second] = ["first", "second"].map(|name| {
+        let to = cluster.dir().join(name);
+        preview(&console, &[("source", SOURCE), ("to", text(&to))]).0
+    });
+    let post = |address: &str, action: &str| console.post(&format!("{address}/{action}"), &[]);
+    cluster.controller().suspend();
+    let _ = console
+        .follow(post(&first, "start"))
+        .shows(&["Restoring", "Cancel restore"]);
+    let _ = post(&second, "start").expect(409).shows(&["Another restore"]);
+    let _ = post(&first, "cancel").expect(303);
+    cluster.controller().resume();
+    let _ = settled(&console, &first).shows(&["Restore was interrupted"]);
+
+    cluster.controller().suspend();
+    let _ = console.follow(post(&second, "start")).shows(&["Restoring"]);
+    let status = console.process.terminate();
+    cluster.controller().resume();
+    let warning = console
+        .process
+        .wait_for_line(0, wait::PATIENCE, |line| line.contains("was interrupted"));
+    let output = console.process.tail(20);
+    assert!(
+        status.success() && warning.is_some() && !output.contains("panicked"),
+        "{status}: {output}"
+    );
+}
+
+fn users_need_keys_rights_and_approval(cluster: &Cluster, root: &Path) {
+    let keyless = Console::start_for_new_user(cluster, "keyless", &["--role", "operator"]);
+    for page in ["/files", "/files/versions", "/files/download", "/restore"] {
+        let refused = keyless.get(&files_at(page, &root.join("docs/a"))).expect(403);
+        let _ = refused.shows(&["do not have their data keys", "--keys"]);
+    }
+    let viewer = Console::start_for_new_user(cluster, "viewer", &["--role", "viewer"]);
+    let to = cluster.dir().join("agent-restores/approved");
+    let fields = [("source", SOURCE), ("agent", "web1"), ("to", text(&to))];
+    let _ = viewer
+        .post("/restore/preview", &fields)
+        .expect(403)
+        .shows(&["Not permitted"]);
+
+    let operator = Console::start_for_new_user(cluster, "operator", &["--role", "operator", "--keys"]);
+    let _ = cluster.ctl(["approve", "--enable"]).ok();
+    let (address, _) = preview(&operator, &fields);
+    let waiting = run(&operator, &address);
+    let id = cluster.ctl(["approve", "-o", "name"]).ok().text();
+    let _ = waiting.shows(&["Approval required", &format!("holdfastctl approve {}", id.trim())]);
+    assert!(!to.exists());
+    let _ = cluster.ctl(["approve", id.trim(), "--yes"]).ok();
+    let _ = run(&operator, &address).shows(&["Restore succeeded"]);
+    assert!(!entries(&to).is_empty());
+    let _ = operator.post(&format!("{address}/start"), &[]).expect(409);
 }
 
 #[test]

@@ -20,12 +20,12 @@ use std::{
     time::Instant,
 };
 
-pub(crate) const SOURCE: &str = "web1/site";
+pub(super) const SOURCE: &str = "web1/site";
 /// Entries on one page of a directory.
 const PAGE_LEN: usize = 200;
 
 /// File names, and how a page shows them.
-pub(crate) const ODD_NAMES: &[(&[u8], &str)] = &[
+pub(super) const ODD_NAMES: &[(&[u8], &str)] = &[
     (b"caf\xe9", r"caf\xe9"),
     (b"caf%e9", "caf%e9"),
     (b"two\nlines\r\x1b[2J", r"two\nlines\r\u{1b}[2J"),
@@ -39,26 +39,27 @@ pub(crate) const ODD_NAMES: &[(&[u8], &str)] = &[
 ];
 
 /// A cluster with a source whose directory `odd` has a file for each odd name. Each file contains its own name.
-pub(crate) fn site() -> (Cluster, PathBuf) {
+pub(super) fn site() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("site");
     fs::create_dir_all(root.join("odd")).unwrap();
     for (name, _) in ODD_NAMES {
         fs::write(root.join("odd").join(OsStr::from_bytes(name)), name).unwrap();
     }
-    cluster.add_agent("web1", &[&root]);
+    let command = "[command.dump]\nbackup = \"echo dumped\"\n";
+    cluster.add_agent_with("web1", Some("site"), command);
     cluster.apply_source(SOURCE, &root);
     (cluster, root)
 }
 
-pub(crate) fn links(page: &Response, part: &str) -> Vec<String> {
+pub(super) fn links(page: &Response, part: &str) -> Vec<String> {
     page.links()
         .into_iter()
         .filter(|link| link.contains(part))
         .collect()
 }
 
-pub(crate) fn files_at(page: &str, path: &Path) -> String {
+pub(super) fn files_at(page: &str, path: &Path) -> String {
     format!(
         "{page}?source={SOURCE}&path={}",
         encode(path.as_os_str().as_bytes())
@@ -81,10 +82,10 @@ fn download(console: &Console, link: &str) -> Vec<u8> {
     response.body
 }
 
-fn packs(dir: &Path) -> BTreeSet<PathBuf> {
+pub(super) fn files_below(dir: &Path) -> BTreeSet<PathBuf> {
     let below = entries(dir).into_iter().flat_map(|path| {
         if path.is_dir() {
-            packs(&path)
+            files_below(&path)
         } else {
             BTreeSet::from([path])
         }
@@ -95,7 +96,7 @@ fn packs(dir: &Path) -> BTreeSet<PathBuf> {
 #[test]
 fn files_are_browsed_found_and_downloaded_and_corruption_aborts_a_download() {
     let (cluster, root) = site();
-    // More than one node holds.
+    // More entries than one node holds.
     let count = seed::count(1100, 100_000);
     fs::create_dir(root.join("many")).unwrap();
     for number in 0..count {
@@ -105,7 +106,7 @@ fn files_are_browsed_found_and_downloaded_and_corruption_aborts_a_download() {
     fs::write(root.join("deleted.txt"), "deleted").unwrap();
     let _ = cluster.backup(SOURCE).ok();
     let old = cluster.snapshots(SOURCE).remove(0);
-    let before = packs(&cluster.store_dir());
+    let before = files_below(&cluster.store_dir());
     let mut large = vec![0; 12 << 20];
     Rng::new(1).fill(&mut large);
     fs::write(root.join("large"), &large).unwrap();
@@ -196,7 +197,7 @@ fn files_are_browsed_found_and_downloaded_and_corruption_aborts_a_download() {
     let link = files_at("/files/download", &root.join("large"));
     assert!(download(&console, &link) == large);
     let size = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
-    let pack = (&packs(&cluster.store_dir()) - &before)
+    let pack = (&files_below(&cluster.store_dir()) - &before)
         .into_iter()
         .max_by_key(size)
         .unwrap();
