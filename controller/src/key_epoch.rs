@@ -13,7 +13,7 @@ pub(crate) fn current(view: &CatalogView, vault: VaultId) -> Result<u32> {
 }
 
 /// Refuses data that is encrypted with a key that the catalog lacks, as after the controller was restored from a copy that predates
-/// a rotation. The error is transient, so that agents keep their spooled WAL.
+/// a rotation. A backup fails, while WAL is retried until the key is back.
 pub(crate) fn check(view: &CatalogView, session: &Session, epoch: u32) -> Result<()> {
     if epoch <= FIRST_EPOCH {
         return Ok(());
@@ -23,7 +23,11 @@ pub(crate) fn check(view: &CatalogView, session: &Session, epoch: u32) -> Result
         return Ok(());
     }
     Err(Error::refused(
-        ErrorKind::Unavailable,
+        if session.is_journal {
+            ErrorKind::Unavailable
+        } else {
+            ErrorKind::Denied
+        },
         format!(
             "the data is encrypted with a key (epoch {epoch}) that this cluster does not have, so it could not be \
              recovered; see `holdfastctl key status`"

@@ -249,6 +249,16 @@ fn concurrent_lost_and_forged_rotations_lose_nothing() {
             .text()
             .contains("missing from vault")
     );
+    let packs = objects(&cluster.store_dir(), "packs");
+    scenario.change();
+    let cluster = &mut scenario.cluster;
+    let refused = cluster.backup(scenario::SOURCE);
+    assert!(
+        refused.code != 0 && refused.stderr.contains("this cluster does not have"),
+        "{}",
+        refused.stderr
+    );
+    assert_eq!(objects(&cluster.store_dir(), "packs"), packs);
     assert_eq!(key(cluster, "distribute", vault).ok().json()["epoch"], epoch);
 
     // A token that predates the rotation carries only the old key.

@@ -219,7 +219,12 @@ async fn wait(cluster: &Cluster, vault: &VaultRow, epoch: u32, timeout: Duration
             .iter()
             .map(|agent| KeyRow::new(&vault.name, epoch, agent))
             .collect();
-        if rows.iter().all(|row| row.state != State::Unconfirmed) || Instant::now() >= deadline {
+        // A conflict that was reported earlier may be resolved by this grant.
+        let is_awaited = agents
+            .iter()
+            .any(|agent| agent.connected && agent.keys.has_conflict)
+            || rows.iter().any(|row| row.state == State::Unconfirmed);
+        if !is_awaited || Instant::now() >= deadline {
             return Ok(rows);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
