@@ -49,15 +49,17 @@ pub(crate) async fn run(cluster: Cluster, listen: SocketAddr) -> Result<()> {
     let console = Arc::new(Console::new(cluster, address)?);
     message!("Open this link in a browser. It signs in once. Press Ctrl-C to stop the console.");
     crate::output::print(&format!("{}\n", console.session.link()))?;
+    let restores = Arc::new(restore::Runs::default());
     tokio::select! {
-        () = server::serve(listener, console, routes()) => {}
+        () = server::serve(listener, console, routes(Arc::clone(&restores))) => {}
         () = stop.cancelled() => {}
     }
+    restore::stop(&restores).await;
     Ok(())
 }
 
 /// The routes, relative to the session's base path.
-fn routes() -> Router {
+fn routes(restores: Arc<restore::Runs>) -> Router {
     Router::new()
         .route("/", get(overview::show))
         .route("/source", get(source::show))
@@ -71,5 +73,5 @@ fn routes() -> Router {
         .route("/audit", get(audit::show))
         .route("/theme", post(theme::switch))
         .merge(files::routes())
-        .merge(restore::routes())
+        .merge(restore::routes(restores))
 }

@@ -71,12 +71,17 @@ pub fn run() -> ExitCode {
         level: Some("warn".into()),
         ..TelemetryConfig::default()
     };
+    let is_console = matches!(cli.command, cli::Command::Console(_));
     let outcome = runtime.block_on(async {
         let guard = telemetry::init_command(&quiet, "holdfastctl").map_err(error::lift)?;
         let outcome = dispatch_traced(cli).await;
         guard.shutdown().await;
         outcome
     });
+    if is_console {
+        // Downloads and searches may still run on other threads, which would panic if their timers were shut down.
+        std::mem::forget(runtime);
+    }
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(fault) => {

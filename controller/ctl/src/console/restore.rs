@@ -8,6 +8,9 @@ mod form;
 mod preview;
 mod runs;
 
+pub(super) use execute::stop;
+pub(super) use runs::Runs;
+
 use super::{
     failure::{Failure, Reply},
     page::Page,
@@ -19,17 +22,16 @@ use axum::{
 };
 use form::Fields;
 use minijinja::context;
-use runs::Runs;
 use std::sync::Arc;
 
-pub(super) fn routes() -> Router {
+pub(super) fn routes(runs: Arc<Runs>) -> Router {
     Router::new()
         .route("/restore", get(show_form))
         .route("/restore/preview", post(create_preview))
         .route("/restore/{id}", get(show))
         .route("/restore/{id}/start", post(start))
         .route("/restore/{id}/cancel", post(cancel))
-        .with_state(Arc::new(Runs::default()))
+        .with_state(runs)
 }
 
 async fn show_form(page: Page, State(runs): State<Arc<Runs>>, Query(fields): Query<Fields>) -> Reply {

@@ -240,13 +240,18 @@ fn users_need_keys_rights_and_approval(cluster: &Cluster, root: &Path) {
         .shows(&["Not permitted"]);
 
     let operator = Console::start_for_new_user(cluster, "operator", &["--role", "operator", "--keys"]);
+    let _ = cluster
+        .ctl(["user", "create", "bob", "--role", "admin", "--out", "bob"])
+        .ok();
     let _ = cluster.ctl(["approve", "--enable"]).ok();
     let (address, _) = preview(&operator, &fields);
     let waiting = run(&operator, &address);
     let id = cluster.ctl(["approve", "-o", "name"]).ok().text();
     let _ = waiting.shows(&["Approval required", &format!("holdfastctl approve {}", id.trim())]);
     assert!(!to.exists());
-    let _ = cluster.ctl(["approve", id.trim(), "--yes"]).ok();
+    let _ = cluster
+        .ctl(["--config-dir", "bob", "approve", id.trim(), "--yes"])
+        .ok();
     let _ = run(&operator, &address).shows(&["Restore succeeded"]);
     assert!(!entries(&to).is_empty());
     let _ = operator.post(&format!("{address}/start"), &[]).expect(409);

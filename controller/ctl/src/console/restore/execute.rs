@@ -19,13 +19,19 @@ use holdfast_restore::{
     plan::{OnPlan, Paths, Plan},
 };
 use minijinja::{Value, context, value::Serde};
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
 };
 
 /// Seconds between reloads of a restore that is in progress.
 const REFRESH_SECONDS: u32 = 2;
+/// How long the console waits for an interrupted restore before it exits. A restore also survives being killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs the restore in a task, so that it does not depend on the browser's connection.
 pub(super) fn start(cluster: Cluster, runs: &Arc<Runs>, id: u64) -> Result<()> {
@@ -42,9 +48,7 @@ async fn run(cluster: &Cluster, pending: Pending, controls: Controls) -> State {
     let (prepared, changes) = &*pending;
     match &prepared.work {
         Work::Local(restore) => {
-            let mut guard = Unfinished(Some((prepared.plan.target.as_str(), &*controls.cancel)));
             let outcome = restore_here(restore, changes.clone(), &controls).await;
-            guard.0 = None;
             let failed = |fault| Description::of_failure(beside_tail(fault, prepared.open_tail.clone()));
             State::Finished(result_view(outcome.unwrap_or_else(failed)))
         }
@@ -63,15 +67,24 @@ async fn run(cluster: &Cluster, pending: Pending, controls: Controls) -> State {
     }
 }
 
-/// Stops a restore when the console exits, and reports that in the terminal.
-struct Unfinished<'a>(Option<(&'a str, &'a AtomicBool)>);
-
-impl Drop for Unfinished<'_> {
-    fn drop(&mut self) {
-        if let Some((target, cancel)) = self.0 {
-            cancel.store(true, Relaxed);
-            message!("warning: the restore to {target} was interrupted; repeat it with --in-place to resume");
-        }
+/// Interrupts the restore that runs in this process, and gives it time to finish the files that it is writing.
+pub(in super::super) async fn stop(runs: &Runs) {
+    let Some(controls) = runs.running() else { return };
+    controls.cancel.store(true, Relaxed);
+    if controls.is_starting_server.load(Relaxed) {
+        message!(
+            "warning: the server in {} is still recovering, and continues to run",
+            controls.target
+        );
+    } else {
+        message!(
+            "warning: the restore to {} was interrupted; repeat it with --in-place to resume",
+            controls.target
+        );
+    }
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while runs.running().is_some() && Instant::now() < deadline {
+        tokio::time::sleep(STOP_POLL_INTERVAL).await;
     }
 }
 

@@ -43,6 +43,7 @@ pub(super) enum State {
 /// Shared with a restore that runs in this process.
 #[derive(Clone, Default)]
 pub(super) struct Controls {
+    pub(super) target: String,
     pub(super) progress: Arc<Progress>,
     pub(super) cancel: Arc<AtomicBool>,
     pub(super) is_starting_server: Arc<AtomicBool>,
@@ -55,7 +56,7 @@ struct Run {
 
 /// The runs by their numbers, which are never reused.
 #[derive(Default)]
-pub(super) struct Runs(Mutex<BTreeMap<u64, Run>>);
+pub(in super::super) struct Runs(Mutex<BTreeMap<u64, Run>>);
 
 impl Runs {
     pub(super) fn add(&self, preview: Preview) -> u64 {
@@ -105,7 +106,10 @@ impl Runs {
                 );
             }
         };
-        let controls = Controls::default();
+        let controls = Controls {
+            target: pending.0.plan.target.clone(),
+            ..Controls::default()
+        };
         run.state = match pending.0.work {
             // Two restores could have overlapping targets.
             Work::Local(_) if is_busy => {
@@ -118,6 +122,14 @@ impl Runs {
             Work::Agent(_) => State::Submitting,
         };
         Ok((pending, controls))
+    }
+
+    /// The restore that runs in this process, if any.
+    pub(super) fn running(&self) -> Option<Controls> {
+        self.0.lock().values().find_map(|run| match &run.state {
+            State::Running(controls) => Some(controls.clone()),
+            _ => None,
+        })
     }
 
     pub(super) fn set(&self, id: u64, state: State) {
