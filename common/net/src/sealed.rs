@@ -499,7 +499,7 @@ mod tests {
         let forger = SigningKey::generate().unwrap();
         // Of an earlier version, without a name.
         let unnamed = age_seal(b"keys", &recipients).unwrap();
-        assert_eq!(name_in(&unnamed), None);
+        assert_eq!(stanza_of(&unnamed).name.into_inner(), None);
         let objects = [
             seal(&f.admin, SealedKind::VaultKeys, 3),
             seal(&f.admin, SealedKind::VaultKeys, 2),

@@ -267,7 +267,7 @@ fn parse(text: &str) -> Result<JobId> {
 mod tests {
     use super::*;
 
-    fn ended(state: &str, error_kind: &str) -> Result<()> {
+    fn row(state: &str, error_kind: &str) -> JobRow {
         let job = v1::Job {
             id: vec![1; 16].into(),
             kind: "backup".into(),
@@ -279,7 +279,11 @@ mod tests {
             error_kind: error_kind.into(),
             ..v1::Job::default()
         };
-        outcome(&JobRow::try_from(job).unwrap())
+        JobRow::try_from(job).unwrap()
+    }
+
+    fn ended(state: &str, error_kind: &str) -> Result<()> {
+        outcome(&row(state, error_kind))
     }
 
     #[test]
@@ -299,7 +303,7 @@ mod tests {
             assert!(fault.hint.is_some());
         }
         for state in ["queued", "offered", "running"] {
-            assert!(!is_over(state));
+            assert!(!row(state, "").is_over());
         }
     }
 }
