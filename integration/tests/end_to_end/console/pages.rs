@@ -7,6 +7,7 @@ use holdfast_integration::{
         source_document,
     },
     seed::Rng,
+    wait,
 };
 use std::fs;
 
@@ -38,15 +39,17 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
     ]);
     let _ = page(&console, "/audit").shows(&["admin/admin", "web1/good"]);
 
+    everything_becomes_protected(&cluster, &console);
+
     cluster.stop_controller();
     let response = console
         .get("/")
         .expect(503)
         .shows(&["Cluster unavailable", "unknown"]);
-    assert!(!response.html().contains("badge"));
+    assert!(!response.html().contains("protected"));
     cluster.start_controller(None);
     cluster.wait_ready();
-    let _ = page(&console, "/").shows(&["web1/lost"]);
+    let _ = page(&console, "/").shows(&["web1/good"]);
 }
 
 /// Requests a page, and checks what applies to all pages.
@@ -141,4 +144,19 @@ fn a_job_can_be_cancelled(cluster: &Cluster, console: &Console) {
     let cancelled = console.post("/job/cancel", &[("id", &jobs.field("id"))]);
     let _ = console.follow(cancelled).shows(&["Cancelled"]);
     assert_eq!(cluster.job(&id)["state"], "cancelled");
+}
+
+fn everything_becomes_protected(cluster: &Cluster, console: &Console) {
+    let root = cluster.dir().join("data");
+    fs::remove_file(root.join("large")).unwrap();
+    let policy = "kind: Policy\nname: daily\nschedule: '@daily'\ntime_zone: UTC\n";
+    let source = source_document("web1/good", &root, &[]);
+    cluster.apply(&format!("{policy}---\n{source}policy: daily\n"));
+    let _ = cluster.backup("web1/good").ok();
+    assert!(!page(console, "/").text().contains("Everything is protected"));
+    let _ = cluster.ctl(["delete", "source", "web1/lost"]).ok();
+    wait::until("everything to be protected", || {
+        cluster.ctl(["status"]).ok().text().contains("everything is protected").then_some(())
+    });
+    let _ = page(console, "/").shows(&["Everything is protected", "snapshots Protected"]);
 }
