@@ -156,7 +156,12 @@ fn everything_becomes_protected(cluster: &Cluster, console: &Console) {
     assert!(!page(console, "/").text().contains("Everything is protected"));
     let _ = cluster.ctl(["delete", "source", "web1/lost"]).ok();
     wait::until("everything to be protected", || {
-        cluster.ctl(["status"]).ok().text().contains("everything is protected").then_some(())
+        cluster
+            .ctl(["status"])
+            .ok()
+            .text()
+            .contains("everything is protected")
+            .then_some(())
     });
     let _ = page(console, "/").shows(&["Everything is protected", "snapshots Protected"]);
 }
