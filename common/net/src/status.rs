@@ -131,7 +131,8 @@ pub fn from_status(status: &Status) -> Fault {
     };
     if let Some(source) = status.source() {
         let chain = error_chain(source);
-        if !message.contains(&chain) {
+        // The transport's own error adds nothing to a message that already quotes its cause.
+        if !message.contains(chain.strip_prefix("transport error: ").unwrap_or(&chain)) {
             message = format!("{message}: {chain}");
         }
     }
