@@ -147,6 +147,7 @@ impl<'r> Reader<'r> {
                 format: FORMAT,
                 server_version,
                 objects: self.objects,
+                selects_namespaces: !settings.namespaces.is_empty(),
                 gaps: self.summary.gaps.iter().take(GAPS_MAX).cloned().collect(),
             };
             let content = serde_json::to_vec_pretty(&manifest);
@@ -170,6 +171,12 @@ impl<'r> Reader<'r> {
             subject: escape(subject),
             reason,
         });
+    }
+
+    fn note_once(&mut self, note: &str) {
+        if !self.summary.notes.iter().any(|known| known == note) {
+            self.summary.notes.push(note.into());
+        }
     }
 
     fn record(&mut self, subject: String, outcome: Outcome<()>) -> Result<()> {
@@ -286,6 +293,12 @@ impl<'r> Reader<'r> {
             return Err(KubeError::new(ErrorKind::TooLarge, message).into());
         }
         self.track_relations(&id, &object);
+        if object::is_deletion_postponed(resource, &object) {
+            self.note_once(
+                "some volumes or claims are Terminating and will be deleted when they are no longer in use; \
+                 list them with `kubectl get pv,pvc -A`",
+            );
+        }
         if let Some(sink) = &mut self.sink {
             object::remove(&mut object, "/metadata", &["resourceVersion"]);
             let modified = modified(&object);
@@ -310,10 +323,10 @@ impl<'r> Reader<'r> {
         }
         self.related
             .extend(id.namespace.clone().map(|name| (NAMESPACES, name)));
-        let note =
-            "the contents of persistent volumes are not backed up; use a file or database source for them";
-        if id.resource == CLAIMS && !self.summary.notes.iter().any(|known| known == note) {
-            self.summary.notes.push(note.into());
+        if id.resource == CLAIMS {
+            self.note_once(
+                "the contents of persistent volumes are not backed up; use a file or database source for them",
+            );
         }
         if self.settings.cluster_scope() == ClusterResources::None {
             return;

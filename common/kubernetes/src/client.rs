@@ -101,6 +101,7 @@ impl Client {
                 }
                 Ok((429, _)) if attempt < THROTTLED_ATTEMPTS_MAX => {}
                 Ok((502..=504, _)) if attempt < ATTEMPTS_MAX => {}
+                Ok((500, _)) if method == "GET" && attempt < ATTEMPTS_MAX => {}
                 Ok((code, body)) => return Err(Failure::Refused(Refusal::of(code, &body))),
                 Err(error) if error.kind() == ErrorKind::TooLarge => {
                     return Err(Failure::Refused(Refusal {
@@ -130,6 +131,11 @@ impl Client {
 }
 
 pub(crate) fn parse(body: &[u8]) -> Outcome<Value> {
-    let object = serde_json::from_slice(body).ok().filter(Value::is_object);
-    object.ok_or_else(|| Failure::refused("the response is not a valid JSON object"))
+    match serde_json::from_slice::<Value>(body) {
+        Ok(object) if object.is_object() => Ok(object),
+        Err(error) if error.to_string().starts_with("recursion limit") => Err(Failure::refused(
+            "an object exceeds the limit of 128 nested levels, so the whole response is unreadable",
+        )),
+        _ => Err(Failure::refused("the response is not a valid JSON object")),
+    }
 }

@@ -31,6 +31,9 @@ pub(crate) struct Manifest {
     pub format: u32,
     pub server_version: String,
     pub objects: usize,
+    /// The source selected namespaces, so others may depend on its cluster-scoped objects.
+    #[serde(default)]
+    pub selects_namespaces: bool,
     /// Whatever could not be read.
     pub gaps: Vec<Gap>,
 }

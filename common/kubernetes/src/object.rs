@@ -34,7 +34,7 @@ impl Identity {
         })
     }
 
-    /// A namespace, volume or definition.
+    /// An object of a cluster-scoped resource that is served as `v1`.
     pub(crate) fn cluster_scoped(resource: &str, name: &str) -> Self {
         Self {
             resource: resource.into(),
@@ -135,6 +135,11 @@ pub(crate) fn set(value: &mut Value, pointer: &str, key: &str, new: impl Into<Va
 pub(crate) fn has_condition(object: &Value, name: &str) -> bool {
     let is_met = |condition: &Value| condition["type"] == name && condition["status"] == "True";
     items(object, "/status/conditions").iter().any(is_met)
+}
+
+/// A volume or claim whose deletion is postponed for as long as it is in use.
+pub(crate) fn is_deletion_postponed(resource: &str, object: &Value) -> bool {
+    matches!(resource, VOLUMES | CLAIMS) && is_terminating(object) && object["status"]["phase"] == "Bound"
 }
 
 pub(crate) fn is_terminating(object: &Value) -> bool {

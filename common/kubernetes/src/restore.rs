@@ -7,6 +7,7 @@ mod options;
 mod order;
 mod owners;
 mod plan;
+mod references;
 mod report;
 mod sanitise;
 mod volumes;

@@ -29,8 +29,12 @@ fn marked(value: &Value) -> Value {
         let is_number = text.contains('_')
             && text
                 .chars()
-                .all(|c| c.is_ascii_hexdigit() || "_+-.xo".contains(c));
-        if is_word || is_number {
+                .all(|c| c.is_ascii_hexdigit() || "_+-.xoXO".contains(c));
+        let has_radix = matches!(
+            text.trim_start_matches(['+', '-']).as_bytes(),
+            [b'0', b'x' | b'X' | b'o' | b'O' | b'b' | b'B', ..]
+        );
+        if is_word || is_number || (has_radix && !text.contains(char::is_whitespace)) {
             format!("{MARK}{text}")
         } else {
             text.clone()
@@ -58,6 +62,9 @@ mod tests {
             to_text(&json!({"a": "yes", "b": "1_000", "c": "plain", "on": "0755"})),
             "\"on\": '0755'\na: \"yes\"\nb: \"1_000\"\nc: plain\n"
         );
+        for text in ["0X1F", "-0O17", "+0B11", "0X_1F", "0_O7"] {
+            assert_eq!(to_text(&json!({"a": text})), format!("a: \"{text}\"\n"));
+        }
         for text in [
             "",
             "null",

@@ -70,6 +70,7 @@ fn from_file(path: &Path, context: Option<&str>) -> Result<Config> {
         KubeconfigError::ReadConfig(cause, _) => invalid(&cause.to_string()),
         KubeconfigError::Parse(_) => invalid("it is not a valid kubeconfig file"),
         KubeconfigError::LoadContext(name) => invalid(&format!("it has no context {name:?}")),
+        KubeconfigError::ParseProxyUrl(_) => invalid("HTTPS_PROXY or proxy-url is not a valid URL; unset it"),
         _ => invalid("the context's server address or certificate authority is missing or invalid"),
     };
     let mut file = Kubeconfig::read_from(path).map_err(describe)?;

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     Client, KubeError, Result,
     error::{Failure, Outcome},
-    object::{self, CLAIMS, DEFINITIONS, VOLUMES},
+    object::{self, CLAIMS, DEFINITIONS, Identity, VOLUMES},
 };
 use holdfast_core::{ErrorKind, HasKind as _, count_of};
 use std::{
@@ -45,6 +45,7 @@ pub fn run(
         items,
         omitted,
         notes,
+        required,
         ..
     } = Plan::new(files, options, audience)?;
     let volumes = items.iter().filter(|item| item.id.resource == VOLUMES);
@@ -70,9 +71,22 @@ pub fn run(
         run.preview()?;
     } else {
         run.write_all().map_err(|error| {
-            let message = format!("{error}; the restore is incomplete, so run it again to continue");
+            let option = match options.existing {
+                Existing::Fail => " with --existing skip",
+                Existing::Skip | Existing::Replace => "",
+            };
+            let message = format!("{error}; the restore is incomplete, so run it again{option} to continue");
             KubeError::new(error.kind(), message)
         })?;
+    }
+    for (resource, name) in required {
+        let id = Identity::cluster_scoped(resource, &name);
+        let note = match client.find(&id.url()) {
+            Ok(Some(_)) => continue,
+            Ok(None) => "missing from the target, although the restored objects refer to them",
+            Err(_) => "needed by the restored objects, but could not be checked",
+        };
+        run.writer.notes.add(note, id);
     }
     run.report(dry_run, omitted)
 }
@@ -113,6 +127,7 @@ impl Run<'_> {
         let namespaced = self
             .items
             .iter()
+            .filter(|item| !item.is_built_in)
             .map(|item| &item.id)
             .filter(|id| id.namespace.is_some());
         for id in namespaced.filter(|id| !is_default_account(id)) {
@@ -153,7 +168,7 @@ impl Run<'_> {
         match action {
             Action::Create => writer.notes.add("would create", id),
             Action::Replace | Action::Merge | Action::Resume => writer.notes.add("would update", id),
-            Action::Keep => {}
+            Action::Keep | Action::Omit => {}
         }
         self.actions[index] = Some(action);
         Ok(())
@@ -177,7 +192,9 @@ impl Run<'_> {
 
     /// The items that were changed and have not failed.
     fn written(&self, range: std::ops::Range<usize>) -> Vec<usize> {
-        let is_written = |index: &usize| self.actions[*index].is_some_and(|action| action != Action::Keep);
+        let is_written = |index: &usize| {
+            self.actions[*index].is_some_and(|action| !matches!(action, Action::Keep | Action::Omit))
+        };
         range
             .filter(is_written)
             .filter(|index| !self.failures.contains_key(index))
@@ -256,13 +273,20 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn report(mut self, dry_run: bool, omitted: u64) -> Result<Report> {
+    fn report(mut self, dry_run: bool, mut omitted: u64) -> Result<Report> {
         let (mut created, mut updated, mut kept, mut has_claims) = (0, 0, 0, false);
         for (index, item) in self.items.iter().enumerate() {
             has_claims |= item.id.resource == CLAIMS;
             match self.actions[index].filter(|_| !self.failures.contains_key(&index)) {
                 Some(Action::Create) => created += 1,
+                Some(Action::Replace) if !dry_run => {
+                    updated += 1;
+                    self.writer
+                        .notes
+                        .add("existing objects that were replaced", &item.id);
+                }
                 Some(Action::Replace | Action::Merge | Action::Resume) => updated += 1,
+                Some(Action::Omit) => omitted += 1,
                 Some(Action::Keep) => {
                     kept += 1;
                     self.writer
@@ -305,7 +329,8 @@ impl Run<'_> {
                 .for_each(|failure| tracing::warn!(%failure, "a Kubernetes object was not restored"));
         }
         let verb = if dry_run { "would fail" } else { "failed" };
-        let lines: Vec<_> = std::iter::once(format!("{summary}, but {} {verb}:", self.failures.len()))
+        let failed = count_of(self.failures.len() as u64, "object");
+        let lines: Vec<_> = std::iter::once(format!("{failed} {verb} ({summary}):"))
             .chain(failures.take(self.audience.listed_max()))
             .chain(notes.iter().map(|note| format!("note: {note}")))
             .collect();

@@ -1,17 +1,39 @@
-//! Renames namespaces within Helm's release records.
+//! Compares Helm's release records with the target, and renames namespaces within them.
 //!
-//! Otherwise `helm upgrade` and `helm uninstall` in the new namespace would change the objects in the old one.
+//! Without the renaming, `helm upgrade` and `helm uninstall` in the new namespace would change the objects in the old one.
 
 use super::mapping::{self, Mapping};
 use crate::{
+    Client,
+    error::Outcome,
     layout::FILE_MAX,
-    object::{items_mut, set},
+    object::{Identity, encode, items, items_mut, set, text},
     yaml,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
+
+/// Whether `saved` records a deployed revision, and the target has deployed a later one.
+pub(super) fn is_superseded(client: &Client, id: &Identity, saved: &Value) -> Outcome<bool> {
+    let labels = &saved["metadata"]["labels"];
+    if !matches!(id.resource.as_str(), "secrets" | "configmaps")
+        || labels["owner"] != "helm"
+        || labels["status"] != "deployed"
+    {
+        return Ok(false);
+    }
+    let selector = encode(&format!(
+        "owner=helm,status=deployed,name={}",
+        text(labels, "/name")
+    ));
+    let records = client.get(&format!("{}?labelSelector={selector}", id.collection_url()))?;
+    let revision = |record: &Value| text(record, "/metadata/labels/version").parse::<u64>().ok();
+    Ok(items(&records, "/items")
+        .iter()
+        .any(|record| revision(record) > revision(saved)))
+}
 
 /// Returns `None` if the object is a release record that cannot be decoded.
 pub(super) fn rename(mapping: &Mapping, resource: &str, object: &mut Value) -> Option<()> {

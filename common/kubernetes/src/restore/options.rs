@@ -2,7 +2,8 @@
 
 use crate::{
     Result,
-    settings::{check_namespace, check_pattern},
+    object::Identity,
+    settings::{check_namespace, check_pattern, matches},
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -52,6 +53,12 @@ impl Options {
         included
             .chain(self.exclude_resources.iter().map(String::as_str))
             .try_for_each(check_pattern)
+    }
+
+    /// Whether a filter selects the object by its name.
+    pub(super) fn names(&self, id: &Identity) -> bool {
+        let mut filters = self.resources.iter().map(|filter| split_filter(filter));
+        filters.any(|(pattern, name)| matches(pattern, &id.resource) && name == Some(id.name.as_str()))
     }
 }
 

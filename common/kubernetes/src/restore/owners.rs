@@ -42,6 +42,11 @@ impl Owners {
         self.0.insert(original_uid.into(), Some(current));
     }
 
+    /// An omitted object is looked up by name, like one that is not part of the restore.
+    pub(super) fn forget(&mut self, original_uid: &str) {
+        self.0.remove(original_uid);
+    }
+
     /// The references of a saved object whose owners have already been restored.
     pub(super) fn known(&self, saved: &Value) -> Vec<Value> {
         let references = items(saved, "/metadata/ownerReferences").iter();
@@ -50,7 +55,7 @@ impl Owners {
             .collect()
     }
 
-    fn translate(&self, reference: &Value) -> Option<Value> {
+    pub(super) fn translate(&self, reference: &Value) -> Option<Value> {
         let (uid, name) = self.0.get(text(reference, "/uid"))?.as_ref()?;
         let mut reference = reference.clone();
         object::set(&mut reference, "", "uid", uid.as_str());
@@ -71,29 +76,39 @@ impl Owners {
             return translated
                 .ok_or_else(|| Failure::refused("it exists, but its owner could not be restored"));
         }
-        let api_version = text(reference, "/apiVersion");
-        let resources = served.of(client, api_version)?;
-        let Some(resource) = resources
-            .iter()
-            .find(|resource| reference["kind"] == resource.kind.as_str())
-        else {
-            return Ok(None);
-        };
-        let owner = Identity {
-            resource: resource.name.clone(),
-            api_version: api_version.into(),
-            namespace: id.namespace.clone().filter(|_| resource.is_namespaced),
-            name: text(reference, "/name").into(),
-        };
-        let live = client
-            .find(&owner.url())?
-            .filter(|live| !object::is_terminating(live));
-        Ok(live.map(|live| {
-            let mut reference = reference.clone();
-            object::set(&mut reference, "", "uid", text(&live, "/metadata/uid"));
-            reference
-        }))
+        find(client, served, id, reference)
     }
+}
+
+/// Translates a reference of the object `id` if the target has an owner of that name.
+pub(super) fn find(
+    client: &Client,
+    served: &mut Served,
+    id: &Identity,
+    reference: &Value,
+) -> Outcome<Option<Value>> {
+    let api_version = text(reference, "/apiVersion");
+    let resources = served.of(client, api_version)?;
+    let Some(resource) = resources
+        .iter()
+        .find(|resource| reference["kind"] == resource.kind.as_str())
+    else {
+        return Ok(None);
+    };
+    let owner = Identity {
+        resource: resource.name.clone(),
+        api_version: api_version.into(),
+        namespace: id.namespace.clone().filter(|_| resource.is_namespaced),
+        name: text(reference, "/name").into(),
+    };
+    let live = client
+        .find(&owner.url())?
+        .filter(|live| !object::is_terminating(live));
+    Ok(live.map(|live| {
+        let mut reference = reference.clone();
+        object::set(&mut reference, "", "uid", text(&live, "/metadata/uid"));
+        reference
+    }))
 }
 
 /// Adds references, unless the object already has that owner or has been adopted by another controller.

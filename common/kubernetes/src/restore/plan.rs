@@ -3,14 +3,14 @@
 use super::{
     helm, mapping,
     options::{Options, split_filter},
-    order,
+    order, references,
     report::{Audience, Notes, Report},
     sanitise,
 };
 use crate::{
     KubeError, Result,
     layout::{self, FORMAT, MANIFEST, Manifest},
-    object::{CLAIMS, DEFINITIONS, Identity, NAMESPACES, VOLUMES, text},
+    object::{CLAIMS, DEFINITIONS, Identity, NAMESPACES, VOLUMES, items, text},
     settings::{matches, matches_any},
     yaml,
 };
@@ -38,8 +38,10 @@ pub(super) struct Item {
     pub id: Identity,
     /// Its UID in the original cluster.
     pub uid: String,
-    /// It is cluster-scoped, and the restore concerns only some of the objects that may use it. It is never replaced.
+    /// Objects outside the restore may depend on it, so it is never replaced.
     pub is_shared: bool,
+    /// It is one of the API server's roles or bindings, which are only compared with the target.
+    pub is_built_in: bool,
 }
 
 pub(super) struct Plan {
@@ -47,7 +49,11 @@ pub(super) struct Plan {
     pub items: Vec<Item>,
     pub omitted: u64,
     pub notes: Notes,
+    /// The classes and cluster roles that the items need and that are not among them, by resource and name.
+    pub required: BTreeSet<(&'static str, String)>,
     server_version: String,
+    /// The files of the Services, by path.
+    services: BTreeMap<String, usize>,
 }
 
 impl Item {
@@ -85,7 +91,11 @@ impl Plan {
     pub(super) fn new(files: &mut dyn Files, options: &Options, audience: Audience) -> Result<Self> {
         options.check()?;
         let manifest = read_manifest(files)?;
+        let services = files.paths().iter().enumerate();
+        let services = services.filter(|(_, path)| matches!(layout::parse(path), Some((_, "services"))));
         let mut plan = Self {
+            required: BTreeSet::new(),
+            services: services.map(|(file, path)| (path.clone(), file)).collect(),
             items: Vec::new(),
             omitted: 0,
             notes: Notes::new(audience),
@@ -114,7 +124,11 @@ impl Plan {
                 let (id, object) = read_object(files, file)?;
                 if selection.select(&id, &object) {
                     let is_scoped = !(options.namespaces.is_empty() && options.map_namespaces.is_empty());
-                    plan.add(options, file, &id, object, is_scoped && namespace.is_none())?;
+                    let is_scoped =
+                        is_scoped || (manifest.selects_namespaces && options.resources.is_empty());
+                    let is_shared = (is_scoped && namespace.is_none())
+                        || (sanitise::is_protected(&id) && !options.names(&id));
+                    plan.add(files, options, file, &id, object, is_shared)?;
                     continue;
                 }
             }
@@ -128,37 +142,78 @@ impl Plan {
             .filter_map(|path| unselected.remove(path))
         {
             let (id, object) = read_object(files, file)?;
-            plan.add(options, file, &id, object, true)?;
+            plan.add(files, options, file, &id, object, true)?;
         }
         selection.check_used(files.paths())?;
         if options.resources.is_empty() {
-            let others = unselected.keys().filter_map(|path| Some(layout::parse(path)?.1));
-            let others: BTreeSet<_> = others.filter(|resource| *resource != NAMESPACES).collect();
-            for plural in others
-                .into_iter()
-                .filter_map(|resource| resource.split('.').next())
-            {
-                plan.notes
-                    .add("cluster-scoped resources that --namespace omits", escape(plural));
-            }
+            plan.note_unselected(files, &unselected, &selection.namespaces)?;
         }
         if !matches_any(&options.exclude_resources, NAMESPACES) {
             plan.add_missing_namespaces();
         }
         plan.sort()?;
+        for Item { id, .. } in plan.items.iter().filter(|item| item.id.namespace.is_none()) {
+            plan.required
+                .retain(|(resource, name)| *resource != id.resource || *name != id.name);
+        }
         Ok(plan)
+    }
+
+    /// Reports the cluster-scoped objects that `--namespace` omits, and names the bindings of its accounts.
+    fn note_unselected(
+        &mut self,
+        files: &mut dyn Files,
+        unselected: &BTreeMap<String, usize>,
+        namespaces: &BTreeSet<String>,
+    ) -> Result<()> {
+        let mut count = 0;
+        for (path, &file) in unselected {
+            let resource = layout::parse(path).map_or("", |(_, resource)| resource);
+            count += usize::from(resource != NAMESPACES);
+            if resource == "clusterrolebindings.rbac.authorization.k8s.io" {
+                let (id, binding) = read_object(files, file)?;
+                let is_selected = |subject: &Value| namespaces.contains(text(subject, "/namespace"));
+                if !sanitise::is_built_in(&id, &binding)
+                    && items(&binding, "/subjects").iter().any(is_selected)
+                {
+                    self.notes
+                        .add("bindings of this namespace's accounts that --namespace omits", id);
+                }
+            }
+        }
+        if count > 0 {
+            self.notes.add(
+                "cluster-scoped objects that --namespace omits, including built-in ones",
+                count,
+            );
+        }
+        Ok(())
     }
 
     fn add(
         &mut self,
+        files: &mut dyn Files,
         options: &Options,
         file: usize,
         id: &Identity,
         object: Value,
         is_shared: bool,
     ) -> Result<()> {
-        if sanitise::is_generated(id, &object) {
+        let mut service = None;
+        if id.resource == "endpoints" {
+            let path = layout::path_of(&Identity {
+                resource: "services".into(),
+                ..id.clone()
+            });
+            if let Some(&file) = self.services.get(&path) {
+                service = Some(read_object(files, file)?.1);
+            }
+        }
+        if sanitise::is_generated(id, &object, service.as_ref()) {
             self.omitted += 1;
+            if options.names(id) {
+                self.notes.add("omitted because the cluster generates them", id);
+            }
             return Ok(());
         }
         if let Some(reason) = sanitise::omission(id, &object) {
@@ -167,11 +222,16 @@ impl Plan {
             return Ok(());
         }
         let (id, object) = renamed(options, id, object)?;
+        let is_built_in = sanitise::is_built_in(&id, &object) && !options.names(&id);
+        if !is_built_in {
+            self.required.extend(references::of(&id, &object));
+        }
         self.items.push(Item {
             file: Some(file),
             id,
             uid: text(&object, "/metadata/uid").into(),
             is_shared,
+            is_built_in,
         });
         Ok(())
     }
@@ -190,6 +250,7 @@ impl Plan {
             id: Identity::cluster_scoped(NAMESPACES, name),
             uid: String::new(),
             is_shared: true,
+            is_built_in: false,
         }));
     }
 
@@ -443,6 +504,21 @@ mod tests {
             planned(json!({"resources": ["pods/p"]})).unwrap(),
             "namespaces/shop shop/pods/p"
         );
+    }
+
+    #[test]
+    fn a_definition_is_replaced_only_by_name() {
+        let is_shared = |options: Value| {
+            let options: Options = serde_json::from_value(options).unwrap();
+            Plan::new(&mut snapshot(), &options, Audience::Local)
+                .unwrap()
+                .items[0]
+                .is_shared
+        };
+        assert!(is_shared(json!({})));
+        assert!(!is_shared(
+            json!({"resources": ["customresourcedefinitions/widgets.example.com"]})
+        ));
     }
 
     #[test]

@@ -6,7 +6,9 @@ use crate::{
 };
 use serde_json::Value;
 
-const SERVER_FIELDS: [&str; 7] = [
+const SERVER_FIELDS: [&str; 9] = [
+    "deletionTimestamp",
+    "deletionGracePeriodSeconds",
     "uid",
     "resourceVersion",
     "creationTimestamp",
@@ -24,7 +26,7 @@ const JOB_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller
 
 /// The reason why a user's object is not restored.
 pub(super) fn omission(id: &Identity, object: &Value) -> Option<&'static str> {
-    if object::is_terminating(object) {
+    if object::is_terminating(object) && !object::is_deletion_postponed(&id.resource, object) {
         return Some("omitted because they were being deleted");
     }
     let is_finished = match id.resource.as_str() {
@@ -36,7 +38,9 @@ pub(super) fn omission(id: &Identity, object: &Value) -> Option<&'static str> {
 }
 
 /// Whether every cluster creates the object by itself. There are hundreds, so a report only counts them.
-pub(super) fn is_generated(id: &Identity, object: &Value) -> bool {
+///
+/// `service` is the saved Service of an Endpoints object.
+pub(super) fn is_generated(id: &Identity, object: &Value, service: Option<&Value>) -> bool {
     let (labels, annotations) = (&object["metadata"]["labels"], &object["metadata"]["annotations"]);
     let (namespace, name) = (id.namespace.as_deref().unwrap_or_default(), id.name.as_str());
     let is_api_server = (namespace, name) == ("default", "kubernetes");
@@ -54,11 +58,17 @@ pub(super) fn is_generated(id: &Identity, object: &Value) -> bool {
                 )
         ),
         "services" => is_api_server,
-        "endpoints" => {
-            is_api_server
-                || labels["endpoints.kubernetes.io/managed-by"] == "endpoint-controller"
-                || annotations["endpoints.kubernetes.io/last-change-trigger-time"].is_string()
-        }
+        "endpoints" if is_api_server => true,
+        // The controller's label and annotation remain when the selector is removed.
+        "endpoints" => match service {
+            Some(service) => service["spec"]["selector"]
+                .as_object()
+                .is_some_and(|map| !map.is_empty()),
+            None => {
+                labels["endpoints.kubernetes.io/managed-by"] == "endpoint-controller"
+                    || annotations["endpoints.kubernetes.io/last-change-trigger-time"].is_string()
+            }
+        },
         "endpointslices.discovery.k8s.io" => {
             let manager = labels["endpointslice.kubernetes.io/managed-by"].as_str();
             is_api_server || manager.is_some_and(|manager| manager.ends_with("-controller.k8s.io"))
@@ -69,8 +79,41 @@ pub(super) fn is_generated(id: &Identity, object: &Value) -> bool {
     by_resource
         || labels["kube-aggregator.kubernetes.io/automanaged"].is_string()
         || annotations["apf.kubernetes.io/autoupdate-spec"] == "true"
-        || (labels["kubernetes.io/bootstrapping"] == "rbac-defaults"
-            && annotations["rbac.authorization.kubernetes.io/autoupdate"] != "false")
+}
+
+/// Whether the API server maintains this role or binding. A user's copy has the same label, but another name.
+pub(super) fn is_built_in(id: &Identity, object: &Value) -> bool {
+    let metadata = &object["metadata"];
+    let is_reserved = id.name.starts_with("system:")
+        || matches!(
+            (id.namespace.as_deref(), id.name.as_str()),
+            (None, "cluster-admin" | "admin" | "edit" | "view")
+                | (Some("kube-system"), "extension-apiserver-authentication-reader")
+        );
+    is_reserved
+        && metadata["labels"]["kubernetes.io/bootstrapping"] == "rbac-defaults"
+        && metadata["annotations"]["rbac.authorization.kubernetes.io/autoupdate"] != "false"
+}
+
+/// Whether a role or binding has all saved subjects and rules. Aggregated rules belong to other roles.
+pub(super) fn grants_all(live: &Value, saved: &Value) -> bool {
+    let has_all = |list: &str| {
+        items(saved, list)
+            .iter()
+            .all(|item| items(live, list).contains(item))
+    };
+    has_all("/subjects") && (saved["aggregationRule"].is_object() || has_all("/rules"))
+}
+
+/// Whether an older version of the object can damage the target: a definition's schema prunes the fields of all its
+/// objects, and kubeadm's settings contain the cluster's address.
+pub(super) fn is_protected(id: &Identity) -> bool {
+    id.resource == object::DEFINITIONS
+        || matches!(
+            (id.resource.as_str(), id.namespace.as_deref(), id.name.as_str()),
+            ("configmaps", Some("kube-public"), "cluster-info")
+                | ("configmaps", Some("kube-system"), "kubeadm-config" | "kube-proxy")
+        )
 }
 
 /// Prepares an object for creation. Returns a note if the user must know about a change.
@@ -208,6 +251,15 @@ mod tests {
         let secret = |kind| json!({"type": kind, "data": {"token": "YQ=="}});
         assert!(cleaned("secrets", secret("kubernetes.io/service-account-token"))["data"].is_null());
         assert_eq!(cleaned("secrets", secret("Opaque")), secret("Opaque"));
+    }
+
+    #[test]
+    fn only_bound_storage_is_restored_while_it_is_being_deleted() {
+        let id = Identity::cluster_scoped(VOLUMES, "disk");
+        let volume = |phase: &str| json!({"metadata": {"deletionTimestamp": "2027-01-01T00:00:00Z"}, "status": {"phase": phase}});
+        assert!(omission(&id, &volume("Bound")).is_none());
+        assert!(omission(&id, &volume("Released")).is_some());
+        assert_eq!(cleaned(VOLUMES, volume("Bound"))["metadata"], json!({}));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Writes one object: first its content, and later its owners, status and field managers.
 
 use super::{
+    helm,
     options::{Existing, Options},
     owners::{self, Owners, Served},
     plan::{Files, Item},
@@ -10,13 +11,14 @@ use super::{
 use crate::{
     Client,
     error::{Failure, Outcome},
-    object::{self, CLAIMS, Identity, items},
+    object::{self, CLAIMS, Identity, items, items_mut},
 };
 use serde_json::{Value, json};
 use std::collections::HashSet;
 
 /// The field manager of our writes. The last step removes it, so it marks an object whose restore was interrupted.
 const MANAGER: &str = "holdfast-restore";
+const CLAIM_TEMPLATES: &str = "/spec/volumeClaimTemplates";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
@@ -27,6 +29,8 @@ pub(super) enum Action {
     /// Completes an object that an earlier restore created.
     Resume,
     Keep,
+    /// Leaves the object to the target's API server or controllers.
+    Omit,
 }
 
 pub(super) struct Writer<'w> {
@@ -47,15 +51,41 @@ impl Writer<'_> {
     pub(super) fn inspect(&mut self, item: &Item) -> Outcome<(Action, Value, Value)> {
         let (id, options) = (&item.id, self.options);
         let saved = item.load(self.files, options)?;
-        let Some(live) = self.client.find(&id.url())? else {
-            return Ok((Action::Create, saved, Value::Null));
+        let live = self.client.find(&id.url())?;
+        if item.is_built_in {
+            if !live.is_some_and(|live| sanitise::grants_all(&live, &saved)) {
+                self.notes.add(
+                    "built-in roles and bindings whose saved rules or subjects the target lacks \
+                     (restore one with --resource RESOURCE/NAME --existing replace)",
+                    id,
+                );
+            }
+            return Ok((Action::Omit, saved, Value::Null));
+        }
+        let Some(live) = live else {
+            let action = if self.is_outdated(id, &saved)? {
+                Action::Omit
+            } else {
+                Action::Create
+            };
+            return Ok((action, saved, Value::Null));
         };
         if object::is_terminating(&live) {
             return Err(Failure::refused("it is being deleted in the target"));
         }
-        let action = if options.existing == Existing::Replace
+        let replaces = options.existing == Existing::Replace;
+        let differs = saved["spec"] != live["spec"] || saved["data"] != live["data"];
+        if replaces && item.is_shared && sanitise::is_protected(id) && differs {
+            self.notes.add(
+                "kept although they differ, because replacing them affects the whole cluster \
+                 (to replace one, use --resource RESOURCE/NAME without --namespace)",
+                id,
+            );
+        }
+        let action = if replaces
             && !item.is_shared
             && sanitise::is_replaceable(&id.resource, &saved)
+            && !self.is_outdated(id, &saved)?
         {
             Action::Replace
         } else if is_default_account(id) && sanitise::merge_account(&live, &saved) != live {
@@ -71,6 +101,35 @@ impl Writer<'_> {
         Ok((action, saved, live))
     }
 
+    /// Whether writing the object would run, or record as current, a version that the target has moved on from.
+    /// If so, it is reported.
+    fn is_outdated(&mut self, id: &Identity, saved: &Value) -> Outcome<bool> {
+        if helm::is_superseded(self.client, id, saved)? {
+            self.notes.add(
+                "Helm revisions that a later one supersedes in the target \
+                 (run `helm rollback`, or the next upgrade uses the later values)",
+                id,
+            );
+            return Ok(true);
+        }
+        let is_controller = |owner: &&Value| {
+            owner["controller"] == true
+                && (id.resource == "replicasets.apps"
+                    || (id.resource == "jobs.batch" && owner["kind"] == "CronJob"))
+        };
+        if let Some(controller) = items(saved, "/metadata/ownerReferences")
+            .iter()
+            .find(is_controller)
+            && !self.options.names(id)
+            && owners::find(self.client, &mut self.served, id, controller)?.is_some()
+        {
+            self.notes
+                .add("left to their controller, which exists in the target", id);
+            return Ok(true);
+        }
+        Ok(false)
+    }
+
     pub(super) fn write(&mut self, item: &Item) -> Outcome<Action> {
         let (id, (action, saved, live)) = (&item.id, self.inspect(item)?);
         let stored = match action {
@@ -78,6 +137,10 @@ impl Writer<'_> {
             Action::Replace => self.replace(id, saved, &live)?,
             Action::Merge => self.send("PUT", &id.url(), id, sanitise::merge_account(&live, &saved))?,
             Action::Resume | Action::Keep => live,
+            Action::Omit => {
+                self.owners.forget(&item.uid);
+                return Ok(action);
+            }
         };
         self.owners.record(&item.uid, &stored);
         Ok(action)
@@ -85,6 +148,9 @@ impl Writer<'_> {
 
     fn create(&mut self, id: &Identity, mut object: Value) -> Outcome<Value> {
         let references = self.owners.known(&object);
+        let was_terminating = object::is_terminating(&object);
+        let lacks_owner =
+            id.resource == "statefulsets.apps" && self.translate_claim_owners(id, &mut object)?;
         let mut note = sanitise::clean(&id.resource, &mut object);
         if !references.is_empty() {
             object::set(&mut object, "/metadata", "ownerReferences", references);
@@ -96,7 +162,39 @@ impl Writer<'_> {
         if let Some(note) = note {
             self.notes.add(note, id);
         }
+        if was_terminating {
+            self.notes.add(
+                "restored although they were being deleted, because they were still bound",
+                id,
+            );
+        }
+        if lacks_owner {
+            self.notes.add(
+                "restored without the owner in their claim templates, which did not exist yet",
+                id,
+            );
+        }
         Ok(stored)
+    }
+
+    /// The cluster deletes a claim whose owner's UID does not exist, and a template cannot be changed later.
+    /// Returns whether an owner was dropped.
+    fn translate_claim_owners(&mut self, id: &Identity, object: &mut Value) -> Outcome<bool> {
+        let mut lacks_owner = false;
+        for template in items_mut(object, CLAIM_TEMPLATES) {
+            let Some(Value::Array(references)) = template.pointer_mut("/metadata/ownerReferences") else {
+                continue;
+            };
+            for reference in std::mem::take(references) {
+                let translated = match self.owners.translate(&reference) {
+                    None => owners::find(self.client, &mut self.served, id, &reference)?,
+                    known => known,
+                };
+                lacks_owner |= translated.is_none();
+                references.extend(translated);
+            }
+        }
+        Ok(lacks_owner)
     }
 
     /// An update keeps the UID, so the object's dependents survive.
@@ -105,6 +203,13 @@ impl Writer<'_> {
         for key in ["uid", "resourceVersion", "ownerReferences", "finalizers"] {
             if let Some(value) = live["metadata"].get(key) {
                 object::set(&mut object, "/metadata", key, value.clone());
+            }
+        }
+        if id.resource == "statefulsets.apps" {
+            for (template, live) in items_mut(&mut object, CLAIM_TEMPLATES).zip(items(live, CLAIM_TEMPLATES))
+            {
+                let references = items(live, "/metadata/ownerReferences").to_vec();
+                object::set(template, "/metadata", "ownerReferences", references);
             }
         }
         self.send("PUT", &id.url(), id, object)

@@ -183,6 +183,7 @@ fn objects_survive_a_restore_into_a_new_and_into_a_used_cluster() {
         3,
         &["the cluster deleted it"],
     );
+    super::drift::check(cluster, &new);
     assert_no_leak(cluster);
 }
 

@@ -195,6 +195,13 @@ fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
     let _ = new.helm("rollback shop 1 -n copy").ok();
     let _ = new.helm("upgrade shop ./chart -n shop --set size=2").ok();
     assert_eq!([replicas("shop"), replicas("copy")], [2, 1]);
+    assert_prints(
+        restore(cluster, "--namespace shop --resource secrets --existing replace"),
+        0,
+        &["helm rollback"],
+    );
+    let record = new.get("-n shop secret sh.helm.release.v1.shop.v1");
+    assert_eq!(record["metadata"]["labels"]["status"], "superseded");
     let _ = new.helm("uninstall shop -n copy").ok();
     assert_eq!(replicas("shop"), 2);
     assert_no_leak(cluster);
