@@ -31,6 +31,6 @@ pub use policy::{Keep, Missed, OnUnavailable, Policy, PolicyError, STANDARD};
 pub use retention::{Reason, Rules, Taken, plan};
 pub use schedule::{Due, Schedule, ScheduleError};
 pub use store::StoreDocument;
-pub use strength::retains_as_much;
+pub use strength::{keeps_schedule, retains_as_much};
 pub use surge::Usual;
 pub use timetable::{Progress, Run, Timetable};

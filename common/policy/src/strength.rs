@@ -1,4 +1,4 @@
-//! Compares how much two policies retain.
+//! Compares how much protection two policies give.
 
 use crate::Policy;
 
@@ -20,6 +20,16 @@ pub fn retains_as_much(new: Option<&Policy>, old: Option<&Policy>) -> bool {
     }
 }
 
+/// Whether `new` starts every backup that `old` does. Any change to an existing schedule counts as a loss.
+#[must_use]
+pub fn keeps_schedule(new: &Policy, old: &Policy) -> bool {
+    (old.schedule.is_none() && old.run_after.is_none())
+        || (new.schedule == old.schedule
+            && new.run_after == old.run_after
+            && new.window == old.window
+            && new.missed == old.missed)
+}
+
 /// `None` if either policy has no valid rules.
 fn rules_cover(new: &Policy, old: &Policy) -> Option<bool> {
     let (next, last) = (new.rules().ok()??, old.rules().ok()??);
@@ -32,16 +42,17 @@ fn rules_cover(new: &Policy, old: &Policy) -> Option<bool> {
         (next.yearly, last.yearly),
         (next.at_least, last.at_least),
     ];
-    // Without `recovery`, WAL is retained as long as the oldest snapshot.
+    // Without `recovery`, WAL is retained as long as the oldest snapshot. With it, the window's base snapshots
+    // are retained too. Adding and removing it can therefore both lose data.
     let keeps_wal = match (new.recovery().ok()?, old.recovery().ok()?) {
         (Some(new), Some(old)) => new >= old,
-        (new, _) => new.is_none(),
+        (new, old) => new == old,
     };
     // More frequent backups shorten the period that a number of snapshots covers.
     let is_counted = last.last > 0 || last.hourly > 0;
     let keeps_pace = !is_counted || (new.schedule == old.schedule && new.run_after == old.run_after);
     // Another zone moves the boundaries between days.
-    let keeps_zone = new.time_zone.is_none() || old.time_zone.is_none() || new.time_zone == old.time_zone;
+    let keeps_zone = new.time_zone == old.time_zone;
     let keeps_manual = !new.keep.as_ref()?.manual || old.keep.as_ref()?.manual;
     Some(
         counts.iter().all(|(new, old)| new >= old)
@@ -81,6 +92,8 @@ mod tests {
                 r#""keep":{"last":9},"schedule":"@hourly""#,
                 false,
             ),
+            (r#""keep":{"daily":7,"recovery":"1d"}"#, week, false),
+            (week, r#""keep":{"daily":7},"time_zone":"UTC""#, false),
             (r#""sites":["cloud"]"#, "", false),
         ] {
             let result = retains_as_much(policy(new).as_ref(), policy(old).as_ref());

@@ -2,11 +2,25 @@
 //!
 //! These records are deliberately absent from the catalog copies in the stores: a copy can predate a revocation.
 
-use super::{actor::Actor, keys, query::Queries};
+use super::{actor::Actor, keys, model::Admin, query::Queries};
 use crate::error::Result;
 use holdfast_core::{Name, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+
+/// How long the certificate of an administrator is valid.
+pub(crate) const ADMIN_YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
+
+impl Admin {
+    /// An administrator who has never renewed the certificate from `init`.
+    pub(crate) fn first(name: Name) -> Self {
+        Self {
+            name,
+            incarnation: 1,
+            renewed_at: 0,
+        }
+    }
+}
 
 /// What a user may do; see `api::rules`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -203,6 +217,31 @@ pub trait AccessQueries: Queries {
         let is_approver =
             matches!(actor, Actor::Admin(_)) || self.user_of(actor)?.is_some_and(|user| user.is_approver());
         Ok(is_approver && self.person(actor)? != self.person(&approval.requested_by)?)
+    }
+
+    /// When the newest known certificate of an administrator was issued.
+    fn issued_at(&self, admin: &Admin) -> Result<UnixMillis> {
+        Ok(self
+            .meta()?
+            .map_or(0, |meta| meta.founded_at)
+            .max(admin.renewed_at))
+    }
+
+    /// The distinct persons who have valid credentials that can approve requests.
+    fn approvers(&self, now: UnixMillis) -> Result<Vec<Actor>> {
+        let mut people = Vec::new();
+        for admin in self.admins()? {
+            if now < self.issued_at(&admin)?.saturating_add(ADMIN_YEAR_MS) {
+                people.push(Actor::Admin(admin.name));
+            }
+        }
+        for user in self.users()? {
+            let person = user.counts_as.clone().unwrap_or_else(|| user.actor());
+            if user.is_approver() && user.is_active(now) && !people.contains(&person) {
+                people.push(person);
+            }
+        }
+        Ok(people)
     }
 
     /// Whether two-person approval is enabled.

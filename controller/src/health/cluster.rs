@@ -2,7 +2,10 @@
 
 use super::{Concern, DAY_MS, Health, Report};
 use crate::{
-    catalog::{CatalogView, Queries as _},
+    catalog::{
+        CatalogView, Queries as _,
+        access::{ADMIN_YEAR_MS, AccessQueries as _},
+    },
     error::Result,
     fleet::DOUBLE_HINT,
     gc::TAKEOVER,
@@ -14,8 +17,7 @@ use holdfast_policy::words;
 pub(crate) const MESSAGES: &str = "messages";
 /// A wall clock that is further from catalog time than this was wrong, or is: smaller steps are followed.
 pub(crate) const CLOCK_OFFSET_MAX_MS: u64 = 24 * 3600 * 1000;
-/// How long an admin's certificate lasts, and how long before its end that is told.
-const ADMIN_YEAR_MS: u64 = 365 * DAY_MS;
+/// How long before an administrator's certificate expires the warning starts.
 const ADMIN_NOTICE_MS: u64 = 30 * DAY_MS;
 /// A store that will be full sooner than this is told.
 const ROOM_MIN_MS: u64 = 30 * DAY_MS;
@@ -66,10 +68,17 @@ impl Health {
         }
         if let Some(since) = view.retention_paused_at()? {
             let text = "retention is paused: the controller's state was rolled back, so later holds and policy changes \
-                 are lost";
+                 are lost. All users were revoked, and the two-person approval setting may be outdated";
             let concern = Concern::new("rollback", "", text)
-                .helps("reapply them, then run: holdfastctl retention resume");
+                .helps("reapply the changes, create the users again, check `holdfastctl approve`, then run: holdfastctl retention resume");
             concerns.push(Concern { since, ..concern });
+        }
+        if view.requires_approval()? && view.approvers(now)?.len() < 2 {
+            let text = "two-person approval is enabled, but fewer than two independent administrators can approve requests";
+            concerns.push(Concern::new("approvers", "", text).helps(
+                "create another one with the recovery kit: holdfastctl --config-dir NEW_DIR admin renew --kit FILE \
+                 --address HOST:PORT --admin NAME",
+            ));
         }
         if let Some(concern) = admins_end(view, now)? {
             concerns.push(concern);

@@ -112,7 +112,8 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
     let old = old
         .filter(|old| old.name == name)
         .map_or(0, |old| old.incarnation);
-    let newest = old.max(of_name.map_or(0, |admin| admin.incarnation));
+    // An unknown name may still be that of the first administrator, whose certificate from `init` must be revoked.
+    let newest = old.max(of_name.map_or(1, |admin| admin.incarnation));
     let tls = issue(&kit, name, newest.saturating_add(1))?;
     let context = match before {
         Some(context) => Context {
@@ -152,7 +153,7 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
             ..fault
         })?;
     message!(
-        "{who} has a new certificate, valid until {until}; older certificates are revoked.\n\
+        "{who} has a new certificate, valid until {until}; older certificates with this name are revoked.\n\
          The controllers have a new CA, valid until {}; agents obtain new certificates from it automatically.\n\
          Return the recovery kit to offline storage.",
         output::short_time(issuing)

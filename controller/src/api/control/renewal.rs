@@ -3,7 +3,8 @@
 use super::Control;
 use crate::{
     catalog::{
-        Actor, Command, Queries as _,
+        Actor, CatalogView, Command, Queries as _,
+        access::AccessQueries as _,
         model::{Admin, AdminKey},
     },
     error::{Error, Result},
@@ -14,8 +15,27 @@ use holdfast_net::{Identity, pki::ends_at};
 use holdfast_proto::v1;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The certificates of an admin who never renewed one are of this incarnation.
-const FIRST: u32 = 1;
+/// The administrators that `init` and `admin renew` created, by name. The first one may have no record, and is then
+/// known only from the audit log and as the creator of users.
+pub(super) fn known_admins(view: &CatalogView) -> Result<BTreeMap<Name, Admin>> {
+    let trail = view.audit(None, limits::LIST_PAGE)?;
+    let acted = trail
+        .items
+        .iter()
+        .filter_map(|record| record.actor.strip_prefix("admin/")?.parse::<Name>().ok());
+    let creators = view
+        .users()?
+        .into_iter()
+        .filter_map(|user| match user.created_by {
+            Actor::Admin(name) => Some(name),
+            _ => None,
+        });
+    let all = acted.chain(creators).map(Admin::first).chain(view.admins()?);
+    let mut admins = BTreeMap::new();
+    // A record replaces what was inferred.
+    admins.extend(all.map(|admin| (admin.name.clone(), admin)));
+    Ok(admins)
+}
 
 impl Control {
     pub(super) async fn begin_renewal(
@@ -24,24 +44,14 @@ impl Control {
         _: v1::BeginRenewalRequest,
     ) -> Result<v1::BeginRenewalResponse> {
         let view = self.catalog.read().await?;
-        // Whoever did something is in the trail; a page of it names who is active.
-        let trail = view.audit(None, limits::LIST_PAGE)?;
-        let acted = trail
-            .items
-            .iter()
-            .filter_map(|record| record.actor.strip_prefix("admin/"));
-        let mut admins: BTreeMap<String, u32> = acted.map(|name| (name.to_owned(), FIRST)).collect();
-        let renewed = view.admins()?;
-        admins.extend(
-            renewed
-                .into_iter()
-                .map(|admin| (admin.name.to_string(), admin.incarnation)),
-        );
         Ok(v1::BeginRenewalResponse {
             issuing_ca_csr_der: self.certificates.request_ca()?.into(),
-            admins: admins
-                .into_iter()
-                .map(|(name, incarnation)| v1::AdminIncarnation { name, incarnation })
+            admins: known_admins(&view)?
+                .into_values()
+                .map(|admin| v1::AdminIncarnation {
+                    name: admin.name.to_string(),
+                    incarnation: admin.incarnation,
+                })
                 .collect(),
         })
     }

@@ -1,10 +1,11 @@
 //! The calls behind `holdfastctl user`.
 
-use super::{Control, name_of, request_id_of, unexpected};
+use super::{Control, name_of, renewal::known_admins, request_id_of, unexpected};
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _, Reply,
-        access::{AccessChange, AccessQueries as _, User, UserRole, UserSpec},
+        access::{ADMIN_YEAR_MS, AccessChange, AccessQueries as _, User, UserRole, UserSpec},
+        model::Admin,
     },
     check::lift,
     error::{Error, Result},
@@ -59,13 +60,14 @@ impl Control {
         _: v1::ListUsersRequest,
     ) -> Result<v1::ListUsersResponse> {
         let view = self.catalog.read().await?;
-        let users = view.users()?;
-        Ok(v1::ListUsersResponse {
-            users: users
-                .iter()
-                .map(|user| to_wire(&view, user))
-                .collect::<Result<_>>()?,
-        })
+        let mut users = Vec::new();
+        for admin in known_admins(&view)?.values() {
+            users.push(admin_to_wire(&view, admin)?);
+        }
+        for user in view.users()? {
+            users.push(to_wire(&view, &user)?);
+        }
+        Ok(v1::ListUsersResponse { users })
     }
 
     pub(super) async fn revoke_user(
@@ -74,6 +76,13 @@ impl Control {
         request: v1::RevokeUserRequest,
     ) -> Result<v1::RevokeUserResponse> {
         let name = name_of(&request.name)?;
+        let view = self.catalog.read().await?;
+        if view.user(&name)?.is_none() && known_admins(&view)?.contains_key(&name) {
+            return Err(invalid(format!(
+                "only the recovery kit can revoke administrator {name}; run `holdfastctl --config-dir NEW_DIR admin \
+                 renew --kit FILE --address HOST:PORT --admin {name}`, then delete NEW_DIR"
+            )));
+        }
         let change = AccessChange::RevokeUser { name };
         let user = self.change_user(actor, &request.request_id, change).await?;
         Ok(v1::RevokeUserResponse {
@@ -156,6 +165,23 @@ fn spec_of(view: &CatalogView, request: &v1::CreateUserRequest) -> Result<UserSp
         vaults,
         lifetime_ms: request.lifetime_ms,
         has_keys: request.has_keys,
+    })
+}
+
+/// An administrator from `init` or `admin renew`, as a row of the user list.
+fn admin_to_wire(view: &CatalogView, admin: &Admin) -> Result<v1::User> {
+    let created_at = view.issued_at(admin)?;
+    let expires_at = created_at.saturating_add(ADMIN_YEAR_MS);
+    let is_active = unix_millis(holdfast_core::now()) < expires_at;
+    Ok(v1::User {
+        name: admin.name.to_string(),
+        role: UserRole::Admin.as_str().into(),
+        state: if is_active { "active" } else { "expired" }.into(),
+        created_at,
+        created_by: "recovery-kit".into(),
+        expires_at,
+        has_keys: true,
+        ..v1::User::default()
     })
 }
 

@@ -7,6 +7,7 @@ use crate::catalog::{
     command::{Actor, Refusal, Reply},
     keys,
     kv::Read,
+    model::Admin,
     query::Queries as _,
 };
 use holdfast_core::ErrorKind;
@@ -34,7 +35,10 @@ pub(super) fn guard<R: Read>(
     let now = cx.now;
     let mut open = cx.txn.approvals()?;
     open.retain(|approval| approval.requested_by == proposal.actor && now < approval.expires_at);
-    let known = open.iter().find(|approval| approval.operation == operation);
+    let known = open
+        .iter()
+        .filter(|approval| sensitive::covers(&approval.operation, &operation))
+        .max_by_key(|approval| approval.approved_by.is_some());
     let reply = run(cx)?;
     if let Some(approval) = known.filter(|approval| approval.approved_by.is_some()) {
         cx.txn.delete(keys::approval(approval.id));
@@ -43,6 +47,16 @@ pub(super) fn guard<R: Read>(
     cx.txn.roll_back();
     cx.txn.begin_command();
     let what = format!("{} {}", operation.action, operation.object);
+    let similar = open
+        .iter()
+        .rfind(|approval| approval.approved_by.is_some() && approval.operation.action == operation.action);
+    let note = similar.map_or_else(String::new, |approval| {
+        format!(
+            ". Request {} is approved, but its object or details differ ({})",
+            approval.id,
+            approval.summary()
+        )
+    });
     let id = match known {
         Some(pending) => pending.id,
         None => request(cx, operation, open.len())?,
@@ -52,7 +66,7 @@ pub(super) fn guard<R: Read>(
         ErrorKind::ApprovalNeeded,
         format!(
             "approval {id} is required for {}; ask another administrator to run `holdfastctl approve {id}`, then \
-             repeat this command",
+             repeat this command{note}",
             what.trim_end()
         ),
     )))
@@ -98,13 +112,21 @@ pub(super) fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, approve: boo
         return Ok(Reply::Done);
     }
     if !cx.txn.can_approve(actor, &approval)? {
+        let requester = &approval.requested_by;
+        let person = cx.txn.person(actor)?;
+        let why = if actor == requester {
+            "you cannot approve your own request".to_owned()
+        } else if person == cx.txn.person(requester)? {
+            format!(
+                "{actor} and the requester {requester} both count as {person}, because a user created while \
+                 approvals are enabled counts as its creator"
+            )
+        } else {
+            format!("{actor} is not an administrator of all vaults")
+        };
         return refuse(
             ErrorKind::Denied,
-            format!(
-                "{actor} cannot approve a request of {}: a different person must approve it, and users created \
-                 while approvals are required count as their creator",
-                approval.requested_by
-            ),
+            format!("{why}; ask another administrator to approve request {id}"),
         );
     }
     if approval.approved_by.is_none() {
@@ -118,6 +140,7 @@ pub(super) fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, approve: boo
 pub(super) fn set_rule<R: Read>(cx: &mut Context<'_, '_, R>, required: bool) -> Outcome {
     let changed = cx.txn.requires_approval()? != required;
     if changed && required {
+        record_admins(cx)?;
         check_second_person(cx)?;
         cx.txn.put(vec![keys::APPROVAL_RULE], &cx.now)?;
     } else if changed {
@@ -135,22 +158,27 @@ pub(super) fn set_rule<R: Read>(cx: &mut Context<'_, '_, R>, required: bool) -> 
     })
 }
 
+/// The first administrator has no record until the first renewal, but must be counted as an approver.
+fn record_admins<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+    let creators = cx.txn.users()?.into_iter().map(|user| user.created_by);
+    for actor in creators.chain([cx.proposal.actor.clone()]) {
+        if let Actor::Admin(name) = actor
+            && cx.txn.admin(&name)?.is_none()
+        {
+            cx.txn.put(keys::admin(&name), &Admin::first(name.clone()))?;
+        }
+    }
+    Ok(())
+}
+
 /// Refuses to enable approvals if nobody could approve the caller's requests.
 fn check_second_person<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
-    let (admins, users) = (cx.txn.admins()?, cx.txn.users()?);
-    let approvers = users
+    if cx
+        .txn
+        .approvers(cx.now)?
         .iter()
-        .filter(|user| user.is_approver() && user.is_active(cx.now));
-    // The first administrator has no record until the first renewal, but is the creator of the first user.
-    let creators = users
-        .iter()
-        .map(|user| user.created_by.clone())
-        .filter(|creator| matches!(creator, Actor::Admin(_)));
-    let mut people = approvers
-        .map(|user| user.actor())
-        .chain(admins.into_iter().map(|admin| Actor::Admin(admin.name)))
-        .chain(creators);
-    if people.any(|person| person != cx.proposal.actor) {
+        .any(|person| *person != cx.proposal.actor)
+    {
         return Ok(());
     }
     refuse(

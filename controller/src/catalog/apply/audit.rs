@@ -124,7 +124,10 @@ fn describe(command: &Command) -> (&'static str, String) {
             snapshot.to_string(),
         ),
         Command::AcceptChange { source } => ("source.accept", source.to_string()),
-        Command::PauseRetention => ("retention.pause", String::new()),
+        Command::PauseRetention => (
+            "retention.pause",
+            "rollback detected; all users revoked".to_owned(),
+        ),
         Command::ResumeRetention => ("retention.resume", String::new()),
         Command::NoteScrub { scrub } => ("store.scrub", format!("{} packs", scrub.done)),
         Command::NoteRootDamage { damaged, .. } => ("store.damage", format!("{} roots", damaged.len())),

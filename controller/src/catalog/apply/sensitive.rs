@@ -1,5 +1,6 @@
 //! Decides which commands need two-person approval, and describes them for the approver.
 
+use super::sources::Settings;
 use crate::{
     catalog::{
         access::{AccessChange, Operation, UserSpec},
@@ -10,18 +11,45 @@ use crate::{
     error::{Error, Result},
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
-use holdfast_policy::{Policy, STANDARD};
+use holdfast_policy::{Policy, STANDARD, keeps_schedule, retains_as_much};
 use serde::Serialize;
 use serde_json::{Value, json};
+
+const DELETE_SNAPSHOT: &str = "snapshot.delete";
+const ONLY_SNAPSHOT: &str = "this is the only snapshot of its source";
+const NEWEST_SNAPSHOT: &str = "this is the newest snapshot of its source";
+
+/// Whether a request for `shown` also covers `wanted`. A warning that no longer applies, for example after a new
+/// backup, does not invalidate the approval of a deletion.
+pub(super) fn covers(shown: &Operation, wanted: &Operation) -> bool {
+    let risk = |operation: &Operation| {
+        [NEWEST_SNAPSHOT, ONLY_SNAPSHOT]
+            .iter()
+            .position(|warning| operation.details.contains(warning))
+    };
+    shown.action == wanted.action
+        && shown.object == wanted.object
+        && (shown.details == wanted.details
+            || (shown.action == DELETE_SNAPSHOT && risk(shown) > risk(wanted)))
+}
 
 /// The operation to approve, or `None` if the command needs no approval. Reads the state before the command.
 ///
 /// The match is exhaustive, so that each new command gets a decision.
 pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option<Operation>> {
     Ok(match command {
-        Command::DeleteSnapshot { snapshot, .. } => view
-            .snapshot(*snapshot)?
-            .and_then(|found| on_snapshot("snapshot.delete", &found, Value::Null)),
+        Command::DeleteSnapshot { snapshot, .. } => match view.snapshot(*snapshot)? {
+            Some(found) => {
+                let mut details = json!({});
+                let source = view.source(&found.source)?;
+                if let Some(source) = source.filter(|source| source.latest == Some(found.id)) {
+                    let is_only = source.snapshots == 1;
+                    details["warning"] = json!(if is_only { ONLY_SNAPSHOT } else { NEWEST_SNAPSHOT });
+                }
+                on_snapshot(DELETE_SNAPSHOT, &found, details)
+            }
+            None => None,
+        },
         Command::HoldSnapshot {
             snapshot,
             reason,
@@ -33,7 +61,7 @@ pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option
             }
             let before = json!({"reason": found.hold, "until": time(found.hold_until)});
             let after = (!reason.is_empty()).then(|| json!({"reason": reason, "until": time(*until)}));
-            on_snapshot("snapshot.release", &found, json!({"before": before, "after": after}))
+            on_snapshot("snapshot.release", &found, json!({"hold": {"before": before, "after": after}}))
         }),
         Command::DeleteSource { source } => needs("source.delete", source, json!({})),
         Command::DeleteAgent {
@@ -61,18 +89,23 @@ pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option
             document,
             time_zone,
         } => match stored_policy(view, name)? {
-            Some(before) => weaker("policy.put", name, Some(before), Some(Plan::of(document, time_zone))),
+            Some(before) => weaker("policy.put", name, Some(&before), &Plan::of(document, time_zone)),
             None => None,
         },
         // Any other policy can be deleted only while no source uses it.
         Command::DeletePolicy { name } if name.as_str() == STANDARD => weaker(
             "policy.delete",
             name,
-            stored_policy(view, name)?,
-            Some(Plan::built_in(name)),
+            stored_policy(view, name)?.as_ref(),
+            &Plan::built_in(name),
         ),
-        Command::PutSource { source, policy, .. } | Command::PutSourceSpec { source, policy, .. } => {
-            other_policy(view, source, policy)?
+        Command::PutSource { source, document, files, postgres, limits, policy } => {
+            let settings = Settings { files, postgres, spec: None, limits };
+            changed_source(view, source, document, &settings, policy)?
+        }
+        Command::PutSourceSpec { source, document, spec, limits, policy } => {
+            let settings = Settings { files: &None, postgres: &None, spec: Some(spec), limits };
+            changed_source(view, source, document, &settings, policy)?
         }
         Command::Replica(ReplicaChange::Delete { name }) => needs("store.delete", name, json!({})),
         Command::Replica(ReplicaChange::Put { name, document, .. }) => {
@@ -155,11 +188,8 @@ fn needs(action: &str, object: impl ToString, details: Value) -> Option<Operatio
     })
 }
 
-fn on_snapshot(action: &str, snapshot: &Snapshot, hold: Value) -> Option<Operation> {
-    let mut details = json!({"finished_at": time(snapshot.finished_at)});
-    if !hold.is_null() {
-        details["hold"] = hold;
-    }
+fn on_snapshot(action: &str, snapshot: &Snapshot, mut details: Value) -> Option<Operation> {
+    details["finished_at"] = json!(time(snapshot.finished_at));
     needs(action, format!("{}@{}", snapshot.source, snapshot.id), details)
 }
 
@@ -217,10 +247,18 @@ impl Plan {
         }
     }
 
-    fn policy(&self) -> Option<Policy> {
+    /// The policy for a comparison with `other`. The zone of the built-in policy is not recorded, so against it only a
+    /// zone that the document names counts, and it counts as a change.
+    fn policy(&self, other: Option<&Self>) -> Option<Policy> {
         let mut policy = Policy::from_json(&self.document).ok()?;
-        policy.time_zone = policy.time_zone.or(self.time_zone.clone());
+        if other.is_some_and(|other| other.time_zone.is_some()) {
+            policy.time_zone = policy.time_zone.or(self.time_zone.clone());
+        }
         Some(policy)
+    }
+
+    fn shown(&self) -> Value {
+        parsed(&self.document)
     }
 }
 
@@ -230,47 +268,72 @@ fn stored_policy(view: &impl Queries, name: &Name) -> Result<Option<Plan>> {
     Ok(stored.or_else(|| (name.as_str() == STANDARD).then(|| Plan::built_in(name))))
 }
 
-/// Assigning another policy to an existing source.
-fn other_policy(view: &impl Queries, source: &SourceRef, change: &PolicyChange) -> Result<Option<Operation>> {
-    let after = match change {
-        PolicyChange::Keep | PolicyChange::Standard => return Ok(None),
+/// The operation, if an existing source gets a weaker policy or any change to what it backs up.
+fn changed_source(
+    view: &impl Queries,
+    name: &SourceRef,
+    document: &str,
+    new: &Settings<'_>,
+    change: &PolicyChange,
+) -> Result<Option<Operation>> {
+    let Some(source) = view.source(name)? else {
+        return Ok(None);
+    };
+    let old = Settings {
+        files: &source.files,
+        postgres: &source.postgres,
+        spec: source.spec.as_ref(),
+        limits: &source.limits,
+    };
+    let old_policy = view.source_plan(name)?.map(|plan| plan.policy);
+    let new_policy = match change {
+        PolicyChange::Keep | PolicyChange::Standard => old_policy.as_ref(),
         PolicyChange::None => None,
         PolicyChange::Is(name) => Some(name),
     };
-    let before = view.source_plan(source)?.map(|plan| plan.policy);
-    if view.source(source)?.is_none() || before.as_ref() == after {
+    let plan = |name: Option<&Name>| name.map_or(Ok(None), |name| stored_policy(view, name));
+    let (before, after) = (plan(old_policy.as_ref())?, plan(new_policy)?);
+    let keeps_policy = old_policy.as_ref() == new_policy
+        || after
+            .as_ref()
+            .is_some_and(|after| protects_as_much(after, before.as_ref()));
+    if keeps_policy && (old.files, old.postgres, old.spec) == (new.files, new.postgres, new.spec) {
         return Ok(None);
     }
-    let plan = |name: Option<&Name>| name.map_or(Ok(None), |name| stored_policy(view, name));
-    Ok(weaker("source.put", source, plan(before.as_ref())?, plan(after)?))
+    // Backups use the settings, which an API client can send independently of the document.
+    let shown = |settings: &Settings<'_>, plan: Option<Plan>| -> Result<Value> {
+        let mut shown = value(settings)?;
+        shown["policy"] = plan.map_or_else(|| "none".into(), |plan| plan.shown());
+        Ok(shown)
+    };
+    let details =
+        json!({"before": shown(&old, before)?, "after": shown(new, after)?, "document": parsed(document)});
+    Ok(needs("source.put", name, details))
 }
 
-/// The operation, if `after` could retain less than `before`. Without a policy, nothing expires.
-fn weaker(
-    action: &str,
-    object: impl ToString,
-    before: Option<Plan>,
-    after: Option<Plan>,
-) -> Option<Operation> {
-    let is_safe = match (
-        before.as_ref().map(Plan::policy),
-        after.as_ref().map(Plan::policy),
-    ) {
-        // A policy that cannot be parsed cannot be compared.
-        (Some(None), _) | (_, Some(None)) => false,
-        (before, after) => {
-            holdfast_policy::retains_as_much(after.flatten().as_ref(), before.flatten().as_ref())
-        }
-    };
-    if is_safe {
+/// The operation, if `after` could protect less than `before`.
+fn weaker(action: &str, name: &Name, before: Option<&Plan>, after: &Plan) -> Option<Operation> {
+    if protects_as_much(after, before) {
         return None;
     }
-    let shown = |plan: Option<Plan>| plan.map(|plan| parsed(&plan.document));
     needs(
         action,
-        object,
-        json!({"before": shown(before), "after": shown(after)}),
+        name,
+        json!({"before": before.map(Plan::shown), "after": after.shown()}),
     )
+}
+
+/// Whether `after` backs up and retains at least what `before` does. Without a policy, nothing expires.
+fn protects_as_much(after: &Plan, before: Option<&Plan>) -> bool {
+    match (
+        after.policy(before),
+        before.map(|before| before.policy(Some(after))),
+    ) {
+        (Some(new), None) => retains_as_much(Some(&new), None),
+        (Some(new), Some(Some(old))) => retains_as_much(Some(&new), Some(&old)) && keeps_schedule(&new, &old),
+        // A policy that cannot be parsed cannot be compared.
+        (None, _) | (_, Some(None)) => false,
+    }
 }
 
 fn parsed(document: &str) -> Value {

@@ -15,9 +15,13 @@ use std::collections::BTreeSet;
 const DOCUMENT_MAX: usize = 64 * 1024;
 
 /// What a source's document says, as far as it is acted upon.
+#[derive(serde::Serialize)]
 pub(super) struct Settings<'c> {
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) files: &'c Option<FilesSpec>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) postgres: &'c Option<PostgresSpec>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) spec: Option<&'c SourceSpec>,
     pub(super) limits: &'c HostLimits,
 }

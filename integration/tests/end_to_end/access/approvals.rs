@@ -2,7 +2,7 @@
 
 use super::{DENIED, FOREIGN, OWN, admin, as_user, assert_stream_ends, create_user, start};
 use holdfast_integration::harness::{Cluster, Members, Options, Output, source_document};
-use std::fs;
+use std::{fs, path::Path};
 
 /// Requires exit code 14, and returns the ID of the request.
 fn requested(output: Output) -> String {
@@ -21,11 +21,82 @@ fn approved(cluster: &Cluster, line: &str) {
     let _ = admin(cluster, line).ok();
 }
 
-pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
-    let apply = |name: &str, document: String| {
-        fs::write(cluster.dir().join(name), document).unwrap();
-        format!("apply -f {name}")
+fn lacks_approvers(cluster: &Cluster) -> bool {
+    let status = admin(cluster, "status -o json").ok().text();
+    status.contains("fewer than two independent administrators")
+}
+
+/// Writes a document, and returns the command that applies it.
+fn apply_file(cluster: &Cluster, name: &str, document: &str) -> String {
+    fs::write(cluster.dir().join(name), document).unwrap();
+    format!("apply -f {name}")
+}
+
+/// Changes that stop backups or release snapshots without lowering a `keep` value.
+fn less_protection_needs_approval(cluster: &Cluster) {
+    let apply = |document: &str| admin(cluster, &apply_file(cluster, "change.yaml", document));
+    let policy = "kind: Policy\nname: yearly\nschedule: '0 0 1 1 *'\nkeep: {last: 1, recovery: 14d}\n";
+    let plain = "kind: Policy\nname: plain\nschedule: '0 0 1 1 *'\n";
+    let standard = "kind: Policy\nname: standard\nschedule: '0 1 * * *'\n\
+                    keep: {daily: 14, weekly: 8, monthly: 12, recovery: 14d}\n";
+    let root = cluster.dir().join("own-data");
+    let source = |root: &Path, exclude: &[&str], policy: &str| {
+        format!(
+            "{}policy: {policy}\n",
+            source_document("own/empty", root, exclude)
+        )
     };
+    let _ = apply(policy).ok();
+    let _ = apply(plain).ok();
+    let _ = apply(&source(&root, &[], "keep")).ok();
+    for weaker in [
+        policy.replace(", recovery: 14d", ""),
+        format!("{standard}time_zone: Pacific/Kiritimati\n"),
+        plain.replace("1 1 *", "2 1 *"),
+        plain.replace("schedule: '0 0 1 1 *'\n", ""),
+        format!("{plain}window: 03:00-04:00\n"),
+        source(&root, &["/db/"], "keep"),
+        source(&root.join("file"), &[], "keep"),
+    ] {
+        requested(apply(&weaker));
+    }
+    let _ = apply(standard).ok();
+
+    // The approval covers the whole document.
+    let id = requested(apply(&source(&root, &[], "none")));
+    let _ = as_user(cluster, "bob", &format!("approve {id} --yes")).ok();
+    let refused = apply(&source(&root, &["*.db"], "none"));
+    assert!(
+        refused.stderr.contains(&format!("Request {id} is approved")),
+        "{}",
+        refused.stderr
+    );
+    let other = requested(refused);
+    let shown = as_user(cluster, "bob", &format!("approve {other}")).ok().text();
+    assert!(other != id && shown.contains("*.db"), "{shown}");
+    let _ = apply(&source(&root, &[], "none")).ok();
+}
+
+/// Follows the runbook for a stolen administrator directory.
+fn the_kit_revokes_an_administrator(cluster: &Cluster, renew: &str) {
+    let users = admin(cluster, "user list -o json").ok().rows();
+    let of_kit: Vec<_> = users
+        .iter()
+        .filter(|user| user["created_by"] == "recovery-kit")
+        .collect();
+    assert!(
+        of_kit.len() == 2 && of_kit.iter().any(|user| user["name"] == "rescue"),
+        "{users:?}"
+    );
+    let refused = admin(cluster, "user revoke rescue").expect_code(2);
+    assert!(refused.stderr.contains("--admin rescue"), "{}", refused.stderr);
+    let _ = as_user(cluster, "discard", renew).ok();
+    fs::remove_dir_all(cluster.dir().join("discard")).unwrap();
+    let _ = as_user(cluster, "rescue", "status").expect_code(DENIED);
+}
+
+pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
+    let apply = |name: &str, document: String| apply_file(cluster, name, &document);
     let policy = |daily: u32| format!("kind: Policy\nname: keep\nkeep: {{daily: {daily}}}\n");
     let source = |name: &str, policy: &str| {
         format!(
@@ -88,6 +159,23 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
     assert_eq!(cluster.snapshots(OWN), snapshots);
     assert!(!cluster.dir().join("agent-restores/approved").exists());
 
+    less_protection_needs_approval(cluster);
+    let details = |snapshot: &str| {
+        let id = requested(admin(cluster, &format!("snapshot delete {snapshot}")));
+        as_user(cluster, "bob", &format!("approve {id}")).ok().text()
+    };
+    assert!(!details(other).contains("warning"));
+    assert!(details(&cluster.snapshots(FOREIGN)[0]).contains("the only snapshot"));
+    // The approval remains valid when a new backup makes the warning obsolete.
+    let _ = cluster.backup(FOREIGN).ok();
+    let newest = cluster.snapshots(FOREIGN).remove(0);
+    assert!(details(&newest).contains("the newest snapshot"));
+    let delete = format!("snapshot delete {newest}");
+    let id = requested(admin(cluster, &delete));
+    let _ = as_user(cluster, "bob", &format!("approve {id} --yes")).ok();
+    let _ = cluster.backup(FOREIGN).ok();
+    let _ = admin(cluster, &delete).ok();
+
     // An approval covers neither other parameters nor another requester.
     let id = requested(admin(cluster, &restore));
     let shown = as_user(cluster, "bob", &format!("approve {id}")).ok().text();
@@ -111,7 +199,8 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
     // Neither directly, nor through a new user, nor for that user.
     approved(cluster, "user create puppet --role admin --out puppet");
     let own = requested(admin(cluster, "approve --disable"));
-    let _ = admin(cluster, &format!("approve {own} --yes")).expect_code(DENIED);
+    let refused = admin(cluster, &format!("approve {own} --yes")).expect_code(DENIED);
+    assert!(refused.stderr.contains("your own request"), "{}", refused.stderr);
     let _ = as_user(cluster, "puppet", &format!("approve {own} --yes")).expect_code(DENIED);
     let of_puppet = requested(as_user(cluster, "puppet", "approve --disable"));
     let _ = admin(cluster, &format!("approve {of_puppet} --yes")).expect_code(DENIED);
@@ -125,6 +214,7 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
     let _ = as_user(cluster, "rescue", &format!("approve {own} --yes")).ok();
     let _ = admin(cluster, "approve --disable").ok();
     let _ = admin(cluster, &format!("snapshot delete {other}")).ok();
+    the_kit_revokes_an_administrator(cluster, &renew);
 }
 
 #[test]
@@ -160,4 +250,10 @@ fn approvals_and_revocations_survive_a_failover() {
     let _ = admin(cluster, &format!("snapshot undelete {snapshot}")).ok();
     assert_ne!(requested(admin(cluster, &delete)), id);
     assert_eq!(cluster.snapshots(FOREIGN), [snapshot]);
+
+    // A user who counts as the first administrator does not replace bob.
+    approved(cluster, "user create puppet --role admin --out puppet");
+    assert!(!lacks_approvers(cluster));
+    let _ = admin(cluster, "user revoke bob").ok();
+    assert!(lacks_approvers(cluster));
 }

@@ -92,6 +92,17 @@ pub(super) fn revoked_and_expired_users_stay_out(cluster: &mut Cluster) {
     cluster.start_controller(None);
     cluster.wait_ready();
     let _ = as_user(cluster, "all-viewer", "status").expect_code(DENIED);
+    let status = admin(cluster, "status -o json").ok().text();
+    assert!(
+        status.contains("All users were revoked, and the two-person approval setting"),
+        "{status}"
+    );
+    assert!(
+        admin(cluster, "audit -o json")
+            .ok()
+            .text()
+            .contains("all users revoked")
+    );
 
     create_user(cluster, "brief", "--role viewer --expires 30m");
     assert_stream_ends(cluster, &address, "brief", &job, || cluster.set_clock_ahead(1900));
