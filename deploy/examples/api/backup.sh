@@ -15,13 +15,20 @@ readonly ATTEMPTS=200
 
 # call METHOD REQUEST [GRPCURL_OPTION...]: tries the addresses in turn, and prints the responses.
 call() {
-    local method=$1 request=$2 attempt status
+    local method=$1 request=$2 attempt status error
     shift 2
     for ((attempt = 0; attempt < ATTEMPTS; attempt++)); do
         status=0
-        grpcurl -cacert "$credentials/ca.crt" -cert "$credentials/user.crt" -key "$credentials/user.key" \
-            -keepalive-time 10 -d "$request" "$@" \
-            "${addresses[attempt % ${#addresses[@]}]}" "holdfast.v1.ControlService/$method" || status=$?
+        {
+            error=$(grpcurl -cacert "$credentials/ca.crt" -cert "$credentials/user.crt" -key "$credentials/user.key" \
+                -keepalive-time 10 -d "$request" "$@" \
+                "${addresses[attempt % ${#addresses[@]}]}" "holdfast.v1.ControlService/$method" 2>&1 >&3) || status=$?
+        } 3>&1
+        [ -z "$error" ] || printf '%s\n' "$error" >&2
+        # Rejected credentials already fail the reflection request, for which grpcurl exits with 1.
+        case $error in
+            *'code = PermissionDenied'* | *'code = Unauthenticated'*) return 1 ;;
+        esac
         # grpcurl exits with 1 if it cannot connect, and with 64 plus the status code if the call fails.
         case $status in
             0) return 0 ;;

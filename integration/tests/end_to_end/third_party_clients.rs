@@ -93,6 +93,7 @@ fn the_examples_run_a_backup_across_a_failover() {
     );
     let _ = Output::of(protoc).ok();
     check_health_and_reflection(cluster);
+    check_revoked_user_is_not_retried(cluster);
     check_names_follow_addresses(cluster);
 
     // Each member has its own IP address, so a relayed connection needs that address in the leader's certificate.
@@ -175,6 +176,17 @@ fn the_examples_run_a_backup_across_a_failover() {
     );
     assert!(!is_serving(&health), "{health:#?}");
     eprintln!("without a quorum: {}{}", health.text(), health.stderr);
+}
+
+fn check_revoked_user_is_not_retried(cluster: &Cluster) {
+    let _ = cluster
+        .ctl(["user", "create", "gone", "--role", "operator", "--out", "gone"])
+        .ok();
+    let _ = cluster.ctl(["user", "revoke", "gone"]).ok();
+    let mut script = cluster.command(&project("deploy/examples/api/backup.sh"));
+    script.args(["gone", SOURCE, cluster.address()]);
+    let refused = Output::of(script).expect_code(1);
+    assert_eq!(refused.stderr.matches("revoked").count(), 1, "{refused:#?}");
 }
 
 fn check_health_and_reflection(cluster: &Cluster) {

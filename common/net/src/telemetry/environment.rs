@@ -102,9 +102,10 @@ impl<F: Fn(&str) -> Option<String>> Environment<F> {
 
     fn is_enabled(&self) -> bool {
         !self.get("OTEL_SDK_DISABLED").is_some_and(|value| is_true(&value))
-            && self
-                .get("OTEL_TRACES_EXPORTER")
-                .is_none_or(|list| list.split(',').any(|exporter| exporter.trim() == "otlp"))
+            && self.get("OTEL_TRACES_EXPORTER").is_none_or(|list| {
+                list.split(',')
+                    .any(|exporter| exporter.trim().eq_ignore_ascii_case("otlp"))
+            })
     }
 
     fn protocol(&self) -> Result<Protocol> {
@@ -170,6 +171,7 @@ mod tests {
         for (variables, expected) in [
             ("ENDPOINT=http://[::1]:4317", "http://[::1]:4317"),
             ("ENDPOINT=http://a INSECURE=true", "http://a"),
+            ("ENDPOINT=https://a OTEL_TRACES_EXPORTER=OTLP", "https://a"),
             (
                 "ENDPOINT=https://a OTEL_TRACES_EXPORTER=console,otlp",
                 "https://a",
