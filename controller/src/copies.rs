@@ -2,6 +2,7 @@
 //! them once more. The copy lies there twice. What is lost or damaged of either is put back.
 
 mod keys;
+mod newer_keys;
 mod partial;
 mod presence;
 mod records;
@@ -16,12 +17,12 @@ use crate::{
     raft::Catalog,
 };
 use bytes::Bytes;
-use holdfast_core::limits;
+use holdfast_core::{VaultId, limits};
 use holdfast_net::catalog_copy::{self, COPY_MAX};
 use holdfast_proto::v1;
 use holdfast_store::{Area, ObjectKind, ObjectName, Store};
 use records::Fingerprint;
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::Mutex, time::Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -46,6 +47,7 @@ pub struct Copies {
     is_follower: bool,
     written: Mutex<Written>,
     error: parking_lot::Mutex<Option<String>>,
+    stored_epochs: parking_lot::Mutex<BTreeMap<VaultId, u32>>,
 }
 
 /// The last copy of this process.
@@ -74,6 +76,7 @@ impl Copies {
             store,
             written: Mutex::default(),
             error: parking_lot::Mutex::default(),
+            stored_epochs: parking_lot::Mutex::default(),
         })
     }
 
@@ -184,6 +187,7 @@ impl Copies {
             self.catalog
                 .propose(Actor::System, None, Command::PauseRetention)
                 .await?;
+            self.import_newer_keys().await?;
         }
         Ok(())
     }

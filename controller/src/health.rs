@@ -248,7 +248,12 @@ impl Health {
         report.concerns.extend(members::concerns(&self.member.statuses()));
         report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
         count_agents(&view, scope, &mut report.counts)?;
-        keys::concerns(&view, now, &mut report.concerns)?;
+        keys::concerns(
+            &view,
+            &self.maintenance.stored_epochs(),
+            now,
+            &mut report.concerns,
+        )?;
         report.counts.scrubbed_at = view.scrub()?.finished_at;
         report.counts.failed_last_day = failed_jobs(&view, scope, now)?;
         if scope.is_limited() {

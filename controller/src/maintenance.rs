@@ -9,12 +9,15 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use holdfast_core::{Name, RequestId, VaultId};
 use holdfast_proto::v1;
+use std::collections::BTreeMap;
 
 /// The stores and what keeps them in order.
 #[async_trait::async_trait]
 pub trait Maintenance: Send + Sync {
     /// Snapshots and pages of journals that the store holds and the catalog does not know.
     fn unknown_roots(&self) -> UnknownRoots;
+    /// The newest key epoch in the store, for the vaults whose catalog record was found to be older.
+    fn stored_epochs(&self) -> BTreeMap<VaultId, u32>;
     /// Every store and its free space.
     async fn stores(&self) -> Vec<v1::StoreStatus>;
     /// Keeps a vault's key object at every store, durably, before the catalog knows it: a key is used

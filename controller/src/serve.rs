@@ -175,6 +175,10 @@ async fn assemble(
     if let Err(error) = copies.detect_rollback().await {
         tracing::warn!(%error, "cannot compare the catalog with its copies");
     }
+    // After the comparison, because an import adds audit records.
+    if !member.is_clustered() {
+        copies.import_newer_keys().await?;
+    }
     let upkeep = Upkeep {
         sites: Arc::clone(&sites),
         copies: Arc::clone(&copies),

@@ -18,7 +18,7 @@ use holdfast_core::{ErrorKind, Name, RequestId, VaultId, limits};
 use holdfast_net::sealed;
 use holdfast_proto::v1;
 use holdfast_store::{Finished, ObjectName, Store, StoreError};
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// Names tried for a key object before something is wrong.
 const KEY_NAMES_TRIED: u32 = 64;
@@ -45,6 +45,10 @@ pub struct Upkeep {
 impl Maintenance for Upkeep {
     fn unknown_roots(&self) -> UnknownRoots {
         self.gc.unknown()
+    }
+
+    fn stored_epochs(&self) -> BTreeMap<VaultId, u32> {
+        self.copies.stored_epochs()
     }
 
     async fn stores(&self) -> Vec<v1::StoreStatus> {

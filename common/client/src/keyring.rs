@@ -7,7 +7,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Name, VaultId};
 use holdfast_net::{
-    durable,
+    Fault, durable,
     keys::SealingKey,
     sealed::{self, SealedHeader, SealedKind},
 };
@@ -151,10 +151,41 @@ impl Context {
                     "this context does not have key epoch {epoch} of vault {}",
                     vault.name
                 );
-                Err(fault(ErrorKind::Denied, text).with_hint(
-                    "administrators obtain it with `holdfastctl admin renew --kit FILE`; users need new credentials",
-                ))
+                Err(fault(ErrorKind::Denied, text).with_hint(self.key_remedy()))
             }
+        }
+    }
+
+    /// Fails unless this context can read a vault's newest backups. A user who was given no keys for the vault passes.
+    pub fn check_keys(&self, vault: &VaultRow) -> Result<()> {
+        if self.is_user() && self.keys(vault.id)?.is_none() {
+            return Ok(());
+        }
+        self.current_keys(vault).map(drop)
+    }
+
+    /// Fails if the vault's newest key object has a valid signature from a key that this context does not trust.
+    pub fn check_signer(&self, vault: &VaultRow) -> Result<()> {
+        match sealed::signer(&vault.key_object, vault.id) {
+            Some(signer) if !self.admin_public_keys.contains(&signer) => {
+                let text = format!(
+                    "the keys of vault {} are signed by {signer}, which this context does not trust",
+                    vault.name
+                );
+                Err(fault(ErrorKind::Unauthenticated, text).with_hint(format!(
+                    "if `holdfastctl audit` shows that another administrator created or rotated them, {}",
+                    self.key_remedy()
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn key_remedy(&self) -> &'static str {
+        if self.is_user() {
+            "ask an administrator for new credentials created with --keys"
+        } else {
+            "obtain the current keys with `holdfastctl admin renew --kit FILE`"
         }
     }
 
@@ -169,7 +200,18 @@ impl Context {
             return Err(fault(ErrorKind::Denied, text)
                 .with_hint("ask an administrator for credentials created with --keys"));
         }
-        self.open_keys_with(&self.sealing, vault)
+        if self.newest_keys(vault).is_none() {
+            self.check_signer(vault)?;
+        }
+        self.open_keys_with(&self.sealing, vault).map_err(|fault| {
+            // Another administrator encrypted them, to the recovery kit and to themselves.
+            if fault.kind == ErrorKind::Denied && fault.hint.is_none() {
+                let message = format!("cannot open the keys of vault {}: {}", vault.name, fault.message);
+                Fault { message, ..fault }.with_hint(self.key_remedy())
+            } else {
+                fault
+            }
+        })
     }
 
     /// The same with another key that they are sealed to.

@@ -29,7 +29,8 @@ pub enum RepoError {
     },
     /// A key that this vault's keyring does not hold.
     #[error(
-        "the data is encrypted with key epoch {number}, which is not available here; see `holdfastctl key status`"
+        "{text} {number}, which the client or agent that reads it does not have; see `holdfastctl key status`",
+        text = RepoError::UNKNOWN_KEY
     )]
     UnknownKey {
         /// Number of the epoch key.
@@ -56,6 +57,11 @@ pub enum RepoError {
     /// The compressor or the cipher refused; does not depend on the data's meaning.
     #[error("{0} failed")]
     Primitive(&'static str),
+}
+
+impl RepoError {
+    /// How the message of [`Self::UnknownKey`] begins.
+    pub const UNKNOWN_KEY: &str = "the data is encrypted with key epoch";
 }
 
 impl HasKind for RepoError {

@@ -110,6 +110,11 @@ impl Journal {
         Ok(both.map(|(tree, file)| tree.entry.mtime.unix_millis().min(file.kept_at)))
     }
 
+    /// Fails unless the page that lists a file can be decrypted. No content is read. Blocks the thread.
+    pub(crate) fn check_page(&self, name: &str) -> Result<()> {
+        self.page(name).map(drop)
+    }
+
     fn page(&self, name: &str) -> Result<Snapshot> {
         let file = self
             .files

@@ -1,4 +1,4 @@
-//! Agents that do not use their vault's current key epoch.
+//! Key epochs that the catalog lacks, and agents that do not use their vault's current epoch.
 
 use super::Concern;
 use crate::{
@@ -6,24 +6,38 @@ use crate::{
     error::Result,
     key_epoch,
 };
-use holdfast_core::{UnixMillis, limits};
+use holdfast_core::{UnixMillis, VaultId, limits};
 use holdfast_net::sealed::FIRST_EPOCH;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 /// An unfinished rotation is shown at once, but causes a notification only after this time.
 const QUIET_MS: u64 = 15 * 60 * 1000;
 
-pub(super) fn concerns(view: &CatalogView, now: UnixMillis, concerns: &mut Vec<Concern>) -> Result<()> {
+pub(super) fn concerns(
+    view: &CatalogView,
+    stored_epochs: &BTreeMap<VaultId, u32>,
+    now: UnixMillis,
+    concerns: &mut Vec<Concern>,
+) -> Result<()> {
     let mut vaults = HashMap::new();
     for vault in view.vaults()? {
-        vaults.insert(vault.id, (vault.name, key_epoch::current(view, vault.id)?));
+        let (name, epoch) = (vault.name, key_epoch::current(view, vault.id)?);
+        if let Some(stored) = stored_epochs.get(&vault.id).filter(|stored| **stored > epoch) {
+            let text = format!(
+                "the store has key epoch {stored}, but the catalog has only epoch {epoch}, so newer backups cannot be restored"
+            );
+            let concern = Concern::new(format!("key lost {name}"), format!("vault {name}"), text).broken();
+            concerns.push(concern.helps("import the key with `holdfastctl takeover --from STORE --kit KIT`"));
+        }
+        vaults.insert(vault.id, (name, epoch));
     }
+    let is_rolled_back = view.retention_paused_at()?.is_some();
     let mut after = None;
     loop {
         let page = view.agents(after.as_deref(), limits::LIST_PAGE)?;
         concerns.extend(page.items.iter().filter_map(|agent| {
             let (vault, epoch) = vaults.get(&agent.vault)?;
-            concern(agent, vault.as_str(), *epoch, now)
+            concern(agent, vault.as_str(), *epoch, is_rolled_back, now)
         }));
         after = page.next;
         if after.is_none() {
@@ -32,7 +46,7 @@ pub(super) fn concerns(view: &CatalogView, now: UnixMillis, concerns: &mut Vec<C
     }
 }
 
-fn concern(agent: &Agent, vault: &str, epoch: u32, now: UnixMillis) -> Option<Concern> {
+fn concern(agent: &Agent, vault: &str, epoch: u32, is_rolled_back: bool, now: UnixMillis) -> Option<Concern> {
     let (name, rotation) = (&agent.name, &agent.rotation);
     if rotation.has_conflict || rotation.epoch > epoch {
         let text =
@@ -47,6 +61,13 @@ fn concern(agent: &Agent, vault: &str, epoch: u32, now: UnixMillis) -> Option<Co
     // An agent without a signing key has never connected, and cannot store backups.
     if epoch <= FIRST_EPOCH || rotation.epoch == epoch || agent.signing_key.is_empty() {
         return None;
+    }
+    // The agent may have been rolled back too, and then cannot read its own newest snapshots.
+    if is_rolled_back && rotation.granted_epoch < epoch {
+        let text =
+            format!("it lacks key epoch {epoch} of vault {vault}, so its backups and restores can fail");
+        let concern = Concern::new(format!("key missing {name}"), format!("agent {name}"), text).broken();
+        return Some(concern.helps(format!("run `holdfastctl key distribute {vault}`")));
     }
     let text = format!(
         "it has not switched to key epoch {epoch} of vault {vault}, and may still encrypt with an older key"

@@ -46,6 +46,16 @@ fn key(cluster: &Cluster, command: &str, vault: &str) -> Output {
     cluster.ctl(["key", command, vault, "--timeout", "2m", "-o", "json"])
 }
 
+/// Runs a command line, and checks its exit code and a part of its output.
+#[track_caller]
+fn expect(cluster: &Cluster, line: &str, code: i32, part: &str) {
+    let output = cluster.ctl(line.split(' ')).expect_code(code);
+    assert!(
+        output.text().contains(part) || output.stderr.contains(part),
+        "{output:#?}"
+    );
+}
+
 /// The files of `packs` or `keys` in a store.
 fn objects(store: &Path, area: &str) -> Vec<PathBuf> {
     entries(&store.join(area))
@@ -128,6 +138,12 @@ fn files_and_wal_are_restored_across_a_rotation() {
 
     // One agent switches while it runs, and the other when it returns.
     let cluster = &mut world.cluster;
+    expect(
+        cluster,
+        "user create dba --role operator --keys --out dba",
+        0,
+        "Created",
+    );
     let old_keys = agent_keys(cluster, AGENT);
     let old_packs = objects(&cluster.store_dir(), "packs");
     cluster.kill_agent("web1");
@@ -158,6 +174,18 @@ fn files_and_wal_are_restored_across_a_rotation() {
     assert_unreadable(&new_packs, old_keys);
 
     let cluster = &world.cluster;
+    // A user with the old key can read the base backup, but not the later WAL.
+    let dry_run = format!("restore {SOURCE} --to rehearsal --dry-run");
+    expect(cluster, &dry_run, 0, "would restore");
+    for (line, code, part) in [
+        (dry_run.as_str(), 10, "encrypted with key epoch 2"),
+        ("doctor", 4, "does not have key epoch 2"),
+        ("key status", 4, "new credentials"),
+        ("verify web1/files", 4, "a key is missing"),
+    ] {
+        expect(cluster, &format!("--config-dir dba {line}"), code, part);
+    }
+
     let assert_files = |to: &Path| {
         for name in ["before", "after"] {
             let restored = fs::read_to_string(restored_root(to, &root).join(name));
@@ -204,6 +232,72 @@ fn copy_dir(from: &Path, to: &Path) {
     let mut command = Command::new("cp");
     command.arg("-a").arg(from).arg(to);
     let _ = Output::of(command).ok();
+}
+
+/// Saves or restores everything except the store, like an image of a host whose store is on another disk.
+fn copy_image(cluster: &mut Cluster, copy: impl Fn(&Path, &Path)) {
+    let agents = [scenario::AGENT, "web2"];
+    let mut dirs = vec![cluster.data_dir(), cluster.config_dir()];
+    for agent in agents {
+        cluster.kill_agent(agent);
+        dirs.push(cluster.agent(agent).state_dir.clone());
+    }
+    cluster.stop_controller();
+    for (number, dir) in dirs.iter().enumerate() {
+        copy(dir, &cluster.dir().join(format!("image-{number}")));
+    }
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    for agent in agents {
+        cluster.start_agent(agent, None);
+        cluster.wait_connected(agent);
+    }
+}
+
+/// No agent and no keyring has the newest epoch, so only the store shows that it exists.
+fn check_rollback_of_everything_but_the_store(scenario: &mut Scenario) {
+    let vault = scenario::AGENT;
+    let roll_back = |cluster: &mut Cluster| copy_image(cluster, |dir, image| copy_dir(image, dir));
+    copy_image(&mut scenario.cluster, copy_dir);
+    let _ = key(&scenario.cluster, "rotate", vault).ok();
+    scenario.change();
+    scenario.backup();
+    roll_back(&mut scenario.cluster);
+    expect(&scenario.cluster, "status --check", 4, "key distribute");
+    expect(&scenario.cluster, "key status", 4, "key distribute");
+    scenario.assert_all_restore();
+    let _ = key(&scenario.cluster, "distribute", vault).ok();
+    scenario.change();
+    scenario.backup();
+
+    // The first administrator does not know the signing key of a second one.
+    let cluster = &mut scenario.cluster;
+    let renew = format!(
+        "admin renew --kit kit.txt --address {} --admin two",
+        cluster.address()
+    );
+    let rotate = format!("key rotate {vault} --timeout 2m");
+    for line in [
+        renew.as_str(),
+        rotate.as_str(),
+        "token create web3 --out web3.token",
+    ] {
+        let _ = cluster.ctl(format!("--config-dir two {line}").split(' ')).ok();
+    }
+    let create_user = format!("user create late --role operator --keys --out late --vault {vault}");
+    for (line, code) in [("doctor", 4), ("key status web3", 4), (create_user.as_str(), 12)] {
+        expect(cluster, line, code, "admin renew --kit");
+    }
+    assert!(!cluster.dir().join("late").exists());
+
+    // Neither does the restored controller, which therefore cannot import the key by itself.
+    roll_back(cluster);
+    expect(cluster, "status --check", 4, "the store has key epoch");
+    let taken = with_kit(cluster, &cluster.kit(), &["takeover"]).ok();
+    assert!(taken.stderr.contains("key distribute"), "{taken:#?}");
+    let _ = key(cluster, "distribute", vault).ok();
+    assert!(!cluster.ctl(["status"]).text().contains("key epoch"));
+    scenario.assert_all_restore();
 }
 
 #[test]
@@ -298,4 +392,5 @@ fn concurrent_lost_and_forged_rotations_lose_nothing() {
     scenario.assert_all_restore();
     let cluster = &scenario.cluster;
     let _ = with_kit(cluster, &cluster.kit(), &["recover", &id, "--to", "recovered"]).ok();
+    check_rollback_of_everything_but_the_store(&mut scenario);
 }

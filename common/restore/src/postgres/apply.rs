@@ -364,6 +364,17 @@ impl Work<'_> {
 
     /// Counts all trees, and what would be removed.
     fn preview(&mut self, opener: &mut BlobOpener) -> Result<()> {
+        // WAL that was archived after a key rotation needs a newer key than the base backup.
+        if let (Some(way), Some(to)) = (self.way, &self.request.recover_to) {
+            for name in way
+                .files
+                .iter()
+                .filter(|name| to.journal.files().contains_key(*name))
+            {
+                self.check_cancelled()?;
+                to.journal.check_page(name)?;
+            }
+        }
         let plan = self.plan;
         for target in &plan.tablespaces {
             self.tablespace(opener, target, &Destination::path(&target.dir))?;

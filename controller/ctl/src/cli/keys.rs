@@ -19,7 +19,7 @@ pub(crate) enum KeyCommand {
     Distribute(KeyArgs),
     /// Show which key epoch each agent uses.
     ///
-    /// Exits with 4 if an agent does not use its vault's current key.
+    /// Exits with 4 if an agent does not use its vault's current key, or if your own keys are outdated.
     Status {
         /// Name of the vault [default: all vaults].
         vault: Option<Name>,

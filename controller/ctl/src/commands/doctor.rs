@@ -310,6 +310,14 @@ async fn vaults(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
             );
             continue;
         }
+        let context = &cluster.context;
+        if let Err(fault) = context
+            .check_signer(&vault)
+            .and_then(|()| context.check_keys(&vault))
+        {
+            checks.fault(&what, &fault, "holdfastctl audit");
+            continue;
+        }
         match sealed::verify_signature_only(&vault.key_object, trusted, vault.id) {
             Ok(_) => checks.good(&what, "its key object is signed by an administrator"),
             Err(e) => checks.bad(&what, e.to_string(), "holdfastctl audit"),

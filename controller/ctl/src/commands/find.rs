@@ -111,7 +111,9 @@ pub(super) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
             "{} of the backups could not be searched",
             count_of(unread, "part")
         );
-        return Err(fault(ErrorKind::Partial, text).with_hint("holdfastctl verify"));
+        return Err(fault(ErrorKind::Partial, text).with_hint(
+            "check for missing keys with `holdfastctl key status`, and for damage with `holdfastctl verify`",
+        ));
     }
     if rows.is_empty() {
         let text = format!(

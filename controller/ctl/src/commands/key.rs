@@ -14,7 +14,7 @@ use crate::{
     rows::{AgentRow, VaultRow},
 };
 use holdfast_core::{ErrorKind, Name, message};
-use holdfast_net::{keys::SealingRecipient, sealed};
+use holdfast_net::{Fault, keys::SealingRecipient, sealed};
 use holdfast_proto::v1;
 use holdfast_repo::VaultKeys;
 use serde::Serialize;
@@ -44,6 +44,10 @@ pub(super) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
             check_agents(&agents_of(cluster, &vault).await?, &keys)?;
             let keys = keys.rotated().map_err(lift)?;
             publish(cluster, &vault, &args.vault, &keys).await?;
+            message!(
+                "note: to read new backups, users with keys need new credentials, and other administrators must run \
+                 `holdfastctl admin renew --kit FILE`"
+            );
             distribute(cluster, &vault, &keys, &args).await
         }
         KeyCommand::Distribute(args) => {
@@ -247,7 +251,14 @@ async fn status(cluster: &Cluster, name: Option<&Name>, format: Format) -> Resul
         rows.extend(own.map(|agent| KeyRow::new(&vault.name, epoch, agent)));
     }
     output::print(&output::rows(&rows, format)?)?;
-    verdict(&rows, ErrorKind::Findings)
+    verdict(&rows, ErrorKind::Findings)?;
+    let checked = vaults
+        .iter()
+        .try_for_each(|vault| cluster.context.check_keys(vault));
+    checked.map_err(|fault| Fault {
+        kind: ErrorKind::Findings,
+        ..fault
+    })
 }
 
 /// Fails with `kind` unless every agent uses its vault's current key.
@@ -256,9 +267,20 @@ fn verdict(rows: &[KeyRow], kind: ErrorKind) -> Result<()> {
     let Some(first) = behind.iter().max_by_key(|row| row.state) else {
         return Ok(());
     };
-    let text = format!(
-        "the rotation is not in effect: the current key is not in use on {}",
-        count_of(behind.len() as u64, "agent")
-    );
+    let text = if first.state == State::UnknownKey {
+        let ahead = behind.iter().filter(|row| row.state == State::UnknownKey).count();
+        format!(
+            "the cluster is missing a key that is in use on {}",
+            count_of(ahead as u64, "agent")
+        )
+    } else {
+        format!(
+            "{} not switched to the current key yet",
+            match behind.len() {
+                1 => "1 agent has".to_owned(),
+                count => format!("{count} agents have"),
+            }
+        )
+    };
     Err(fault(kind, text).with_hint(first.remedy()))
 }

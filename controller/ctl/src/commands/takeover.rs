@@ -55,6 +55,7 @@ pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     if !args.accept_loss {
         findings::verdict(&[], &gaps).map_err(|fault| fault.with_hint("nothing was imported; complete the store from another copy, or use --accept-loss to discard the missing snapshots and their holds"))?;
     }
+    let vaults_before = get::vaults(cluster).await?;
     let (mut parts, skipped) = parts(cluster, &recovery, &kit).await?;
     parts.push(v1::TakeOverRequest {
         store: bytes_of(store.as_bytes()),
@@ -75,6 +76,18 @@ pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         .into_inner();
     for reason in &taken.reasons {
         message!("warning: {reason}");
+    }
+    for vault in recovery.vaults() {
+        let (id, epoch) = (vault.keys.vault(), vault.keys.current_epoch());
+        if let Some(known) = vaults_before
+            .iter()
+            .find(|known| known.id == id && known.epoch() < epoch)
+        {
+            let name = &known.name;
+            message!(
+                "imported key epoch {epoch} of vault {name}; send it to the agents with: holdfastctl key distribute {name}"
+            );
+        }
     }
     if taken.deleted > 0 {
         message!(

@@ -87,7 +87,12 @@ async fn permitted_keys(cluster: &Cluster, names: &[Name]) -> Result<Vec<(Name, 
             );
             return Err(fault(ErrorKind::Denied, text).with_hint("holdfastctl doctor"));
         }
-        granted.push((name, cluster.vault_keys(vault.id).await?));
+        // With outdated keys, the user could not read new backups.
+        let keys = cluster.context.current_keys(&vault).map_err(|fault| Fault {
+            message: format!("no user was created: {}", fault.message),
+            ..fault
+        })?;
+        granted.push((name, keys));
     }
     Ok(granted)
 }

@@ -14,6 +14,7 @@ use crate::{
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, VaultId, message};
 use holdfast_net::Fault;
 use holdfast_proto::v1::{self, verify_stores_response::Body};
+use holdfast_repo::RepoError;
 use holdfast_restore::{Problem, Progress, Verifier, VerifyReport, shown};
 use serde::Serialize;
 use std::{
@@ -52,6 +53,12 @@ struct Finding {
 }
 
 impl Report {
+    /// Whether every finding is about a missing key epoch. Findings carry their cause only as text.
+    fn lacks_only_keys(&self) -> bool {
+        let lacks_key = |finding: &Finding| finding.problem.contains(RepoError::UNKNOWN_KEY);
+        self.findings.len() as u64 == self.findings_count && self.findings.iter().all(lacks_key)
+    }
+
     fn add(&mut self, finding: Finding, format: Format) {
         self.findings_count += 1;
         if matches!(format, Format::Table | Format::Wide) {
@@ -116,6 +123,14 @@ pub(super) async fn run(
             )
             .with_hint("holdfastctl cluster members"))
         }
+        count if report.lacks_only_keys() => Err(fault(
+            ErrorKind::Findings,
+            format!(
+                "{} could not be verified, because a key is missing",
+                count_of(count, "object")
+            ),
+        )
+        .with_hint("run `holdfastctl key status`; if it reports no problem, the data may be damaged")),
         count => Err(fault(
             ErrorKind::Findings,
             format!("{} damaged or missing", count_of(count, "object")),
