@@ -36,10 +36,9 @@ impl Archiving {
             Who::Server => return,
         };
         self.watched(watched).arm(Trap {
-            phase: phase.into(),
-            nth: 1,
             delay,
             victim: Some(handle),
+            ..Trap::at(phase)
         });
     }
 

@@ -6,7 +6,7 @@ use std::{
     fmt,
     io::{BufRead, BufReader},
     process::{Child, Command, ExitStatus, Stdio},
-    sync::{Arc, Condvar, Mutex},
+    sync::{Arc, Condvar, Mutex, OnceLock},
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -35,6 +35,8 @@ pub struct Trap {
     pub delay: Duration,
     /// Whom to kill; the watched process itself when absent.
     pub victim: Option<Victim>,
+    /// Set by the kill. Clones share it, so of several processes with one trap, only the first is killed.
+    pub spent: Arc<OnceLock<()>>,
 }
 
 impl Trap {
@@ -46,6 +48,7 @@ impl Trap {
             nth: 1,
             delay: Duration::ZERO,
             victim: None,
+            spent: Arc::default(),
         }
     }
 }
@@ -320,9 +323,11 @@ fn take_line(line: &str, log: &Log, child: &Mutex<Child>) {
     {
         trap.nth -= 1;
         if trap.nth == 0 {
-            kill_after = Some((trap.delay, trap.victim.take()));
+            if trap.spent.set(()).is_ok() {
+                kill_after = Some((trap.delay, trap.victim.take()));
+            }
             state.trap = None;
-            state.sprung = true;
+            state.sprung = kill_after.is_some();
         }
     }
     if let Some((delay, victim)) = kill_after {

@@ -72,10 +72,10 @@ impl Run {
             Who::Controller => cluster.controller(),
         };
         watched_process.arm(Trap {
-            phase: phase.into(),
             nth,
             delay,
             victim: Some(victim_handle),
+            ..Trap::at(phase)
         });
         let mut command = cluster.command(&cluster.binaries().ctl());
         command.args(["backup", "run", SOURCE, "--wait"]);
