@@ -52,11 +52,15 @@ fn create_user(cluster: &Cluster, name: &str, options: &str) {
 }
 
 async fn connect_with(cluster: &Cluster, address: &str, identity: &TlsIdentity) -> Connection {
-    let root = fs::read_to_string(cluster.config_dir().join("root-certificate.pem")).unwrap();
-    let tls = ClientTls::new(identity, &pem::certificates(&root).unwrap()[0]).unwrap();
+    let tls = client_tls(cluster, identity);
     connect(&[address.to_owned()], &tls, &ConnectOptions::default())
         .await
         .unwrap()
+}
+
+fn client_tls(cluster: &Cluster, identity: &TlsIdentity) -> ClientTls {
+    let root = fs::read_to_string(cluster.config_dir().join("root-certificate.pem")).unwrap();
+    ClientTls::new(identity, &pem::certificates(&root).unwrap()[0]).unwrap()
 }
 
 fn user_identity(dir: &Path) -> TlsIdentity {
@@ -67,7 +71,8 @@ fn user_identity(dir: &Path) -> TlsIdentity {
 /// Watches a job that never finishes, and requires that `end_access` closes the stream.
 fn assert_stream_ends(cluster: &Cluster, address: &str, user: &str, job: &str, end_access: impl FnOnce()) {
     let runtime = Runtime::new().unwrap();
-    let identity = user_identity(&cluster.dir().join(user));
+    let tls = client_tls(cluster, &user_identity(&cluster.dir().join(user)));
+    let (addresses, options) = ([address.to_owned()], ConnectOptions::default());
     let job: holdfast_core::JobId = job.parse().unwrap();
     let request = v1::WatchJobRequest {
         job: job.as_bytes().to_vec().into(),
@@ -75,7 +80,7 @@ fn assert_stream_ends(cluster: &Cluster, address: &str, user: &str, job: &str, e
     // The leader can change at any time.
     let mut stream = wait::until("a stream of the job's state", || {
         runtime.block_on(async {
-            let mut client = ControlServiceClient::new(connect_with(cluster, address, &identity).await);
+            let mut client = ControlServiceClient::new(connect(&addresses, &tls, &options).await.ok()?);
             let mut stream = client.watch_job(request.clone()).await.ok()?.into_inner();
             stream.message().await.ok()??;
             Some((client, stream))
