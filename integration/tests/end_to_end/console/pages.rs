@@ -149,9 +149,10 @@ fn a_job_can_be_cancelled(cluster: &Cluster, console: &Console) {
 fn everything_becomes_protected(cluster: &Cluster, console: &Console) {
     let root = cluster.dir().join("data");
     fs::remove_file(root.join("large")).unwrap();
-    let policy = "kind: Policy\nname: daily\nschedule: '@daily'\ntime_zone: UTC\n";
+    // A scheduled run would conflict with the manual one.
+    let policy = "kind: Policy\nname: rare\nschedule: 0 0 29 2 *\ntime_zone: UTC\n";
     let source = source_document("web1/good", &root, &[]);
-    cluster.apply(&format!("{policy}---\n{source}policy: daily\n"));
+    cluster.apply(&format!("{policy}---\n{source}policy: rare\n"));
     let _ = cluster.backup("web1/good").ok();
     assert!(!page(console, "/").text().contains("Everything is protected"));
     let _ = cluster.ctl(["delete", "source", "web1/lost"]).ok();
