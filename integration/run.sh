@@ -285,7 +285,7 @@ fetch_grpc_clients() {
         { [ "$install" = yes ] && command -v micromamba >/dev/null; } || return 1
         echo "+ micromamba create grpcurl grpcio ruff mypy"
         micromamba create -q -y -p "$tools" --override-channels -c conda-forge \
-            grpcurl=1.9 grpcio=1.78 grpcio-tools=1.78 ruff mypy=1.20 types-protobuf || return 1
+            grpcurl=1.9 grpcio=1.78 grpcio-tools=1.78 ruff=0.16 mypy=1.20 types-protobuf || return 1
     fi
     need jq jq
     PATH=$PATH:$tools/bin
