@@ -187,6 +187,8 @@ fn successor(old: &mut Scenario) -> Cluster {
     let mut new = Cluster::init(Options::default());
     let mut cp = std::process::Command::new("cp");
     cp.arg("-aT").arg(old.cluster.store_dir()).arg(new.store_dir());
+    // `doctor` waits for the catalog copy, which lists the secondary store.
+    let _ = old.cluster.ctl(["doctor"]);
     old.cluster.stop_controller();
     let _ = Output::of(cp).ok();
     old.cluster.start_controller(None);
