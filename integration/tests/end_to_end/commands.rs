@@ -4,12 +4,12 @@ mod examples;
 mod hooks;
 
 use crate::{
-    memory_bound,
+    memory_bound, metrics,
     one_store_and_the_kit::with_kit,
     redis::{assert_reports, ctl},
 };
 use holdfast_integration::{
-    harness::{Cluster, Options, entries},
+    harness::{Cluster, Options, entries, free_port},
     seed::{self, Rng},
     wait,
 };
@@ -61,6 +61,22 @@ fn assert_no_secret(path: &Path) {
     }
 }
 
+/// Restarts the controller and the agent with a metrics endpoint each, and returns the ports.
+fn serve_metrics(cluster: &mut Cluster) -> [u16; 2] {
+    cluster.kill_agent(AGENT);
+    cluster.stop_controller();
+    let ports = [cluster.controller_config(), cluster.agent(AGENT).config.clone()].map(|config| {
+        let (text, port) = (fs::read_to_string(&config).unwrap(), free_port());
+        let section = format!("[telemetry]\nmetrics_listen = \"127.0.0.1:{port}\"\n");
+        fs::write(config, text.replace("[telemetry]\n", &section)).unwrap();
+        port
+    });
+    cluster.start_controller(None);
+    cluster.start_agent(AGENT, None);
+    cluster.wait_connected(AGENT);
+    ports
+}
+
 #[test]
 fn failed_commands_leave_no_snapshot_no_process_and_no_secret() {
     let mut cluster = Cluster::start_with(Options {
@@ -102,6 +118,7 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
 "#
         ),
     );
+    let metrics_ports = serve_metrics(&mut cluster);
     let cases = [
         ("status", 1, "exited with status 3; its messages are in"),
         ("pipeline", 1, "exited with status 4"),
@@ -150,6 +167,10 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
     assert_eq!(messages.metadata().unwrap().permissions().mode() & 0o077, 0);
     for process in [cluster.agent_process(AGENT), cluster.controller()] {
         assert!(!process.lines().concat().contains(SECRET));
+    }
+    for port in metrics_ports {
+        let body = wait::until("the metrics", || metrics::get(port, "/metrics"));
+        assert!(body.contains("\nholdfast_") && !body.contains(SECRET), "{body}");
     }
     cluster.stop_controller();
     assert_no_secret(&cluster.controller_dir());
