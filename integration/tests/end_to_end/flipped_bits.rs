@@ -116,8 +116,10 @@ fn every_flip_in_the_store_is_found_and_no_wrong_byte_comes_back() {
     let _ = scenario.cluster.ctl(["verify", "--read-data"]).ok();
     let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     let names: Vec<&String> = kinds.keys().collect();
-    for round in 0..seed::count(100, 1_000) {
-        let kind = names[round % names.len()];
+    let rounds = seed::count(100, 1_000);
+    for round in 0..rounds {
+        // The catalog copies come first, because a corrupt pack makes the controller replace them.
+        let kind = names[round * names.len() / rounds];
         let path = &kinds[kind][rng.index(kinds[kind].len())];
         let damage = Damage::new(path, &mut rng);
         eprintln!("{}", damage.what);
