@@ -8,6 +8,7 @@ mod packs;
 mod plans;
 mod replica;
 mod restore;
+mod restore_step;
 mod roster;
 mod rotation;
 mod shortfall;
@@ -27,6 +28,7 @@ pub use packs::{ClockLeap, GcRun, Pack, Store};
 pub use plans::{PolicyChange, PolicyRecord, Retirement, Room, Scrub, SourcePlan, Told};
 pub use replica::{Degraded, ReplicaChange, ReplicaRecord, Watermark};
 pub use restore::{RestoreOptions, RestoreSpec};
+pub use restore_step::{RecoveryPoint, Replay, RestoreStep};
 pub use roster::{
     Applicants, CLUSTER_LEVEL, Member, Peer, PendingRoot, Replication, Roster, RosterChange, VOTERS_MAX,
 };
