@@ -14,6 +14,7 @@
 mod length;
 mod lost;
 mod policy;
+mod restore_step;
 mod retention;
 mod schedule;
 mod store;
@@ -28,6 +29,7 @@ mod window;
 pub use length::{millis, words};
 pub use lost::{Known, lost_most};
 pub use policy::{Keep, Missed, OnUnavailable, Policy, PolicyError, STANDARD};
+pub use restore_step::{RecoveryPoint, Replay, RestoreStep};
 pub use retention::{Reason, Rules, Taken, plan};
 pub use schedule::{Due, Schedule, ScheduleError};
 pub use store::StoreDocument;

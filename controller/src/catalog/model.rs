@@ -8,7 +8,6 @@ mod packs;
 mod plans;
 mod replica;
 mod restore;
-mod restore_step;
 mod roster;
 mod rotation;
 mod shortfall;
@@ -20,6 +19,7 @@ pub use cluster_restore::{
     ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, RestoredTablespace, StartedServer,
 };
 pub use holdfast_net::audit::Record as Audit;
+pub use holdfast_policy::{RecoveryPoint, Replay, RestoreStep};
 pub use journal::{
     ClosedJournal, Divergent, Journal, JournalFile, JournalOutcome, JournalPage, RefusedFile, Tail,
     segment_of,
@@ -28,7 +28,6 @@ pub use packs::{ClockLeap, GcRun, Pack, Store};
 pub use plans::{PolicyChange, PolicyRecord, Retirement, Room, Scrub, SourcePlan, Told};
 pub use replica::{Degraded, ReplicaChange, ReplicaRecord, Watermark};
 pub use restore::{RestoreOptions, RestoreSpec};
-pub use restore_step::{RecoveryPoint, Replay, RestoreStep};
 pub use roster::{
     Applicants, CLUSTER_LEVEL, Member, Peer, PendingRoot, Replication, Roster, RosterChange, VOTERS_MAX,
 };
