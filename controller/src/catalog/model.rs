@@ -16,7 +16,8 @@ mod source_spec;
 mod test_restore;
 
 pub use cluster_restore::{
-    ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, RestoredTablespace, StartedServer,
+    ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, ReplayedWal, RestoredTablespace,
+    StartedServer,
 };
 pub use holdfast_net::audit::Record as Audit;
 pub use holdfast_policy::{RecoveryPoint, Replay, RestoreStep};

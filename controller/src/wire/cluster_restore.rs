@@ -7,7 +7,8 @@ use super::{
 };
 use crate::{
     catalog::model::{
-        ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, RestoredTablespace, StartedServer,
+        ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, ReplayedWal, RestoredTablespace,
+        StartedServer,
     },
     error::Result,
 };
@@ -94,6 +95,7 @@ pub fn cluster_report(wire: v1::ClusterReport) -> ClusterReport {
         server,
         damaged_count,
         damaged,
+        replayed,
     } = wire;
     let tablespace = |v1::RestoredTablespace { oid, name, dir }| RestoredTablespace {
         oid,
@@ -125,6 +127,11 @@ pub fn cluster_report(wire: v1::ClusterReport) -> ClusterReport {
         ),
         damaged_count,
         damaged: listed(damaged, block),
+        replayed: replayed.map(|replayed| ReplayedWal {
+            until: replayed.until,
+            backup_started_at: replayed.backup_started_at,
+            from_standby: replayed.from_standby,
+        }),
     }
 }
 
@@ -171,6 +178,7 @@ pub fn wire_cluster_report(report: &ClusterReport) -> v1::ClusterReport {
         server,
         damaged_count,
         damaged,
+        replayed,
     } = report.clone();
     let tablespace = |RestoredTablespace { oid, name, dir }| v1::RestoredTablespace { oid, name, dir };
     let block = |DamagedBlock { file, block }| v1::DamagedBlock { file, block };
@@ -195,6 +203,11 @@ pub fn wire_cluster_report(report: &ClusterReport) -> v1::ClusterReport {
         ),
         damaged_count,
         damaged: damaged.into_iter().map(block).collect(),
+        replayed: replayed.map(|replayed| v1::ReplayedWal {
+            until: replayed.until,
+            backup_started_at: replayed.backup_started_at,
+            from_standby: replayed.from_standby,
+        }),
     }
 }
 

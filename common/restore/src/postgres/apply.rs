@@ -26,6 +26,7 @@ use crate::{
     place::{self, Destination},
     target_dir,
 };
+use holdfast_core::UnixMillis;
 use holdfast_postgres::{ControlFile, MadeTablespace, StandbyLimits, WalSurvey};
 use std::{
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
@@ -62,6 +63,8 @@ pub struct PostgresReport {
     pub made_elsewhere: Vec<MadeTablespace>,
     /// What was left out, kept aside or changed.
     pub notes: Vec<Note>,
+    /// When the last transaction that the server replays was committed, if that is certain.
+    pub last_commit_at: Option<UnixMillis>,
 }
 
 /// See [`super::restore`]; on a thread that may wait.
@@ -151,7 +154,7 @@ pub(super) fn run(
             space::check(coming, replaced(&plan)?)?;
         }
     }
-    let (mut wal_aside, mut made_elsewhere) = (None, Vec::new());
+    let (mut wal_aside, mut made_elsewhere, mut last_commit_at) = (None, Vec::new(), None);
     let complete = if options.dry_run {
         work.preview(opener)?;
         false
@@ -168,6 +171,7 @@ pub(super) fn run(
         let placed = || loss::survey_placed(&wal, &backup.manifest, work.way, || work.check_cancelled());
         let survey = ahead.map_or_else(placed, Ok)?;
         made_elsewhere.extend(made_elsewhere::outside(&survey).cloned());
+        last_commit_at = loss::last_commit_at(&survey, &backup.manifest, work.way);
         work.place(opener, &site, &survey)?;
         let is_whole = work.report.problems.count == 0;
         if is_whole {
@@ -197,6 +201,7 @@ pub(super) fn run(
         way,
         made_elsewhere,
         notes,
+        last_commit_at,
     })
 }
 

@@ -2,7 +2,10 @@
 
 use super::{BACKUP, DATA, Manifest, PostgresError, TABLESPACES, WAL};
 use crate::{BlobOpener, Result, Snapshot};
-use holdfast_core::limits::{PG_BACKUP_LABEL_MAX, PG_HISTORY_MAX, PG_TABLESPACE_MAP_MAX};
+use holdfast_core::{
+    UnixMillis,
+    limits::{PG_BACKUP_LABEL_MAX, PG_HISTORY_MAX, PG_TABLESPACE_MAP_MAX},
+};
 use holdfast_postgres::{
     BackupLabel, CONTROL_FILE_LEN, ControlFile, Segment, StandbyLimits, TimelineHistory, WalFile,
 };
@@ -41,6 +44,12 @@ impl Backup {
             .reader()
             .blocking(move |opener| Self::read(opener, &this))
             .await
+    }
+
+    /// When the backup's last checkpoint began on the primary, or 0 if unknown. The backup contains all earlier commits.
+    pub(super) fn checkpoint_at(&self) -> UnixMillis {
+        let seconds = ControlFile::decode(&self.control).map_or(0, |control| control.checkpoint.unix_secs);
+        u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
     }
 
     /// A transaction number that was not given out yet when the backup's last checkpoint began; with its epoch.

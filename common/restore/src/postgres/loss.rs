@@ -6,6 +6,7 @@ use super::{
     wal_source::WalSource,
 };
 use crate::{BlobOpener, Result, Snapshot};
+use holdfast_core::UnixMillis;
 use holdfast_postgres::{Lsn, RecoveryMode, RecoveryTarget, Segment, WalSurvey};
 use std::{
     collections::BTreeSet,
@@ -43,6 +44,26 @@ fn survey(manifest: &Manifest, way: Option<&Way>) -> WalSurvey {
     let cut = way.part.and_then(|part| part.until?.checked_sub(1));
     let within = |until: Option<Lsn>| until.into_iter().chain(cut).min();
     survey.until(within(way.until)).checking(within(way.needed_until))
+}
+
+/// The time of the survey's last commit, unless replay might end before that commit.
+pub(super) fn last_commit_at(
+    survey: &WalSurvey,
+    manifest: &Manifest,
+    way: Option<&Way>,
+) -> Option<UnixMillis> {
+    let (_, last) = survey.commits()?;
+    let is_before_end = match way.map(|way| &way.recovery.target) {
+        None | Some(RecoveryTarget::Immediate) => last.lsn < manifest.stop_lsn,
+        Some(RecoveryTarget::Latest) => true,
+        Some(RecoveryTarget::Lsn(lsn)) => {
+            last.lsn < *lsn || (last.lsn == *lsn && way.is_some_and(|way| way.recovery.inclusive))
+        }
+        // The server finds these targets itself. A time that was located in the WAL has become an LSN.
+        Some(RecoveryTarget::Time(_) | RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) => false,
+    };
+    let is_intact = survey.wal_break().is_none() && survey.last_chained_commit() == Some(last.lsn);
+    (is_before_end && is_intact).then_some(last.at)
 }
 
 /// Surveys the very segments that will go into `pg_wal`, before a cluster is given up for them.

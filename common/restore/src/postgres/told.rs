@@ -15,6 +15,7 @@ impl PostgresReport {
             plan,
             wal_aside,
             way,
+            last_commit_at,
         } = self;
         let manifest = &backup.manifest;
         let tablespaces = plan.tablespaces.iter().map(|target| v1::RestoredTablespace {
@@ -42,6 +43,11 @@ impl PostgresReport {
             server: None,
             damaged_count: manifest.damaged_count,
             damaged: damaged.collect(),
+            replayed: complete.then(|| v1::ReplayedWal {
+                until: last_commit_at.unwrap_or_else(|| backup.checkpoint_at()),
+                backup_started_at: manifest.started_at_ms,
+                from_standby: backup.is_of_standby,
+            }),
         }
     }
 }

@@ -85,6 +85,7 @@ impl From<v1::ClusterReport> for ClusterReportRow {
             server,
             damaged_count,
             damaged,
+            replayed: _,
         } = wire;
         let tablespace = |v1::RestoredTablespace { oid, name, dir }| TablespaceRow { oid, name, dir };
         let block = |v1::DamagedBlock { file, block }| DamagedRow { file, block };

@@ -1,7 +1,7 @@
 //! Restores of whole PostgreSQL backups: what is asked for, and what became of the cluster.
 
 use super::{Recovered, RecoverySpec};
-use holdfast_core::SnapshotId;
+use holdfast_core::{SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 /// See `ClusterRestoreSpec` in types.proto; agents judge what it says.
@@ -40,6 +40,20 @@ pub struct ClusterReport {
     pub server: Option<StartedServer>,
     pub damaged_count: u64,
     pub damaged: Vec<DamagedBlock>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replayed: Option<ReplayedWal>,
+}
+
+/// See types.proto.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(
+    missing_docs,
+    reason = "each field is documented where it is defined, in types.proto"
+)]
+pub struct ReplayedWal {
+    pub until: UnixMillis,
+    pub backup_started_at: UnixMillis,
+    pub from_standby: bool,
 }
 
 /// See types.proto.

@@ -44,6 +44,7 @@ fn report() -> ClusterReport {
         server: None,
         damaged_count: 0,
         damaged: Vec::new(),
+        replayed: None,
     }
 }
 
