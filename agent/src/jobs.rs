@@ -510,6 +510,11 @@ pub(crate) async fn execute(
             Ok(source) => source_restore::run(context, &source, spec).await,
             Err(error) => Err(error),
         },
+        Some(job_offer::Work::DrillRestore(work)) => match source_of(offer) {
+            Ok(source) => test_restore::drill::run(context, &source, work).await,
+            Err(error) => Err(error),
+        },
+        Some(job_offer::Work::DrillCleanup(plan)) => test_restore::drill::clean_up(context, plan).await,
         Some(job_offer::Work::Check(work)) => match source_of(offer) {
             Ok(source) => backup::check(context, &source, work).await,
             Err(error) => Err(error),

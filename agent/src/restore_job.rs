@@ -224,15 +224,35 @@ pub(crate) fn counts(report: &RestoreReport) -> RunStats {
 pub(crate) struct Opened {
     pub(crate) snapshot: Snapshot,
     pub(crate) connections: Vec<Connection>,
+    /// The only store from which the snapshot and its WAL are read.
+    pub(crate) store: Option<OneStore>,
+}
+
+/// A secondary store, which holds the WAL that was archived before a time.
+pub(crate) struct OneStore {
+    pub(crate) name: String,
+    pub(crate) before: u64,
 }
 
 /// Opens a snapshot for a job: read as fast as the job's limits say, until it is cancelled.
 pub(crate) async fn open(context: &JobContext, id: SnapshotId) -> Result<Opened> {
+    open_from(context, id, None).await
+}
+
+/// As [`open`], optionally from one store only.
+pub(crate) async fn open_from(
+    context: &JobContext,
+    id: SnapshotId,
+    store: Option<OneStore>,
+) -> Result<Opened> {
+    let name = store.as_ref().map_or("", |store| store.name.as_str());
     let connections = context.connect_data().await?;
-    let (root, _) = GrpcSource::root(connections[0].clone(), id).await.map_err(lift)?;
+    let (root, _) = GrpcSource::root_from(connections[0].clone(), id, name)
+        .await
+        .map_err(lift)?;
     let source = GrpcSource::new(connections.clone(), context.state.membership.vault).map_err(lift)?;
     let source = Paced {
-        source,
+        source: source.only_from(name),
         limits: Arc::clone(&context.limits),
         cancel: Arc::clone(&context.cancel),
     };
@@ -245,6 +265,7 @@ pub(crate) async fn open(context: &JobContext, id: SnapshotId) -> Result<Opened>
     Ok(Opened {
         snapshot,
         connections,
+        store,
     })
 }
 

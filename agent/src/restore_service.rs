@@ -134,6 +134,8 @@ fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBuf> {
         }
         job_offer::Work::TestRestore(_)
         | job_offer::Work::SourceTestRestore(_)
+        | job_offer::Work::DrillRestore(_)
+        | job_offer::Work::DrillCleanup(_)
         | job_offer::Work::SourceRestore(_) => context.config.scratch.clone(),
         job_offer::Work::Backup(_) | job_offer::Work::Check(_) => None,
     }

@@ -8,6 +8,8 @@
 mod amcheck;
 mod by_kind;
 mod collations;
+pub(crate) mod drill;
+pub(crate) mod drill_dir;
 mod files;
 mod findings;
 mod made_elsewhere;
@@ -17,7 +19,6 @@ mod trial;
 mod verdict;
 
 pub(crate) use scratch::Scratch;
-pub use scratch::clear;
 
 use crate::{
     error::{AgentError, Result},
@@ -76,6 +77,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWor
                 opened: &opened,
                 backup,
                 scratch: &scratch,
+                checks_data: true,
             };
             trial.run(recovery).await
         }
@@ -96,6 +98,15 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWor
         snapshot: snapshot.clone(),
         ..result
     })
+}
+
+/// Removes what earlier processes left of test restores and drills. Blocks.
+///
+/// # Errors
+/// If the scratch directory cannot be listed.
+pub fn clear(root: &std::path::Path) -> Result<()> {
+    drill_dir::clear(root);
+    scratch::clear(root)
 }
 
 /// On a thread that may wait.

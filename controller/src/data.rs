@@ -12,6 +12,7 @@ mod fetch;
 pub(crate) mod fixture;
 pub(crate) mod journal;
 pub mod links;
+mod one_store;
 mod roots;
 pub(crate) mod tails;
 mod wire;
@@ -294,6 +295,9 @@ impl Data {
         request: pb::GetRootRequest,
     ) -> Result<pb::GetRootResponse> {
         let id: SnapshotId = wire::id(&request.snapshot)?;
+        if !request.only_store.is_empty() {
+            return self.root_from(reader, id, &request.only_store).await;
+        }
         if let Some(root) = self.page_root(reader, id).await? {
             let store = self.local_store(reader);
             return Ok(pb::GetRootResponse {

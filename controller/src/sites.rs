@@ -98,6 +98,11 @@ impl Sites {
         Arc::new(primary::Primary(Arc::clone(self)))
     }
 
+    /// One secondary store, whose reads never fall back to another store.
+    pub(crate) async fn open_secondary(&self, name: &Name) -> Result<Arc<dyn Store>> {
+        self.replica(name)?.open().await
+    }
+
     /// Keeps all stores filled until told to stop.
     pub async fn run(self: Arc<Self>, verify: Verify, stop: CancellationToken) {
         let reconcile = async {

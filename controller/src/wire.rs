@@ -2,12 +2,14 @@
 
 mod cluster_restore;
 mod document;
+mod drill;
 mod opaque;
 mod peer;
 mod restore;
 mod test_restore;
 
 pub use cluster_restore::{cluster_report, cluster_restore_spec, wire_cluster_report, wire_cluster_restore};
+pub use drill::wire_drill_restore;
 pub use opaque::{opaque_spec, source_restore_spec, wire_opaque_spec, wire_source_restore};
 pub use peer::{peer, wire_peer};
 pub use restore::{restore_spec, wire_restore};
@@ -332,13 +334,16 @@ pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
         JobWork::TestRestore(spec) => Some(spec.snapshot),
         JobWork::RestoreCluster(spec) => Some(spec.snapshot),
         JobWork::RestoreSource(spec) => Some(spec.snapshot),
-        JobWork::Backup | JobWork::Check => None,
+        JobWork::DrillRestore(spec) => Some(spec.snapshot),
+        JobWork::Backup | JobWork::Check | JobWork::DrillCleanup(_) => None,
     };
     let kind = match &job.work {
         JobWork::Backup => "backup",
         JobWork::Restore(_) | JobWork::RestoreCluster(_) | JobWork::RestoreSource(_) => "restore",
         JobWork::Check => "check",
         JobWork::TestRestore(_) => "test-restore",
+        JobWork::DrillRestore(_) => "drill-restore",
+        JobWork::DrillCleanup(_) => "drill-cleanup",
     };
     let outcome = job.outcome.as_ref();
     let snapshot = outcome.and_then(|outcome| outcome.snapshot).or(restores);

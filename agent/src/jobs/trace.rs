@@ -85,6 +85,8 @@ fn kind_of(offer: &JobOffer) -> &'static str {
         Some(Work::Backup(_)) => "backup",
         Some(Work::Check(_)) => "check",
         Some(Work::TestRestore(_) | Work::SourceTestRestore(_)) => "test-restore",
+        Some(Work::DrillRestore(_)) => "drill-restore",
+        Some(Work::DrillCleanup(_)) => "drill-cleanup",
         Some(
             Work::Restore(_) | Work::RestoreWithOptions(_) | Work::ClusterRestore(_) | Work::SourceRestore(_),
         ) => "restore",

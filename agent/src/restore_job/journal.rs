@@ -25,6 +25,7 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
     let Opened {
         snapshot,
         connections,
+        store,
     } = opened;
     let connection = connections
         .first()
@@ -55,6 +56,9 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
             ));
         }
         for file in page.files {
+            if store.as_ref().is_some_and(|store| file.kept_at >= store.before) {
+                continue;
+            }
             let id = SnapshotId::try_from(&file.page[..])
                 .map_err(|error| AgentError::Invalid(error.to_string()))?;
             let known = JournalFile {
@@ -77,6 +81,9 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
     let roots = Pages {
         connection: connection.clone(),
         keys: Arc::clone(keys),
+        store: store
+            .as_ref()
+            .map_or_else(String::new, |store| store.name.clone()),
     };
     let reader = snapshot.reader().clone();
     Ok(Journal::new(source.clone(), files, Arc::new(roots), reader))
@@ -86,12 +93,14 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
 struct Pages {
     connection: Connection,
     keys: Arc<VaultKeys>,
+    /// Empty: any store.
+    store: String,
 }
 
 #[async_trait]
 impl JournalRoots for Pages {
     async fn root(&self, page: SnapshotId) -> std::result::Result<Root, RestoreError> {
-        let (root, _) = GrpcSource::root(self.connection.clone(), page).await?;
+        let (root, _) = GrpcSource::root_from(self.connection.clone(), page, &self.store).await?;
         open_root(&root, &self.keys)
     }
 }

@@ -19,6 +19,7 @@ use rustix::fs::{self, AtFlags, FileType, IFlags, Mode, OFlags};
 use std::{
     fs::{DirBuilder, File},
     os::{fd::OwnedFd, unix::fs::DirBuilderExt as _},
+    path::PathBuf,
     sync::Arc,
     time::Instant,
 };
@@ -36,12 +37,7 @@ const SPARE_BYTES: u64 = 256 << 20;
 /// When nothing can be said of the snapshot.
 pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scratch) -> Result<JobResult> {
     check_space(snapshot, scratch)?;
-    let private = scratch.way().join(PRIVATE);
-    DirBuilder::new()
-        .mode(0o700)
-        .create(&private)
-        .map_err(AgentError::io("create a directory in", scratch.path()))?;
-    let target = private.join(TARGET);
+    let target = make_target(scratch)?;
     let progress = Arc::new(Progress::default());
     let options = RestoreOptions {
         owners: Owners::ByNumber,
@@ -91,6 +87,16 @@ pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scr
         stats: Some(counts(&restored)),
         ..result
     })
+}
+
+/// Creates the private directory and returns the path of the restore's target in it.
+pub(super) fn make_target(scratch: &Scratch) -> Result<PathBuf> {
+    let private = scratch.way().join(PRIVATE);
+    DirBuilder::new()
+        .mode(0o700)
+        .create(&private)
+        .map_err(AgentError::io("create a directory in", scratch.path()))?;
+    Ok(private.join(TARGET))
 }
 
 fn add(findings: &mut Findings, differences: Problems) {

@@ -29,7 +29,7 @@ use std::{
 /// How names of such directories begin; the job's id follows.
 const PREFIX: &str = "test-";
 /// The mark.
-const MARK: &str = ".holdfast-test-restore";
+pub(super) const MARK: &str = ".holdfast-test-restore";
 /// The server's user passes through, and lists nothing.
 const DIR_MODE: u32 = 0o711;
 /// Times that a removal is begun anew: a server that was just killed may still make a file.
@@ -52,7 +52,11 @@ impl Scratch {
     /// # Errors
     /// When it cannot be made, or is there.
     pub fn make(root: &Path, job: JobId) -> Result<Self> {
-        let name = format!("{PREFIX}{job}");
+        Self::make_named(root, format!("{PREFIX}{job}"), job)
+    }
+
+    /// As [`Self::make`], with a name that consists of one path component.
+    pub(super) fn make_named(root: &Path, name: String, job: JobId) -> Result<Self> {
         let path = root.join(&name);
         let above = open_or_make(root).map_err(AgentError::io("create", root))?;
         let dir = make_in(&above, name.as_ref()).map_err(AgentError::io("create", &path))?;
@@ -113,19 +117,19 @@ impl Scratch {
 
 /// A directory and the one that it is in, both open.
 #[derive(Debug)]
-struct Held {
-    above: OwnedFd,
-    name: OsString,
-    dir: OwnedFd,
+pub(super) struct Held {
+    pub(super) above: OwnedFd,
+    pub(super) name: OsString,
+    pub(super) dir: OwnedFd,
 }
 
 impl Held {
-    fn way(&self) -> PathBuf {
+    pub(super) fn way(&self) -> PathBuf {
         PathBuf::from(format!("/proc/self/fd/{}", self.dir.as_raw_fd()))
     }
 
     /// Stops what runs from it, and removes it, its mark last. Links are removed, not followed.
-    fn remove(&self, path: &Path) -> Result<()> {
+    pub(super) fn remove(&self, path: &Path) -> Result<()> {
         let mut left = REMOVALS;
         loop {
             let place = place_of(&self.dir).map_err(AgentError::io("resolve", path))?;
@@ -140,7 +144,7 @@ impl Held {
         }
     }
 
-    fn remove_once(&self, path: &Path) -> Result<()> {
+    pub(super) fn remove_once(&self, path: &Path) -> Result<()> {
         for entry in fs::read_dir(self.way()).map_err(AgentError::io("list", path))? {
             let entry = entry.map_err(AgentError::io("list", path))?;
             if entry.file_name() == MARK {
@@ -162,10 +166,10 @@ impl Held {
     }
 }
 
-const AS_DIR: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+pub(super) const AS_DIR: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// The directory that the configuration names; only it itself is made.
-fn open_or_make(root: &Path) -> io::Result<OwnedFd> {
+pub(super) fn open_or_make(root: &Path) -> io::Result<OwnedFd> {
     match rustix::fs::open(root, AS_DIR, Mode::empty()) {
         Err(Errno::NOENT) => {}
         opened => return Ok(opened?),
@@ -177,7 +181,7 @@ fn open_or_make(root: &Path) -> io::Result<OwnedFd> {
 }
 
 /// Makes a directory that others pass through, whatever this process would mask.
-fn make_in(above: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+pub(super) fn make_in(above: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     let mode = Mode::from_raw_mode(DIR_MODE);
     mkdirat(above, name, mode)?;
     let dir = openat(above, name, AS_DIR | OFlags::NOFOLLOW, Mode::empty())?;

@@ -55,6 +55,8 @@ pub struct Trial<'a> {
     pub backup: &'a Backup,
     /// Ours alone.
     pub scratch: &'a Scratch,
+    /// Whether to check indexes and tables. A drill does not, because that is not part of the time to recover.
+    pub checks_data: bool,
 }
 
 impl Trial<'_> {
@@ -349,6 +351,9 @@ impl Trial<'_> {
         report.server_version = version;
         if let Some(recovered) = &mut report.recovered {
             recovered.last_commit_at = last_commit_at.map_or(0, i64::unsigned_abs);
+        }
+        if !self.checks_data {
+            return Ok(());
         }
         let elsewhere = Elsewhere::ask(&server, &role, self.backup.manifest.version).await?;
         self.amcheck(run_as, &role, elsewhere, findings).await?;

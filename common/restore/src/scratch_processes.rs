@@ -67,17 +67,33 @@ impl Seen {
 /// # Errors
 /// When something still runs.
 pub fn stop(dir: &Path) -> io::Result<()> {
+    // A server takes this for an immediate stop.
+    stop_matching(dir, Signal::QUIT, Seen::is_from)
+}
+
+/// As [`stop`], and then stops every other process whose working directory is in `dir`.
+///
+/// # Errors
+/// As [`stop`].
+pub fn stop_all(dir: &Path) -> io::Result<()> {
+    stop(dir)?;
+    stop_matching(dir, Signal::TERM, |seen, dir| seen.works_in.starts_with(dir))
+}
+
+/// Whether a process belongs to a directory.
+type Matches = fn(&Seen, &Path) -> bool;
+
+fn stop_matching(dir: &Path, first: Signal, matches: Matches) -> io::Result<()> {
     let dir = match dir.canonicalize() {
         Ok(dir) => dir,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    // A server takes this for an immediate stop.
-    for signal in [Signal::QUIT, Signal::KILL] {
+    for signal in [first, Signal::KILL] {
         let end = Instant::now() + PATIENCE;
         let mut told = BTreeSet::new();
         loop {
-            let running = running(&dir)?;
+            let running = running(&dir, matches)?;
             if running.is_empty() {
                 return Ok(());
             }
@@ -86,7 +102,7 @@ pub fn stop(dir: &Path) -> io::Result<()> {
             }
             for pid in running {
                 if told.insert(pid.as_raw_nonzero()) {
-                    tell(pid, &dir, signal);
+                    tell(pid, &dir, signal, matches);
                 }
             }
             thread::park_timeout(PAUSE);
@@ -96,23 +112,23 @@ pub fn stop(dir: &Path) -> io::Result<()> {
 }
 
 /// Who runs from there.
-fn running(dir: &Path) -> io::Result<Vec<Pid>> {
+fn running(dir: &Path, matches: Matches) -> io::Result<Vec<Pid>> {
     let entries = fs::read_dir("/proc")?;
     let pids = entries.filter_map(|entry| {
         let name = entry.ok()?.file_name();
         Pid::from_raw(name.to_str()?.parse().ok()?)
     });
     Ok(pids
-        .filter(|pid| Seen::of(*pid).is_some_and(|seen| seen.is_from(dir)))
+        .filter(|pid| Seen::of(*pid).is_some_and(|seen| matches(&seen, dir)))
         .collect())
 }
 
-fn tell(pid: Pid, dir: &Path, signal: Signal) {
+fn tell(pid: Pid, dir: &Path, signal: Signal, matches: Matches) {
     // One that ended meanwhile needs no signal.
     let Ok(handle) = pidfd_open(pid, PidfdFlags::empty()) else {
         return;
     };
-    if Seen::of(pid).is_some_and(|seen| seen.is_from(dir)) {
+    if Seen::of(pid).is_some_and(|seen| matches(&seen, dir)) {
         tracing::info!(pid = pid.as_raw_nonzero(), ?signal, "stopping a scratch server");
         let _ = pidfd_send_signal(handle, signal);
     }

@@ -3,6 +3,7 @@
 //! Times are catalog time in milliseconds since 1970 ([`UnixMillis`]); an index is a Raft log index.
 
 mod cluster_restore;
+mod drill;
 mod journal;
 mod packs;
 mod plans;
@@ -19,6 +20,7 @@ pub use cluster_restore::{
     ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, ReplayedWal, RestoredTablespace,
     StartedServer,
 };
+pub use drill::{DrillRestoreSpec, StoreContents};
 pub use holdfast_net::audit::Record as Audit;
 pub use holdfast_policy::{RecoveryPoint, Replay, RestoreStep};
 pub use journal::{
@@ -367,6 +369,10 @@ pub enum JobWork {
     Check,
     /// Tries a snapshot in its agent's scratch directory.
     TestRestore(TestRestoreSpec),
+    /// Restores a snapshot into a drill's scratch directory.
+    DrillRestore(DrillRestoreSpec),
+    /// Removes the scratch data of the named plan's drill.
+    DrillCleanup(Name),
     /// Restores a whole PostgreSQL backup onto its agent's host. Another work than `Restore`, so that no earlier version takes it
     /// for one of files.
     RestoreCluster(ClusterRestoreSpec),

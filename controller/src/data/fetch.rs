@@ -56,11 +56,10 @@ impl Data {
             ));
         }
         let avoid = avoided(&request.avoid)?;
-        for pack in avoid.iter().map(|(_, pack)| *pack).collect::<HashSet<_>>() {
-            // Its reader opened a blob of it, which we cannot, and found it damaged.
-            self.parts.index.suspect(pack);
-        }
-        let fetch = Fetch {
+        let suspects: HashSet<PackId> = avoid.iter().map(|(_, pack)| *pack).collect();
+        let is_primary = request.only_store.is_empty();
+        let mut fetch = Fetch {
+            is_primary,
             store: Arc::clone(&self.parts.store),
             index: Arc::clone(&self.parts.index),
             vault,
@@ -68,12 +67,23 @@ impl Data {
             avoid,
             only_headers: request.nodes_only_header,
             only_stored: request.only_stored,
-            only_places: request.read_here[..] == self.parts.store.id().as_bytes()[..],
+            only_places: is_primary && request.read_here[..] == self.parts.store.id().as_bytes()[..],
         };
+        for pack in suspects {
+            // Its reader opened a blob of it, which we cannot, and found it damaged.
+            fetch.suspect(pack);
+        }
         let (sender, receiver) = mpsc::channel(MESSAGES_READY);
+        let (data, only_store) = (self.clone(), request.only_store);
         tokio::spawn(
             async move {
-                if let Err(error) = fetch.run(&sender).await {
+                let fetched = async {
+                    if !is_primary {
+                        fetch.store = data.secondary_store(&only_store).await?;
+                    }
+                    fetch.run(&sender).await
+                };
+                if let Err(error) = fetched.await {
                     // Nobody listens any more: nothing is lost.
                     let _ = sender.send(Err(to_status(&error))).await;
                 }
@@ -105,6 +115,8 @@ fn avoided(bytes: &Bytes) -> Result<HashSet<(ChunkId, PackId)>> {
 
 struct Fetch {
     store: Arc<dyn Store>,
+    /// False if `store` is a secondary store, whose damage says nothing about the primary store.
+    is_primary: bool,
     index: Arc<ChunkIndex>,
     vault: VaultId,
     ids: Vec<ChunkId>,
@@ -117,6 +129,12 @@ struct Fetch {
 }
 
 impl Fetch {
+    fn suspect(&self, pack: PackId) {
+        if self.is_primary {
+            self.index.suspect(pack);
+        }
+    }
+
     async fn run(&self, sender: &Sender) -> Result<()> {
         let (vault, ids) = (self.vault, self.ids.clone());
         let mut located = self
@@ -201,7 +219,7 @@ impl Fetch {
             blobs[at] = match bytes.map(|bytes| self.judge(ids[at], bytes)) {
                 Some((bytes, true)) => found(bytes, place),
                 first => {
-                    self.index.suspect(place.pack);
+                    self.suspect(place.pack);
                     self.elsewhere(ids[at], &located[at][1..], first.map(|(bytes, _)| (bytes, place)))
                         .await?
                 }
@@ -226,7 +244,7 @@ impl Fetch {
                 Some((bytes, false)) => damaged = damaged.or(Some((bytes, *place))),
                 None => {}
             }
-            self.index.suspect(place.pack);
+            self.suspect(place.pack);
         }
         Ok(damaged
             .map(|(bytes, place)| found(bytes, place))

@@ -377,6 +377,7 @@ async fn vaults_are_kept_apart() {
     );
     let request = pb::GetRootRequest {
         snapshot: Bytes::copy_from_slice(snapshot.as_bytes()),
+        ..pb::GetRootRequest::default()
     };
     assert_eq!(
         kind(world.data.root(&other, request.clone()).await),

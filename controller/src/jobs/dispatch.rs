@@ -145,6 +145,8 @@ fn offer_of(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
             job_offer::Work::SourceTestRestore(wire_test_restore(spec))
         }
         JobWork::TestRestore(spec) => job_offer::Work::TestRestore(wire_test_restore(spec)),
+        JobWork::DrillRestore(spec) => job_offer::Work::DrillRestore(crate::wire::wire_drill_restore(spec)),
+        JobWork::DrillCleanup(plan) => job_offer::Work::DrillCleanup(plan.to_string()),
         JobWork::Check => match view.source(&job.source)? {
             Some(source) => job_offer::Work::Check(CheckWork {
                 postgres: source.postgres.as_ref().map(wire_postgres),

@@ -151,6 +151,7 @@ fn an_agents_key_deletes_nothing_and_reads_nothing_foreign() {
         let root = data
             .get_root(v1::GetRootRequest {
                 snapshot: snapshot.as_bytes().to_vec().into(),
+                ..v1::GetRootRequest::default()
             })
             .await;
         let status = root.expect_err("the root of another vault was given out");

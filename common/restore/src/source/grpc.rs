@@ -39,6 +39,8 @@ pub struct GrpcSource {
     not_here: AtomicBool,
     /// Something of that store was read.
     may_read: AtomicBool,
+    /// The only secondary store that controllers may read; empty: any store.
+    only_store: String,
 }
 
 /// What a controller answers for one id.
@@ -70,7 +72,15 @@ impl GrpcSource {
             here: None,
             not_here: AtomicBool::new(false),
             may_read: AtomicBool::new(false),
+            only_store: String::new(),
         })
+    }
+
+    /// Controllers read only this secondary store and never fall back to another. An empty name allows any store.
+    #[must_use]
+    pub fn only_from(mut self, store: &str) -> Self {
+        store.clone_into(&mut self.only_store);
+        self
     }
 
     /// A fetch fails when controllers are away for longer than that.
@@ -100,8 +110,21 @@ impl GrpcSource {
         connection: Connection,
         snapshot: SnapshotId,
     ) -> Result<(Bytes, Option<v1::LocalStore>)> {
+        Self::root_from(connection, snapshot, "").await
+    }
+
+    /// As [`Self::root`], with the restriction of [`Self::only_from`].
+    ///
+    /// # Errors
+    /// As [`Self::root`].
+    pub async fn root_from(
+        connection: Connection,
+        snapshot: SnapshotId,
+        store: &str,
+    ) -> Result<(Bytes, Option<v1::LocalStore>)> {
         let request = v1::GetRootRequest {
             snapshot: Bytes::copy_from_slice(snapshot.as_bytes()),
+            only_store: store.to_owned(),
         };
         let client = DataServiceClient::new(connection).max_decoding_message_size(MESSAGE_MAX);
         let answer = across_failover(|| async { client.clone().get_root(request.clone()).await })
@@ -159,6 +182,7 @@ impl GrpcSource {
             avoid: avoid.clone(),
             nodes_only_header: false,
             only_stored: false,
+            only_store: self.only_store.clone(),
             read_here: here.map_or_else(Bytes::new, |store| Bytes::copy_from_slice(store.id().as_bytes())),
         };
         self.answers(request, most).await
@@ -321,6 +345,7 @@ impl BlobSource for GrpcSource {
                 vault: Bytes::copy_from_slice(self.vault.as_bytes()),
                 ids: concat(piece),
                 only_stored: true,
+                only_store: self.only_store.clone(),
                 // For controllers that do not know the other.
                 nodes_only_header: true,
                 ..v1::FetchRequest::default()

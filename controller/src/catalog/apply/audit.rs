@@ -147,6 +147,8 @@ fn describe(command: &Command) -> (&'static str, String) {
                 "test-restore.run",
                 format!("{source}@{} by {agent} ({job})", spec.snapshot),
             ),
+            crate::catalog::model::JobWork::DrillRestore(_)
+            | crate::catalog::model::JobWork::DrillCleanup(_) => ("drill.job", format!("{agent} ({job})")),
             crate::catalog::model::JobWork::Restore(spec) => (
                 if spec.options.as_ref().is_some_and(|asked| asked.dry_run) {
                     "restore.plan"

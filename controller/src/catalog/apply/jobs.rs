@@ -78,6 +78,8 @@ pub(super) fn create<R: Read>(
             }
             sessions::check_serves(&source, agent)?;
         }
+        JobWork::DrillRestore(spec) => cluster_restores::check_visible(cx, source_name, spec.snapshot)?,
+        JobWork::DrillCleanup(_) => {}
         JobWork::TestRestore(spec) if spec.recovery.is_none() => {
             cluster_restores::check_visible(cx, source_name, spec.snapshot)?;
         }
@@ -221,7 +223,7 @@ pub(super) fn finish<R: Read>(
         error: outcome.error.chars().take(ERROR_MAX).collect(),
         findings: outcome.findings.iter().take(FINDINGS_MAX).cloned().collect(),
         test: match job.work {
-            JobWork::TestRestore(_) => outcome.test.clone(),
+            JobWork::TestRestore(_) | JobWork::DrillRestore(_) => outcome.test.clone(),
             _ => None,
         },
         cluster: match job.work {
@@ -283,7 +285,11 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
     let reason: String = reason.chars().take(ERROR_MAX).collect();
     match job.work {
         JobWork::Backup => try_again(cx, job, &reason),
-        JobWork::Check | JobWork::TestRestore(_) | JobWork::RestoreSource(_) => {
+        JobWork::Check
+        | JobWork::TestRestore(_)
+        | JobWork::DrillRestore(_)
+        | JobWork::DrillCleanup(_)
+        | JobWork::RestoreSource(_) => {
             let outcome = over(JobState::Interrupted, ErrorKind::Interrupted, reason.clone());
             end(cx, job, outcome, &reason)
         }

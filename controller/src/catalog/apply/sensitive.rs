@@ -195,7 +195,11 @@ fn on_snapshot(action: &str, snapshot: &Snapshot, mut details: Value) -> Option<
 
 fn restore(work: &JobWork, source: &SourceRef, agent: &Name) -> Result<Option<Operation>> {
     let (snapshot, target, parameters) = match work {
-        JobWork::Backup | JobWork::Check | JobWork::TestRestore(_) => return Ok(None),
+        JobWork::Backup
+        | JobWork::Check
+        | JobWork::TestRestore(_)
+        | JobWork::DrillRestore(_)
+        | JobWork::DrillCleanup(_) => return Ok(None),
         JobWork::Restore(spec) if spec.options.as_ref().is_some_and(|options| options.dry_run) => {
             return Ok(None);
         }

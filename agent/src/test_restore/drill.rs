@@ -1,0 +1,206 @@
+//! The restore of a recovery drill. It writes only below the drill's scratch directory, and leaves the result there for
+//! the drill's checks. A PostgreSQL server is isolated as in a test restore, so it cannot archive WAL or reach production.
+
+use super::{
+    blocking, drill_dir,
+    files::{check_space, make_target},
+    scratch::Scratch,
+    stopped,
+    trial::Trial,
+};
+use crate::{
+    error::{AgentError, Result},
+    jobs::{JobContext, Phase},
+    restore_job::{self, OneStore, aim, counts, explained, gaps},
+    sources,
+};
+use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, count_of};
+use holdfast_net::Fault;
+use holdfast_postgres::TargetAction;
+use holdfast_proto::v1::{DrillRestoreWork, JobResult, RunStats};
+use holdfast_restore::{
+    AllowedTargets, Layout, Owners, Progress, RestoreOptions, Snapshot, postgres::Backup, restore, restorer,
+};
+use std::sync::Arc;
+
+/// Source kinds whose restorer builds a usable directory. The others load data into a server or pass it to a command,
+/// so a drill restores their files.
+const DIRECTORY_KINDS: [&str; 2] = [holdfast_redis::KIND, holdfast_restore::git::KIND];
+
+/// Restores a snapshot. A restore that does not succeed removes its own directory.
+pub(crate) async fn run(
+    context: &JobContext,
+    source: &SourceRef,
+    work: &DrillRestoreWork,
+) -> Result<JobResult> {
+    if work
+        .directory
+        .split('+')
+        .any(|part| part.parse::<Name>().is_err())
+    {
+        return Err(AgentError::Invalid(format!(
+            "{:?} is not a valid directory name for a drill",
+            work.directory
+        )));
+    }
+    context.set_phase(Phase::Restore);
+    let root = context.config.scratch.clone().ok_or_else(|| {
+        AgentError::NotAllowed(
+            "a drill needs temporary space; set `scratch` in agent.toml and reload the agent".into(),
+        )
+    })?;
+    let (plan, name, job) = (plan_name(&work.plan)?, work.directory.clone(), context.job);
+    let scratch = blocking(move || Scratch::make_named(&drill_dir::create(&root, &plan)?, name, job)).await?;
+    let mut result = restore_into(context, source, work, &scratch).await;
+    let is_cancelled = context.is_cancelled();
+    if is_cancelled {
+        result = Err(stopped());
+    }
+    if !result.as_ref().is_ok_and(|result| result.state == "succeeded") {
+        let removed = blocking(move || {
+            let drill_dir = scratch.path().parent().map(ToOwned::to_owned);
+            scratch.remove()?;
+            // The drill's cleanup does not wait for a cancelled job, which may have created the directory again.
+            if let Some(drill_dir) = drill_dir.filter(|_| is_cancelled) {
+                let _ = std::fs::remove_dir(drill_dir);
+            }
+            Ok(())
+        });
+        if let Err(error) = removed.await {
+            tracing::warn!(%error, "cannot remove a failed restore; the drill's cleanup will retry");
+        }
+    }
+    Ok(JobResult {
+        snapshot: work.snapshot.clone(),
+        ..result?
+    })
+}
+
+/// Stops the processes of a plan's drill and removes its data.
+pub(crate) async fn clean_up(context: &JobContext, plan: &str) -> Result<JobResult> {
+    context.set_phase(Phase::Clean);
+    let plan = plan_name(plan)?;
+    if let Some(root) = context.config.scratch.clone() {
+        blocking(move || drill_dir::remove(&root, &plan)).await?;
+    }
+    Ok(JobResult {
+        state: "succeeded".into(),
+        findings: sources::findings("result", vec!["removed the scratch data".into()]).collect(),
+        ..JobResult::default()
+    })
+}
+
+fn plan_name(text: &str) -> Result<Name> {
+    text.parse::<Name>()
+        .map_err(|error| AgentError::Invalid(error.to_string()))
+}
+
+async fn restore_into(
+    context: &JobContext,
+    source: &SourceRef,
+    work: &DrillRestoreWork,
+    scratch: &Scratch,
+) -> Result<JobResult> {
+    let id =
+        SnapshotId::try_from(&work.snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let store = (!work.store.is_empty()).then(|| OneStore {
+        name: work.store.clone(),
+        before: work.stored_before,
+    });
+    let opened = tokio::select! {
+        opened = restore_job::open_from(context, id, store) => opened?,
+        () = context.cancelled() => return Err(stopped()),
+    };
+    if opened.snapshot.root().clear.source != *source {
+        return Err(AgentError::Invalid(
+            "the snapshot belongs to another source".into(),
+        ));
+    }
+    let Some(backup) = Backup::find(&opened.snapshot).await.map_err(explained)? else {
+        return restore_files(context, &opened.snapshot, work, scratch).await;
+    };
+    let recovery = work.recovery.as_ref();
+    let recovery = recovery.map(|to| aim::recovery(to, TargetAction::Promote, true));
+    let trial = Trial {
+        context,
+        source,
+        opened: &opened,
+        backup: &backup,
+        scratch,
+        checks_data: false,
+    };
+    let mut result = trial.run(recovery.transpose()?).await?;
+    // The server runs, but has damaged pages or stopped at a gap in the WAL.
+    if let Some(finding) = result.findings.first().filter(|_| result.state == "succeeded") {
+        let text = format!("{}: {}", finding.what, finding.why);
+        return Err(Fault::new(ErrorKind::Corrupt, text).into());
+    }
+    let reached = result.test.as_ref().and_then(|test| test.recovered.as_ref());
+    let summary = reached.map(|reached| format!("PostgreSQL recovered to {}", reached.lsn));
+    result
+        .findings
+        .extend(sources::findings("result", Vec::from_iter(summary)));
+    Ok(result)
+}
+
+async fn restore_files(
+    context: &JobContext,
+    snapshot: &Snapshot,
+    work: &DrillRestoreWork,
+    scratch: &Scratch,
+) -> Result<JobResult> {
+    if work.paths.is_empty() {
+        check_space(snapshot, scratch)?;
+    }
+    let target = make_target(scratch)?;
+    let progress = Arc::new(Progress::default());
+    let options = RestoreOptions {
+        allowed: Some(AllowedTargets::new(&[scratch.place()?])),
+        ..restore_job::options(context, &progress, false)
+    };
+    let kind = snapshot.root().sealed.source_kind();
+    let restorer = match kind.filter(|kind| DIRECTORY_KINDS.contains(&kind.as_str())) {
+        Some(_) => sources::restorer(context, snapshot, None, "{}")?,
+        None => None,
+    };
+    let restoring = async {
+        if let Some(restorer) = restorer {
+            let report = restorer::restore(restorer, snapshot, target, options).await;
+            let stats = RunStats {
+                files: progress.files().0,
+                bytes: progress.bytes().0,
+                ..RunStats::default()
+            };
+            return Ok::<_, AgentError>((stats, report.map_err(explained)?.summary));
+        }
+        let options = RestoreOptions {
+            paths: work.paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
+            owners: Owners::ByNumber,
+            layout: match work.strip_prefix.as_str() {
+                "" => Layout::Paths,
+                prefix => Layout::Below(prefix.as_bytes().to_vec()),
+            },
+            ..options
+        };
+        let report = restore(snapshot, &target, options)
+            .await
+            .map_err(restore_job::lift)?;
+        if report.problems.count > 0 {
+            return Err(Fault::new(ErrorKind::Corrupt, gaps(&report)).into());
+        }
+        Ok((
+            counts(&report),
+            format!("restored {}", count_of(report.files, "file")),
+        ))
+    };
+    let (stats, summary) = tokio::select! {
+        restored = restoring => restored?,
+        never = restore_job::follow(context, &progress) => match never {},
+    };
+    Ok(JobResult {
+        state: "succeeded".into(),
+        stats: Some(stats),
+        findings: sources::findings("result", vec![summary]).collect(),
+        ..JobResult::default()
+    })
+}

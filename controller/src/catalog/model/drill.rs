@@ -1,0 +1,33 @@
+//! The restore job of a drill.
+
+use super::RecoverySpec;
+use holdfast_core::{Name, SnapshotId, UnixMillis};
+use serde::{Deserialize, Serialize};
+
+/// A restore into a drill's scratch directory. It cannot name a target path or a server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrillRestoreSpec {
+    /// The plan, which names the drill's directory.
+    pub plan: Name,
+    /// A single name below the drill's directory.
+    pub directory: String,
+    /// The snapshot.
+    pub snapshot: SnapshotId,
+    /// Where PostgreSQL recovers to; none: the end of the backup.
+    pub recovery: Option<RecoverySpec>,
+    /// Restore only these files.
+    pub paths: Vec<String>,
+    /// Restore the contents of this snapshot path directly into the target; empty: none.
+    pub strip_prefix: String,
+    /// Read only this secondary store.
+    pub store: Option<StoreContents>,
+}
+
+/// The part of the backups that a secondary store holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreContents {
+    /// The store.
+    pub name: Name,
+    /// It holds the snapshots and the WAL from before this time.
+    pub before: UnixMillis,
+}

@@ -1,0 +1,29 @@
+//! The restore job of a drill on the wire.
+
+use super::test_restore::wire_recovery;
+use crate::catalog::model::DrillRestoreSpec;
+use holdfast_proto::v1;
+
+/// The work of a job offer.
+#[must_use]
+pub fn wire_drill_restore(spec: &DrillRestoreSpec) -> v1::DrillRestoreWork {
+    let DrillRestoreSpec {
+        plan,
+        directory,
+        snapshot,
+        recovery,
+        paths,
+        strip_prefix,
+        store,
+    } = spec.clone();
+    v1::DrillRestoreWork {
+        plan: plan.to_string(),
+        directory,
+        snapshot: snapshot.as_bytes().to_vec().into(),
+        recovery: recovery.map(wire_recovery),
+        paths,
+        strip_prefix,
+        stored_before: store.as_ref().map_or(0, |store| store.before),
+        store: store.map_or_else(String::new, |store| store.name.to_string()),
+    }
+}
