@@ -10,6 +10,7 @@ pub mod apply;
 pub mod command;
 mod database;
 pub mod dump;
+pub mod groups;
 pub mod keys;
 pub mod kv;
 pub mod model;

@@ -43,6 +43,10 @@ pub const SOURCE: Table = 0x40;
 pub const POLICY: Table = 0x41;
 pub const SOURCE_PLAN: Table = 0x42;
 pub const SHORTFALL: Table = 0x47;
+pub const GROUP: Table = 0x48;
+pub const GROUP_RUN: Table = 0x49;
+pub const GROUP_MEMBER: Table = 0x4a;
+pub const GROUP_SNAPSHOT: Table = 0x4b;
 pub const JOB: Table = 0x50;
 pub const JOB_ACTIVE: Table = 0x51;
 pub const CLUSTER_JOB: Table = 0x52;
@@ -174,6 +178,37 @@ pub fn source_plan(source: &SourceRef) -> Vec<u8> {
 #[must_use]
 pub fn shortfall(source: &SourceRef) -> Vec<u8> {
     key(SHORTFALL, &[source.to_string().as_bytes()])
+}
+
+#[must_use]
+pub fn group(name: &Name) -> Vec<u8> {
+    key(GROUP, &[name.as_str().as_bytes()])
+}
+
+/// Runs of one group, newest first.
+#[must_use]
+pub fn group_run_prefix(group: &Name) -> Vec<u8> {
+    key(GROUP_RUN, &[group.as_str().as_bytes(), &[0]])
+}
+
+#[must_use]
+pub fn group_run(group: &Name, number: u64, created_at: UnixMillis) -> Vec<u8> {
+    let mut key = group_run_prefix(group);
+    key.extend_from_slice(&(!number).to_be_bytes());
+    key.extend_from_slice(&(!created_at).to_be_bytes());
+    key
+}
+
+/// The name of a source's group.
+#[must_use]
+pub fn group_member(source: &SourceRef) -> Vec<u8> {
+    key(GROUP_MEMBER, &[source.to_string().as_bytes()])
+}
+
+/// The run to which a snapshot belongs.
+#[must_use]
+pub fn group_snapshot(id: SnapshotId) -> Vec<u8> {
+    key(GROUP_SNAPSHOT, &[id.as_bytes()])
 }
 
 #[must_use]

@@ -4,6 +4,7 @@
 
 mod cluster_restore;
 mod drill;
+mod group;
 mod journal;
 mod packs;
 mod plans;
@@ -21,6 +22,7 @@ pub use cluster_restore::{
     StartedServer,
 };
 pub use drill::{DrillRestoreSpec, StoreContents};
+pub use group::{Group, GroupChange, GroupRun, GroupRunRef, GroupRunState, GroupSpec, RunMember};
 pub use holdfast_net::audit::Record as Audit;
 pub use holdfast_policy::{RecoveryPoint, Replay, RestoreStep};
 pub use journal::{
