@@ -30,6 +30,7 @@ const FLOORS: &[(&str, &[&str])] = &[
     ("holdfast-notify", &["holdfast-core"]),
     ("holdfast-policy", &["holdfast-core"]),
     ("holdfast-postgres", &["holdfast-core"]),
+    ("holdfast-recovery", &["holdfast-core", "holdfast-policy"]),
     ("holdfast-redis", &["holdfast-core", "holdfast-net"]),
     (
         "holdfast-restore",
@@ -71,6 +72,7 @@ const FLOORS: &[(&str, &[&str])] = &[
             "holdfast-store",
             "holdfast-net",
             "holdfast-notify",
+            "holdfast-recovery",
             "holdfast-policy",
             "holdfast-postgres",
             "holdfast-proto",
@@ -90,6 +92,7 @@ const FLOORS: &[(&str, &[&str])] = &[
         "holdfastctl",
         &[
             "holdfast-client",
+            "holdfast-recovery",
             "holdfast-core",
             "holdfast-dump",
             "holdfast-kubernetes",
@@ -136,6 +139,10 @@ const ABSENT: &[(&str, &[&str])] = &[
         &[
             "tokio", "tonic", "prost", "rustls", "rustix", "sled", "openraft", "tracing",
         ],
+    ),
+    (
+        "holdfast-recovery",
+        &["tokio", "tonic", "prost", "sled", "openraft"],
     ),
     ("holdfast-store", &["tonic", "prost", "sled", "openraft"]),
     ("holdfast-net", &["sled", "openraft"]),

@@ -1,0 +1,26 @@
+//! Recovery plans and the state machine of their runs. Nothing here reads a clock or does I/O.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(
+    test,
+    allow(
+        clippy::unwrap_used,
+        clippy::expect_used,
+        clippy::panic,
+        reason = "tests fail by panicking"
+    )
+)]
+
+mod decision;
+mod machine;
+mod plan;
+mod run;
+mod task;
+#[cfg(test)]
+mod tests;
+
+pub use decision::Decision;
+pub use machine::StepOutcome;
+pub use plan::{DOCUMENT_MAX, RecoveryPlan, Step};
+pub use run::{Finding, Measure, Phase, Run, RunId, RunKind, RunState, StepRun, StepState, StopRequest};
+pub use task::{ApprovalStep, NamedStep, NotifyStep, Operation, PromoteStep, StandbyStep, Task};

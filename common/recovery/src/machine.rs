@@ -1,0 +1,179 @@
+//! The transitions that the controller makes: which step starts next, and what the end of a step means for the run.
+
+use crate::{
+    run::{Finding, Phase, Run, RunKind, RunState, StepRun, StepState},
+    task::Operation,
+};
+use holdfast_core::{JobId, UnixMillis, count_of};
+
+/// How often an interrupted step that changes nothing is started automatically.
+const ATTEMPTS_MAX: u32 = 3;
+
+/// How an attempt ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StepOutcome {
+    /// With this result.
+    Succeeded(String),
+    /// Before it could have any effect.
+    NotStarted(String),
+    /// With this error.
+    Failed(String),
+    /// Without a known result.
+    Interrupted(String),
+}
+
+impl Run {
+    /// Returns the index of a step to start now. If there is none, updates the state of the run.
+    pub fn advance(&mut self, now: UnixMillis) -> Option<usize> {
+        if !self.state.is_active() {
+            return None;
+        }
+        let is_open = |step: &&StepRun| {
+            matches!(
+                step.state,
+                StepState::Pending | StepState::Running | StepState::Waiting
+            )
+        };
+        let stage = self.current().filter(is_open).map(|step| step.task.stage).min();
+        let is_busy = self.current().any(|step| step.state == StepState::Running);
+        let blocker = self.current().find(|step| step.is_blocking());
+        let failure = blocker.map(|step| {
+            let verb = if step.state == StepState::Failed {
+                "failed"
+            } else {
+                "was interrupted"
+            };
+            format!("step {} {verb}: {}", step.task.name, step.message)
+        });
+        let phase = self.phase;
+        self.state = RunState::Running;
+        if stage.is_none() && failure.is_none() {
+            self.complete(now);
+        } else if let Some(reason) =
+            failure.or(self.stop.as_ref().map(|stop| format!("stopped by {}", stop.by)))
+        {
+            if !is_busy {
+                self.halt(reason, now);
+            }
+        } else {
+            let is_due = |step: &StepRun| {
+                step.phase == self.phase && step.state == StepState::Pending && Some(step.task.stage) == stage
+            };
+            let due = self.steps.iter().position(is_due);
+            if due.is_none() && !is_busy {
+                self.state = RunState::Waiting;
+            }
+            return due;
+        }
+        if self.phase == phase {
+            None
+        } else {
+            self.advance(now)
+        }
+    }
+
+    /// Begins an attempt. Its jobs must be created by the catalog entry that stores this change.
+    pub fn start_step(&mut self, index: usize, jobs: Vec<JobId>, now: UnixMillis) {
+        let Some(step) = self.steps.get_mut(index) else {
+            return;
+        };
+        step.state = match step.task.operation {
+            Operation::Approval(_) => StepState::Waiting,
+            _ => StepState::Running,
+        };
+        step.attempts = step.attempts.saturating_add(1);
+        (step.started_at, step.finished_at, step.jobs) = (now, 0, jobs);
+        (step.needs_decision, step.timed_out) = (false, false);
+        step.message.clear();
+    }
+
+    /// Ends an attempt. A step that may have changed a host never becomes pending here.
+    pub fn finish_step(&mut self, index: usize, outcome: StepOutcome, now: UnixMillis) {
+        let is_stopping = self.stop.is_some();
+        let Some(step) = self.steps.get_mut(index) else {
+            return;
+        };
+        let is_repeatable = step.task.operation.is_repeatable();
+        let may_repeat = is_repeatable && !step.timed_out && (is_stopping || step.attempts < ATTEMPTS_MAX);
+        let has_run = !matches!(outcome, StepOutcome::NotStarted(_));
+        let (state, message) = match outcome {
+            StepOutcome::Succeeded(result) => (StepState::Succeeded, result),
+            StepOutcome::NotStarted(_) if is_stopping && !step.timed_out => {
+                (StepState::Pending, String::new())
+            }
+            StepOutcome::Interrupted(why) if may_repeat => (StepState::Pending, why),
+            StepOutcome::Interrupted(why) if !is_repeatable => (StepState::Interrupted, why),
+            StepOutcome::NotStarted(why) | StepOutcome::Failed(why) | StepOutcome::Interrupted(why) => {
+                (StepState::Failed, why)
+            }
+        };
+        (step.state, step.finished_at) = (state, now.max(step.started_at));
+        step.set_message(&message);
+        step.has_run |= has_run;
+        step.needs_decision = has_run && !is_repeatable && step.is_unsuccessful();
+        step.retry_in_place &= !has_run;
+        if step.is_unsuccessful() && step.task.optional {
+            let finding = Finding::new(&format!("step {}", step.task.name), &step.message, "", false);
+            self.add_finding(finding);
+        }
+    }
+
+    /// Whether a stop request cancels a job of this step.
+    #[must_use]
+    pub fn cancels(&self, step: &StepRun, has_started: bool) -> bool {
+        let is_harmless = !has_started || step.task.operation.is_repeatable();
+        self.stop.as_ref().is_some_and(|stop| stop.now || is_harmless)
+    }
+
+    pub(crate) fn current(&self) -> impl Iterator<Item = &StepRun> {
+        self.steps.iter().filter(|step| step.phase == self.phase)
+    }
+
+    fn complete(&mut self, now: UnixMillis) {
+        self.stop = None;
+        let problems = self.findings.iter().filter(|finding| finding.is_blocking).count();
+        let state = match (self.kind, self.phase) {
+            (_, Phase::Cleanup) => RunState::Failed,
+            (_, Phase::Undo) => RunState::Undone,
+            (RunKind::Real | RunKind::Drill, Phase::Main) => {
+                self.recovered_at = now;
+                RunState::Succeeded
+            }
+            _ if problems == 0 => RunState::Succeeded,
+            _ => {
+                self.reason = format!("{} found", count_of(problems, "problem"));
+                RunState::Failed
+            }
+        };
+        self.end(state, now);
+    }
+
+    pub(crate) fn halt(&mut self, reason: String, now: UnixMillis) {
+        for step in self
+            .steps
+            .iter_mut()
+            .filter(|step| step.state == StepState::Waiting)
+        {
+            step.state = StepState::Pending;
+        }
+        let state = match (self.kind, self.stop.take()) {
+            (_, Some(stop)) if stop.abandon => RunState::Abandoned,
+            (RunKind::Real, _) => RunState::Stopped,
+            _ if self.current().any(StepRun::is_blocking) => RunState::Failed,
+            _ => RunState::Abandoned,
+        };
+        if self.phase != Phase::Cleanup {
+            self.reason = reason;
+        }
+        self.end(state, now);
+    }
+
+    /// Ends the current phase. The cleanup does not change the result of the phase before it.
+    fn end(&mut self, state: RunState, now: UnixMillis) {
+        if self.phase == Phase::Main && self.steps.iter().any(|step| step.phase == Phase::Cleanup) {
+            (self.phase, self.result) = (Phase::Cleanup, Some(state));
+        } else {
+            (self.state, self.finished_at) = (self.result.take().unwrap_or(state), now);
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! The document `kind: RecoveryPlan`, its validation, and its conversion to tasks.
+
+use crate::task::{ApprovalStep, NamedStep, NotifyStep, Operation, PromoteStep, StandbyStep, Task};
+use holdfast_core::Name;
+use holdfast_policy::{RestoreStep, millis};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeSet,
+    ops::{Not, RangeInclusive},
+};
+
+/// Longest plan as JSON, in bytes. Every run holds a copy, and a request for approval shows it.
+pub const DOCUMENT_MAX: usize = 32 * 1024;
+/// Most steps of a plan, without undo steps.
+const STEPS_MAX: usize = 100;
+/// Most steps in one `parallel` list: an agent runs 16 jobs at a time.
+const PARALLEL_MAX: usize = 16;
+/// Most contacts, and most channels of one step.
+const LIST_MAX: usize = 20;
+/// Longest description, contact or message, in bytes.
+const TEXT_MAX: usize = 1000;
+/// One second to 30 days.
+const DURATION_MS: RangeInclusive<u64> = 1000..=30 * 24 * 3_600_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Kind {
+    RecoveryPlan,
+}
+
+/// The steps that bring an application back, and the targets for doing so.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RecoveryPlan {
+    kind: Kind,
+    /// Unique in the cluster.
+    pub name: Name,
+    /// Free text.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
+    /// The recovery point objective: the longest period whose writes may be lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rpo: Option<String>,
+    /// The recovery time objective: the longest acceptable duration of a run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rto: Option<String>,
+    /// The people to call, as free text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub contacts: Vec<String>,
+    /// The steps, in order.
+    pub steps: Vec<Step>,
+}
+
+/// A step as written: exactly one operation, or a `parallel` list.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Step {
+    /// Required, except for `parallel` lists and undo steps.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<Name>,
+    /// Runs a command.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<NamedStep>,
+    /// Waits until a check passes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub check: Option<NamedStep>,
+    /// Builds a PostgreSQL standby.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standby: Option<StandbyStep>,
+    /// Promotes a PostgreSQL standby.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub promote: Option<PromoteStep>,
+    /// Restores a source or a group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restore: Option<RestoreStep>,
+    /// Waits for a person.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub approval: Option<ApprovalStep>,
+    /// Sends a message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub notify: Option<NotifyStep>,
+    /// Steps that run concurrently.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub parallel: Vec<Step>,
+    /// A duration; the default depends on the operation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<String>,
+    /// The run continues if this step fails.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub optional: bool,
+    /// The step that reverses this one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub undo: Option<Box<Step>>,
+}
+
+impl RecoveryPlan {
+    /// Parses and validates a plan.
+    ///
+    /// # Errors
+    /// A description of the first mistake.
+    pub fn from_json(text: &str) -> Result<Self, String> {
+        check_size(text)?;
+        let plan: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
+        plan.check()?;
+        Ok(plan)
+    }
+
+    /// The form that the catalog stores.
+    ///
+    /// # Errors
+    /// When the plan is too large.
+    pub fn to_json(&self) -> Result<String, String> {
+        let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
+        check_size(&text)?;
+        Ok(text)
+    }
+
+    /// Checks everything that does not depend on the catalog.
+    ///
+    /// # Errors
+    /// A description of the first mistake.
+    pub fn check(&self) -> Result<(), String> {
+        duration("rpo", self.rpo.as_deref())?;
+        duration("rto", self.rto.as_deref())?;
+        check_text("description", &self.description)?;
+        check_list("contacts", self.contacts.len())?;
+        for contact in &self.contacts {
+            check_text("contacts", contact)?;
+        }
+        let tasks = self.flatten()?;
+        if tasks.is_empty() || tasks.len() > STEPS_MAX {
+            return Err(format!("a plan must have 1 to {STEPS_MAX} steps"));
+        }
+        let mut names = BTreeSet::new();
+        let undo = tasks.iter().filter_map(|task| task.undo.as_deref());
+        if let Some(task) = tasks.iter().chain(undo).find(|task| !names.insert(&task.name)) {
+            return Err(format!("two steps are named {}", task.name));
+        }
+        self.to_json().map(|_| ())
+    }
+
+    /// The RPO target.
+    #[must_use]
+    pub fn rpo_ms(&self) -> Option<u64> {
+        self.rpo.as_deref().and_then(millis)
+    }
+
+    /// The RTO target.
+    #[must_use]
+    pub fn rto_ms(&self) -> Option<u64> {
+        self.rto.as_deref().and_then(millis)
+    }
+
+    /// The steps in document order, with `parallel` lists expanded. An invalid plan has none.
+    #[must_use]
+    pub fn tasks(&self) -> Vec<Task> {
+        self.flatten().unwrap_or_default()
+    }
+
+    fn flatten(&self) -> Result<Vec<Task>, String> {
+        let mut tasks = Vec::new();
+        for (stage, entry) in self.steps.iter().enumerate() {
+            let at = |why: String| format!("step {}: {why}", stage + 1);
+            for step in entry.members().map_err(at)? {
+                let name = step
+                    .name
+                    .as_ref()
+                    .ok_or_else(|| at("`name` is required".into()))?;
+                let task = step.task(name.to_string(), stage);
+                tasks.push(task.map_err(|why| format!("step {name}: {why}"))?);
+            }
+        }
+        Ok(tasks)
+    }
+}
+
+impl Step {
+    /// The steps of a `parallel` list, or else this step.
+    fn members(&self) -> Result<&[Self], String> {
+        if self.parallel.is_empty() {
+            return Ok(std::slice::from_ref(self));
+        }
+        let bare = Self {
+            name: self.name.clone(),
+            parallel: self.parallel.clone(),
+            ..Self::default()
+        };
+        if *self != bare {
+            return Err("a `parallel` list accepts only `name`; set other options on its steps".into());
+        }
+        if self.parallel.len() > PARALLEL_MAX {
+            return Err(format!("a `parallel` list must not exceed {PARALLEL_MAX} steps"));
+        }
+        if self.parallel.iter().any(|step| !step.parallel.is_empty()) {
+            return Err("`parallel` lists cannot be nested".into());
+        }
+        Ok(&self.parallel)
+    }
+
+    fn task(&self, name: String, stage: usize) -> Result<Task, String> {
+        let mut task = Task::new(name, stage, self.operation()?);
+        task.timeout_ms = duration("timeout", self.timeout.as_deref())?.unwrap_or(task.timeout_ms);
+        if self.optional && self.approval.is_some() {
+            return Err("an approval cannot be optional".into());
+        }
+        // A recovery must not depend on a mail server, which the same disaster may have destroyed.
+        task.optional = self.optional || self.notify.is_some();
+        if let Some(undo) = &self.undo {
+            if undo.undo.is_some() || !undo.parallel.is_empty() {
+                return Err("an undo step cannot have `undo` or `parallel`".into());
+            }
+            let name = undo
+                .name
+                .as_ref()
+                .map_or_else(|| format!("undo-{}", task.name), Name::to_string);
+            let undo = undo.task(name, stage).map_err(|why| format!("undo: {why}"))?;
+            task.undo = Some(Box::new(undo));
+        }
+        Ok(task)
+    }
+
+    fn operation(&self) -> Result<Operation, String> {
+        let all = [
+            self.command.clone().map(Operation::Command),
+            self.check.clone().map(Operation::Check),
+            self.standby.clone().map(Operation::Standby),
+            self.promote.clone().map(Operation::Promote),
+            self.restore.clone().map(Box::new).map(Operation::Restore),
+            self.approval.clone().map(Operation::Approval),
+            self.notify.clone().map(Operation::Notify),
+        ];
+        let mut found = all.into_iter().flatten();
+        let (Some(operation), None) = (found.next(), found.next()) else {
+            return Err(
+                "exactly one of `command`, `check`, `restore`, `standby`, `promote`, `approval` and `notify` is \
+                 required"
+                    .into(),
+            );
+        };
+        match &operation {
+            Operation::Restore(step) => step.validate()?,
+            Operation::Approval(step) => check_text("message", &step.message)?,
+            Operation::Notify(step) if step.message.trim().is_empty() => {
+                return Err("`message` must not be empty".into());
+            }
+            Operation::Notify(step) => {
+                check_text("message", &step.message)?;
+                check_list("channels", step.channels.len())?;
+            }
+            _ => {}
+        }
+        Ok(operation)
+    }
+}
+
+fn duration(key: &str, text: Option<&str>) -> Result<Option<u64>, String> {
+    let parse = |text| {
+        let valid = millis(text).filter(|ms| DURATION_MS.contains(ms));
+        valid.ok_or_else(|| format!("`{key}` must be a duration from 1s to 30d, such as 90s, 15m or 4h"))
+    };
+    text.map(parse).transpose()
+}
+
+fn check_text(key: &str, text: &str) -> Result<(), String> {
+    if text.len() > TEXT_MAX {
+        return Err(format!("a text in `{key}` must not exceed {TEXT_MAX} bytes"));
+    }
+    Ok(())
+}
+
+fn check_list(key: &str, len: usize) -> Result<(), String> {
+    if len > LIST_MAX {
+        return Err(format!("`{key}` must not exceed {LIST_MAX} entries"));
+    }
+    Ok(())
+}
+
+fn check_size(json: &str) -> Result<(), String> {
+    if json.len() > DOCUMENT_MAX {
+        return Err(format!(
+            "a plan must not exceed {DOCUMENT_MAX} bytes as JSON; split it"
+        ));
+    }
+    Ok(())
+}

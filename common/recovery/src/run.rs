@@ -1,0 +1,412 @@
+//! The record of one execution of a plan. Times are catalog time, and 0 means "not yet".
+
+use crate::{plan::RecoveryPlan, task::Task};
+use holdfast_core::{JobId, Name, UnixMillis};
+use holdfast_policy::RecoveryPoint;
+use serde::{Deserialize, Serialize};
+
+/// Most findings of a run.
+const FINDINGS_MAX: usize = 64;
+/// Longest message of a step, or part of a finding, in characters.
+const MESSAGE_MAX: usize = 600;
+
+/// Identifies a run. The IDs of its jobs are derived from it.
+pub type RunId = JobId;
+
+/// Defines an enum whose variants have stable names in JSON.
+macro_rules! named_enum {
+    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)+ }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+        pub enum $name {
+            $($(#[$variant_doc])* #[serde(rename = $text)] $variant,)+
+        }
+
+        impl $name {
+            /// Its name in JSON and on the wire.
+            #[must_use]
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $text,)+
+                }
+            }
+        }
+    };
+}
+
+named_enum! {
+    /// Why a plan is run.
+    RunKind {
+        /// A recovery.
+        Real = "real",
+        /// Shows what a recovery would do, and checks its prerequisites.
+        DryRun = "dry-run",
+        /// Checks the prerequisites. `status` reports the newest result.
+        Check = "check",
+        /// A rehearsal against scratch targets.
+        Drill = "drill",
+    }
+}
+
+named_enum! {
+    /// The state of a run.
+    RunState {
+        /// Steps are in progress.
+        Running = "running",
+        /// Only an approval is outstanding.
+        Waiting = "waiting",
+        /// A real run needs a person to resume, undo or abandon it.
+        Stopped = "stopped",
+        /// Every required step succeeded or was skipped by a person.
+        Succeeded = "succeeded",
+        /// A drill failed, or a check found a problem.
+        Failed = "failed",
+        /// The undo steps have run.
+        Undone = "undone",
+        /// A person ended it.
+        Abandoned = "abandoned",
+    }
+}
+
+named_enum! {
+    /// The sequences of steps.
+    Phase {
+        /// The plan's steps.
+        Main = "main",
+        /// Their undo steps.
+        Undo = "undo",
+        /// The steps that follow a drill, however it ends.
+        Cleanup = "cleanup",
+    }
+}
+
+named_enum! {
+    /// The state of a step.
+    StepState {
+        /// Not started, or due to be repeated.
+        Pending = "pending",
+        /// Its jobs exist, or its message is being sent.
+        Running = "running",
+        /// Waiting for approval.
+        Waiting = "waiting",
+        /// Complete.
+        Succeeded = "succeeded",
+        /// It could not start, or it reported an error.
+        Failed = "failed",
+        /// It started, and its outcome is unknown.
+        Interrupted = "interrupted",
+        /// Omitted.
+        Skipped = "skipped",
+        /// Only shown, by a check or a dry run.
+        Planned = "planned",
+    }
+}
+
+impl RunState {
+    /// Whether the controller advances the run.
+    #[must_use]
+    pub fn is_active(self) -> bool {
+        matches!(self, Self::Running | Self::Waiting)
+    }
+
+    /// Whether the run has ended. A stopped run has not.
+    #[must_use]
+    pub fn is_over(self) -> bool {
+        !self.is_active() && self != Self::Stopped
+    }
+}
+
+/// A problem or a warning.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// A step or an agent.
+    pub subject: String,
+    /// What is wrong.
+    pub problem: String,
+    /// What to do; may be empty.
+    pub remedy: String,
+    /// Whether it prevents the plan from completing.
+    pub is_blocking: bool,
+    /// The agent whose preflight check found it; `None` if the controller did.
+    pub reported_by: Option<Name>,
+}
+
+impl Finding {
+    /// A finding of the controller, with bounded texts.
+    #[must_use]
+    pub fn new(subject: &str, problem: &str, remedy: &str, is_blocking: bool) -> Self {
+        Self {
+            subject: bounded(subject),
+            problem: bounded(problem),
+            remedy: bounded(remedy),
+            is_blocking,
+            reported_by: None,
+        }
+    }
+}
+
+impl std::fmt::Display for Finding {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}", self.subject, self.problem)?;
+        if !self.remedy.is_empty() {
+            write!(f, "; {}", self.remedy)?;
+        }
+        Ok(())
+    }
+}
+
+/// A request to stop a run, which takes effect when no step is running.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StopRequest {
+    /// The requester, as in audit records.
+    pub by: String,
+    /// Also cancel commands and restores that have started.
+    pub now: bool,
+    /// End the run, so that it cannot be resumed.
+    pub abandon: bool,
+}
+
+/// One step of a run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepRun {
+    /// What it does.
+    pub task: Task,
+    /// The sequence that it belongs to.
+    pub phase: Phase,
+    /// Its state.
+    pub state: StepState,
+    /// How often it was started.
+    pub attempts: u32,
+    /// The start of the last attempt.
+    pub started_at: UnixMillis,
+    /// The end of the last attempt.
+    pub finished_at: UnixMillis,
+    /// The jobs of the last attempt, including those of a restore that succeeded earlier.
+    pub jobs: Vec<JobId>,
+    /// For a restore, the recovery point of each job.
+    pub points: Vec<RecoveryPoint>,
+    /// Its result or error.
+    pub message: String,
+    /// Some attempt may have had an effect.
+    pub has_run: bool,
+    /// The last attempt may have changed a host, so only a person may repeat it.
+    pub needs_decision: bool,
+    /// The last attempt exceeded its timeout.
+    pub timed_out: bool,
+    /// A person allowed the next attempt of a restore to write into a directory that is not empty.
+    pub retry_in_place: bool,
+    /// Writes that were acknowledged before this time are recovered.
+    pub recovery_point: Option<UnixMillis>,
+    /// The length of the period whose writes may be lost.
+    pub loss_ms: Option<u64>,
+}
+
+impl StepRun {
+    /// A step that has not started.
+    #[must_use]
+    pub fn new(task: Task, phase: Phase) -> Self {
+        Self {
+            task,
+            phase,
+            state: StepState::Pending,
+            attempts: 0,
+            started_at: 0,
+            finished_at: 0,
+            jobs: Vec::new(),
+            points: Vec::new(),
+            message: String::new(),
+            has_run: false,
+            needs_decision: false,
+            timed_out: false,
+            retry_in_place: false,
+            recovery_point: None,
+            loss_ms: None,
+        }
+    }
+
+    /// Replaces the message, and bounds its length.
+    pub fn set_message(&mut self, message: &str) {
+        self.message = bounded(message);
+    }
+
+    /// Whether it failed or was interrupted.
+    #[must_use]
+    pub fn is_unsuccessful(&self) -> bool {
+        matches!(self.state, StepState::Failed | StepState::Interrupted)
+    }
+
+    /// Whether it keeps the run from continuing.
+    #[must_use]
+    pub fn is_blocking(&self) -> bool {
+        self.is_unsuccessful() && !self.task.optional
+    }
+
+    /// The duration of the last attempt, once it has ended.
+    #[must_use]
+    pub fn duration_ms(&self) -> Option<u64> {
+        (self.finished_at != 0).then(|| self.finished_at.saturating_sub(self.started_at))
+    }
+}
+
+/// A measured duration and its target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Measure {
+    /// `None` if it is unknown.
+    pub measured_ms: Option<u64>,
+    /// `None` if the plan sets none.
+    pub target_ms: Option<u64>,
+}
+
+impl Measure {
+    /// Whether the target was met, if both values are known.
+    #[must_use]
+    pub fn is_met(self) -> Option<bool> {
+        Some(self.measured_ms? <= self.target_ms?)
+    }
+}
+
+/// One execution of a plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run {
+    /// Its ID.
+    pub id: RunId,
+    /// The index of the catalog entry that started it, which orders a plan's runs.
+    pub number: u64,
+    /// Increases with every change. An update that was computed from an older revision is discarded.
+    pub revision: u64,
+    /// The plan as it was when the run started.
+    pub plan: RecoveryPlan,
+    /// Why it runs.
+    pub kind: RunKind,
+    /// Its state.
+    pub state: RunState,
+    /// The sequence that is executed.
+    pub phase: Phase,
+    /// The time to recover to; `None` for the newest state.
+    pub at: Option<UnixMillis>,
+    /// During the cleanup, the state in which the run will end.
+    pub result: Option<RunState>,
+    /// Promote standbys even if their primaries accept writes.
+    pub force: bool,
+    /// Who started it, as in audit records.
+    pub requested_by: String,
+    /// The person that the requester counts as for two-person approval.
+    pub person: String,
+    /// When it started.
+    pub started_at: UnixMillis,
+    /// When the plan's last step had succeeded.
+    pub recovered_at: UnixMillis,
+    /// When it ended or stopped.
+    pub finished_at: UnixMillis,
+    /// A pending request to stop.
+    pub stop: Option<StopRequest>,
+    /// Why it stopped or failed.
+    pub reason: String,
+    /// Problems and warnings.
+    pub findings: Vec<Finding>,
+    /// The steps in order. `plan undo` appends the undo steps.
+    pub steps: Vec<StepRun>,
+}
+
+impl Run {
+    /// A run in which no step has started. The catalog sets its number, requester and start time.
+    #[must_use]
+    pub fn new(
+        id: RunId,
+        plan: RecoveryPlan,
+        kind: RunKind,
+        at: Option<UnixMillis>,
+        tasks: Vec<Task>,
+    ) -> Self {
+        Self {
+            id,
+            number: 0,
+            revision: 0,
+            plan,
+            kind,
+            state: RunState::Running,
+            phase: Phase::Main,
+            at,
+            result: None,
+            force: false,
+            requested_by: String::new(),
+            person: String::new(),
+            started_at: 0,
+            recovered_at: 0,
+            finished_at: 0,
+            stop: None,
+            reason: String::new(),
+            findings: Vec::new(),
+            steps: tasks
+                .into_iter()
+                .map(|task| StepRun::new(task, Phase::Main))
+                .collect(),
+        }
+    }
+
+    /// Adds steps that run after the others, however those end. Their failure is only a finding.
+    pub fn push_cleanup(&mut self, tasks: Vec<Task>) {
+        let step = |task| {
+            StepRun::new(
+                Task {
+                    optional: true,
+                    ..task
+                },
+                Phase::Cleanup,
+            )
+        };
+        self.steps.extend(tasks.into_iter().map(step));
+    }
+
+    /// Records a finding once. At the limit, a blocking finding replaces a warning.
+    pub fn add_finding(&mut self, finding: Finding) {
+        if self.findings.contains(&finding) {
+            return;
+        }
+        if self.findings.len() < FINDINGS_MAX {
+            self.findings.push(finding);
+        } else if finding.is_blocking
+            && let Some(warning) = self.findings.iter_mut().rfind(|known| !known.is_blocking)
+        {
+            *warning = finding;
+        }
+    }
+
+    /// The time from the start to the end of the last step, including pauses and approvals.
+    #[must_use]
+    pub fn rto(&self) -> Measure {
+        Measure {
+            measured_ms: (self.recovered_at != 0).then(|| self.recovered_at.saturating_sub(self.started_at)),
+            target_ms: self.plan.rto_ms(),
+        }
+    }
+
+    /// The largest loss of any restore or promotion. It is unknown if that of any of them is.
+    #[must_use]
+    pub fn rpo(&self) -> Measure {
+        let losses: Option<Vec<u64>> = self.data_steps().map(|step| step.loss_ms).collect();
+        Measure {
+            measured_ms: losses.and_then(|losses| losses.into_iter().max()),
+            target_ms: self.plan.rpo_ms(),
+        }
+    }
+
+    /// The oldest recovery point of any restore or promotion, if all are known.
+    #[must_use]
+    pub fn recovery_point(&self) -> Option<UnixMillis> {
+        let points: Option<Vec<u64>> = self.data_steps().map(|step| step.recovery_point).collect();
+        points?.into_iter().min()
+    }
+
+    fn data_steps(&self) -> impl Iterator<Item = &StepRun> {
+        let is_omitted = |step: &StepRun| self.kind == RunKind::Drill && step.state == StepState::Skipped;
+        let steps = self.steps.iter();
+        steps.filter(move |step| {
+            step.phase == Phase::Main && step.task.operation.recovers_data() && !is_omitted(step)
+        })
+    }
+}
+
+fn bounded(text: &str) -> String {
+    text.chars().take(MESSAGE_MAX).collect()
+}
