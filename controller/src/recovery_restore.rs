@@ -1,0 +1,313 @@
+//! Resolves the `restore` step of a recovery plan to restore jobs, and measures their recovery points.
+//!
+//! The controller has no keys, so it selects from the catalog alone. The agent verifies the snapshot, its timeline and the
+//! target, as it does for `holdfastctl restore --agent`.
+
+mod postgres;
+#[cfg(test)]
+mod tests;
+mod work;
+
+use crate::{
+    catalog::{
+        Queries,
+        groups::GroupQueries as _,
+        model::{Job, JobWork, RecoveryPoint, Replay, RestoreStep, Snapshot, Source},
+    },
+    error::{Error, Result},
+};
+use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
+use work::Kind;
+
+/// The most snapshots that are compared to detect one that lost most of its files.
+const COMPARED_MAX: usize = 1000;
+
+/// The jobs of a restore step. They are independent, so they may run concurrently.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ResolvedRestore {
+    /// One job for each source.
+    pub jobs: Vec<RestoreOrder>,
+    /// What the operator should know before relying on the result.
+    pub warnings: Vec<String>,
+}
+
+/// The restore of one source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestoreOrder {
+    /// The job's source.
+    pub source: SourceRef,
+    /// The job's agent.
+    pub agent: Name,
+    /// The job's work.
+    pub work: JobWork,
+    /// The size of the snapshot's content; 0 if it is unknown.
+    pub bytes: u64,
+    /// The recovery point of the snapshot alone. [`measure`] adds the replayed WAL.
+    pub point: RecoveryPoint,
+}
+
+/// Selects the newest usable snapshots that finished by `target`, and builds their jobs.
+///
+/// # Errors
+/// `Refused` if the step cannot run; other errors if the catalog cannot be read.
+pub fn resolve(
+    view: &impl Queries,
+    step: &RestoreStep,
+    target: Option<UnixMillis>,
+    now: UnixMillis,
+) -> Result<ResolvedRestore> {
+    resolve_known(view, step, target, now, UnixMillis::MAX)
+}
+
+/// Like [`resolve`], but ignores everything that was stored after `known_until`.
+///
+/// # Errors
+/// Those of [`resolve`].
+pub fn resolve_known(
+    view: &impl Queries,
+    step: &RestoreStep,
+    target: Option<UnixMillis>,
+    now: UnixMillis,
+    known_until: UnixMillis,
+) -> Result<ResolvedRestore> {
+    step.validate()
+        .map_err(|why| Error::refused(ErrorKind::Invalid, why))?;
+    let bounds = Bounds { target, known_until };
+    let targets = step.targets();
+    let mut resolved = ResolvedRestore::default();
+    let warnings = &mut resolved.warnings;
+    let group = (step.group.as_ref())
+        .map(|group| group_snapshots(view, group, &targets, bounds, warnings))
+        .transpose()?;
+    for settings in &targets {
+        let (Some(name), Some(agent)) = (&settings.source, &settings.agent) else {
+            return Err(Error::Internal(
+                "a validated restore has no source or agent".into(),
+            ));
+        };
+        let source = view.source(name)?.ok_or_else(|| {
+            not_found(format!(
+                "there is no source {name}; see `holdfastctl get sources`"
+            ))
+        })?;
+        let kind = Kind::of(&source)?;
+        kind.check(settings)
+            .map_err(|why| Error::refused(ErrorKind::Invalid, format!("restore of {name}: {why}")))?;
+        let replay = settings.replay.unwrap_or(match group {
+            Some(_) => Replay::Snapshot,
+            None => Replay::Latest,
+        });
+        let snapshot = match &group {
+            Some(snapshots) => (snapshots
+                .iter()
+                .find(|snapshot| snapshot.source == *name)
+                .cloned())
+            .ok_or_else(|| {
+                not_found(format!(
+                    "the selected run of the group does not include {name}; add it to the group and back the \
+                         group up, or restore it in a separate step"
+                ))
+            })?,
+            None if kind == Kind::Postgres && replay == Replay::Latest => {
+                postgres::select(view, &source, bounds, warnings)?
+            }
+            None => select(view, &source, bounds, warnings)?,
+        };
+        require_keys(view, agent, &snapshot)?;
+        let work = if kind == Kind::Postgres {
+            let recovery =
+                postgres::recovery(view, &source, &snapshot, (settings, replay), bounds, warnings)?;
+            if replay == Replay::Latest && group.as_ref().is_some_and(|members| members.len() > 1) {
+                warnings.push(format!(
+                    "{name} replays WAL beyond the group's backup, so it may refer to data that the other \
+                     members do not contain"
+                ));
+            }
+            work::cluster(settings, snapshot.id, recovery)
+        } else {
+            work::other(kind, settings, snapshot.id)
+        };
+        resolved.jobs.push(RestoreOrder {
+            source: name.clone(),
+            agent: agent.clone(),
+            work,
+            bytes: snapshot.stats.bytes,
+            point: RecoveryPoint {
+                source: name.clone(),
+                snapshot: snapshot.id,
+                at: started_at(view, &snapshot)?,
+                measured_from: target.map_or(now, |target| target.min(now)),
+            },
+        });
+    }
+    Ok(resolved)
+}
+
+/// The recovery point of a restore job that has succeeded.
+///
+/// # Errors
+/// If the catalog cannot be read.
+pub fn measure(view: &impl Queries, point: &RecoveryPoint, job: &Job) -> Result<RecoveryPoint> {
+    let report = job.outcome.as_ref().and_then(|outcome| outcome.cluster.as_ref());
+    let (Some(replayed), Some(snapshot)) = (
+        report.and_then(|report| report.replayed),
+        view.snapshot(point.snapshot)?,
+    ) else {
+        return Ok(point.clone());
+    };
+    let replayed_until = postgres::replayed_until(view, &snapshot, replayed)?;
+    // A standby may lag, so the start of its backup guarantees nothing.
+    let at = if replayed.from_standby {
+        replayed_until
+    } else {
+        replayed_until.max(point.at)
+    };
+    Ok(RecoveryPoint {
+        at: at.min(point.measured_from),
+        ..point.clone()
+    })
+}
+
+/// Lets a restore continue in the directory that an interrupted attempt left behind. Git restores cannot.
+pub fn resume(work: &mut JobWork) {
+    match work {
+        JobWork::Restore(spec) => spec.in_place = true,
+        JobWork::RestoreCluster(spec) => spec.in_place = true,
+        JobWork::RestoreSource(spec) if spec.target.starts_with('/') => spec.in_place = true,
+        _ => {}
+    }
+}
+
+/// The times that limit the selection.
+#[derive(Clone, Copy)]
+struct Bounds {
+    target: Option<UnixMillis>,
+    known_until: UnixMillis,
+}
+
+impl Bounds {
+    fn finished_by(self) -> UnixMillis {
+        self.target
+            .map_or(self.known_until, |target| target.min(self.known_until))
+    }
+
+    /// The end of a message that reports a missing snapshot.
+    fn describe(self) -> &'static str {
+        match (self.target, self.known_until) {
+            (None, UnixMillis::MAX) => "",
+            (None, _) => " in the selected store",
+            (Some(_), UnixMillis::MAX) => " that finished by the target time",
+            (Some(_), _) => " in the selected store that finished by the target time",
+        }
+    }
+}
+
+fn group_snapshots(
+    view: &impl Queries,
+    group: &Name,
+    targets: &[RestoreStep],
+    bounds: Bounds,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Snapshot>> {
+    let Some((_, snapshots)) = view.good_group_run(group, Some(bounds.finished_by()))? else {
+        return Err(not_found(format!(
+            "group {group} has no complete run{}; see `holdfastctl get group-runs {group}`",
+            bounds.describe()
+        )));
+    };
+    for Snapshot { source, .. } in &snapshots {
+        if !targets
+            .iter()
+            .any(|target| target.source.as_ref() == Some(source))
+        {
+            warnings.push(format!(
+                "{source} belongs to group {group} but is not listed in the step's `members`, so it is not restored"
+            ));
+        }
+    }
+    Ok(snapshots)
+}
+
+/// Up to `limit` complete and undamaged snapshots within the bounds, newest first. Never empty.
+fn candidates(
+    view: &impl Queries,
+    source: &SourceRef,
+    bounds: Bounds,
+    limit: usize,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Snapshot>> {
+    let damaged = view.damaged_roots(source)?;
+    let (mut found, mut skipped) = (Vec::new(), None);
+    view.find_snapshot(source, |snapshot| {
+        if snapshot.finished_at > bounds.finished_by() {
+            return false;
+        }
+        // A partial snapshot may lack files of any age, so its recovery point is unknown.
+        if !snapshot.partial && damaged.iter().all(|damage| damage.id != snapshot.id) {
+            found.push(snapshot.clone());
+        } else if found.is_empty() && skipped.is_none() {
+            let why = if snapshot.partial { "partial" } else { "damaged" };
+            skipped = Some(format!("snapshot {} of {source} is {why}", snapshot.id));
+        }
+        found.len() >= limit
+    })?;
+    if found.is_empty() {
+        return Err(not_found(format!(
+            "{source} has no complete snapshot{}{}; see `holdfastctl get snapshots {source}`",
+            bounds.describe(),
+            skipped.map_or_else(String::new, |why| format!(" ({why})"))
+        )));
+    }
+    warnings.extend(skipped.map(|why| format!("{why}, so an older snapshot is restored")));
+    Ok(found)
+}
+
+fn select(
+    view: &impl Queries,
+    source: &Source,
+    bounds: Bounds,
+    warnings: &mut Vec<String>,
+) -> Result<Snapshot> {
+    let name = &source.source;
+    let limit = if source.files.is_some() { COMPARED_MAX } else { 1 };
+    let mut found = candidates(view, name, bounds, limit, warnings)?;
+    let emptied = crate::plans::lost(&found, None);
+    let index = (found.iter().position(|snapshot| !emptied.contains(&snapshot.id))).unwrap_or(0);
+    if index > 0 {
+        warnings.push(format!(
+            "snapshot {} of {name} has lost most of its files, which suggests an unmounted disk, so an older \
+             snapshot is restored",
+            found[0].id
+        ));
+    }
+    Ok(found.swap_remove(index))
+}
+
+/// A pre-hook may export the data before the snapshot's session opens, so the start of the job counts.
+fn started_at(view: &impl Queries, snapshot: &Snapshot) -> Result<UnixMillis> {
+    let job = view.job(snapshot.job)?.filter(|job| job.started_at > 0);
+    Ok(job.map_or(snapshot.started_at, |job| job.started_at.min(snapshot.started_at)))
+}
+
+fn require_keys(view: &impl Queries, agent: &Name, snapshot: &Snapshot) -> Result<()> {
+    let host = view
+        .agent(agent)?
+        .ok_or_else(|| not_found(format!("there is no agent {agent}; see `holdfastctl get agents`")))?;
+    if host.vault == snapshot.vault {
+        return Ok(());
+    }
+    let vault = view.vault(snapshot.vault)?;
+    let vault = vault.map_or_else(|| snapshot.vault.to_string(), |vault| vault.name.to_string());
+    Err(Error::refused(
+        ErrorKind::Denied,
+        format!(
+            "agent {agent} does not have the keys for {}; choose an agent in vault {vault}, or add one: \
+             holdfastctl token create NAME --vault {vault}",
+            snapshot.source
+        ),
+    ))
+}
+
+fn not_found(text: String) -> Error {
+    Error::refused(ErrorKind::NotFound, text)
+}

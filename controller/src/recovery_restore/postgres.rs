@@ -1,0 +1,201 @@
+//! The base backup, recovery target and recovery point of a PostgreSQL restore step.
+
+use super::{Bounds, candidates};
+use crate::{
+    catalog::{
+        Queries, keys,
+        model::{JournalFile, RecoverySpec, Replay, ReplayedWal, RestoreStep, Snapshot, Source},
+    },
+    error::{Error, Result},
+};
+use holdfast_core::{ErrorKind, UnixMillis, limits};
+use holdfast_postgres::{ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, recoverable};
+
+/// The most backups that are tried as the base of a recovery.
+const TRIED_MAX: usize = 16;
+/// The length of a WAL segment's name. The names of other archived files are shorter or longer.
+const SEGMENT_NAME_LEN: usize = 24;
+
+/// The newest backup from which the archived WAL can be followed. A newer one may be on an abandoned timeline, or come from a
+/// lagging standby and precede a gap.
+pub(super) fn select(
+    view: &impl Queries,
+    source: &Source,
+    bounds: Bounds,
+    warnings: &mut Vec<String>,
+) -> Result<Snapshot> {
+    let mut found = candidates(view, &source.source, bounds, TRIED_MAX, warnings)?;
+    let generation = Generation::of_snapshot(found[0].sequence);
+    found.retain(|snapshot| Generation::of_snapshot(snapshot.sequence) == generation);
+    let mut index = 0;
+    for (tried, snapshot) in found.iter().enumerate() {
+        if !is_dead_end(view, snapshot, bounds)? {
+            index = tried;
+            break;
+        }
+    }
+    if index > 0 {
+        warnings.push(format!(
+            "the archived WAL of {} cannot be followed from snapshot {}, so an older snapshot is restored",
+            source.source, found[0].id
+        ));
+    }
+    Ok(found.swap_remove(index))
+}
+
+/// Where replay ends. `None` if there is no archive, so that the restore ends with the backup.
+pub(super) fn recovery(
+    view: &impl Queries,
+    source: &Source,
+    snapshot: &Snapshot,
+    (step, replay): (&RestoreStep, Replay),
+    bounds: Bounds,
+    warnings: &mut Vec<String>,
+) -> Result<Option<RecoverySpec>> {
+    let name = &source.source;
+    let generation = Generation::of_snapshot(snapshot.sequence);
+    let has_archive = !view.journal_files(name, generation, None, 1)?.items.is_empty();
+    // Even the end of a backup is a recovery: the server needs a new timeline, or it would archive under existing names.
+    let end_of_backup = has_archive.then(|| spec("immediate", String::new()));
+    if replay == Replay::Snapshot {
+        return Ok(end_of_backup);
+    }
+    let archived_until = (segments(view, snapshot, bounds.known_until)?.iter())
+        .map(|file| written_at(file).min(file.at))
+        .max();
+    let wants_all = bounds.target.is_none_or(|target| Some(target) > archived_until);
+    if generation != source.generation() {
+        warnings.push(format!(
+            "the journal of {name} was reset after this backup; WAL archived after the reset is not recovered"
+        ));
+    } else if wants_all {
+        check_spools(source, step, warnings)?;
+    }
+    let Some(archived_until) = archived_until else {
+        warnings.push(format!(
+            "no WAL of {name} is archived after its backup, so later commits are missing"
+        ));
+        return Ok(end_of_backup);
+    };
+    let Some(target) = bounds.target else {
+        return Ok(Some(spec("latest", String::new())));
+    };
+    if wants_all {
+        warnings.push(format!("the archived WAL of {name} ends before the target time"));
+    }
+    // Not `latest`: WAL that arrives before the job starts could lead past the target.
+    let until = target.min(archived_until);
+    if until <= snapshot.finished_at {
+        return Ok(end_of_backup);
+    }
+    let time = i64::try_from(until)
+        .ok()
+        .and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok())
+        .ok_or_else(|| Error::refused(ErrorKind::Invalid, "the target time is out of range"))?;
+    Ok(Some(spec("time", time.to_string())))
+}
+
+/// Translates the end of replay from the database host's clock into catalog time, erring towards the past.
+pub(super) fn replayed_until(
+    view: &impl Queries,
+    snapshot: &Snapshot,
+    replayed: ReplayedWal,
+) -> Result<UnixMillis> {
+    let segments = segments(view, snapshot, UnixMillis::MAX)?;
+    // The backup began after its session opened, so this is at least the amount by which the host's clock was ahead then.
+    let at_backup = replayed.backup_started_at.saturating_sub(snapshot.started_at);
+    // A segment that was written after it arrived reveals a clock that has moved since, or that of another member.
+    let ahead = (segments.iter())
+        .map(|file| written_at(file).saturating_sub(file.at))
+        .fold(at_backup, u64::max);
+    let last_arrival = (segments.iter().map(|file| file.at)).fold(snapshot.finished_at, u64::max);
+    Ok(replayed.until.saturating_sub(ahead).min(last_arrival))
+}
+
+/// A spool may hold WAL that the archive lacks. In a disaster its agent cannot be asked, so a plan must accept that in advance.
+fn check_spools(source: &Source, step: &RestoreStep, warnings: &mut Vec<String>) -> Result<()> {
+    let Some(tail) = source.journal.iter().flat_map(|journal| &journal.tails).next() else {
+        return Ok(());
+    };
+    let (name, agent) = (&source.source, &tail.agent);
+    let problem = format!(
+        "agent {agent} spools the WAL of {name}, and WAL that is still in its spool is not recovered"
+    );
+    if step.accept_loss {
+        warnings.push(problem);
+        return Ok(());
+    }
+    Err(Error::refused(
+        ErrorKind::Conflict,
+        format!(
+            "{problem}; set `accept_loss: true` in the step or, if that spool is permanently lost, run: \
+             holdfastctl journal give-up {name} --agent {agent}"
+        ),
+    ))
+}
+
+fn is_dead_end(view: &impl Queries, snapshot: &Snapshot, bounds: Bounds) -> Result<bool> {
+    let Some(wal) = snapshot.wal.clone() else {
+        return Ok(false);
+    };
+    // Forks and gaps after the target do not matter.
+    let segments = segments(view, snapshot, bounds.finished_by())?;
+    let archive = ArchiveState {
+        last_at: segments.iter().map(|file| file.at).max(),
+        files: (segments.into_iter())
+            .map(|file| ArchivedFile {
+                written_at: Some(written_at(&file)),
+                name: file.name,
+                len: file.len,
+                at: file.at,
+            })
+            .collect(),
+        ..ArchiveState::default()
+    };
+    let backup = BaseBackup {
+        first: wal.first,
+        last: wal.last,
+        stop: Lsn(wal.stop_lsn),
+        finished_at: snapshot.finished_at,
+    };
+    let found = recoverable(&backup, &archive, snapshot.finished_at);
+    Ok(found.is_some_and(|found| matches!(found.limit, Limit::Forked(_) | Limit::Gap(_))))
+}
+
+/// The segments from the backup's first one onwards, including later timelines, that had arrived by `until`.
+fn segments(view: &impl Queries, snapshot: &Snapshot, until: UnixMillis) -> Result<Vec<JournalFile>> {
+    let (source, generation) = (&snapshot.source, Generation::of_snapshot(snapshot.sequence));
+    let first = snapshot.wal.as_ref().map(|wal| wal.first.as_str());
+    let mut files = Vec::new();
+    if let Some(first) = first {
+        files.extend(view.journal_file(source, generation, first)?);
+    }
+    let mut after = first.map(|first| keys::journal_file(source, generation, first));
+    loop {
+        let page = view.journal_files(source, generation, after.as_deref(), limits::LIST_PAGE)?;
+        files.extend(page.items);
+        after = page.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    files.retain(|file| file.name.len() == SEGMENT_NAME_LEN && file.at <= until);
+    Ok(files)
+}
+
+/// When the server last wrote to the file, by its own clock. Older agents do not report that.
+fn written_at(file: &JournalFile) -> UnixMillis {
+    if file.written_at == 0 {
+        file.at
+    } else {
+        file.written_at
+    }
+}
+
+fn spec(target: &str, value: String) -> RecoverySpec {
+    RecoverySpec {
+        target: target.into(),
+        value,
+        timeline: "latest".into(),
+    }
+}

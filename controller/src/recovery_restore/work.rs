@@ -1,0 +1,163 @@
+//! Translates the settings of a restore step into the job specification of each source kind.
+
+use crate::{
+    catalog::model::{
+        ClusterRestoreSpec, JobWork, RecoverySpec, RestoreOptions, RestoreSpec, RestoreStep, Source,
+        SourceRestoreSpec,
+    },
+    error::{Error, Result},
+};
+use holdfast_core::{ErrorKind, SnapshotId};
+use serde_json::json;
+
+/// The source kinds that agents can restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Files,
+    Postgres,
+    Redis,
+    Git,
+    Dump,
+    Kubernetes,
+    Command,
+}
+
+impl Kind {
+    pub(super) fn of(source: &Source) -> Result<Self> {
+        Ok(match source.spec.as_ref().map(|spec| spec.kind.as_str()) {
+            None if source.postgres.is_some() => Self::Postgres,
+            None => Self::Files,
+            Some("redis") => Self::Redis,
+            Some("git") => Self::Git,
+            Some("postgres_dump") => Self::Dump,
+            Some("kubernetes") => Self::Kubernetes,
+            Some("command") => Self::Command,
+            Some(kind) => {
+                return Err(Error::refused(
+                    ErrorKind::Unsupported,
+                    format!("this version cannot restore {kind} sources in a plan; upgrade the controllers"),
+                ));
+            }
+        })
+    }
+
+    /// Rejects options that the restore would ignore.
+    pub(super) fn check(self, step: &RestoreStep) -> Result<(), String> {
+        let (what, allowed): (&str, &[&str]) = match (self, step.into.is_some()) {
+            (Self::Files | Self::Postgres | Self::Git, true) => {
+                return Err(
+                    "this kind of source is restored to a directory; use `to` instead of `into`".into(),
+                );
+            }
+            (Self::Files | Self::Dump | Self::Kubernetes | Self::Command, false) => {
+                ("a restore of files", &["in_place", "paths", "strip_prefix"])
+            }
+            (Self::Postgres, false) => (
+                "a PostgreSQL cluster",
+                &["in_place", "start", "replay", "accept_loss", "tablespaces"],
+            ),
+            (Self::Redis, false) => ("a Redis data directory", &["in_place", "start"]),
+            (Self::Git, false) => ("Git repositories", &["repository"]),
+            (Self::Redis, true) => ("a running Redis server", &["keys", "replace"]),
+            (Self::Dump, true) => (
+                "a PostgreSQL dump",
+                &["database", "rename", "no_owner", "replace"],
+            ),
+            (Self::Kubernetes, true) => ("Kubernetes objects", &["namespaces", "map_namespaces", "replace"]),
+            (Self::Command, true) => ("a command", &[]),
+        };
+        // `accept_loss` only grants a permission, so it is harmless for other kinds.
+        let given = [
+            ("in_place", step.in_place),
+            ("start", step.start),
+            ("replay", step.replay.is_some()),
+            ("tablespaces", !step.tablespaces.is_empty()),
+            ("paths", !step.paths.is_empty()),
+            ("strip_prefix", step.strip_prefix.is_some()),
+            ("keys", step.keys.is_some()),
+            ("database", step.database.is_some()),
+            ("rename", step.rename.is_some()),
+            ("no_owner", step.no_owner),
+            ("replace", step.replace),
+            ("repository", step.repository.is_some()),
+            ("namespaces", !step.namespaces.is_empty()),
+            ("map_namespaces", !step.map_namespaces.is_empty()),
+        ];
+        if let Some((name, _)) = given
+            .iter()
+            .find(|(name, is_set)| *is_set && !allowed.contains(name))
+        {
+            return Err(format!("`{name}` does not apply to {what}"));
+        }
+        if self == Self::Redis && step.into.is_some() && step.keys.is_none() {
+            return Err("`into` requires `keys` for Redis; `keys: '*'` restores all keys".into());
+        }
+        Ok(())
+    }
+}
+
+/// The restore of a physical PostgreSQL backup.
+pub(super) fn cluster(step: &RestoreStep, snapshot: SnapshotId, recovery: Option<RecoverySpec>) -> JobWork {
+    JobWork::RestoreCluster(ClusterRestoreSpec {
+        snapshot,
+        target: step.to.clone().unwrap_or_default(),
+        in_place: step.in_place,
+        tablespaces: step.tablespaces.clone(),
+        recovery,
+        exclusive: false,
+        action: "promote".into(),
+        accept_loss: step.accept_loss,
+        no_space_check: false,
+        start: step.start,
+    })
+}
+
+/// The restore of any other kind. The JSON is that of the kind's `Options` in `holdfast-restore`.
+pub(super) fn other(kind: Kind, step: &RestoreStep, snapshot: SnapshotId) -> JobWork {
+    let options = match (kind, step.into.is_some()) {
+        (Kind::Redis, false) => json!({"start": step.start}),
+        (Kind::Redis, true) => json!({"keys": {"pattern": step.keys, "replace": step.replace}}),
+        (Kind::Git, _) => json!({"repository": step.repository}),
+        (Kind::Dump, true) => json!({
+            "database": step.database,
+            "rename": step.rename,
+            "no_owner": step.no_owner,
+            "replace": step.replace,
+        }),
+        // Skipping existing objects would leave data that is older than the reported recovery point.
+        (Kind::Kubernetes, true) => json!({
+            "namespaces": step.namespaces,
+            "map_namespaces": step.map_namespaces,
+            "existing": if step.replace { "replace" } else { "fail" },
+        }),
+        (Kind::Command, true) => json!({}),
+        _ => return files(step, snapshot),
+    };
+    let server = step.into.as_ref().map(ToString::to_string);
+    JobWork::RestoreSource(SourceRestoreSpec {
+        snapshot,
+        target: server.or_else(|| step.to.clone()).unwrap_or_default(),
+        options: options.to_string(),
+        in_place: step.in_place,
+        dry_run: false,
+        no_space_check: false,
+    })
+}
+
+fn files(step: &RestoreStep, snapshot: SnapshotId) -> JobWork {
+    JobWork::Restore(RestoreSpec {
+        snapshot,
+        target: step.to.clone().unwrap_or_default(),
+        paths: step.paths.clone(),
+        in_place: step.in_place,
+        numeric_owner: false,
+        options: step.strip_prefix.clone().map(|strip_prefix| RestoreOptions {
+            dry_run: false,
+            keep_newer: false,
+            only_missing: false,
+            overwrite: false,
+            no_space_check: false,
+            strip_prefix,
+        }),
+    })
+}
