@@ -1,6 +1,7 @@
 //! Jobs on this agent: offered, accepted, started by the cluster's decision, reported to the end.
 
 mod context;
+mod slots;
 mod trace;
 
 pub use context::{JobContext, Phase};
@@ -37,9 +38,7 @@ use tracing::Instrument as _;
 
 /// Messages to the controllers that wait for a slow stream.
 pub const OUTBOX_LEN: usize = 64;
-/// Jobs that one agent carries out at the same time.
-const JOBS_MAX: usize = 16;
-/// Offers that wait for one of these jobs to end; the controllers make others again later.
+/// Offers that wait for a running job to end; the controllers make others again later.
 const WAITING_MAX: usize = 1024;
 /// Results that are told again after a reconnect, in case the stream broke before they arrived.
 const RESULTS_KEPT: usize = 64;
@@ -49,6 +48,7 @@ pub(crate) const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 /// A job that runs here, as others reach it.
 struct Running {
     attempt: u32,
+    is_background: bool,
     cancel: Arc<AtomicBool>,
     limits: Arc<JobLimits>,
 }
@@ -216,9 +216,7 @@ impl Jobs {
     fn accept_waiting(&self) {
         loop {
             let mut table = self.table.lock();
-            let is_full = table.stopping || table.running.len() + table.accepted.len() >= JOBS_MAX;
-            let ready = |(job, _): &(JobId, JobOffer)| !table.running.contains_key(job);
-            let Some(at) = table.waiting.iter().position(ready).filter(|_| !is_full) else {
+            let Some(at) = slots::next_offer(&table) else {
                 return;
             };
             let Some((job, offer)) = table.waiting.remove(at) else {
@@ -250,6 +248,7 @@ impl Jobs {
         );
         let running = Running {
             attempt,
+            is_background: slots::is_background(&offer),
             cancel: Arc::clone(&context.cancel),
             limits: Arc::clone(&context.limits),
         };

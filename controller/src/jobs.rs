@@ -1,8 +1,10 @@
 //! Jobs and the agents that carry them out, as the leader knows them beside the catalog.
 
+mod admission;
 mod dispatch;
 mod hub;
 
+pub(crate) use admission::held_back;
 pub use dispatch::{dispatch, lose_jobs_without_agent};
 pub(crate) use dispatch::{lose, offer};
 pub use hub::{Hub, Registration, STREAM_QUEUE};

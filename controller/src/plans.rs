@@ -1,5 +1,6 @@
 //! What policies want of each source: the next run, and which snapshots stay. Read from the catalog whenever it is asked.
 
+mod adaptive;
 mod members;
 mod outlook;
 mod retention;
@@ -21,8 +22,8 @@ use crate::{
     error::{Error, Result},
     fleet::Fleet,
 };
-use holdfast_core::{Name, UnixMillis};
-use holdfast_policy::{Policy, STANDARD, Schedule, Timetable};
+use holdfast_core::{Name, SourceRef, UnixMillis};
+use holdfast_policy::{Policy, Priority, STANDARD, Schedule, Timetable};
 use std::collections::BTreeMap;
 
 /// Who made a policy that nobody applied.
@@ -122,6 +123,12 @@ impl Policies {
     #[must_use]
     pub fn get(&self, name: &Name) -> Option<&Compiled> {
         self.good.get(name)
+    }
+
+    /// The priority of a source; the default if it has no usable policy.
+    pub(crate) fn priority(&self, view: &impl Queries, source: &SourceRef) -> Result<Priority> {
+        let policy = view.source_plan(source)?.and_then(|plan| self.get(&plan.policy));
+        Ok(policy.map(|policy| policy.policy.priority).unwrap_or_default())
     }
 
     /// All of them by name.

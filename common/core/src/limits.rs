@@ -63,6 +63,8 @@ pub const PACK_TARGET: usize = 16 * MIB;
 pub const PACK_MAX: usize = 64 * MIB;
 /// Most blobs of one pack: bounds the directory that a reader must hold.
 pub const PACK_BLOBS_MAX: usize = 64 * 1024;
+/// Backups and test restores that one agent runs at once. It runs as many other jobs beside them.
+pub const AGENT_JOBS_MAX: usize = 16;
 /// Largest root object.
 pub const ROOT_MAX: usize = 256 * KIB;
 /// Largest key object or grant.

@@ -11,9 +11,11 @@
     )
 )]
 
+mod adaptive;
 mod length;
 mod lost;
 mod policy;
+mod priority;
 mod restore_step;
 mod retention;
 mod schedule;
@@ -26,9 +28,11 @@ mod timetable;
 mod wall;
 mod window;
 
+pub use adaptive::{Adaptive, Bounds, Interval, Sample};
 pub use length::{millis, words};
 pub use lost::{Known, lost_most};
 pub use policy::{Keep, Missed, OnUnavailable, Policy, PolicyError, STANDARD};
+pub use priority::{Priority, admit};
 pub use restore_step::{RecoveryPoint, Replay, RestoreStep};
 pub use retention::{Reason, Rules, Taken, plan};
 pub use schedule::{Due, Schedule, ScheduleError};

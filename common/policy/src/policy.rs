@@ -1,7 +1,9 @@
 //! A policy as people write it: when sources are backed up, and which of their snapshots stay.
 
 use crate::{
+    adaptive::Adaptive,
     length,
+    priority::Priority,
     retention::Rules,
     schedule::{Schedule, ScheduleError},
     timetable::Timetable,
@@ -43,6 +45,12 @@ pub struct Policy {
     /// Instead of a schedule: runs begin when a backup of this source has ended well.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_after: Option<SourceRef>,
+    /// Instead of a schedule: an interval that follows the change rate of each source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adaptive: Option<Adaptive>,
+    /// The order in which backups start and are copied to secondary stores.
+    #[serde(default, skip_serializing_if = "Priority::is_default")]
+    pub priority: Priority,
     /// Whose clock the schedule, the window and the days of `keep` follow, such as Europe/Berlin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
@@ -182,6 +190,8 @@ impl Policy {
             kind: Kind::Policy,
             name,
             run_after: None,
+            adaptive: None,
+            priority: Priority::default(),
             time_zone: None,
             window: None,
             missed: Missed::Run,
@@ -232,10 +242,33 @@ impl Policy {
                 "cannot be combined with `schedule`; remove one of them",
             ));
         }
+        self.check_adaptive()?;
         self.recovery()?;
         self.tests("UTC")?;
         self.check_sites()?;
         self.rules().map(|_| ())
+    }
+
+    /// Whether the policy starts backups at times of its own, by a schedule or an adaptive interval.
+    #[must_use]
+    pub fn is_scheduled(&self) -> bool {
+        self.schedule.is_some() || self.adaptive.is_some()
+    }
+
+    fn check_adaptive(&self) -> Result<(), PolicyError> {
+        let others = [
+            ("schedule", self.schedule.clone()),
+            ("run_after", self.run_after.as_ref().map(ToString::to_string)),
+            ("spread", self.spread.clone()),
+        ];
+        match others.into_iter().find_map(|(name, text)| Some((name, text?))) {
+            Some((name, text)) if self.adaptive.is_some() => Err(setting(
+                name,
+                &text,
+                "cannot be combined with `adaptive`; remove one of them",
+            )),
+            _ => Ok(()),
+        }
     }
 
     fn check_sites(&self) -> Result<(), PolicyError> {
@@ -279,9 +312,10 @@ impl Policy {
     /// As of [`Self::check`].
     pub fn timetable(&self, zone: &str) -> Result<Timetable, PolicyError> {
         let zone = self.time_zone.as_deref().unwrap_or(zone);
+        let bounds = self.adaptive.as_ref().map(Adaptive::bounds).transpose()?;
         let schedule = match &self.schedule {
             Some(text) => Some(Schedule::parse(text, zone, 0)?),
-            None => None,
+            None => bounds.map(|bounds| Schedule::every(bounds.max, 0)),
         };
         let spread = match &self.spread {
             Some(text) => length::millis(text)
@@ -305,6 +339,7 @@ impl Policy {
         let zone = TimeZone::get(zone).map_err(|_| ScheduleError::Zone(zone.to_owned()))?;
         Ok(Timetable {
             schedule,
+            bounds,
             zone,
             spread,
             window,
@@ -445,6 +480,16 @@ mod tests {
             (r#"{"window":"22-6"}"#, "window:"),
             (
                 r#"{"run_after":"db1/dump","schedule":"@daily"}"#,
+                "cannot be combined",
+            ),
+            (r#"{"adaptive":{"min":"5s","max":"1h"}}"#, "adaptive.min:"),
+            (r#"{"adaptive":{"min":"2h","max":"1h"}}"#, "shorter than `min`"),
+            (
+                r#"{"adaptive":{"min":"1h","max":"2h","target":"0"}}"#,
+                "adaptive.target:",
+            ),
+            (
+                r#"{"adaptive":{"min":"1h","max":"2h"},"schedule":"@daily"}"#,
                 "cannot be combined",
             ),
             (r#"{"keep":{}}"#, "daily: 14"),

@@ -15,9 +15,9 @@ use holdfast_core::UnixMillis;
 use jiff::{civil::DateTime, tz::TimeZone};
 
 /// Shortest time between two runs.
-const EVERY_MIN_MS: u64 = 60_000;
+pub(crate) const EVERY_MIN_MS: u64 = 60_000;
 /// Longest: a year.
-const EVERY_MAX_MS: u64 = 366 * 24 * 3_600_000;
+pub(crate) const EVERY_MAX_MS: u64 = 366 * 24 * 3_600_000;
 /// Missed runs that are counted one by one: while a host is away its runs are looked up each second.
 const MISSED_MAX: u32 = 100;
 
@@ -121,6 +121,11 @@ impl Schedule {
             return Err(ScheduleError::Never(text.to_owned()));
         }
         Ok(schedule)
+    }
+
+    /// Runs at `from` and every `step` milliseconds after it. `step` is at least [`EVERY_MIN_MS`].
+    pub(crate) fn every(step: u64, from: UnixMillis) -> Self {
+        Self(Timing::Every { step, from })
     }
 
     /// Whether cron would run this expression on other days. Where both day fields are restricted, Holdfast runs if either matches.

@@ -23,9 +23,10 @@ pub fn retains_as_much(new: Option<&Policy>, old: Option<&Policy>) -> bool {
 /// Whether `new` starts every backup that `old` does. Any change to an existing schedule counts as a loss.
 #[must_use]
 pub fn keeps_schedule(new: &Policy, old: &Policy) -> bool {
-    (old.schedule.is_none() && old.run_after.is_none())
+    (!old.is_scheduled() && old.run_after.is_none())
         || (new.schedule == old.schedule
             && new.run_after == old.run_after
+            && new.adaptive == old.adaptive
             && new.window == old.window
             && new.missed == old.missed)
 }
@@ -50,7 +51,8 @@ fn rules_cover(new: &Policy, old: &Policy) -> Option<bool> {
     };
     // More frequent backups shorten the period that a number of snapshots covers.
     let is_counted = last.last > 0 || last.hourly > 0;
-    let keeps_pace = !is_counted || (new.schedule == old.schedule && new.run_after == old.run_after);
+    let keeps_pace = !is_counted
+        || (new.schedule == old.schedule && new.run_after == old.run_after && new.adaptive == old.adaptive);
     // Another zone moves the boundaries between days.
     let keeps_zone = new.time_zone == old.time_zone;
     let keeps_manual = !new.keep.as_ref()?.manual || old.keep.as_ref()?.manual;

@@ -2,7 +2,12 @@
 //!
 //! A pure function of what became of earlier runs: whoever asks again, after a restart or on another controller, gets the same answer.
 
-use crate::{policy::Missed, schedule::Schedule, window::Window};
+use crate::{
+    adaptive::{Bounds, Interval},
+    policy::Missed,
+    schedule::Schedule,
+    window::Window,
+};
 use holdfast_core::UnixMillis;
 use jiff::tz::TimeZone;
 
@@ -18,6 +23,7 @@ const GRACE_MS: (u64, u64) = (15 * MINUTE, 6 * 60 * MINUTE);
 #[derive(Debug, Clone)]
 pub struct Timetable {
     pub(crate) schedule: Option<Schedule>,
+    pub(crate) bounds: Option<Bounds>,
     pub(crate) zone: TimeZone,
     pub(crate) spread: u64,
     pub(crate) window: Option<Window>,
@@ -53,6 +59,22 @@ impl Timetable {
     #[must_use]
     pub fn zone(&self) -> &TimeZone {
         &self.zone
+    }
+
+    /// The bounds of an adaptive interval. Until [`Self::with_interval`] sets another one, the timetable uses the longest.
+    #[must_use]
+    pub fn bounds(&self) -> Option<Bounds> {
+        self.bounds
+    }
+
+    /// This timetable with a run at the end of each interval after `since`.
+    #[must_use]
+    pub fn with_interval(&self, interval: Interval, since: UnixMillis) -> Self {
+        let first = since.saturating_add(interval.millis);
+        Self {
+            schedule: Some(Schedule::every(interval.millis, first)),
+            ..self.clone()
+        }
     }
 
     /// The next run of the source of that name; none without a schedule.

@@ -310,12 +310,14 @@ impl Agents {
 
     /// Brings the catalog's belief about an agent's jobs in line with what the agent carries.
     async fn settle(&self, agent: &Name, carried: &[bytes::Bytes]) -> Result<()> {
-        for job in self.catalog.view().active_jobs(Some(agent))? {
+        let active = self.catalog.view().active_jobs(Some(agent))?;
+        let held = crate::jobs::held_back(&self.catalog.view(), &active, self.catalog.now())?;
+        for job in active {
             match job.state {
                 JobState::Running if !carried.iter().any(|id| id[..] == job.id.0) => {
                     crate::jobs::lose(&self.catalog, &self.hub, &job, "its agent was restarted").await;
                 }
-                JobState::Queued if job.not_before > self.catalog.now() => {}
+                JobState::Queued if job.not_before > self.catalog.now() || held.contains(&job.id) => {}
                 JobState::Queued | JobState::Offered => {
                     crate::jobs::offer(&self.catalog, &self.hub, &job).await?
                 }

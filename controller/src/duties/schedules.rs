@@ -11,6 +11,7 @@ use crate::{
     plans::{Policies, Wait, outlook, waits_for_window, who},
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis, limits};
+use holdfast_policy::{Priority, admit};
 use std::{sync::Arc, time::Duration};
 
 /// How often it is looked whether a run is due.
@@ -41,6 +42,7 @@ struct DueRun {
     agent: Name,
     planned: UnixMillis,
     begins: UnixMillis,
+    priority: Priority,
 }
 
 #[async_trait::async_trait]
@@ -84,6 +86,7 @@ impl Duty for Schedules {
                             agent,
                             planned: run.planned,
                             begins: run.begins,
+                            priority: outlook.policy.policy.priority,
                         });
                     }
                 }
@@ -97,17 +100,19 @@ impl Duty for Schedules {
         if due.is_empty() || view.gc_run()?.is_some_and(|run| !run.is_beside) {
             return Ok(Next::idle(LOOK));
         }
-        // Who waits longest is first.
+        // Within a priority, the run that has waited longest is first.
         due.sort_by_key(|run| run.begins);
-        let mut running = 0;
+        let mut running = Vec::new();
         for job in view.active_jobs(None)? {
             // A backup that waits for its host or its window must not hold up the others.
             let is_active = job.state == JobState::Running
                 || (self.fleet.is_connected(&job.agent) && !waits_for_window(&view, &job, now)?);
-            running += usize::from(job.work == JobWork::Backup && is_active);
+            if job.work == JobWork::Backup && is_active {
+                running.push(policies.priority(&view, &job.source)?);
+            }
         }
         let mut begun = Vec::new();
-        for run in due.into_iter().take(AT_ONCE.saturating_sub(running)) {
+        for run in admit(due.into_iter().map(|run| (run.priority, run)), &running, AT_ONCE) {
             let command = Command::RunPlanned {
                 job: JobId::generate(),
                 source: run.source.clone(),

@@ -1,6 +1,6 @@
 //! Hands queued jobs to connected agents, and gives up jobs whose agents fell silent.
 
-use super::Hub;
+use super::{Hub, admission::held_back};
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _,
@@ -53,7 +53,9 @@ pub async fn dispatch(catalog: Catalog, hub: Arc<Hub>, stop: CancellationToken) 
 async fn offer_queued(catalog: &Catalog, hub: &Hub, offered_too: bool) -> Result<()> {
     let now = catalog.now();
     let doubles = hub.doubles();
-    for job in catalog.view().active_jobs(None)? {
+    let active = catalog.view().active_jobs(None)?;
+    let held = held_back(&catalog.view(), &active, now)?;
+    for job in active {
         let is_due = match job.state {
             JobState::Queued => job.not_before <= now,
             JobState::Offered => offered_too,
@@ -62,7 +64,8 @@ async fn offer_queued(catalog: &Catalog, hub: &Hub, offered_too: bool) -> Result
         if is_due && move_backup(catalog, hub, &job).await? {
             continue;
         }
-        if is_due && hub.is_connected(&job.agent) && !doubles.contains(&job.agent) {
+        if is_due && !held.contains(&job.id) && hub.is_connected(&job.agent) && !doubles.contains(&job.agent)
+        {
             offer(catalog, hub, &job).await?;
         }
     }

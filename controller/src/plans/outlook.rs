@@ -1,6 +1,6 @@
 //! The next run of a source, and the deadline for its next restorable snapshot.
 
-use super::{Compiled, Policies};
+use super::{Compiled, Policies, adaptive::adapt};
 use crate::{
     catalog::{
         Queries,
@@ -10,7 +10,7 @@ use crate::{
     error::Result,
 };
 use holdfast_core::{SourceRef, UnixMillis};
-use holdfast_policy::{Progress, Run};
+use holdfast_policy::{Interval, Progress, Run, Timetable};
 
 /// Most predecessors in a chain of `run_after`.
 const CHAIN_MAX: usize = 16;
@@ -26,6 +26,8 @@ pub struct Outlook<'p> {
     pub plan: SourcePlan,
     /// The next run; none without a schedule.
     pub run: Option<Run>,
+    /// Its current interval and the timetable that follows from it, if the policy is adaptive.
+    pub adapted: Option<(Interval, Timetable)>,
     /// When its newest restorable snapshot finished.
     pub saved_at: Option<UnixMillis>,
     /// Until when that snapshot is as recent as the schedule promises.
@@ -39,6 +41,14 @@ pub struct Outlook<'p> {
 }
 
 impl Outlook<'_> {
+    /// The timetable of this source.
+    #[must_use]
+    pub fn timetable(&self) -> &Timetable {
+        self.adapted
+            .as_ref()
+            .map_or(&self.policy.timetable, |(_, table)| table)
+    }
+
     /// Whether the next run should start.
     #[must_use]
     pub fn is_due(&self, now: UnixMillis) -> bool {
@@ -80,9 +90,9 @@ pub fn outlook<'p>(
         failures: plan.failures,
         failed_at: plan.failed_at,
     };
-    let chain = Chain::read(view, policies, name)?;
+    let chain = Chain::read(view, policies, name, now)?;
     let run = match &policy.policy.run_after {
-        None => policy.timetable.next(&name.to_string(), &progress, now),
+        None => chain.timetable(policy).next(&name.to_string(), &progress, now),
         Some(_) if chain.obstacle.is_some() => None,
         Some(first) => policy
             .timetable
@@ -112,6 +122,7 @@ pub fn outlook<'p>(
         policy,
         plan,
         run,
+        adapted: chain.adapted.filter(|_| policy.policy.run_after.is_none()),
         saved_at,
         fresh_until,
         overdue_at,
@@ -168,10 +179,17 @@ struct Chain<'p> {
     /// The last change to any of their schedules.
     changed_at: UnixMillis,
     obstacle: Option<String>,
+    /// The adaptive interval of the last link, which follows no other source.
+    adapted: Option<(Interval, Timetable)>,
 }
 
 impl<'p> Chain<'p> {
-    fn read(view: &impl Queries, policies: &'p Policies, source: &SourceRef) -> Result<Self> {
+    fn read(
+        view: &impl Queries,
+        policies: &'p Policies,
+        source: &SourceRef,
+        now: UnixMillis,
+    ) -> Result<Self> {
         let (mut chain, mut name) = (Self::default(), source.clone());
         let why = loop {
             let Some(plan) = view.source_plan(&name)? else {
@@ -184,6 +202,7 @@ impl<'p> Chain<'p> {
                 .changed_at
                 .max(plan.assigned_at)
                 .max(policy.record.schedule_at);
+            chain.adapted = adapt(view, policy, &name, now)?;
             chain.links.push((name, policy));
             let Some(first) = &policy.policy.run_after else {
                 return Ok(chain);
@@ -203,13 +222,20 @@ impl<'p> Chain<'p> {
         })
     }
 
+    /// The timetable of the last link, which has that policy.
+    fn timetable<'a>(&'a self, policy: &'a Compiled) -> &'a Timetable {
+        self.adapted
+            .as_ref()
+            .map_or(&policy.timetable, |(_, table)| table)
+    }
+
     /// When a snapshot taken at `since` should have a successor; none while no run is expected.
     fn deadline(&self, view: &impl Queries, since: UnixMillis) -> Result<Option<UnixMillis>> {
         let mut deadline = None;
         for (name, policy) in self.links.iter().rev() {
             let table = &policy.timetable;
             let Some(first) = &policy.policy.run_after else {
-                deadline = table.overdue_at(&name.to_string(), since);
+                deadline = self.timetable(policy).overdue_at(&name.to_string(), since);
                 continue;
             };
             // The predecessor's first backup since then counts. Later ones must not postpone the deadline.

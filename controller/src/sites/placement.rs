@@ -8,7 +8,7 @@ use crate::{
     wire::invalid,
 };
 use holdfast_core::{Name, SourceRef, VaultId};
-use holdfast_policy::Policy;
+use holdfast_policy::{Policy, Priority};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What policies want of one site.
@@ -24,6 +24,8 @@ pub(crate) struct Demand {
 #[derive(Debug, Default)]
 pub(crate) struct Placement {
     pub sites: BTreeMap<Name, Demand>,
+    /// For each site and vault, the most urgent priority among the policies that copy the vault there.
+    priorities: BTreeMap<(Name, VaultId), Priority>,
 }
 
 impl Placement {
@@ -45,6 +47,11 @@ impl Placement {
             };
             for vault in vaults_of(view, &source)? {
                 for site in policy.all_sites().filter(|site| !primary.contains(*site)) {
+                    let priority = placement
+                        .priorities
+                        .entry((site.clone(), vault))
+                        .or_insert(policy.priority);
+                    *priority = policy.priority.min(*priority);
                     let demand = placement.sites.entry(site.clone()).or_default();
                     let lag = demand.vaults.entry(vault).or_insert(u64::MAX);
                     *lag = policy.max_lag_ms().min(*lag);
@@ -55,6 +62,13 @@ impl Placement {
             }
         }
         Ok(placement)
+    }
+
+    pub fn priority(&self, site: &Name, vault: VaultId) -> Priority {
+        self.priorities
+            .get(&(site.clone(), vault))
+            .copied()
+            .unwrap_or_default()
     }
 
     pub fn vaults(&self, site: &Name) -> BTreeSet<VaultId> {

@@ -255,7 +255,8 @@ impl Reconciler<'_> {
     /// Gives each vault one turn. Returns whether the store now has everything that the catalog had when this call began.
     async fn catch_up(&mut self, transfer: &Transfer<'_>) -> Result<bool> {
         let (view, began, epoch) = (self.sites.catalog.view(), Instant::now(), self.progress.epoch);
-        let vaults = Placement::read(&view)?.vaults(&self.replica.document.site);
+        let placement = Placement::read(&view)?;
+        let vaults = placement.vaults(&self.replica.document.site);
         let is_resumed = !self.progress.backlogs.is_empty();
         self.progress.backlogs.retain(|vault, _| vaults.contains(vault));
         if vaults.is_empty() {
@@ -279,7 +280,7 @@ impl Reconciler<'_> {
         }
         self.plan(&vaults).await?;
         self.scan_time = began.elapsed();
-        let lost = self.take_turns(transfer).await?;
+        let lost = self.take_turns(transfer, &placement).await?;
         let is_ready =
             |(_, _, waiting): &mut (Prepared, u64, BTreeSet<VaultId>)| waiting.is_disjoint(&vaults);
         if let Some((copy, ..)) = self.progress.catalog_copy.take_if(is_ready) {
@@ -334,13 +335,22 @@ impl Reconciler<'_> {
         Ok(())
     }
 
-    /// The smallest backlog goes first. Returns whether one ended with objects that are intact in no store.
-    async fn take_turns(&mut self, transfer: &Transfer<'_>) -> Result<bool> {
+    /// The most urgent vault goes first, and among equals the smallest backlog.
+    /// Returns whether one ended with objects that are intact in no store.
+    async fn take_turns(&mut self, transfer: &Transfer<'_>, placement: &Placement) -> Result<bool> {
         let mut backlogs: Vec<_> = self.progress.backlogs.drain().collect();
-        backlogs.sort_by_cached_key(|(_, backlog)| backlog.bytes());
+        let replica = self.replica;
+        let priority = |vault| placement.priority(&replica.document.site, vault);
+        backlogs.sort_by_cached_key(|(vault, backlog)| (priority(*vault), backlog.bytes()));
+        // Every vault has a backlog in every round, but most are empty.
+        let highest = backlogs.iter().find(|(_, backlog)| backlog.bytes() > 0);
+        let highest = highest.map(|(vault, _)| priority(*vault)).unwrap_or_default();
         let (duration, mut lost, mut damage) = (TURN.max(self.scan_time * REST.1), false, None);
         for (vault, mut backlog) in backlogs {
-            match backlog.take_turn(transfer, vault, duration).await {
+            match backlog
+                .take_turn(transfer, vault, priority(vault).turn(highest, duration))
+                .await
+            {
                 Ok(false) => {
                     self.progress.backlogs.insert(vault, backlog);
                 }

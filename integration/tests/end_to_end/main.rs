@@ -84,6 +84,8 @@ mod configuration;
 #[cfg(debug_assertions)]
 mod left_alone;
 #[cfg(debug_assertions)]
+mod scheduling;
+#[cfg(debug_assertions)]
 mod sites;
 #[cfg(debug_assertions)]
 mod years_pass;

@@ -9,6 +9,7 @@ mod deletion;
 mod gateways;
 mod healing;
 mod locks;
+mod priorities;
 mod rebuild;
 
 use crate::{

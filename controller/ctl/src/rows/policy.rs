@@ -74,7 +74,10 @@ impl Row for PolicyRow {
         vec![
             self.name.clone(),
             self.sources.to_string(),
-            self.setting("schedule"),
+            match self.document.get("adaptive") {
+                Some(_) => format!("adaptive: {}", self.setting("adaptive")),
+                None => self.setting("schedule"),
+            },
             self.setting("keep"),
             self.time_zone.clone(),
             self.changed_at.clone().unwrap_or_else(|| "built in".into()),
@@ -101,6 +104,11 @@ pub(crate) struct ScheduleRow {
     whole_at: Option<String>,
     /// By when there is to be a newer one.
     overdue_at: Option<String>,
+    priority: Option<String>,
+    /// The current interval of an adaptive policy.
+    interval_seconds: Option<u64>,
+    /// That interval and its cause, in words.
+    interval_reason: Option<String>,
     #[serde(skip)]
     next_millis: u64,
     #[serde(skip)]
@@ -120,6 +128,9 @@ impl TryFrom<v1::ScheduledSource> for ScheduleRow {
             is_retry,
             whole_at,
             overdue_at,
+            priority,
+            interval_ms,
+            interval_reason,
         } = wire;
         Ok(Self {
             source: source(raw)?,
@@ -132,6 +143,9 @@ impl TryFrom<v1::ScheduledSource> for ScheduleRow {
             is_retry,
             whole_at: time(whole_at),
             overdue_at: time(overdue_at),
+            priority: text(priority),
+            interval_seconds: (interval_ms > 0).then_some(interval_ms / 1000),
+            interval_reason: text(interval_reason),
             whole_millis: whole_at,
         })
     }
@@ -139,7 +153,8 @@ impl TryFrom<v1::ScheduledSource> for ScheduleRow {
 
 impl Row for ScheduleRow {
     const LIST: &'static str = "ScheduleList";
-    const COLUMNS: &'static [&'static str] = &["SOURCE", "POLICY", "LAST COMPLETE", "NEXT", "STATE"];
+    const COLUMNS: &'static [&'static str] =
+        &["SOURCE", "POLICY", "LAST COMPLETE", "NEXT", "STATE", "PRIORITY"];
     const NARROW: usize = 5;
 
     fn name(&self) -> String {
@@ -154,12 +169,17 @@ impl Row for ScheduleRow {
             _ if self.next.is_empty() => "no schedule".into(),
             _ => "scheduled".into(),
         };
+        let state = match &self.interval_reason {
+            Some(interval) => format!("{state}; {interval}"),
+            None => state,
+        };
         vec![
             self.source.to_string(),
             or_dash(&self.policy),
             short_time(self.whole_millis),
             short_time(self.next_millis),
             state,
+            or_dash(&self.priority),
         ]
     }
 }

@@ -224,7 +224,8 @@ impl Control {
                 ..v1::ScheduledSource::default()
             });
         };
-        let table = &outlook.policy.timetable;
+        let table = outlook.timetable();
+        let interval = outlook.adapted.as_ref().map(|(interval, _)| interval);
         let next = outlook.run.map(|run| {
             let following = table.following(&name.to_string(), &run, runs - 1);
             std::iter::once(run.begins).chain(following).collect()
@@ -254,6 +255,9 @@ impl Control {
             is_retry: outlook.run.is_some_and(|run| run.is_retry),
             whole_at: outlook.plan.whole_at,
             overdue_at: outlook.overdue_at.unwrap_or_default(),
+            priority: outlook.policy.policy.priority.to_string(),
+            interval_ms: interval.map_or(0, |interval| interval.millis),
+            interval_reason: interval.map(ToString::to_string).unwrap_or_default(),
         })
     }
 

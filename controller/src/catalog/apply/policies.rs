@@ -73,9 +73,9 @@ pub(super) fn put<R: Read>(
 }
 
 /// What of a policy's document decides when runs are planned.
-fn schedule_of(document: &str) -> [Option<serde_json::Value>; 3] {
+fn schedule_of(document: &str) -> [Option<serde_json::Value>; 4] {
     let document: serde_json::Value = serde_json::from_str(document).unwrap_or_default();
-    ["schedule", "run_after", "time_zone"].map(|name| document.get(name).cloned())
+    ["schedule", "run_after", "adaptive", "time_zone"].map(|name| document.get(name).cloned())
 }
 
 pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {

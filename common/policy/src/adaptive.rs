@@ -1,0 +1,233 @@
+//! An interval between backups that follows the rate at which a source changes.
+
+use crate::{
+    length,
+    policy::{PolicyError, setting},
+    schedule::{EVERY_MAX_MS, EVERY_MIN_MS},
+};
+use holdfast_core::{Size, UnixMillis, format_size};
+use serde::{Deserialize, Serialize};
+use std::{fmt, time::Duration};
+
+const MINUTE: u64 = 60_000;
+const HOUR: u64 = 60 * MINUTE;
+/// Without a `target`, a backup is due when one in this many bytes of the source is new.
+const TARGET_SHARE: u64 = 100;
+/// The interval is at most this many times the period that was observed.
+const EXTRAPOLATION_MAX: u64 = 2;
+
+/// The `adaptive` setting of a policy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Adaptive {
+    /// The shortest interval, such as 15m.
+    pub min: String,
+    /// The longest interval, such as 6h.
+    pub max: String,
+    /// How much new data makes a backup due, such as 256MiB. The default is 1% of the source's size.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+}
+
+/// A valid `adaptive` setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Bounds {
+    min: u64,
+    pub(crate) max: u64,
+    target: Option<u64>,
+}
+
+/// What one backup found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Sample {
+    /// When it started.
+    pub at: UnixMillis,
+    /// The bytes that were new since the backup before it.
+    pub new: u64,
+    /// The size of the source.
+    pub size: u64,
+}
+
+/// The current interval. It is displayed with its reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Interval {
+    /// Its length in milliseconds.
+    pub millis: u64,
+    limit: Limit,
+    target: u64,
+    /// New bytes per hour; none before the second backup.
+    rate: Option<u64>,
+}
+
+/// What decided an interval.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Limit {
+    Minimum,
+    Maximum,
+    Rate,
+    History,
+}
+
+impl Adaptive {
+    pub(crate) fn bounds(&self) -> Result<Bounds, PolicyError> {
+        let interval = |name, text: &str| {
+            length::millis(text)
+                .filter(|millis| (EVERY_MIN_MS..=EVERY_MAX_MS).contains(millis))
+                .ok_or_else(|| {
+                    setting(
+                        name,
+                        text,
+                        "is not an interval from 1m to 366d, such as 15m or 6h",
+                    )
+                })
+        };
+        let min = interval("adaptive.min", &self.min)?;
+        let max = interval("adaptive.max", &self.max)?;
+        if max < min {
+            return Err(setting("adaptive.max", &self.max, "is shorter than `min`"));
+        }
+        let target = self.target.as_deref().map(|text| match text.parse() {
+            Ok(Size(bytes)) if bytes > 0 => Ok(bytes),
+            _ => Err(setting(
+                "adaptive.target",
+                text,
+                "is not a size above zero, such as 256MiB",
+            )),
+        });
+        Ok(Bounds {
+            min,
+            max,
+            target: target.transpose()?,
+        })
+    }
+}
+
+impl Bounds {
+    /// How many of the newest backups count.
+    pub const SAMPLES: usize = 5;
+
+    /// The time in which the target amount of data is expected to change. `samples` are consecutive backups, newest first.
+    ///
+    /// The rate is the higher of the latest and the average one, so the interval shrinks at once and grows gradually.
+    #[must_use]
+    pub fn interval(&self, samples: &[Sample]) -> Interval {
+        let size = samples.first().map_or(0, |newest| newest.size);
+        let target = self.target.unwrap_or(size / TARGET_SHARE).max(1);
+        let (mut new, mut period) = (0_u64, 0_u64);
+        let mut observed = Vec::new();
+        for pair in samples.windows(2).take(Self::SAMPLES - 1) {
+            // Backups out of order come from a wrong clock, and give no rate.
+            let Some(elapsed) = pair[0].at.checked_sub(pair[1].at).filter(|elapsed| *elapsed > 0) else {
+                break;
+            };
+            (new, period) = (new.saturating_add(pair[0].new), period + elapsed);
+            observed.push((new, period));
+        }
+        let observed = observed.first().into_iter().chain(observed.last());
+        let fastest = observed.min_by_key(|(new, period)| scale(target, *period, *new));
+        let expected = fastest.map_or(0, |(new, period)| scale(target, *period, *new));
+        let supported = period.saturating_mul(EXTRAPOLATION_MAX);
+        let wanted = expected.min(supported);
+        let (millis, limit) = if wanted >= self.max {
+            (self.max, Limit::Maximum)
+        } else if expected <= self.min {
+            (self.min, Limit::Minimum)
+        } else if supported < expected {
+            (wanted, Limit::History)
+        } else {
+            (wanted, Limit::Rate)
+        };
+        Interval {
+            millis: match limit {
+                Limit::Minimum | Limit::Maximum => millis,
+                Limit::Rate | Limit::History => (millis / MINUTE * MINUTE).max(self.min),
+            },
+            limit,
+            target,
+            rate: fastest.map(|(new, period)| scale(*new, HOUR, *period)),
+        }
+    }
+}
+
+/// `value * times / by`, or the largest value if that has no result.
+fn scale(value: u64, times: u64, by: u64) -> u64 {
+    (u128::from(value) * u128::from(times))
+        .checked_div(by.into())
+        .and_then(|scaled| u64::try_from(scaled).ok())
+        .unwrap_or(u64::MAX)
+}
+
+impl fmt::Display for Interval {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let length = humantime::format_duration(Duration::from_millis(self.millis));
+        let limit = match self.limit {
+            Limit::Minimum => " (the minimum)",
+            Limit::Maximum => " (the maximum)",
+            Limit::History => " (limited by the short history)",
+            Limit::Rate => "",
+        };
+        write!(f, "every {length}{limit}: ")?;
+        match self.rate {
+            None => f.write_str("the change rate is not known yet"),
+            Some(0) => f.write_str("recent backups found no new data"),
+            Some(rate) => write!(
+                f,
+                "{} changes per hour, and the target is {} per backup",
+                format_size(rate),
+                format_size(self.target)
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Rng;
+
+    const BOUNDS: Bounds = Bounds {
+        min: 15 * MINUTE,
+        max: 6 * HOUR,
+        target: None,
+    };
+
+    /// The interval after hourly backups of 100,000 bytes that found these new bytes, newest first.
+    fn after(new: &[u64]) -> (u64, Limit) {
+        let samples = new.iter().zip(0..).map(|(new, age)| Sample {
+            at: (99 - age) * HOUR,
+            new: *new,
+            size: 100_000,
+        });
+        let interval = BOUNDS.interval(&samples.collect::<Vec<_>>());
+        (interval.millis / MINUTE, interval.limit)
+    }
+
+    #[test]
+    fn the_interval_shrinks_at_once_and_grows_gradually() {
+        assert_eq!(after(&[]), (15, Limit::Minimum));
+        assert_eq!(after(&[100_000]), (15, Limit::Minimum));
+        // Everything is new in the first backup, which says nothing about the rate.
+        assert_eq!(after(&[0, 100_000]), (120, Limit::History));
+        assert_eq!(after(&[0; 5]), (360, Limit::Maximum));
+        assert_eq!(after(&[500; 5]), (120, Limit::Rate));
+        assert_eq!(after(&[2000, 0, 0, 0, 0]), (30, Limit::Rate));
+        assert_eq!(after(&[0, 2000, 0, 0, 0]), (120, Limit::Rate));
+        assert_eq!(after(&[9000, 0, 0, 0, 0]), (15, Limit::Minimum));
+    }
+
+    #[test]
+    fn no_history_leaves_the_bounds() {
+        let mut rng = Rng::new(1);
+        let mut any = move || rng.bits() >> rng.below(64);
+        for count in (0..8).cycle().take(20_000) {
+            let samples = (0..count).map(|_| Sample {
+                at: any(),
+                new: any(),
+                size: any(),
+            });
+            let samples: Vec<_> = samples.collect();
+            let millis = BOUNDS.interval(&samples).millis;
+            assert!((BOUNDS.min..=BOUNDS.max).contains(&millis), "{samples:?}");
+        }
+    }
+}

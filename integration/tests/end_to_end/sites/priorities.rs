@@ -1,0 +1,54 @@
+//! Priorities decide the order in which vaults are copied.
+
+use super::*;
+
+#[test]
+fn an_urgent_vault_is_copied_first_and_a_low_one_is_not_starved() {
+    let (mut scenario, copy, _) = copied("priorities");
+    let (drawer, other) = (
+        copy.with_file_name("drawer"),
+        scenario.cluster.dir().join("other"),
+    );
+    let primary = scenario.cluster.store_dir();
+    // One turn of the urgent vault copies only a part of its packs.
+    let slow = store_document("copy", &copy) + "bandwidth: 64KiB/s\n";
+    scenario.cluster.apply(&slow);
+    wait_for(&scenario.cluster, "copy", "ok");
+    rename(&copy, &drawer);
+    wait_for(&scenario.cluster, "copy", "away");
+
+    let added_to = |known: &[PathBuf]| {
+        let mut added = objects(&primary);
+        added.retain(|name| !known.contains(name));
+        added
+    };
+    let known = objects(&primary);
+    set_policy(&scenario, "sites: [standby]\npriority: P0");
+    for _ in 0..2 {
+        scenario.rewrite_blob(350_000);
+        scenario.backup();
+    }
+    let (urgent, known) = (added_to(&known), objects(&primary));
+    fs::create_dir(&other).unwrap();
+    fs::write(other.join("file"), "small").unwrap();
+    let cluster = &mut scenario.cluster;
+    cluster.add_agent("web2", &[&other]);
+    let source = source_document("web2/data", &other, &[]);
+    cluster.apply(&format!(
+        "kind: Policy\nname: low\nsites: [standby]\npriority: P2\n---\n{source}policy: low\n"
+    ));
+    let _ = cluster.backup("web2/data").ok();
+    let low = added_to(&known);
+
+    rename(&drawer, &copy);
+    let times = |names: &[PathBuf]| {
+        let time = |name| copy.join(name).metadata().ok()?.modified().ok();
+        let mut times: Vec<_> = wait::until("the copies", || names.iter().map(time).collect());
+        times.sort();
+        times
+    };
+    let (urgent, low) = (times(&urgent), times(&low));
+    // Without priorities, the smaller backlog would be copied first.
+    assert!(urgent.first() < low.first(), "{urgent:?} {low:?}");
+    assert!(low.first() < urgent.last(), "{urgent:?} {low:?}");
+}
