@@ -21,9 +21,8 @@ struct Scene {
 impl Scene {
     fn start(sections: &str) -> Self {
         let mut cluster = Cluster::start_with(Options {
-            env: vec![("HOLDFAST_TEST_CLOCK".into(), "clock".into())],
             pipeline: vec![("workers".into(), 1)],
-            ..Options::default()
+            ..Options::with_test_clock()
         });
         commands::add_agent(&mut cluster, sections);
         fs::write(cluster.dir().join("files/note"), "text").unwrap();
@@ -37,9 +36,7 @@ impl Scene {
 
     fn pass(&mut self, seconds: u64) {
         self.ahead += seconds;
-        let new = self.cluster.dir().join("clock.new");
-        fs::write(&new, self.ahead.to_string()).unwrap();
-        rustix::fs::rename(&new, self.cluster.dir().join("clock")).unwrap();
+        self.cluster.set_clock_ahead(self.ahead);
     }
 
     fn rows(&self, kind: &str) -> Vec<Value> {
@@ -63,7 +60,7 @@ impl Scene {
     fn wait_for_protection(&self, wanted: &str) {
         wait::until(&format!("the source to be {wanted}"), || {
             let status = self.cluster.ctl(["status", "-o", "json"]).json();
-            (status["sources"][0]["protection"] == wanted).then_some(())
+            (status["protection"][0]["state"] == wanted).then_some(())
         });
     }
 
