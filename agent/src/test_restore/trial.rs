@@ -18,7 +18,7 @@ use crate::{
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::PG_SETTINGS_MAX};
 use holdfast_net::Fault;
 use holdfast_postgres::{Recovery, RecoveryTarget};
-use holdfast_proto::v1::{JobResult, Recovered, TestReport};
+use holdfast_proto::v1::{ClusterReport, JobResult, Recovered, TestReport};
 use holdfast_restore::{
     AllowedTargets, Progress, RestoreError,
     postgres::{
@@ -86,6 +86,11 @@ impl Trial<'_> {
         };
         Ok(JobResult {
             stats: Some(counts(&restored.report)),
+            // A drill measures its RPO by this.
+            cluster: (!self.checks_data).then(|| ClusterReport {
+                replayed: restored.told(self.backup).replayed,
+                ..ClusterReport::default()
+            }),
             ..result
         })
     }

@@ -1,6 +1,9 @@
 //! The document `kind: RecoveryPlan`, its validation, and its conversion to tasks.
 
-use crate::task::{ApprovalStep, NamedStep, NotifyStep, Operation, PromoteStep, StandbyStep, Task};
+use crate::{
+    drill::{self, DrillSettings, Replacement},
+    task::{ApprovalStep, NamedStep, NotifyStep, Operation, PromoteStep, StandbyStep, Task},
+};
 use holdfast_core::Name;
 use holdfast_policy::{RestoreStep, millis};
 use serde::{Deserialize, Serialize};
@@ -46,6 +49,9 @@ pub struct RecoveryPlan {
     /// The people to call, as free text.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub contacts: Vec<String>,
+    /// When and where the plan is drilled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drill: Option<DrillSettings>,
     /// The steps, in order.
     pub steps: Vec<Step>,
 }
@@ -90,6 +96,9 @@ pub struct Step {
     /// The step that reverses this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub undo: Option<Box<Step>>,
+    /// What a drill does instead of this step.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drill: Option<Replacement>,
 }
 
 impl RecoveryPlan {
@@ -135,6 +144,10 @@ impl RecoveryPlan {
         if let Some(task) = tasks.iter().chain(undo).find(|task| !names.insert(&task.name)) {
             return Err(format!("two steps are named {}", task.name));
         }
+        if let Some(drill) = &self.drill {
+            drill.check().map_err(|why| format!("drill: {why}"))?;
+            self.check_drill()?;
+        }
         self.to_json().map(|_| ())
     }
 
@@ -154,6 +167,38 @@ impl RecoveryPlan {
     #[must_use]
     pub fn tasks(&self) -> Vec<Task> {
         self.flatten().unwrap_or_default()
+    }
+
+    /// The tasks of a drill: restores into scratch space, and the replacements of other steps.
+    #[must_use]
+    pub fn drill_tasks(&self) -> Vec<Task> {
+        let steps = self
+            .steps
+            .iter()
+            .flat_map(|entry| entry.members().unwrap_or_default());
+        let tasks = self.tasks().into_iter().zip(steps);
+        tasks
+            .filter_map(|(task, step)| {
+                drill::rewrite(&task, step.drill.as_ref(), &self.name, self.drill.as_ref())
+            })
+            .collect()
+    }
+
+    /// Checks that a drill would prove something.
+    ///
+    /// # Errors
+    /// If a drill of this plan would restore nothing.
+    pub fn check_drill(&self) -> Result<(), String> {
+        if self
+            .drill_tasks()
+            .iter()
+            .any(|task| task.operation.recovers_data())
+        {
+            return Ok(());
+        }
+        Err("a drill of this plan restores nothing; add a `restore` step, or add `drill: {restore: {source: SOURCE, \
+             agent: AGENT}}` to the step that recovers the data"
+            .into())
     }
 
     fn flatten(&self) -> Result<Vec<Task>, String> {
@@ -204,9 +249,10 @@ impl Step {
         }
         // A recovery must not depend on a mail server, which the same disaster may have destroyed.
         task.optional = self.optional || self.notify.is_some();
+        self.drill.as_ref().map(Replacement::operation).transpose()?;
         if let Some(undo) = &self.undo {
-            if undo.undo.is_some() || !undo.parallel.is_empty() {
-                return Err("an undo step cannot have `undo` or `parallel`".into());
+            if undo.undo.is_some() || undo.drill.is_some() || !undo.parallel.is_empty() {
+                return Err("an undo step cannot have `undo`, `drill` or `parallel`".into());
             }
             let name = undo
                 .name

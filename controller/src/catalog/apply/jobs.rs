@@ -227,7 +227,7 @@ pub(super) fn finish<R: Read>(
             _ => None,
         },
         cluster: match job.work {
-            JobWork::RestoreCluster(_) => outcome.cluster.clone(),
+            JobWork::DrillRestore(_) | JobWork::RestoreCluster(_) => outcome.cluster.clone(),
             _ => None,
         },
         ..outcome.clone()

@@ -1,0 +1,234 @@
+//! The drill settings of a plan, and the rewrite of its steps into a form that cannot affect production.
+
+use crate::task::{NamedStep, Operation, Task};
+use holdfast_core::{Name, SourceRef, UnixMillis};
+use holdfast_policy::{RestoreStep, Schedule, millis};
+use serde::{Deserialize, Serialize};
+
+const GRACE_DEFAULT_MS: u64 = 24 * 3_600_000;
+
+/// When and where a plan is drilled.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct DrillSettings {
+    /// As in a policy. `@every` counts from the start of the previous drill.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    /// The schedule's time zone; UTC by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timezone: Option<String>,
+    /// How long after its scheduled time a drill may remain unfinished; one day by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub grace: Option<String>,
+    /// Read only this secondary store.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub store: Option<Name>,
+    /// Restore on this agent instead of the agent of each step.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub agent: Option<Name>,
+}
+
+/// What a drill does instead of a step: exactly one of the fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Replacement {
+    /// A command whose section has `drill = true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<NamedStep>,
+    /// A check whose section has `drill = true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub check: Option<NamedStep>,
+    /// A restore into scratch space, for example instead of a promotion.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restore: Option<ScratchRestore>,
+}
+
+/// A restore of the newest state of a source into scratch space.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ScratchRestore {
+    /// The agent that restores.
+    pub agent: Name,
+    /// The source.
+    pub source: SourceRef,
+}
+
+impl DrillSettings {
+    /// The first scheduled time after `since`.
+    #[must_use]
+    pub fn next(&self, since: UnixMillis) -> Option<UnixMillis> {
+        self.parse(since).ok()??.next(since)
+    }
+
+    /// When a drill is overdue if none has finished that started after `since`.
+    #[must_use]
+    pub fn overdue_at(&self, since: UnixMillis) -> Option<UnixMillis> {
+        let grace = self.grace.as_deref().and_then(millis).unwrap_or(GRACE_DEFAULT_MS);
+        Some(self.next(since)?.saturating_add(grace))
+    }
+
+    pub(crate) fn check(&self) -> Result<(), String> {
+        self.parse(0)?;
+        if self.schedule.is_none() && (self.timezone.is_some() || self.grace.is_some()) {
+            return Err("`timezone` and `grace` require `schedule`".into());
+        }
+        if self
+            .grace
+            .as_deref()
+            .is_some_and(|text| millis(text).is_none_or(|ms| ms == 0))
+        {
+            return Err("`grace` must be a duration, such as 12h or 2d".into());
+        }
+        Ok(())
+    }
+
+    fn parse(&self, from: UnixMillis) -> Result<Option<Schedule>, String> {
+        let zone = self.timezone.as_deref().unwrap_or("UTC");
+        let schedule = self
+            .schedule
+            .as_deref()
+            .map(|text| Schedule::parse(text, zone, from));
+        schedule.transpose().map_err(|error| error.to_string())
+    }
+}
+
+impl Replacement {
+    pub(crate) fn operation(&self) -> Result<Operation, String> {
+        match (&self.command, &self.check, &self.restore) {
+            (Some(command), None, None) => Ok(Operation::Command(command.clone())),
+            (None, Some(check), None) => Ok(Operation::Check(check.clone())),
+            (None, None, Some(restore)) => Ok(restore_of(&restore.source, &restore.agent)),
+            _ => Err("`drill` requires exactly one of `command`, `check` and `restore`".into()),
+        }
+    }
+}
+
+/// The directory of a restore below the drill's directory. `member` is the source if the step restores a group.
+#[must_use]
+pub fn drill_directory(step: &str, member: Option<&SourceRef>) -> String {
+    match member {
+        None => step.to_owned(),
+        Some(member) => format!("{step}+{}+{}", member.agent, member.source),
+    }
+}
+
+/// The task that a drill runs instead of `task`; `None` if it skips the step.
+pub(crate) fn rewrite(
+    task: &Task,
+    replacement: Option<&Replacement>,
+    plan: &Name,
+    settings: Option<&DrillSettings>,
+) -> Option<Task> {
+    let mut operation = match (replacement, &task.operation) {
+        (Some(replacement), _) => replacement.operation().ok()?,
+        (None, Operation::Restore(_)) => task.operation.clone(),
+        (None, Operation::Standby(standby)) => restore_of(&standby.source, &standby.agent),
+        (None, _) => return None,
+    };
+    if let Operation::Restore(step) = &mut operation {
+        let is_group = step.group.is_some();
+        let agent = settings
+            .and_then(|settings| settings.agent.as_ref())
+            .filter(|_| replacement.is_none());
+        for target in step.targets_mut() {
+            let directory = drill_directory(&task.name, target.source.as_ref().filter(|_| is_group));
+            // Only the selection of the data is kept. The path is for display: the job does not contain it.
+            *target = RestoreStep {
+                source: target.source.clone(),
+                agent: agent.or(target.agent.as_ref()).cloned(),
+                to: Some(format!("/SCRATCH/drill-{plan}/{directory}")),
+                replay: target.replay,
+                accept_loss: target.accept_loss,
+                paths: target.paths.clone(),
+                strip_prefix: target.strip_prefix.clone(),
+                ..RestoreStep::default()
+            };
+        }
+    }
+    let mut rewritten = Task::new(task.name.clone(), task.stage, operation);
+    if rewritten.operation.kind() == task.operation.kind() {
+        rewritten.timeout_ms = task.timeout_ms;
+    }
+    // No step is optional: a recovery may continue without a step, but a drill must report its failure.
+    Some(rewritten)
+}
+
+fn restore_of(source: &SourceRef, agent: &Name) -> Operation {
+    Operation::Restore(Box::new(RestoreStep {
+        source: Some(source.clone()),
+        agent: Some(agent.clone()),
+        accept_loss: true,
+        ..RestoreStep::default()
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::RecoveryPlan;
+    use serde_json::{Value, json};
+
+    fn plan(drill: &Value, steps: &Value) -> Result<RecoveryPlan, String> {
+        let plan = json!({"kind": "RecoveryPlan", "name": "shop", "drill": drill, "steps": steps});
+        RecoveryPlan::from_json(&plan.to_string())
+    }
+
+    #[test]
+    fn a_drill_keeps_only_scratch_restores_and_replacements() {
+        let named = |name: &str| json!({"agent": "web", "name": name});
+        let steps = json!([
+            {"name": "stop", "command": named("stop"), "undo": {"command": named("start")}},
+            {"name": "ask", "approval": {}},
+            {"name": "promote", "promote": named("main")},
+            {"name": "build", "standby": {"agent": "db2", "name": "main", "source": "db1/main"}},
+            {"name": "all", "optional": true, "restore": {"group": "shop", "agent": "web", "members": [
+                {"source": "db1/dump", "into": "live", "replace": true},
+                {"source": "web/files", "to": "/srv", "in_place": true},
+            ]}},
+            {"name": "live", "check": named("live")},
+            {"name": "start", "command": named("start"), "drill": {"check": named("copy")}},
+            {"name": "announce", "notify": {"message": "up"}},
+        ]);
+        let tasks = plan(&json!({"agent": "lab"}), &steps).unwrap().drill_tasks();
+        let described: Vec<String> = tasks.iter().map(|task| task.operation.describe()).collect();
+        assert_eq!(
+            described,
+            [
+                "restore db1/main to lab:/SCRATCH/drill-shop/build",
+                "restore db1/dump to lab:/SCRATCH/drill-shop/all+db1+dump, \
+                 web/files to lab:/SCRATCH/drill-shop/all+web+files",
+                "check copy on web",
+            ]
+        );
+        for task in tasks {
+            assert!(task.undo.is_none() && !task.optional);
+            if let Operation::Restore(step) = task.operation {
+                assert_eq!((step.validate(), step.is_destructive()), (Ok(()), false));
+            }
+        }
+    }
+
+    #[test]
+    fn invalid_drill_settings_are_refused() {
+        let restore = json!([{"name": "a", "restore": {"source": "a/b", "agent": "a", "to": "/srv"}}]);
+        let hourly = plan(&json!({"schedule": "@every 1h", "grace": "1m"}), &restore).unwrap();
+        assert_eq!(hourly.drill.unwrap().overdue_at(5), Some(3_660_005));
+        for (drill, steps, expected) in [
+            (json!({"schedule": "often"}), restore.clone(), "5 fields"),
+            (json!({"grace": "1d"}), restore, "require `schedule`"),
+            (
+                json!({}),
+                json!([{"name": "a", "approval": {}}]),
+                "restores nothing",
+            ),
+            (
+                json!(null),
+                json!([{"name": "a", "approval": {}, "drill": {}}]),
+                "exactly one",
+            ),
+        ] {
+            let error = plan(&drill, &steps).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}
