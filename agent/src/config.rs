@@ -1,6 +1,7 @@
 //! `agent.toml`: where state is, and what this host allows, whatever a controller asks.
 
 use crate::{
+    actions::config::{ActionConfig, CheckConfig, StandbyConfig},
     engine::Levels,
     error::{AgentError, Result},
     postgres::ClusterConfig,
@@ -59,6 +60,15 @@ pub struct Config {
     /// Commands that run before and after backups, by `NAME` or `AGENT/NAME` of the source.
     #[serde(default)]
     pub hooks: BTreeMap<String, HooksConfig>,
+    /// Commands that recovery plans may run, by name.
+    #[serde(default)]
+    pub action: BTreeMap<Name, ActionConfig>,
+    /// Checks that recovery plans may run, by name.
+    #[serde(default)]
+    pub check: BTreeMap<Name, CheckConfig>,
+    /// PostgreSQL standbys that recovery plans may build and promote, by name.
+    #[serde(default)]
+    pub standby: BTreeMap<Name, StandbyConfig>,
     /// Redis and Valkey instances that may be backed up, by name.
     #[serde(default)]
     pub redis: BTreeMap<Name, holdfast_redis::InstanceConfig>,
@@ -184,6 +194,17 @@ impl Config {
             hooks
                 .check(name)
                 .map_err(|why| format!("[hooks.{name}]: {why}"))?;
+        }
+        for (name, action) in &self.action {
+            action.check().map_err(|why| format!("[action.{name}]: {why}"))?;
+        }
+        for (name, check) in &self.check {
+            check.check().map_err(|why| format!("[check.{name}]: {why}"))?;
+        }
+        for (name, standby) in &self.standby {
+            standby
+                .check()
+                .map_err(|why| format!("[standby.{name}]: {why}"))?;
         }
         for (name, instance) in &self.redis {
             instance

@@ -81,6 +81,7 @@ async fn serve(
         &metrics,
     );
     jobs.clear_scratch();
+    tokio::spawn(Arc::clone(&jobs.standbys).monitor(jobs.settings(), stop.clone()));
     tokio::spawn(read_settings_again(
         reload,
         Arc::clone(&config),
@@ -252,6 +253,7 @@ async fn hold_stream(
         .await;
     let mut stream = call?.into_inner();
     let mut queues = archives.changes();
+    let mut standbys = jobs.standbys.changes();
     let mut requests = tokio::time::interval(on_change::REQUEST_INTERVAL);
     requests.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -260,7 +262,11 @@ async fn hold_stream(
             // The controllers know what is allowed here from the first message of a stream.
             Ok(()) = settings.changed() => return Ok(()),
             Ok(()) = queues.changed() => {
-                tell_queues(archives, 0, &outbox);
+                tell_queues(jobs, archives, 0, &outbox);
+                continue;
+            }
+            Ok(()) = standbys.changed() => {
+                tell_queues(jobs, archives, 0, &outbox);
                 continue;
             }
             _ = requests.tick() => {
@@ -277,8 +283,9 @@ async fn hold_stream(
 }
 
 /// Says what waits here. A stream that takes nothing loses it: who asked then knows that he does not know.
-fn tell_queues(archives: &Archives, question: u64, outbox: &mpsc::Sender<AgentMessage>) {
-    let report = archives.report(question);
+fn tell_queues(jobs: &Jobs, archives: &Archives, question: u64, outbox: &mpsc::Sender<AgentMessage>) {
+    let mut report = archives.report(question);
+    report.standbys = jobs.standbys.current();
     let _ = outbox.try_send(AgentMessage {
         body: Some(agent_message::Body::Queues(report)),
     });
@@ -306,11 +313,11 @@ fn receive(
             tracing::info!("connected to the controllers");
             notify::status("connected to the controllers");
             jobs.attach(outbox.clone());
-            tell_queues(archives, 0, outbox);
+            tell_queues(jobs, archives, 0, outbox);
             archives.confirm_tails();
         }
         Some(Body::Addresses(told)) => state.learn_addresses(&told.addresses),
-        Some(Body::AskQueues(asked)) => tell_queues(archives, asked.question, outbox),
+        Some(Body::AskQueues(asked)) => tell_queues(jobs, archives, asked.question, outbox),
         Some(Body::Watch(sources)) => jobs.watches.configure(sources, &jobs.settings()),
         Some(Body::Keys(grant)) => {
             // If the outbox is full, the controllers repeat the grant.

@@ -7,6 +7,7 @@ mod trace;
 pub use context::{JobContext, Phase};
 
 use crate::{
+    actions,
     backup::{self, Work},
     config::Config,
     error::{AgentError, Result},
@@ -81,6 +82,7 @@ pub struct Jobs {
     restores: Option<RestoreService>,
     table: Arc<Mutex<Table>>,
     pub(crate) watches: Arc<Watches>,
+    pub(crate) standbys: Arc<actions::Standbys>,
     scratch_turn: Arc<tokio::sync::Mutex<()>>,
     /// Jobs by how they ended.
     ended: Family<Vec<(&'static str, String)>, Counter>,
@@ -113,6 +115,7 @@ impl Jobs {
             restores,
             table: Arc::default(),
             watches: Arc::default(),
+            standbys: Arc::default(),
             scratch_turn: Arc::default(),
             ended,
             bytes_sent,
@@ -417,6 +420,9 @@ impl Jobs {
                     .into(),
             ));
         }
+        if let Err(error) = actions::record_start(context, offer).await {
+            return failed(&error);
+        }
         if let Some(service) = &self.restores
             && let Some(result) = service.carry_out(context, offer).await
         {
@@ -514,6 +520,7 @@ pub(crate) async fn execute(
             Err(error) => Err(error),
         },
         Some(job_offer::Work::DrillCleanup(plan)) => test_restore::drill::clean_up(context, plan).await,
+        Some(job_offer::Work::Action(work)) => actions::run(context, work).await,
         Some(job_offer::Work::Check(work)) => match source_of(offer) {
             Ok(source) => backup::check(context, &source, work).await,
             Err(error) => Err(error),

@@ -137,6 +137,8 @@ fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBuf> {
         | job_offer::Work::DrillRestore(_)
         | job_offer::Work::DrillCleanup(_)
         | job_offer::Work::SourceRestore(_) => context.config.scratch.clone(),
+        // Commands may write anywhere, and checks and preflights must see the host as commands and restores do.
+        job_offer::Work::Action(_) => Some("/".into()),
         job_offer::Work::Backup(_) | job_offer::Work::Check(_) => None,
     }
 }

@@ -12,7 +12,8 @@ mod postgres_dump;
 mod redis;
 mod writer;
 
-pub use command::config::{CommandConfig, HooksConfig};
+pub(crate) use command::config::check_environment;
+pub use command::config::{CommandConfig, HooksConfig, Interval};
 pub use interface::{Capture, SourceKind};
 pub use writer::SnapshotWriter;
 

@@ -9,6 +9,7 @@ mod recoverable;
 mod roots;
 mod sites;
 mod sources;
+mod standbys;
 mod unlisted;
 
 pub(crate) use cluster::{CLOCK_OFFSET_MAX_MS, MESSAGES};
@@ -146,6 +147,8 @@ pub struct Report {
     pub rule: Vec<v1::RulePart>,
     /// Objects that were healed since the start.
     pub healed: u64,
+    /// The PostgreSQL standbys of connected agents.
+    pub standbys: Vec<v1::StandbyStatus>,
     /// Numbers.
     pub counts: Counts,
     /// What is wrong; what breaks a promise first.
@@ -247,6 +250,7 @@ impl Health {
         self.sources(&view, scope, &policies, &storage, now, &mut report)?;
         report.concerns.extend(members::concerns(&self.member.statuses()));
         report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
+        standbys::add(&view, &*self.fleet, scope, &mut report)?;
         count_agents(&view, scope, &mut report.counts)?;
         keys::concerns(
             &view,

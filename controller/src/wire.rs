@@ -1,5 +1,6 @@
 //! Catalog records to wire messages and back; nothing else knows both.
 
+mod action;
 mod cluster_restore;
 mod document;
 mod drill;
@@ -8,6 +9,7 @@ mod peer;
 mod restore;
 mod test_restore;
 
+pub use action::wire_action;
 pub use cluster_restore::{cluster_report, cluster_restore_spec, wire_cluster_report, wire_cluster_restore};
 pub use drill::wire_drill_restore;
 pub use opaque::{opaque_spec, source_restore_spec, wire_opaque_spec, wire_source_restore};
@@ -330,6 +332,7 @@ pub fn wire_limits_in_force(limits: &LimitsInForce) -> v1::LimitsInForce {
 #[must_use]
 pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
     let restores = match &job.work {
+        JobWork::Action(spec) => spec.action.snapshot(),
         JobWork::Restore(spec) => Some(spec.snapshot),
         JobWork::TestRestore(spec) => Some(spec.snapshot),
         JobWork::RestoreCluster(spec) => Some(spec.snapshot),
@@ -338,6 +341,7 @@ pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
         JobWork::Backup | JobWork::Check | JobWork::DrillCleanup(_) => None,
     };
     let kind = match &job.work {
+        JobWork::Action(_) => "action",
         JobWork::Backup => "backup",
         JobWork::Restore(_) | JobWork::RestoreCluster(_) | JobWork::RestoreSource(_) => "restore",
         JobWork::Check => "check",

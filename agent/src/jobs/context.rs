@@ -36,6 +36,8 @@ pub enum Phase {
     Check,
     /// What was made for it is removed.
     Clean,
+    /// A command of a recovery plan runs.
+    Run,
 }
 
 impl Phase {
@@ -48,6 +50,7 @@ impl Phase {
             Self::Recover => "recover",
             Self::Check => "check",
             Self::Clean => "clean",
+            Self::Run => "run",
         }
     }
 }

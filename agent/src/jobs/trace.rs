@@ -83,6 +83,7 @@ impl JobTrace {
 fn kind_of(offer: &JobOffer) -> &'static str {
     match offer.work {
         Some(Work::Backup(_)) => "backup",
+        Some(Work::Action(_)) => "action",
         Some(Work::Check(_)) => "check",
         Some(Work::TestRestore(_) | Work::SourceTestRestore(_)) => "test-restore",
         Some(Work::DrillRestore(_)) => "drill-restore",

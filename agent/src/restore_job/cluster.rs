@@ -123,7 +123,7 @@ async fn request(
     })
 }
 
-async fn restore(
+pub(crate) async fn restore(
     context: &JobContext,
     opened: &Opened,
     backup: &Backup,
@@ -160,7 +160,7 @@ async fn start(
 }
 
 /// What is not as it was in the cluster, in words.
-fn missing(restored: &PostgresReport, backup: &Backup) -> Option<String> {
+pub(crate) fn missing(restored: &PostgresReport, backup: &Backup) -> Option<String> {
     if restored.report.problems.count > 0 {
         return Some(gaps(&restored.report));
     }

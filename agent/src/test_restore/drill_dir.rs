@@ -22,6 +22,11 @@ use std::{
 
 const PREFIX: &str = "drill-";
 
+/// The directory's path. It may not exist yet.
+pub(crate) fn path(root: &Path, plan: &Name) -> PathBuf {
+    root.join(format!("{PREFIX}{plan}"))
+}
+
 /// Creates the directory if it is missing. Blocks.
 pub(crate) fn create(root: &Path, plan: &Name) -> Result<PathBuf> {
     let name = format!("{PREFIX}{plan}");

@@ -133,6 +133,7 @@ impl Archives {
         QueueReport {
             question,
             queues: queues.collect(),
+            standbys: Vec::new(),
         }
     }
 

@@ -83,6 +83,9 @@ pub const WAL: &str = "/postgresql/wal";
 /// Path of the tree of what belongs to the backup itself.
 pub const BACKUP: &str = "/postgresql/backup";
 
+/// The file that marks a data directory whose restore has not finished.
+pub const UNFINISHED_MARKER: &str = marker::NAME;
+
 /// What an operator asks for.
 #[derive(Debug, Clone)]
 pub struct Request {

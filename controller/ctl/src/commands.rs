@@ -28,6 +28,7 @@ mod retention;
 mod run_notes;
 mod setup;
 mod snapshot;
+mod standbys;
 pub(crate) mod status;
 mod store;
 mod takeover;

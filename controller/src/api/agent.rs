@@ -480,6 +480,7 @@ const HISTORY_MAX: usize = 16 << 10;
 /// What of a report is kept: agents may say anything.
 fn bounded(mut report: v1::QueueReport) -> v1::QueueReport {
     report.queues.truncate(QUEUES_MAX);
+    report.standbys.truncate(QUEUES_MAX);
     for queue in &mut report.queues {
         let last_archived = queue.primary.as_mut().map(|primary| &mut primary.last_archived);
         for name in last_archived.into_iter().chain([&mut queue.minimal_in]) {

@@ -2,6 +2,7 @@
 //!
 //! Times are catalog time in milliseconds since 1970 ([`UnixMillis`]); an index is a Raft log index.
 
+mod action;
 mod cluster_restore;
 mod drill;
 mod group;
@@ -17,6 +18,7 @@ mod snapshot;
 mod source_spec;
 mod test_restore;
 
+pub use action::{Action, ActionSpec, Requirement};
 pub use cluster_restore::{
     ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, ReplayedWal, RestoredTablespace,
     StartedServer,
@@ -380,6 +382,8 @@ pub enum JobWork {
     RestoreCluster(ClusterRestoreSpec),
     /// Restores a snapshot as its source kind defines.
     RestoreSource(SourceRestoreSpec),
+    /// Executes a step of a recovery plan.
+    Action(ActionSpec),
 }
 
 /// Where a job stands.

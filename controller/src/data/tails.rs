@@ -148,6 +148,7 @@ mod tests {
     fn an_agents_own_source_is_not_taken_for_that_of_which_it_is_a_member() {
         let report = QueueReport {
             question: 0,
+            standbys: Vec::new(),
             queues: [("main", 1), ("db1/main", 2)]
                 .map(|(source, spool_files)| Queue {
                     source: source.into(),

@@ -11,8 +11,8 @@ use crate::{
     plans::{better_agent, waits_for_window},
     raft::Catalog,
     wire::{
-        wire_cluster_restore, wire_files, wire_opaque_spec, wire_postgres, wire_ref, wire_restore,
-        wire_source_restore, wire_test_restore,
+        wire_action, wire_cluster_restore, wire_files, wire_opaque_spec, wire_postgres, wire_ref,
+        wire_restore, wire_source_restore, wire_test_restore,
     },
 };
 use holdfast_core::limits;
@@ -134,6 +134,7 @@ fn offer_of(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
             }),
             None => return Ok(None),
         },
+        JobWork::Action(spec) => job_offer::Work::Action(wire_action(view, spec)?),
         JobWork::Restore(spec) if spec.options.is_some() => {
             job_offer::Work::RestoreWithOptions(wire_restore(spec))
         }

@@ -88,7 +88,7 @@ impl CommandConfig {
     }
 
     /// `step` is the key of `line` in the section.
-    pub(super) fn invocation(
+    pub(crate) fn invocation(
         &self,
         state_dir: &Path,
         name: &Name,
@@ -172,7 +172,7 @@ fn messages_file(state_dir: &Path, name: &str, step: &str) -> PathBuf {
     state_dir.join(STATE_SUBDIR).join(format!("{name}.{step}.stderr"))
 }
 
-fn check_environment(env: &Environment, files: &BTreeMap<String, PathBuf>) -> Result<(), String> {
+pub(crate) fn check_environment(env: &Environment, files: &BTreeMap<String, PathBuf>) -> Result<(), String> {
     let is_name = |name: &String| !name.is_empty() && !name.contains(['=', '\0']);
     if !env.0.keys().chain(files.keys()).all(is_name) || env.0.values().any(|value| value.contains('\0')) {
         return Err("`env` or `env_files` contains an invalid variable".into());

@@ -5,6 +5,7 @@ use holdfast_core::ErrorKind;
 use holdfast_net::durable;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, kill_process_group, waitid};
 use std::{
+    fs::File,
     io::{self, PipeWriter},
     os::unix::{fs::fchown, process::CommandExt as _},
     path::PathBuf,
@@ -56,6 +57,30 @@ impl Process {
         reads_output: bool,
         cancel: &Arc<AtomicBool>,
     ) -> Result<Self, CommandError> {
+        Self::spawn(invocation, input, reads_output, None, cancel)
+    }
+
+    /// Starts a command that writes its output directly to `log`, so that a daemon that it starts can keep writing.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn start_logged(
+        invocation: &Invocation,
+        log: File,
+        cancel: &Arc<AtomicBool>,
+    ) -> Result<Self, CommandError> {
+        let mut process = Self::spawn(invocation, Stdio::null(), false, Some(log), cancel)?;
+        process.messages_file = None;
+        Ok(process)
+    }
+
+    fn spawn(
+        invocation: &Invocation,
+        input: Stdio,
+        reads_output: bool,
+        log: Option<File>,
+        cancel: &Arc<AtomicBool>,
+    ) -> Result<Self, CommandError> {
         if cancel.load(Ordering::Relaxed) {
             return Err(invocation.cannot_start(ErrorKind::Interrupted, "the job was cancelled"));
         }
@@ -74,7 +99,12 @@ impl Process {
         };
         let (mut stdout, mut stderr) = (None, None);
         command.stdin(input).stdout(io::stderr()).process_group(0);
-        if invocation.isolation.is_some() {
+        if let Some(log) = log {
+            if let Some(user) = user {
+                let _ = fchown(&log, Some(user.uid), Some(user.gid));
+            }
+            command.stdout(log.try_clone().map_err(failed)?).stderr(log);
+        } else if invocation.isolation.is_some() {
             let (reader, writer) = pipe().map_err(failed)?;
             command.stdout(writer.try_clone().map_err(failed)?).stderr(writer);
             stderr = Some(reader);

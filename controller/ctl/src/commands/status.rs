@@ -1,6 +1,9 @@
 //! `status`: the cluster at a glance.
 
-use super::certificates::{self, Certificate};
+use super::{
+    certificates::{self, Certificate},
+    standbys::Standby,
+};
 use crate::{
     cluster::{Cluster, retry},
     error::{Result, fault, lift},
@@ -31,6 +34,7 @@ pub(crate) struct Status {
     pub(super) stores: Vec<Store>,
     pub(super) copies: Vec<StoreRow>,
     rule_3_2_1_1_0: Rule,
+    standbys: Vec<Standby>,
     agents: u64,
     pub(super) agents_connected: u64,
     sources: u64,
@@ -168,6 +172,7 @@ impl TryFrom<v1::StatusResponse> for Status {
             stores,
             copies,
             rule,
+            standbys,
             agents,
             agents_connected,
             sources,
@@ -203,6 +208,7 @@ impl TryFrom<v1::StatusResponse> for Status {
             members: members.into_iter().map(MemberRow::from).collect(),
             copies: copies.into_iter().map(StoreRow::from).collect(),
             rule_3_2_1_1_0: rule.into(),
+            standbys: standbys.into_iter().map(Standby::from).collect(),
             stores: stores.into_iter().map(Store::try_from).collect::<Result<_>>()?,
             agents,
             agents_connected,
@@ -348,6 +354,7 @@ fn text(s: &Status, is_wide: bool) -> String {
     }
     text.extend(s.copies.iter().map(StoreRow::line));
     text.push_str(&s.rule_3_2_1_1_0.lines());
+    text.extend(s.standbys.iter().map(Standby::line));
     text.push_str(&format!(
         "agents     {} of {} connected\n\
          sources    {} ({} without a snapshot, {} without a schedule)\n\

@@ -142,6 +142,9 @@ fn describe(command: &Command) -> (&'static str, String) {
             work,
         } => match work {
             crate::catalog::model::JobWork::Backup => ("backup.run", format!("{source} ({job})")),
+            crate::catalog::model::JobWork::Action(spec) => {
+                ("action.run", format!("{} on {agent} ({job})", spec.action))
+            }
             crate::catalog::model::JobWork::Check => ("check.run", format!("{source} ({job})")),
             crate::catalog::model::JobWork::TestRestore(spec) => (
                 "test-restore.run",

@@ -7,7 +7,7 @@ use crate::catalog::{
     command::Reply,
     keys,
     kv::Read,
-    model::{Job, JobOutcome, JobState, JobWork, RunStats, SessionState, SnapshotState},
+    model::{Action, Job, JobOutcome, JobState, JobWork, RunStats, SessionState, SnapshotState},
     query::Queries,
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
@@ -23,6 +23,8 @@ const PAUSE_MAX_MILLIS: u64 = 15 * 60_000;
 const ERROR_MAX: usize = 2000;
 /// Most findings kept with a check: more than there are things to find, and a bound on the job's record.
 const FINDINGS_MAX: usize = 16;
+/// The most steps that one preflight examines.
+const PREFLIGHT_STEPS_MAX: usize = 1024;
 /// Most paths of one restore.
 const RESTORE_PATHS_MAX: usize = 1000;
 /// Longest path of one, or pattern, in bytes: PATH_MAX. The agent holds patterns against every name that it meets.
@@ -86,6 +88,18 @@ pub(super) fn create<R: Read>(
         JobWork::TestRestore(spec) => {
             cluster_restores::check_backup(cx, source_name, spec.snapshot, spec.recovery.as_ref())?;
         }
+        JobWork::Action(spec) => match &spec.action {
+            Action::BuildStandby { snapshot, .. } => {
+                cluster_restores::check_backup(cx, source_name, *snapshot, None)?;
+            }
+            Action::Preflight { steps } if steps.len() > PREFLIGHT_STEPS_MAX => {
+                return refuse(
+                    ErrorKind::TooLarge,
+                    format!("at most {PREFLIGHT_STEPS_MAX} jobs of a plan can be checked on one agent"),
+                );
+            }
+            _ => {}
+        },
         JobWork::RestoreCluster(spec) => cluster_restores::check(cx, source_name, spec)?,
         JobWork::RestoreSource(spec) => {
             cluster_restores::check_visible(cx, source_name, spec.snapshot)?;
@@ -227,7 +241,9 @@ pub(super) fn finish<R: Read>(
             _ => None,
         },
         cluster: match job.work {
-            JobWork::DrillRestore(_) | JobWork::RestoreCluster(_) => outcome.cluster.clone(),
+            JobWork::Action(_) | JobWork::DrillRestore(_) | JobWork::RestoreCluster(_) => {
+                outcome.cluster.clone()
+            }
             _ => None,
         },
         ..outcome.clone()
@@ -286,6 +302,7 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
     match job.work {
         JobWork::Backup => try_again(cx, job, &reason),
         JobWork::Check
+        | JobWork::Action(_)
         | JobWork::TestRestore(_)
         | JobWork::DrillRestore(_)
         | JobWork::DrillCleanup(_)

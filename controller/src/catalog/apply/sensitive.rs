@@ -203,6 +203,8 @@ fn restore(work: &JobWork, source: &SourceRef, agent: &Name) -> Result<Option<Op
         JobWork::Restore(spec) if spec.options.as_ref().is_some_and(|options| options.dry_run) => {
             return Ok(None);
         }
+        // Only recovery plans create actions, and they are approved as a whole.
+        JobWork::Action(_) => return Ok(None),
         JobWork::RestoreSource(spec) if spec.dry_run => return Ok(None),
         JobWork::Restore(spec) => (spec.snapshot, &spec.target, value(spec)?),
         JobWork::RestoreSource(spec) => (spec.snapshot, &spec.target, value(spec)?),

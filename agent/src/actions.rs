@@ -1,0 +1,63 @@
+//! Executes the steps of recovery plans. A job supplies only names; everything else comes from `agent.toml`.
+
+mod check;
+mod command;
+pub mod config;
+mod ledger;
+mod monitor;
+mod preflight;
+mod promote;
+mod replica;
+mod standby;
+
+pub(crate) use ledger::record_start;
+pub(crate) use monitor::Standbys;
+
+use crate::{
+    error::{AgentError, Result},
+    jobs::{JobContext, Phase},
+    sources,
+};
+use holdfast_proto::v1::{ActionWork, JobResult, action_work::Action};
+use std::time::Duration;
+
+/// Longer timeouts are reduced to this, so that deadlines cannot overflow.
+const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// Runs an action in this process.
+pub(crate) async fn run(context: &JobContext, work: &ActionWork) -> Result<JobResult> {
+    let (config, drill) = (&context.config, work.drill.as_deref());
+    let timeout = (work.timeout_ms > 0).then(|| Duration::from_millis(work.timeout_ms).min(TIMEOUT_MAX));
+    let summary = match &work.action {
+        Some(Action::Command(name)) => {
+            context.set_phase(Phase::Run);
+            command::run(context, name, drill, timeout).await?
+        }
+        Some(Action::Check(name)) => {
+            context.set_phase(Phase::Check);
+            check::run(context, name, drill, timeout).await?
+        }
+        Some(Action::BuildStandby(build)) => {
+            let section = config::standby(config, &build.name, drill)?;
+            return standby::build(context, section, &build.snapshot).await;
+        }
+        Some(Action::Promote(promote)) => {
+            let section = config::standby(config, &promote.name, drill)?;
+            return promote::run(context, section, promote.force, timeout).await;
+        }
+        Some(Action::Preflight(preflight)) => {
+            context.set_phase(Phase::Check);
+            return preflight::run(context, &preflight.steps).await;
+        }
+        None => {
+            return Err(AgentError::Invalid(
+                "this agent does not support that kind of step; upgrade it".into(),
+            ));
+        }
+    };
+    Ok(JobResult {
+        state: "succeeded".into(),
+        findings: sources::findings("result", vec![summary]).collect(),
+        ..JobResult::default()
+    })
+}

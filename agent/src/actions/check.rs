@@ -1,0 +1,270 @@
+//! Repeats the check of a `[check.NAME]` section until it passes. Errors contain no text from the response.
+
+use super::config::{self, CheckConfig, Target};
+use crate::{
+    error::{AgentError, Result},
+    jobs::JobContext,
+    test_restore::{blocking, drill_dir},
+};
+use holdfast_core::{ErrorKind, count_of};
+use holdfast_net::{Fault, durable};
+use holdfast_redis::topology::Topology;
+use holdfast_restore::dump::bin_dirs;
+use reqwest::{Certificate, Url, redirect};
+use std::{
+    error::Error,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit for one attempt, except for SQL: a query may take minutes.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// How much of an HTTP response is examined.
+const BODY_MAX: usize = 1 << 20;
+const CA_FILE_MAX: usize = 1 << 20;
+
+/// The result of an attempt. The error says why it failed.
+type Attempt<T> = std::result::Result<T, String>;
+
+/// Returns a summary once the check has passed.
+pub(super) async fn run(
+    context: &JobContext,
+    name: &str,
+    drill: Option<&str>,
+    timeout: Option<Duration>,
+) -> Result<String> {
+    let (section, target) = resolve(context, name, drill)?;
+    let (mut attempts, mut last) = (0_u64, "there was no response".to_owned());
+    let repeat = async {
+        loop {
+            attempts += 1;
+            match attempt(section, &target).await {
+                Ok(()) => return,
+                Err(why) => last = why,
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    };
+    let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
+    let has_passed = tokio::select! {
+        finished = tokio::time::timeout(timeout, repeat) => finished.is_ok(),
+        () = context.cancelled() => return Err(AgentError::Interrupted("the job was cancelled".into())),
+    };
+    if has_passed {
+        return Ok(format!(
+            "[check.{name}] passed after {}",
+            count_of(attempts, "attempt")
+        ));
+    }
+    let message = format!(
+        "[check.{name}] did not pass within {} s: {last}",
+        timeout.as_secs_f64()
+    );
+    Err(Fault::new(ErrorKind::Timeout, message).into())
+}
+
+/// Fails if the check could not run. It connects to nothing.
+pub(super) fn preflight(context: &JobContext, name: &str, drill: Option<&str>) -> Result<()> {
+    let (section, target) = resolve(context, name, drill)?;
+    for path in section.password_file.iter().chain(&section.tls_ca_file) {
+        std::fs::File::open(path).map_err(AgentError::io("open", path))?;
+    }
+    if matches!(target, Target::Postgres(..)) && !bin_dirs().iter().any(|dir| dir.join("psql").is_file()) {
+        return Err(AgentError::Invalid(
+            "psql was not found; install the PostgreSQL client package".into(),
+        ));
+    }
+    Ok(())
+}
+
+fn resolve<'c>(
+    context: &'c JobContext,
+    name: &str,
+    drill: Option<&str>,
+) -> Result<(&'c CheckConfig, Target)> {
+    let section = config::check(&context.config, name, drill)?;
+    // Without `scratch`, only a check that refers to the directory fails.
+    let place = drill.and_then(|plan| config::drill_place(&context.config, plan).ok());
+    let dir = place.map(|(scratch, plan)| drill_dir::path(&scratch, &plan));
+    let target = section.target(dir.as_deref().and_then(std::path::Path::to_str));
+    Ok((
+        section,
+        target.map_err(|why| AgentError::Invalid(format!("[check.{name}]: {why}")))?,
+    ))
+}
+
+async fn attempt(section: &CheckConfig, target: &Target) -> Attempt<()> {
+    let cancel = CancelOnDrop(Arc::default());
+    let flag = Arc::clone(&cancel.0);
+    let value = match target.clone() {
+        Target::Tcp(address) => {
+            let connect = async {
+                tokio::net::TcpStream::connect(address)
+                    .await
+                    .map_err(|error| format!("cannot connect: {error}"))
+            };
+            return limited(connect).await.map(drop);
+        }
+        Target::Http(url, status) => Some(limited(get(section, url, status)).await?),
+        Target::Postgres(server, query) => on_thread(move || sql(&server, &query, flag)).await?,
+        Target::Redis(instance, words) => limited(on_thread(move || redis(&instance, &words, flag))).await?,
+    };
+    match value {
+        None => Err("the result is empty or null".into()),
+        Some(value)
+            if value == "false" && !section.has_expectation() && matches!(target, Target::Postgres(..)) =>
+        {
+            Err("the result is false".into())
+        }
+        Some(value) => compare(section, value.trim()),
+    }
+}
+
+fn compare(section: &CheckConfig, value: &str) -> Attempt<()> {
+    if section
+        .contains
+        .as_ref()
+        .is_some_and(|text| !value.contains(text.as_str()))
+    {
+        return Err("the result does not contain the expected text".into());
+    }
+    if section.equals.as_ref().is_some_and(|text| value != text) {
+        return Err("the result differs from the expected value".into());
+    }
+    let number = value.parse::<f64>().ok().filter(|number| number.is_finite());
+    match (number, section.min, section.max) {
+        (None, None, None) => Ok(()),
+        (None, ..) => Err("the result is not a number".into()),
+        (Some(number), Some(min), _) if number < min => {
+            Err(format!("the result is {number}, but the minimum is {min}"))
+        }
+        (Some(number), _, Some(max)) if number > max => {
+            Err(format!("the result is {number}, but the maximum is {max}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Uses no proxy and follows no redirect, so that only the configured server is contacted.
+async fn get(section: &CheckConfig, url: Url, expected: Option<u16>) -> Attempt<String> {
+    let mut builder = reqwest::Client::builder()
+        .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
+        .redirect(redirect::Policy::none())
+        .no_proxy();
+    if let Some(path) = &section.tls_ca_file {
+        let pem = durable::read(path, CA_FILE_MAX).map_err(|error| error.to_string())?;
+        builder = builder.tls_certs_only(Certificate::from_pem_bundle(&pem).map_err(cause)?);
+    } else if url.scheme() == "http" {
+        // Hosts without CA certificates can still run plain checks.
+        builder = builder.tls_certs_only([]);
+    }
+    let mut response = builder
+        .build()
+        .map_err(cause)?
+        .get(url)
+        .send()
+        .await
+        .map_err(cause)?;
+    let status = response.status();
+    if !expected.map_or(status.is_success(), |expected| status.as_u16() == expected) {
+        return Err(format!("the server returned status {status}"));
+    }
+    let mut body = Vec::new();
+    while section.has_expectation()
+        && body.len() < BODY_MAX
+        && let Some(chunk) = response.chunk().await.map_err(cause)?
+    {
+        body.extend_from_slice(&chunk);
+    }
+    Ok(String::from_utf8_lossy(&body).into_owned())
+}
+
+/// The innermost cause, without the URL.
+fn cause(error: reqwest::Error) -> String {
+    let error = error.without_url();
+    let mut innermost: &dyn Error = &error;
+    while let Some(source) = innermost.source() {
+        innermost = source;
+    }
+    format!("the request failed: {innermost}")
+}
+
+/// The first column of the first row, from a read-only transaction.
+fn sql(server: &holdfast_dump::Server, query: &str, cancel: Arc<AtomicBool>) -> Result<Option<String>> {
+    let client = holdfast_dump::Client::connect(server, &bin_dirs(), cancel)?;
+    let query = query.trim().trim_end_matches(';');
+    let values: Vec<Option<String>> = client.query(&format!(
+        "RESET search_path; SET default_transaction_read_only = on;\n\
+         SELECT pg_catalog.to_json(ARRAY(SELECT holdfast_value::text FROM (\n{query}\n) AS q(holdfast_value) LIMIT 1))"
+    ))?;
+    Ok(values.into_iter().next().flatten())
+}
+
+fn redis(
+    instance: &holdfast_redis::InstanceConfig,
+    words: &[String],
+    cancel: Arc<AtomicBool>,
+) -> Result<Option<String>> {
+    let client = holdfast_redis::Client::new(instance, cancel)?;
+    let topology = Topology::discover(&client)?;
+    let (Some(shard), Some((name, arguments))) = (topology.shards.first(), words.split_first()) else {
+        return Ok(None);
+    };
+    let mut command = holdfast_redis::cmd(name);
+    for argument in arguments {
+        command.arg(argument.as_str());
+    }
+    Ok(client.connect(&shard.primary)?.query(&command)?)
+}
+
+async fn limited<T>(work: impl Future<Output = Attempt<T>>) -> Attempt<T> {
+    let finished = tokio::time::timeout(ATTEMPT_TIMEOUT, work).await;
+    finished.unwrap_or_else(|_| {
+        Err(format!(
+            "there was no response within {} s",
+            ATTEMPT_TIMEOUT.as_secs()
+        ))
+    })
+}
+
+async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Attempt<T> {
+    blocking(work).await.map_err(|error| error.to_string())
+}
+
+/// Stops a blocking attempt that is no longer awaited.
+struct CancelOnDrop(Arc<AtomicBool>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_expectation_must_hold() {
+        for (settings, value, passes) in [
+            ("", "anything", true),
+            ("contains = 'ok'", "all ok", true),
+            ("contains = 'ok'", "failed", false),
+            ("equals = 'ok'", "all ok", false),
+            ("min = 1\nmax = 2.5", "2.5", true),
+            ("min = 1", "0", false),
+            ("min = 1", "NaN", false),
+            ("max = 0", "1", false),
+            ("max = 0", "", false),
+            ("equals = '3'\nmax = 2", "3", false),
+        ] {
+            let section: CheckConfig = toml::from_str(settings).unwrap();
+            assert_eq!(compare(&section, value).is_ok(), passes, "{settings} {value}");
+        }
+    }
+}

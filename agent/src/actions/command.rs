@@ -1,0 +1,94 @@
+//! Runs the command of an `[action.NAME]` section.
+
+use super::config::{self, ActionConfig};
+use crate::{
+    error::{AgentError, Result},
+    jobs::JobContext,
+    sources::Interval,
+    test_restore::{blocking, drill_dir},
+};
+use holdfast_net::durable;
+use holdfast_restore::command::{CommandError, Invocation, Isolation, Process};
+use std::{
+    fs::{File, OpenOptions},
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// The directory below `state_dir` for the output of commands.
+const LOG_SUBDIR: &str = "actions";
+
+/// Waits for the command to exit. If it succeeds, the processes that it started keep running.
+pub(super) async fn run(
+    context: &JobContext,
+    name: &str,
+    drill: Option<&str>,
+    timeout: Option<Duration>,
+) -> Result<String> {
+    let section = config::action(&context.config, name, drill)?;
+    let mut invocation = invocation(context, name, section, timeout);
+    let summary = format!("{} succeeded", invocation.label);
+    let drill = drill
+        .map(|plan| config::drill_place(&context.config, plan))
+        .transpose()?;
+    let (log, cancel) = (log_path(context, name), Arc::clone(&context.cancel));
+    blocking(move || {
+        invocation.check()?;
+        if let (Some((scratch, plan)), Some(isolation)) = (drill, &mut invocation.isolation) {
+            // The cleanup after a drill stops every process that works in this directory.
+            let dir = drill_dir::create(&scratch, &plan)?;
+            let variables = &mut isolation.env.0;
+            variables.insert("HOLDFAST_DRILL_DIR".into(), dir.display().to_string());
+            invocation.working_dir = Some(dir);
+        }
+        tracing::info!("running {}", invocation.label);
+        let process = Process::start_logged(&invocation, open_log(&log)?, &cancel)?;
+        process.wait().map_err(|error| {
+            let message = format!("{error}; its output is in {} on that host", log.display());
+            CommandError::new(error.kind, message).into()
+        })
+    })
+    .await?;
+    Ok(summary)
+}
+
+/// The shorter of the step's and the section's timeout applies.
+pub(super) fn invocation(
+    context: &JobContext,
+    name: &str,
+    section: &ActionConfig,
+    timeout: Option<Duration>,
+) -> Invocation {
+    let own = section.timeout.map(|Interval(timeout)| timeout);
+    Invocation {
+        label: format!("the command of [action.{name}]"),
+        line: section.run.clone(),
+        working_dir: Some("/".into()),
+        timeout: Some(own.into_iter().chain(timeout).min().unwrap_or(DEFAULT_TIMEOUT)),
+        isolation: Some(Isolation {
+            user: section.user.clone(),
+            env: section.env.clone(),
+            env_files: section.env_files.clone(),
+            messages_file: log_path(context, name),
+        }),
+    }
+}
+
+fn log_path(context: &JobContext, name: &str) -> PathBuf {
+    context.state.dir().join(LOG_SUBDIR).join(format!("{name}.log"))
+}
+
+/// Empties the log. It is opened for appending, because a daemon from an earlier run may still write to it.
+fn open_log(path: &Path) -> Result<File> {
+    path.parent().map_or(Ok(()), durable::create_private_dir)?;
+    let opened = OpenOptions::new()
+        .create(true)
+        .append(true)
+        .mode(durable::PRIVATE_FILE)
+        .open(path);
+    let emptied = opened.and_then(|file| file.set_len(0).map(|()| file));
+    emptied.map_err(AgentError::io("open", path))
+}

@@ -1,0 +1,274 @@
+//! Finds what the steps of a plan lack on this host. It changes nothing and runs no command of `agent.toml`.
+
+use super::{check, command, config, promote, standby};
+use crate::{
+    error::{AgentError, Result},
+    jobs::JobContext,
+    restore_job::{self, Opened, allowed, check_target, explained},
+    sources,
+    test_restore::blocking,
+};
+use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, format_size};
+use holdfast_proto::v1::{
+    ActionWork, CheckFinding, ClusterRestoreSpec, JobResult, SourceRestoreSpec, StepRequirement,
+    action_work::Action, step_requirement::Work,
+};
+use holdfast_restore::{
+    dump::bin_dirs,
+    postgres::{Backup, RunAs},
+};
+use rustix::fs::Access;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    os::unix::fs::MetadataExt as _,
+    path::Path,
+};
+
+/// Returns one finding for each step that could not run. `steps` are in the plan's order.
+pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Result<JobResult> {
+    let mut preflight = Preflight {
+        context,
+        follows_command: false,
+        built: BTreeSet::new(),
+        reserved: BTreeMap::new(),
+    };
+    let mut findings = Vec::new();
+    for step in steps {
+        if context.is_cancelled() {
+            return Err(AgentError::Interrupted("the job was cancelled".into()));
+        }
+        match preflight.examine(step).await.map_err(AgentError::or_interruption) {
+            Ok(()) => {}
+            // An unreachable controller says nothing about the step.
+            Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
+            Err(error) => {
+                let text = error.to_string();
+                let (why, fix) = text.split_once("; ").unwrap_or((text.as_str(), ""));
+                findings.push(CheckFinding {
+                    what: step.step.clone(),
+                    why: why.into(),
+                    fix: fix.into(),
+                });
+            }
+        }
+    }
+    Ok(JobResult {
+        state: "succeeded".into(),
+        findings,
+        ..JobResult::default()
+    })
+}
+
+/// What the earlier steps will have done.
+struct Preflight<'c> {
+    context: &'c JobContext,
+    /// A command may empty a directory, so a target that is occupied now is not reported after one.
+    follows_command: bool,
+    /// The names of the standbys that are built.
+    built: BTreeSet<String>,
+    /// The bytes that are written to each file system.
+    reserved: BTreeMap<u64, u64>,
+}
+
+impl Preflight<'_> {
+    async fn examine(&mut self, step: &StepRequirement) -> Result<()> {
+        match &step.work {
+            Some(Work::Action(work)) => self.action(work, step.bytes).await,
+            Some(Work::Restore(spec)) => {
+                // The size of a selection is unknown.
+                let is_unchecked = spec
+                    .options
+                    .as_ref()
+                    .is_some_and(|options| options.no_space_check);
+                let bytes = if is_unchecked || !spec.paths.is_empty() {
+                    0
+                } else {
+                    step.bytes
+                };
+                self.target(Path::new(&spec.target), spec.in_place, bytes)?;
+                self.open(&spec.snapshot).await.map(drop)
+            }
+            Some(Work::ClusterRestore(spec)) => self.cluster(spec, step.bytes).await,
+            Some(Work::SourceRestore(spec)) => self.source(spec, step.bytes).await,
+            None => Err(unsupported()),
+        }
+    }
+
+    async fn action(&mut self, work: &ActionWork, bytes: u64) -> Result<()> {
+        let (context, drill) = (self.context, work.drill.as_deref());
+        match &work.action {
+            Some(Action::Command(name)) => {
+                self.follows_command = true;
+                let section = config::action(&context.config, name, drill)?;
+                drill
+                    .map(|plan| config::drill_place(&context.config, plan))
+                    .transpose()?;
+                Ok(command::invocation(context, name, section, None).check()?)
+            }
+            Some(Action::Check(name)) => check::preflight(context, name, drill),
+            Some(Action::BuildStandby(build)) => {
+                self.built.insert(build.name.clone());
+                let section = config::standby(&context.config, &build.name, drill)?;
+                let (_, backup) = standby::open(context, section, &build.snapshot).await?;
+                server_programs(&backup).await?;
+                match standby::exists_already(section).await {
+                    Ok(false) => self.target(&section.data_dir, standby::is_unfinished(section), bytes),
+                    Err(error) if !self.follows_command => Err(error),
+                    _ => Ok(()),
+                }
+            }
+            Some(Action::Promote(promote)) => {
+                let section = config::standby(&context.config, &promote.name, drill)?;
+                if self.built.contains(&promote.name) {
+                    return Ok(());
+                }
+                promote::preflight(section).await
+            }
+            Some(Action::Preflight(_)) => Ok(()),
+            None => Err(unsupported()),
+        }
+    }
+
+    async fn cluster(&mut self, spec: &ClusterRestoreSpec, bytes: u64) -> Result<()> {
+        let bytes = if spec.no_space_check { 0 } else { bytes };
+        self.target(Path::new(&spec.target), spec.in_place, bytes)?;
+        for (_, dir) in spec.tablespaces.iter().filter_map(|text| text.split_once('=')) {
+            self.target(Path::new(dir), spec.in_place, 0)?;
+        }
+        let opened = self.open(&spec.snapshot).await?;
+        match Backup::find(&opened.snapshot).await.map_err(explained)? {
+            Some(backup) if spec.start => server_programs(&backup).await,
+            Some(_) => Ok(()),
+            None => Err(AgentError::Invalid(
+                "the snapshot is not a PostgreSQL backup".into(),
+            )),
+        }
+    }
+
+    async fn source(&mut self, spec: &SourceRestoreSpec, bytes: u64) -> Result<()> {
+        let (context, bytes) = (self.context, if spec.no_space_check { 0 } else { bytes });
+        let server = Some(spec.target.as_str()).filter(|target| !target.starts_with('/'));
+        if server.is_none() {
+            self.target(Path::new(&spec.target), spec.in_place, bytes)?;
+        }
+        let snapshot = self.open(&spec.snapshot).await?.snapshot;
+        sources::restorer(context, &snapshot, server, &spec.options)?;
+        if server.is_some() {
+            let scratch = context.config.scratch.as_deref().ok_or_else(|| {
+                AgentError::NotAllowed(
+                    "a restore into a running server needs temporary space; set `scratch` in agent.toml"
+                        .into(),
+                )
+            })?;
+            self.reserve(scratch, bytes)?;
+        }
+        let kind = snapshot.root().sealed.source_kind().map_or("", Name::as_str);
+        source_programs(context, kind, server, &spec.options)
+    }
+
+    /// Fails if the agent cannot read the snapshot or lacks its keys.
+    async fn open(&self, snapshot: &[u8]) -> Result<Opened> {
+        let id = SnapshotId::try_from(snapshot).map_err(|error| AgentError::Invalid(error.to_string()))?;
+        restore_job::open(self.context, id).await
+    }
+
+    fn target(&mut self, dir: &Path, in_place: bool, bytes: u64) -> Result<()> {
+        check_target(dir, &allowed(self.context))?;
+        let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+        let is_occupied = entries.any(|entry| entry.file_name() != "lost+found");
+        if is_occupied && !in_place && !self.follows_command {
+            return Err(AgentError::Invalid(format!(
+                "{} is not empty; empty it, or restore in place",
+                dir.display()
+            )));
+        }
+        // How much of an occupied directory is replaced is unknown.
+        self.reserve(dir, if is_occupied { 0 } else { bytes })
+    }
+
+    fn reserve(&mut self, dir: &Path, bytes: u64) -> Result<()> {
+        let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(dir);
+        let metadata = existing.metadata().map_err(AgentError::io("inspect", existing))?;
+        if !metadata.is_dir() {
+            return Err(AgentError::Invalid(format!(
+                "{} is not a directory",
+                existing.display()
+            )));
+        }
+        rustix::fs::access(existing, Access::WRITE_OK).map_err(AgentError::io("write to", existing))?;
+        let space = rustix::fs::statvfs(existing).map_err(AgentError::io("inspect", existing))?;
+        let free = space.f_bavail.saturating_mul(space.f_frsize);
+        let needed = self.reserved.entry(metadata.dev()).or_default();
+        *needed = needed.saturating_add(bytes);
+        // Some network file systems report no size.
+        if bytes > 0 && space.f_blocks > 0 && *needed > free {
+            return Err(AgentError::Invalid(format!(
+                "the plan needs {} on the file system of {}, but only {} is free; free some space",
+                format_size(*needed),
+                dir.display(),
+                format_size(free)
+            )));
+        }
+        Ok(())
+    }
+}
+
+async fn server_programs(backup: &Backup) -> Result<()> {
+    let major = backup.manifest.version;
+    let own = RunAs {
+        uid: rustix::process::geteuid().as_raw(),
+        gid: rustix::process::getegid().as_raw(),
+    };
+    blocking(move || promote::installed(major, own).map(drop)).await
+}
+
+/// Fails if a program is missing that the restore of this kind of source runs.
+fn source_programs(context: &JobContext, kind: &str, server: Option<&str>, options: &str) -> Result<()> {
+    let config = &context.config;
+    let is_installed = |name: &str| bin_dirs().iter().any(|dir| dir.join(name).is_file());
+    let options: serde_json::Value = serde_json::from_str(options).unwrap_or_default();
+    let missing = match kind {
+        holdfast_restore::git::KIND if !is_installed("git") => "git",
+        holdfast_dump::KIND => {
+            let mut configured = config
+                .postgres_dump
+                .values()
+                .filter_map(|section| section.bin_dir.as_ref());
+            if is_installed("pg_restore") || configured.any(|dir| dir.join("pg_restore").is_file()) {
+                return Ok(());
+            }
+            "pg_restore"
+        }
+        holdfast_redis::KIND if server.is_some() || options["start"] == true => {
+            let mut configured = config
+                .redis
+                .values()
+                .filter_map(|section| section.server_program.as_ref());
+            if is_installed("redis-server")
+                || is_installed("valkey-server")
+                || configured.any(|path| path.is_file())
+            {
+                return Ok(());
+            }
+            "redis-server or valkey-server"
+        }
+        holdfast_restore::command::KIND => {
+            for (name, section) in &config.command {
+                if let Some(line) = section.restore.as_ref().filter(|_| Some(name.as_str()) == server) {
+                    section
+                        .invocation(context.state.dir(), name, "restore", line)
+                        .check()?;
+                }
+            }
+            return Ok(());
+        }
+        _ => return Ok(()),
+    };
+    Err(AgentError::Invalid(format!(
+        "{missing} was not found; install it"
+    )))
+}
+
+fn unsupported() -> AgentError {
+    AgentError::Invalid("this agent does not support that kind of step; upgrade it".into())
+}

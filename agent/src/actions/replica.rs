@@ -1,0 +1,93 @@
+//! Queries the server of a `[standby.NAME]` section for its replication state.
+
+use super::config::StandbyConfig;
+use crate::{
+    error::{AgentError, Result},
+    postgres::{Session, column},
+};
+use holdfast_core::{ErrorKind, UnixMillis};
+use std::{path::Path, sync::Arc, time::Duration};
+
+/// The limit for the connection and the query.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const ACTION: &str = "query the standby";
+const QUERY: &str = "SELECT current_setting('data_directory'), pg_is_in_recovery(), \
+    current_setting('transaction_read_only') = 'off', current_setting('synchronous_standby_names') <> '', \
+    coalesce(r.status = 'streaming', false), \
+    (greatest(r.latest_end_lsn, pg_last_wal_receive_lsn()) - pg_last_wal_replay_lsn())::int8, \
+    pg_last_wal_receive_lsn()::text, pg_last_wal_replay_lsn()::text, \
+    floor(extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::int8, \
+    floor(extract(epoch FROM c.checkpoint_time) * 1000)::int8, floor(extract(epoch FROM now()) * 1000)::int8 \
+    FROM pg_control_checkpoint() c LEFT JOIN pg_stat_wal_receiver r ON true";
+
+/// A server that is or was a standby.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Replica {
+    pub is_standby: bool,
+    pub accepts_writes: bool,
+    /// Once it is a primary, its commits wait for a synchronous standby.
+    pub is_synchronous: bool,
+    pub is_streaming: bool,
+    /// The WAL that the primary has announced and that is not replayed yet.
+    pub lag_bytes: u64,
+    pub received: Option<String>,
+    pub replayed: Option<String>,
+    /// `None` if no commit was replayed since the server started.
+    pub last_commit_at: Option<UnixMillis>,
+    /// On a standby, when the primary began the last replayed checkpoint. All earlier commits are replayed.
+    pub checkpoint_at: UnixMillis,
+    pub now: UnixMillis,
+}
+
+impl Replica {
+    /// Fails if the server does not respond, or does not run in the section's data directory.
+    pub async fn query(section: &StandbyConfig) -> Result<Self> {
+        let answer = tokio::time::timeout(TIMEOUT, Self::ask(section)).await;
+        answer.unwrap_or_else(|_| {
+            Err(AgentError::Server {
+                action: ACTION,
+                message: "it did not respond".into(),
+                kind: ErrorKind::Timeout,
+            })
+        })
+    }
+
+    async fn ask(section: &StandbyConfig) -> Result<Self> {
+        let settings = section.local().settings_with_password()?;
+        let session = Session::open(&settings, &Arc::default()).await?;
+        let row = session.last_row(ACTION, QUERY).await?;
+        let actual = Path::new(column::<&str>(&row, 0)?);
+        let expected = section.data_dir.canonicalize().ok();
+        if expected.is_none() || actual.canonicalize().ok() != expected {
+            return Err(AgentError::Invalid(format!(
+                "the standby's `connection` in agent.toml reaches the server in {}, not the one in {}",
+                actual.display(),
+                section.data_dir.display()
+            )));
+        }
+        let number = |index| -> Result<Option<u64>> {
+            Ok(column::<Option<i64>>(&row, index)?.and_then(|value| u64::try_from(value).ok()))
+        };
+        Ok(Self {
+            is_standby: column(&row, 1)?,
+            accepts_writes: column(&row, 2)?,
+            is_synchronous: column(&row, 3)?,
+            is_streaming: column(&row, 4)?,
+            lag_bytes: number(5)?.unwrap_or_default(),
+            received: column(&row, 6)?,
+            replayed: column(&row, 7)?,
+            last_commit_at: number(8)?,
+            checkpoint_at: number(9)?.unwrap_or_default(),
+            now: number(10)?.unwrap_or_default(),
+        })
+    }
+}
+
+/// Whether the data directory holds a complete cluster. A restore writes the control file last.
+pub(super) fn is_built(section: &StandbyConfig) -> bool {
+    section
+        .data_dir
+        .join("global/pg_control")
+        .try_exists()
+        .unwrap_or(true)
+}

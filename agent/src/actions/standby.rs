@@ -1,0 +1,183 @@
+//! Builds a streaming PostgreSQL standby from a backup and the archived WAL.
+
+use super::{
+    config::StandbyConfig,
+    replica::{Replica, is_built},
+};
+use crate::{
+    error::{AgentError, Result},
+    jobs::{JobContext, Phase},
+    restore_job::{self, Opened, allowed, check_target, cluster, explained, journal::journal},
+    sources,
+    test_restore::blocking,
+};
+use holdfast_core::{ErrorKind, SnapshotId};
+use holdfast_net::Fault;
+use holdfast_proto::v1::JobResult;
+use holdfast_restore::postgres::{
+    self, Backup, NO_ARCHIVE, Network, RecoverTo, Recovery, RecoveryMode, RecoveryTarget, Request, Start,
+    TargetAction, TargetTimeline, Until,
+};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::{Duration, Instant},
+};
+
+/// How long a standby may neither stream nor replay archived WAL.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Restores and starts the standby, and waits until it streams. An existing cluster is never overwritten.
+pub(super) async fn build(
+    context: &JobContext,
+    section: &StandbyConfig,
+    snapshot: &[u8],
+) -> Result<JobResult> {
+    context.set_phase(Phase::Restore);
+    let dir = section.data_dir.display();
+    let mut result = JobResult {
+        state: "succeeded".into(),
+        ..JobResult::default()
+    };
+    let summary = if exists_already(section).await? {
+        format!("the standby in {dir} was already running and streams from its primary")
+    } else {
+        let (opened, backup) = open(context, section, snapshot).await?;
+        let request = request(context, section, &opened).await?;
+        let restored = cluster::restore(context, &opened, &backup, request).await?;
+        if let Some(missing) = cluster::missing(&restored, &backup) {
+            let message = format!("the standby was not started: {missing}");
+            return Err(Fault::new(ErrorKind::Corrupt, message).into());
+        }
+        result.stats = Some(restore_job::counts(&restored.report));
+        start(context, section, backup.manifest.version).await?;
+        format!("the standby in {dir} streams from its primary")
+    };
+    tokio::select! {
+        streaming = wait_until_streaming(section) => streaming?,
+        () = context.cancelled() => {
+            return Err(AgentError::Interrupted("the job was cancelled; the standby keeps running".into()));
+        }
+    }
+    result.findings = sources::findings("result", vec![summary]).collect();
+    Ok(result)
+}
+
+/// Whether the standby is running. Any other cluster in its directory is an error: it may have been promoted.
+pub(super) async fn exists_already(section: &StandbyConfig) -> Result<bool> {
+    if !is_built(section) {
+        return Ok(false);
+    }
+    if Replica::query(section)
+        .await
+        .is_ok_and(|replica| replica.is_standby)
+    {
+        return Ok(true);
+    }
+    let message = format!(
+        "{} holds a cluster that is not a running standby and may contain newer data; start it, or move it away to \
+         build a new standby",
+        section.data_dir.display()
+    );
+    Err(Fault::new(ErrorKind::Conflict, message).into())
+}
+
+/// Opens the backup, after checking that the section permits its source and that its directory is allowed.
+pub(super) async fn open(
+    context: &JobContext,
+    section: &StandbyConfig,
+    snapshot: &[u8],
+) -> Result<(Opened, Backup)> {
+    check_target(&section.data_dir, &allowed(context))?;
+    let id = SnapshotId::try_from(snapshot).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let opened = restore_job::open(context, id).await?;
+    let source = &opened.snapshot.root().clear.source;
+    if *source != section.source {
+        return Err(AgentError::NotAllowed(format!(
+            "agent.toml defines this standby for {}, not for {source}",
+            section.source
+        )));
+    }
+    let backup = Backup::find(&opened.snapshot).await.map_err(explained)?;
+    let backup =
+        backup.ok_or_else(|| AgentError::Invalid(format!("snapshot {id} is not a PostgreSQL backup")))?;
+    Ok((opened, backup))
+}
+
+async fn request(context: &JobContext, section: &StandbyConfig, opened: &Opened) -> Result<Request> {
+    let recovery = Recovery {
+        mode: RecoveryMode::Standby,
+        primary: Some(section.primary.clone()),
+        restore_command: NO_ARCHIVE.into(),
+        target: RecoveryTarget::Latest,
+        inclusive: true,
+        action: TargetAction::Promote,
+        timeline: TargetTimeline::Latest,
+        keeps_archiving: true,
+    };
+    Ok(Request {
+        dir: section.data_dir.clone(),
+        tablespaces: Vec::new(),
+        in_place: is_unfinished(section),
+        recover_to: Some(RecoverTo {
+            recovery,
+            journal: journal(&section.source, opened, &context.state.keys).await?,
+        }),
+        guards_tablespaces: true,
+        accept_loss: false,
+        checks_space: true,
+        allowed: Some(allowed(context)),
+    })
+}
+
+/// Whether the directory holds an interrupted restore, which the next build continues.
+pub(super) fn is_unfinished(section: &StandbyConfig) -> bool {
+    !is_built(section) && section.data_dir.join(postgres::UNFINISHED_MARKER).exists()
+}
+
+async fn start(context: &JobContext, section: &StandbyConfig, major: u32) -> Result<()> {
+    context.set_phase(Phase::Recover);
+    let start = Start {
+        dir: section.data_dir.clone(),
+        major,
+        options: section.options.clone(),
+        until: Until::Reading,
+        network: Network::Shared,
+        for_others: true,
+    };
+    let cancel = Arc::clone(&context.cancel);
+    blocking(move || {
+        let started = postgres::start(&start, |_| !cancel.load(Ordering::Relaxed));
+        started.map(drop).map_err(explained)
+    })
+    .await
+}
+
+async fn wait_until_streaming(section: &StandbyConfig) -> Result<()> {
+    let (mut progressed, mut replayed, mut was_streaming) = (Instant::now(), None, false);
+    loop {
+        let answer = Replica::query(section).await;
+        let is_streaming = answer.as_ref().is_ok_and(|replica| replica.is_streaming);
+        // A WAL receiver that the primary rejects appears to be streaming for a moment.
+        if is_streaming && was_streaming {
+            return Ok(());
+        }
+        was_streaming = is_streaming;
+        match answer {
+            Ok(replica) if replica.replayed != replayed => {
+                (progressed, replayed) = (Instant::now(), replica.replayed)
+            }
+            _ if progressed.elapsed() < STALL_TIMEOUT => {}
+            Err(error) => return Err(error),
+            Ok(_) => {
+                let message = format!(
+                    "the standby runs in {} but does not stream; check its log, `primary` in agent.toml, and the \
+                     replication entry in the primary's pg_hba.conf",
+                    section.data_dir.display()
+                );
+                return Err(Fault::new(ErrorKind::Timeout, message).into());
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,119 @@
+//! Jobs that execute a step of a recovery plan. They refer only to named sections of `agent.toml`.
+
+use super::{JobOutcome, JobWork};
+use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis};
+use serde::{Deserialize, Serialize};
+
+/// The source name of jobs that have no source.
+const PLACEHOLDER_SOURCE: &str = "recovery-plan";
+
+/// An action and the conditions under which it runs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActionSpec {
+    /// What the agent does.
+    pub action: Action,
+    /// The plan's name if the job belongs to a drill. The agent then refuses sections that are for production.
+    pub drill: Option<Name>,
+    /// The step's timeout. With 0, the agent uses its default.
+    pub timeout_ms: u64,
+}
+
+/// What an agent does for a recovery plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Action {
+    /// Runs a command.
+    Command {
+        /// The section `[action.NAME]`.
+        name: Name,
+    },
+    /// Repeats a check until it passes or the timeout expires.
+    Check {
+        /// The section `[check.NAME]`.
+        name: Name,
+    },
+    /// Restores a PostgreSQL backup as a streaming standby and starts it.
+    BuildStandby {
+        /// The section `[standby.NAME]`.
+        name: Name,
+        /// A snapshot of the job's source.
+        snapshot: SnapshotId,
+    },
+    /// Promotes a standby.
+    Promote {
+        /// The section `[standby.NAME]`.
+        name: Name,
+        /// Promote even if the old primary may accept writes.
+        force: bool,
+    },
+    /// Reports what the given steps lack, as findings. Changes nothing.
+    Preflight {
+        /// The steps that would run on the job's agent, in order.
+        steps: Vec<Requirement>,
+    },
+}
+
+/// The job that one step of a plan would run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Requirement {
+    /// The step's name, which labels its findings.
+    pub step: String,
+    /// An action or a restore. Other kinds are ignored.
+    pub work: JobWork,
+}
+
+impl ActionSpec {
+    /// The value of `Job::source` for actions that have no source. It ties the job to the agent's vault.
+    #[must_use]
+    pub fn source(agent: &Name) -> SourceRef {
+        SourceRef {
+            agent: agent.clone(),
+            source: PLACEHOLDER_SOURCE.parse().unwrap_or_else(|_| agent.clone()),
+        }
+    }
+}
+
+impl Action {
+    /// Whether it may be repeated after an interruption without a person's decision.
+    #[must_use]
+    pub fn is_repeatable(&self) -> bool {
+        matches!(self, Self::Check { .. } | Self::Preflight { .. })
+    }
+
+    /// The snapshot that it reads.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<SnapshotId> {
+        match self {
+            Self::BuildStandby { snapshot, .. } => Some(*snapshot),
+            _ => None,
+        }
+    }
+}
+
+impl std::fmt::Display for Action {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Command { name } => write!(f, "command {name}"),
+            Self::Check { name } => write!(f, "check {name}"),
+            Self::BuildStandby { name, .. } => write!(f, "build standby {name}"),
+            Self::Promote { name, force: false } => write!(f, "promote {name}"),
+            Self::Promote { name, force: true } => write!(f, "promote {name} (forced)"),
+            Self::Preflight { .. } => f.write_str("preflight"),
+        }
+    }
+}
+
+impl JobOutcome {
+    /// The agent's one-line description of a successful action.
+    #[must_use]
+    pub fn summary(&self) -> Option<&str> {
+        let result = self.findings.iter().find(|finding| finding.what == "result")?;
+        Some(&result.why)
+    }
+
+    /// The time up to which a promoted or recovered PostgreSQL server is known to have replayed all commits.
+    #[must_use]
+    pub fn recovery_point(&self) -> Option<UnixMillis> {
+        let recovered = self.cluster.as_ref()?.server.as_ref()?.recovered.as_ref()?;
+        Some(recovered.last_commit_at).filter(|at| *at > 0)
+    }
+}

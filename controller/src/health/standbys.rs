@@ -1,0 +1,49 @@
+//! The standbys that connected agents report, and warnings about those that do not replicate.
+
+use super::{Concern, Report};
+use crate::{
+    catalog::{CatalogView, Queries as _, keys, model::Agent},
+    error::Result,
+    fleet::Fleet,
+    scope::Scope,
+};
+use holdfast_core::{Name, SourceRef};
+use holdfast_proto::v1::StandbyStatus;
+
+/// The most standbys in one report.
+const STANDBYS_MAX: usize = 1000;
+const STATES: [&str; 5] = ["streaming", "disconnected", "promoted", "down", "not-built"];
+
+pub(super) fn add(view: &CatalogView, fleet: &dyn Fleet, scope: &Scope, report: &mut Report) -> Result<()> {
+    let agents: Vec<Agent> = view.all(&[keys::AGENT])?;
+    for agent in agents.iter().filter(|agent| scope.has_vault(agent.vault)) {
+        let reported = fleet.queues(&agent.name).map(|queues| queues.standbys);
+        for standby in reported.unwrap_or_default() {
+            // Names from agents are printed in terminals.
+            let (Ok(name), Ok(source)) = (standby.name.parse::<Name>(), standby.source.parse::<SourceRef>())
+            else {
+                continue;
+            };
+            if !STATES.contains(&standby.state.as_str()) || report.standbys.len() >= STANDBYS_MAX {
+                continue;
+            }
+            let problem = match standby.state.as_str() {
+                "disconnected" => Some("it is not streaming from its primary"),
+                "down" => Some("its server does not respond to the agent"),
+                _ => None,
+            };
+            if let Some(problem) = problem {
+                let subject = format!("standby {}/{name}", agent.name);
+                let mut concern = Concern::new(subject.clone(), subject, problem)
+                    .helps("check the standby's server log and its section in agent.toml");
+                concern.source = scope.has_source(&source)?.then_some(source);
+                report.concerns.push(concern);
+            }
+            report.standbys.push(StandbyStatus {
+                agent: agent.name.to_string(),
+                ..standby
+            });
+        }
+    }
+    Ok(())
+}
