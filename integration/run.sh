@@ -293,15 +293,16 @@ fetch_grpc_clients() {
 }
 
 check_python_examples() {
-    local examples=deploy/examples/api generated=$CARGO_TARGET_DIR/tools/generated-python
+    local examples=deploy/examples/api shop=deploy/examples/shop generated=$CARGO_TARGET_DIR/tools/generated-python
     mkdir -p "$generated"
-    step "Python lints" "$HOLDFAST_PYTHON" -m ruff check --no-cache --line-length 110 --select E,F,B,UP "$examples"
-    step "Python format" "$HOLDFAST_PYTHON" -m ruff format --no-cache --line-length 110 --check "$examples"
+    step "Python lints" "$HOLDFAST_PYTHON" -m ruff check --no-cache --line-length 110 --select E,F,B,UP "$examples" "$shop"
+    step "Python format" "$HOLDFAST_PYTHON" -m ruff format --no-cache --line-length 110 --check "$examples" "$shop"
     step "Python code generation" "$HOLDFAST_PYTHON" -m grpc_tools.protoc -I proto \
         --{python,pyi,grpc_python}_out="$generated" proto/holdfast/v1/*.proto
     # grpcio and its generated stubs have no annotations; the generated messages do.
     MYPYPATH=$generated step "Python types" "$HOLDFAST_PYTHON" -m mypy --cache-dir /dev/null --strict --allow-any-generics \
         --follow-imports silent --disable-error-code import-untyped --untyped-calls-exclude holdfast "$examples"
+    step "Python types of the shop" "$HOLDFAST_PYTHON" -m mypy --cache-dir /dev/null --strict "$shop"
 }
 
 # Sends the trace of a failed backup through Rotel, an OpenTelemetry collector that its makers publish on PyPI.
@@ -452,7 +453,7 @@ run_tests() {
     if [ "$mode" = long ]; then export HOLDFAST_LONG=1; fi
     need shellcheck shellcheck
     step "format" cargo fmt --all --check
-    step "shell lints" shellcheck --external-sources deploy/*.sh deploy/*/*.sh deploy/examples/api/*.sh integration/units.sh
+    step "shell lints" shellcheck --external-sources deploy/*.sh deploy/*/*.sh deploy/examples/*/*.sh integration/units.sh
     step "lints" cargo clippy --workspace --all-targets --locked -- -D warnings
     step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
     check_fuzz_locks
@@ -465,6 +466,10 @@ run_tests() {
     else
         printf '\n=== grpcurl and Python examples: NOT TESTED, the clients could not be installed with micromamba\n'
         skip+=(--skip third_party_clients::)
+    fi
+    if ! command -v minio >/dev/null; then
+        printf '\n=== shop example: NOT TESTED, MinIO is not installed\n'
+        skip+=(--skip controllers::shop::)
     fi
     if [ "$(id -u)" != 0 ]; then
         printf '\n=== NOT TESTED, because they need root: %s\n' "$ROOT_TESTS"

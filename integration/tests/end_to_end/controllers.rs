@@ -6,6 +6,7 @@ mod membership;
 mod partitions;
 mod quickstart;
 mod repair;
+mod shop;
 
 use holdfast_integration::{
     harness::{Cluster, entries, restored_root},

@@ -41,6 +41,7 @@ mod nothing_reachable_is_deleted;
 mod old_or_new_is_whole;
 mod one_store_and_the_kit;
 mod one_trace;
+mod plan_restores;
 mod postgres_agent_restore;
 mod postgres_backup;
 mod postgres_check;

@@ -1,0 +1,143 @@
+//! The restore step of a recovery plan restores each source kind, and its recovery point precedes every lost write.
+
+use holdfast_integration::harness::{Archiving, Cluster, Server, archiving, git, redis};
+use serde_json::{Value, json};
+use std::fs;
+
+/// Applies and runs a plan that consists of these restores, and returns the report.
+fn run(cluster: &Cluster, restores: &[Value], options: &[&str]) -> Value {
+    let steps: Vec<Value> = (restores.iter().enumerate())
+        .map(|(index, restore)| json!({"name": format!("restore-{index}"), "restore": restore}))
+        .collect();
+    cluster.apply(&format!(
+        "kind: RecoveryPlan\nname: test\nsteps: {}\n",
+        json!(steps)
+    ));
+    let report = cluster.ctl([&["plan", "run", "test", "-o", "json"], options].concat());
+    report.ok().json()
+}
+
+#[test]
+fn postgres_replays_to_the_target_and_reports_its_last_commit() {
+    let mut world = Archiving::start("");
+    let (targets, socket) = (world.path("restores"), world.path("restored.socket"));
+    Server::make_dir(&targets);
+    world.reconfigure(|text| {
+        let mut config: toml::Table = text.parse().unwrap();
+        config.insert("restore_targets".into(), vec![targets.to_str().unwrap()].into());
+        config.to_string()
+    });
+    let (cluster, server) = (&world.cluster, &world.server);
+    // For the restored servers. The running one has these settings on its command line.
+    for setting in [
+        "listen_addresses = ''".to_owned(),
+        "port = 5432".to_owned(),
+        format!("unix_socket_directories = '{}'", socket.display()),
+    ] {
+        server.execute(&format!("ALTER SYSTEM SET {setting}"));
+    }
+    // Commits a row, and returns a time between this commit and the next.
+    let commit = |row: u32| {
+        server.execute(&format!("INSERT INTO rows VALUES ({row})"));
+        let time = server.query(
+            "SELECT to_char(date_trunc('milliseconds', clock_timestamp() AT TIME ZONE 'UTC') + '1 ms', \
+             'YYYY-MM-DD\"T\"HH24:MI:SS.MS\"Z\"')",
+        );
+        server.execute(&format!("SELECT pg_sleep_until('{time}'::timestamptz + '1 ms')"));
+        time
+    };
+    server.execute("CREATE TABLE rows (i int)");
+    commit(1);
+    let _ = cluster.backup(archiving::SOURCE).ok();
+    let after_second = commit(2);
+    let after_third = commit(3);
+    world.archive_all();
+    // Its segment is not complete, so it is not archived.
+    commit(4);
+
+    let restore = |replay: &str, options: &[&str], rows: i64| {
+        let to = targets.join(format!("pg{rows}"));
+        let restored = Server::at(&to, &socket).adopt();
+        let step = json!({
+            "source": archiving::SOURCE, "agent": archiving::AGENT, "to": to, "start": true, "replay": replay,
+        });
+        let report = run(cluster, &[step], options);
+        assert_eq!(restored.number("SELECT max(i) FROM rows"), rows, "{report}");
+        report["recovery_point"].as_str().unwrap().to_owned()
+    };
+    let backup = restore("snapshot", &[], 1);
+    let target = restore("latest", &["--at", &after_second], 2);
+    let latest = restore("latest", &[], 3);
+    let order = format!(
+        "SELECT '{backup}'::timestamptz < '{target}' AND '{target}'::timestamptz <= '{after_second}' \
+         AND '{target}'::timestamptz < '{latest}' AND '{latest}'::timestamptz <= '{after_third}'"
+    );
+    assert_eq!(server.query(&order), "t", "{order}");
+}
+
+#[test]
+fn git_commands_dumps_and_redis_keys_are_restored() {
+    let mut cluster = Cluster::start();
+    let (base, dir) = (Server::base(), cluster.dir().to_owned());
+    let mut postgres = Server::init(base.path(), "main");
+    postgres.start();
+    postgres.execute("CREATE TABLE rows AS SELECT 7 AS i");
+    let cache = redis::Server::start(&dir.join("redis"), "");
+    cache.run("SET cart full");
+    git::commit(&dir.join("git/app"), "README", "text");
+    fs::create_dir(dir.join("restores")).unwrap();
+    cluster.add_git_agent(&format!(
+        "[command.app]\nbackup = 'echo exported'\nrestore = 'cat >{}/imported'\n\
+         [postgres_dump.main]\nconnection = '{}'\nallow_restore = true\n\
+         [redis.cache]\nurl = '{}'\nallow_restore = true\n",
+        dir.display(),
+        postgres.connection(),
+        cache.url
+    ));
+    cluster.kill_agent(git::AGENT);
+    let path = &cluster.agent(git::AGENT).config;
+    let mut config: toml::Table = fs::read_to_string(path).unwrap().parse().unwrap();
+    config.insert(
+        "restore_targets".into(),
+        vec![dir.join("restores").to_str().unwrap()].into(),
+    );
+    fs::write(path, config.to_string()).unwrap();
+    cluster.start_agent(git::AGENT, None);
+
+    let mut steps = Vec::new();
+    for (name, settings, mut step) in [
+        (
+            "code",
+            format!("git: {{roots: [{:?}]}}", dir.join("git")),
+            json!({"to": dir.join("restores/git")}),
+        ),
+        ("app", "command: {}".into(), json!({"into": "app"})),
+        (
+            "main",
+            "postgres_dump: {databases: [postgres]}".into(),
+            json!({"into": "main", "database": "postgres", "rename": "copy"}),
+        ),
+        (
+            "cache",
+            "redis: {}".into(),
+            json!({"into": "cache", "keys": "*", "replace": true}),
+        ),
+    ] {
+        let source = format!("{}/{name}", git::AGENT);
+        cluster.apply(&format!(
+            "kind: Source\nname: {source}\npolicy: none\n{settings}\n"
+        ));
+        let _ = cluster.backup(&source).ok();
+        (step["source"], step["agent"]) = (json!(source), json!(git::AGENT));
+        steps.push(step);
+    }
+    cache.run("SET cart empty");
+    run(&cluster, &steps, &[]);
+    assert_eq!(
+        git::checked_refs(&dir.join("restores/git/app/.git")),
+        git::checked_refs(&dir.join("git/app/.git"))
+    );
+    assert_eq!(fs::read_to_string(dir.join("imported")).unwrap(), "exported\n");
+    assert_eq!(postgres.query_in("copy", "SELECT i FROM rows"), "7");
+    assert_eq!(cache.query::<String>("GET cart"), "full");
+}
