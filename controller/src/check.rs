@@ -14,8 +14,9 @@ use holdfast_net::{NetError, client::with_port, metrics, preflight, seed::Contro
 pub fn check(config: &Config) -> Result<()> {
     telemetry::check(&config.telemetry).map_err(lift)?;
     check_identity(config)?;
-    for dir in [&config.data_dir, &config.served_store()?.path] {
-        preflight::check_writable(dir).map_err(lift)?;
+    preflight::check_writable(&config.data_dir).map_err(lift)?;
+    if !config.node.witness {
+        preflight::check_writable(&config.served_store()?.path).map_err(lift)?;
     }
     if preflight::is_locked(&config.lock_path()) {
         // It runs: its addresses are taken by itself.

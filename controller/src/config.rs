@@ -59,6 +59,9 @@ pub struct Node {
     /// Additional host names and IP addresses for its certificate.
     #[serde(default)]
     pub tls_names: Vec<String>,
+    /// It votes and keeps the catalog, but has no store. Set by `join --witness`.
+    #[serde(default)]
+    pub witness: bool,
 }
 
 /// A directory that holds packs.
@@ -112,6 +115,9 @@ impl Config {
                 "this version supports {STORES_MAX} [[store]] section; remove the others"
             ));
         }
+        if self.node.witness && !self.store.is_empty() {
+            return Err("a witness has no store; remove the [[store]] section or `node.witness`".into());
+        }
         for store in &self.store {
             store
                 .site
@@ -154,6 +160,12 @@ impl Config {
         self.store
             .first()
             .ok_or_else(|| Error::Config("no [[store]] is configured: add one with `site` and `path`".into()))
+    }
+
+    /// The site of its store. In a cluster, the roster takes precedence.
+    pub(crate) fn site(&self) -> Result<Name> {
+        let site = self.served_store()?.site.parse::<Name>();
+        site.map_err(|error| Error::Config(format!("site: {error}")))
     }
 
     /// When reports are due; none when never.

@@ -248,7 +248,10 @@ impl Health {
         self.cluster(&view, now, &mut report)?;
         let storage = self.copies(&view, now, &mut report).await?;
         self.sources(&view, scope, &policies, &storage, now, &mut report)?;
-        report.concerns.extend(members::concerns(&self.member.statuses()));
+        let min_copies = view.roster()?.map_or(1, |roster| roster.min_copies());
+        report
+            .concerns
+            .extend(members::concerns(&self.member.statuses(), min_copies));
         report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
         standbys::add(&view, &*self.fleet, scope, &mut report)?;
         count_agents(&view, scope, &mut report.counts)?;

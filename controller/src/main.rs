@@ -93,8 +93,13 @@ fn execute(command: Command) -> Result<()> {
             message!(
                 "Joined as controller {name}.\n\
                  Next, start it: systemctl enable --now holdfast-controller (or: holdfast-controller run --config {})\n\
-                 Then, as an administrator: holdfastctl cluster add {name} --kit FILE",
-                args.config.display()
+                 Then, as an administrator: holdfastctl cluster add {name} {}",
+                args.config.display(),
+                if args.witness {
+                    "--witness --site SITE"
+                } else {
+                    "--kit FILE"
+                }
             );
         }
     }

@@ -11,6 +11,7 @@ mod heal;
 mod keys;
 mod location;
 mod locks;
+mod members;
 mod ownership;
 mod placement;
 mod primary;

@@ -12,6 +12,7 @@ mod keys;
 mod kubernetes;
 mod members;
 mod restore;
+mod site;
 mod snapshots;
 mod stores;
 mod watch;
@@ -29,6 +30,7 @@ pub(crate) use restore::{
     Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs,
     Timeline,
 };
+pub(crate) use site::SiteCommand;
 pub(crate) use snapshots::{RetentionCommand, SnapshotCommand};
 pub(crate) use stores::{ProtectArgs, StoreCommand};
 pub(crate) use watch::{ConsoleArgs, NotifyCommand, StatusArgs};
@@ -241,6 +243,9 @@ pub(crate) enum Command {
     /// Add, remove or list controllers, or change the leader.
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// List the controllers' sites, or fail over to another site.
+    #[command(subcommand)]
+    Site(SiteCommand),
     /// Manage administrators.
     #[command(subcommand)]
     Admin(AdminCommand),

@@ -27,6 +27,7 @@ pub(crate) mod restore;
 mod retention;
 mod run_notes;
 mod setup;
+mod site;
 mod snapshot;
 mod standbys;
 pub(crate) mod status;
@@ -104,6 +105,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Approve(args) => approve::run(&connect(config_dir).await?, &args).await,
         Command::Store(command) => store::run(&connect(config_dir).await?, command).await,
         Command::Cluster(command) => members::run(&connect(config_dir).await?, command).await,
+        Command::Site(command) => site::run(config_dir, command).await,
         Command::Address(command) => address::run(&connect(config_dir).await?, command).await,
         Command::Delete {
             kind,

@@ -6,6 +6,7 @@ mod cluster_report;
 mod job;
 mod limits;
 mod policy;
+mod site;
 mod source;
 mod store;
 mod tables;
@@ -15,6 +16,7 @@ pub(crate) use cluster::{AuditRow, MemberRow};
 pub(crate) use cluster_report::{ClusterReportRow, DamagedRow, RecoveryRow, ServerRow};
 pub(crate) use job::{Finding, JobRow};
 pub(crate) use policy::{FateRow, PolicyRow, ScheduleRow, TaskRow};
+pub(crate) use site::SiteRow;
 pub(crate) use source::SourceRow;
 pub(crate) use store::{Rule, StoreRow};
 

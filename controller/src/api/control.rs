@@ -5,6 +5,7 @@ mod approvals;
 mod jobs;
 mod journals;
 mod lists;
+mod member_sites;
 mod members;
 mod policies;
 mod renewal;
@@ -501,6 +502,9 @@ control_service! {
     add_member: AddMemberRequest -> AddMemberResponse;
     remove_member: RemoveMemberRequest -> RemoveMemberResponse;
     transfer_leader: TransferLeaderRequest -> TransferLeaderResponse;
+    list_sites: ListSitesRequest -> ListSitesResponse;
+    configure_sites: ConfigureSitesRequest -> ConfigureSitesResponse;
+    fail_over_site: FailOverSiteRequest -> FailOverSiteResponse;
     run_backup: RunBackupRequest -> RunBackupResponse;
     run_restore: RunRestoreRequest -> RunRestoreResponse;
     run_cluster_restore: RunClusterRestoreRequest -> RunClusterRestoreResponse;

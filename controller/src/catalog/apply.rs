@@ -17,6 +17,7 @@ mod identity;
 mod jobs;
 mod journal;
 mod journal_reset;
+mod member_sites;
 mod policies;
 mod prune;
 mod replicas;

@@ -36,7 +36,8 @@ pub use plans::{PolicyChange, PolicyRecord, Retirement, Room, Scrub, SourcePlan,
 pub use replica::{Degraded, ReplicaChange, ReplicaRecord, Watermark};
 pub use restore::{RestoreOptions, RestoreSpec};
 pub use roster::{
-    Applicants, CLUSTER_LEVEL, Member, Peer, PendingRoot, Replication, Roster, RosterChange, VOTERS_MAX,
+    Applicants, CLUSTER_LEVEL, Member, Peer, PendingRoot, Replication, Roster, RosterChange, SiteChange,
+    VOTERS_MAX,
 };
 pub use rotation::{AgentGrant, KeyChange, Rotation};
 pub use shortfall::{Deadline, FileCount, Findings, Loss, NewRoots, Shortfall};

@@ -41,7 +41,15 @@ pub(super) fn delay(
     let order: BTreeSet<_> = reports
         .iter()
         .filter(|(id, report)| can_win(**id, report))
-        .map(|(id, report)| (Some(*id) != successor, !report.can_serve, *id))
+        .map(|(id, report)| {
+            (
+                Some(*id) != successor,
+                !report.can_serve,
+                report.is_witness,
+                !report.is_preferred,
+                *id,
+            )
+        })
         .collect();
     let rank = (0..).zip(order).find(|(_, (.., id))| *id == own)?.0;
     Some(match successor {
@@ -91,6 +99,38 @@ mod tests {
         );
         assert_eq!(
             delays([member(6, false), member(5, true)]),
+            [Some(Duration::ZERO), None]
+        );
+    }
+
+    #[test]
+    fn the_preferred_site_goes_first_only_if_it_can_serve() {
+        let preferred = |can_serve| Report {
+            is_preferred: true,
+            ..member(5, can_serve)
+        };
+        assert_eq!(
+            delays([member(5, true), preferred(true)]),
+            [Some(TURN), Some(Duration::ZERO)]
+        );
+        assert_eq!(
+            delays([member(5, true), preferred(false)]),
+            [Some(Duration::ZERO), Some(TURN)]
+        );
+    }
+
+    #[test]
+    fn a_witness_goes_last_unless_its_log_is_longer() {
+        let witness = |log| Report {
+            is_witness: true,
+            ..member(log, false)
+        };
+        assert_eq!(
+            delays([witness(5), member(5, false)]),
+            [Some(TURN), Some(Duration::ZERO)]
+        );
+        assert_eq!(
+            delays([witness(6), member(5, true)]),
             [Some(Duration::ZERO), None]
         );
     }

@@ -38,6 +38,9 @@ pub struct Join {
     /// Directory for identity, catalog and store; ignored if the configuration exists.
     #[arg(long, default_value = "/var/lib/holdfast-controller")]
     pub state_dir: PathBuf,
+    /// Join as a witness, which votes and keeps the catalog, but has no store and never serves clients.
+    #[arg(long)]
+    pub witness: bool,
 }
 
 /// Joins, and returns this controller's name. It becomes a member with `holdfastctl cluster add`.
@@ -64,7 +67,14 @@ pub async fn join(args: &Join) -> Result<Name> {
         std::path::absolute(&args.state_dir).map_err(|error| Error::io("resolve", &args.state_dir, error))?;
     let has_config = args.config.exists();
     let dir = if has_config {
-        Config::load(&args.config)?.identity_dir
+        let config = Config::load(&args.config)?;
+        if config.node.witness != args.witness {
+            return Err(invalid(format!(
+                "`node.witness` in {} must be true with --witness, and false or absent without it",
+                args.config.display()
+            )));
+        }
+        config.identity_dir
     } else {
         state_dir.join("identity")
     };
@@ -138,7 +148,7 @@ pub async fn join(args: &Join) -> Result<Name> {
     if !has_config {
         durable::create(
             &args.config,
-            config_text(&state_dir, answer.node, &address).as_bytes(),
+            config_text(&state_dir, answer.node, &address, args.witness).as_bytes(),
             0o644,
         )
         .map_err(lift)?;
@@ -164,18 +174,22 @@ fn inherit_owner(dir: &Path) -> std::io::Result<()> {
     .try_for_each(|path| lchown(path, Some(owner.uid()), Some(owner.gid())))
 }
 
-fn config_text(state_dir: &Path, id: u64, address: &str) -> String {
+fn config_text(state_dir: &Path, id: u64, address: &str, is_witness: bool) -> String {
     let path = |name: &str| toml::Value::from(state_dir.join(name).display().to_string());
     let listen = match address.rsplit_once(':') {
         Some(("localhost", port)) => format!("127.0.0.1:{port}"),
         Some((_, port)) if address.parse::<SocketAddr>().is_err() => format!("0.0.0.0:{port}"),
         _ => address.to_owned(),
     };
+    let role = if is_witness {
+        "witness = true".to_owned()
+    } else {
+        format!("\n[[store]]\npath = {}", path("store"))
+    };
     format!(
         "# Written by `holdfast-controller join`. Copy any [notify] sections from the other controllers.\n\
-         data_dir = {}\nidentity_dir = {}\n\n[node]\nid = {id}\nlisten = \"{listen}\"\n\n[[store]]\npath = {}\n\n[telemetry]\nlog = \"console\"\n",
+         data_dir = {}\nidentity_dir = {}\n\n[node]\nid = {id}\nlisten = \"{listen}\"\n{role}\n\n[telemetry]\nlog = \"console\"\n",
         path("data"),
         path("identity"),
-        path("store"),
     )
 }

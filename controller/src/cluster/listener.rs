@@ -188,8 +188,13 @@ pub(super) fn outage(member: &LocalMember) -> Fault {
         "the controllers have no quorum"
     };
     let store = member.copy.store.directory().unwrap_or("STORE".as_ref());
+    let host = if member.is_witness() {
+        "a controller with a store"
+    } else {
+        member.name.as_str()
+    };
     Fault::new(ErrorKind::NoQuorum, format!("{what} ({})", states.join("; "))).with_hint(format!(
-        "start or reconnect the other controllers. To restore without them, run on {}: holdfastctl recover --from {} --kit KIT --list",
-        member.name, store.display()
+        "start or reconnect the other controllers. To restore without them, run on {host}: holdfastctl recover --from {} --kit KIT --list",
+        store.display()
     ))
 }

@@ -144,7 +144,8 @@ impl LocalCopy {
         }
     }
 
-    /// An intact copy from the catalog or another member. None if the leader and a majority of the voters have none.
+    /// An intact copy from the catalog or another member. None if the leader, an in-sync member and a majority of the
+    /// voters have none.
     ///
     /// # Errors
     /// `Unavailable` if too few members answered to tell.
@@ -174,10 +175,11 @@ impl LocalCopy {
                 Err(error) => tracing::debug!(%name, node = peer.id, %error, "cannot copy an object"),
             }
         }
-        let is_majority = self
-            .view
-            .roster()?
-            .is_some_and(|roster| (&roster.voters() & &lacking).len() >= roster.min_copies());
+        // A witness and a lagging member are a majority, but neither was ever required to have the object.
+        let is_majority = self.view.roster()?.is_some_and(|roster| {
+            (&roster.voters() & &lacking).len() >= roster.quorum()
+                && lacking.iter().any(|id| roster.is_in_sync(*id))
+        });
         if !is_majority || leader.is_some_and(|leader| !lacking.contains(&leader)) {
             return Err(Error::refused(
                 ErrorKind::Unavailable,

@@ -76,6 +76,8 @@ pub(super) struct State {
     pub transfer_to: Option<u64>,
     /// The member to which this one is handing over.
     pub successor: Option<u64>,
+    /// How often in a row this member has handed leadership back to the preferred site, and when it last did.
+    pub returns: Option<(u32, Instant)>,
     /// Since when no member is known to be active.
     pub inactive_since: Option<Instant>,
     /// Since when the catalog lacks entries that the leader has confirmed.
@@ -113,6 +115,10 @@ impl LocalMember {
         while !self.is_clustered() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    pub(super) fn is_witness(&self) -> bool {
+        self.config.node.witness
     }
 
     pub(crate) fn config(&self) -> &Config {
@@ -269,7 +275,7 @@ impl LocalMember {
                 .any(|problem| state.problems.contains_key(problem))
     }
 
-    /// The other voters that could take over now.
+    /// The other voters that could take over now, those at the preferred site first.
     pub(super) fn successors(&self) -> Vec<u64> {
         let (roster, voters) = (self.roster(), self.voter_sets());
         let mut ready = self.peers.reachable();
@@ -279,7 +285,9 @@ impl LocalMember {
                 && voters.iter().all(|set| set.contains(id))
                 && roster.as_ref().is_some_and(|roster| roster.is_in_sync(*id))
         });
-        ready.into_keys().collect()
+        let mut ready: Vec<u64> = ready.into_keys().collect();
+        ready.sort_by_key(|id| !roster.as_ref().is_some_and(|roster| roster.is_preferred(*id)));
+        ready
     }
 
     /// Records or clears a problem for `status`, and logs it when it first appears.
@@ -324,6 +332,11 @@ impl LocalMember {
             successor: state.successor,
             confirmed_index,
             can_serve,
+            is_preferred: state
+                .roster
+                .as_ref()
+                .is_some_and(|roster| roster.is_preferred(self.id())),
+            is_witness: self.is_witness(),
             has_disk_failure: self.log.is_disk_full() || state.problems.contains_key(STORE_FAILED),
             is_behind: state
                 .behind_since

@@ -19,7 +19,7 @@ use crate::{
     plans::local_zone,
     raft::{Catalog, node::clear_log},
 };
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::{ErrorKind, HasKind as _, Name};
 use holdfast_net::client::with_port;
 use openraft::{BasicNode, ChangeMembers};
 use serde::de::DeserializeOwned;
@@ -87,6 +87,7 @@ impl LocalMember {
         let reply = self.peers.call(&peer, &request).await;
         reply.map_err(|error| conflict(match &request {
             Request::ReachLeader(address) => format!("controller {name} cannot connect to the leader at {address}: {error}"),
+            Request::PrepareCa if error.kind() == ErrorKind::Conflict => format!("controller {name}: {error}"),
             Request::InstallCa(_) => format!("controller {name} did not accept its CA: {error}"),
             _ => format!("controller {name} does not answer at {}; check that it is running and reachable from {}: {error}", peer.address, self.name),
         }))
@@ -113,16 +114,23 @@ impl LocalMember {
         catalog: &Catalog,
         actor: Actor,
         name: Name,
+        (site, is_witness): (Option<Name>, bool),
         leader_address: &str,
     ) -> Result<()> {
         let _alone = self.reconfiguring.lock().await;
         let roster = catalog.read().await?.roster()?;
-        if roster
-            .as_ref()
-            .is_some_and(|roster| roster.named(&name).is_some())
-        {
-            return Ok(());
+        if let Some(known) = roster.as_ref().and_then(|roster| roster.named(&name)) {
+            return match site.filter(|site| *site != known.site) {
+                None => Ok(()),
+                Some(site) => Err(conflict(format!(
+                    "controller {name} is already a member at site {}; to move it, run: holdfastctl site assign {name} {site}",
+                    known.site
+                ))),
+            };
         }
+        let own_site = self.site()?;
+        let site = site.unwrap_or_else(|| own_site.clone());
+        self.check_site_is_free(&site)?;
         let level = roster.as_ref().map_or(CLUSTER_LEVEL, |roster| roster.level);
         let report: Report = self.ask(&name, Request::Report).await?;
         if report.level < level {
@@ -131,7 +139,14 @@ impl LocalMember {
                 report.version
             )));
         }
-        if report.ca_expires_at == 0 {
+        if report.is_witness != is_witness {
+            return Err(conflict(if is_witness {
+                format!("controller {name} did not join as a witness; add it with --kit instead of --witness")
+            } else {
+                format!("controller {name} joined as a witness; add it with --witness")
+            }));
+        }
+        if report.ca_expires_at == 0 && !is_witness {
             return Err(conflict(format!("controller {name} has no issuing CA yet")));
         }
         let own = self
@@ -163,12 +178,22 @@ impl LocalMember {
             let form = RosterChange::Form {
                 name: self.name.clone(),
                 founder: own,
+                site: own_site,
                 level,
                 time_zone: local_zone(),
             };
             self.change(catalog, actor.clone(), form).await?;
         }
-        self.change(catalog, actor, RosterChange::Add { name }).await
+        self.change(
+            catalog,
+            actor,
+            RosterChange::Add {
+                name,
+                site,
+                is_witness,
+            },
+        )
+        .await
     }
 
     pub(crate) async fn remove(
@@ -188,7 +213,7 @@ impl LocalMember {
             .iter()
             .filter(|id| **id == self.id() || reachable.contains_key(id))
             .count()
-            < roster.min_copies()
+            < roster.quorum()
         {
             return Err(conflict(format!(
                 "without {name}, too few members are reachable for a quorum; remove the unreachable ones first"
@@ -243,7 +268,12 @@ impl LocalMember {
         Ok(target.name.clone())
     }
 
-    async fn change(self: &Arc<Self>, catalog: &Catalog, actor: Actor, change: RosterChange) -> Result<()> {
+    pub(super) async fn change(
+        self: &Arc<Self>,
+        catalog: &Catalog,
+        actor: Actor,
+        change: RosterChange,
+    ) -> Result<()> {
         catalog.propose(actor, None, Command::Roster(change)).await?;
         let own = Arc::clone(self);
         blocking(move || own.refresh()).await
@@ -301,7 +331,11 @@ pub(super) async fn keep_aligned(member: Arc<LocalMember>, catalog: Catalog) {
             };
             member.align(&roster).await?;
             let reachable = member.peers.reachable();
-            let ids = roster.promotable(|id| reachable.contains_key(&id));
+            let ids = roster.promotable(|id| {
+                let has_log =
+                    |report: &Arc<Report>| !report.is_witness || report.applied_index >= roster.changed_at;
+                reachable.get(&id).is_some_and(has_log)
+            });
             if ids.is_empty() {
                 Ok(())
             } else {
@@ -354,7 +388,7 @@ pub(super) async fn record_reports(member: Arc<LocalMember>, catalog: Catalog) {
     }
 }
 
-async fn current_roster(catalog: &Catalog) -> Result<Roster> {
+pub(super) async fn current_roster(catalog: &Catalog) -> Result<Roster> {
     catalog
         .read()
         .await?
@@ -362,6 +396,6 @@ async fn current_roster(catalog: &Catalog) -> Result<Roster> {
         .ok_or_else(|| conflict("this cluster has only one controller".into()))
 }
 
-fn conflict(text: String) -> Error {
+pub(super) fn conflict(text: String) -> Error {
     Error::refused(ErrorKind::Conflict, text)
 }

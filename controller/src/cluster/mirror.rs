@@ -70,7 +70,7 @@ impl PeerMirror {
         holders: &mut BTreeSet<u64>,
     ) -> Vec<(String, Error)> {
         let mut sends = Vec::new();
-        for member in &roster.members {
+        for member in roster.data_members() {
             if !holders.contains(&member.peer.id) && self.is_waited_for(member) {
                 let send = self
                     .copy
@@ -167,7 +167,7 @@ impl Mirror for PeerMirror {
             }
             // Waiting helps only while some member is returning or catching up.
             let kinds: Vec<ErrorKind> = failures.iter().map(|(_, error)| error.kind()).collect();
-            let is_hopeless = failures.len() + holders.len() == roster.members.len()
+            let is_hopeless = failures.len() + holders.len() == roster.data_members().count()
                 && holders.iter().all(|id| roster.is_in_sync(*id))
                 && kinds.iter().all(|kind| !kind.is_transient());
             let permanent = kinds.into_iter().find(|kind| !kind.is_transient());

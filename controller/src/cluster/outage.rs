@@ -1,6 +1,7 @@
 //! Notifies operators when no member is active. All other notifications come from the active member.
 
 use super::{listener::outage, member::LocalMember};
+use crate::catalog::Queries as _;
 use holdfast_notify::{Message, Problem};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -12,7 +13,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) async fn notify(member: Arc<LocalMember>) {
-    let cluster = member.credentials.wait().await.current().seed.name.to_string();
+    let cluster = loop {
+        // A new member has no catalog until it has been added.
+        if let Ok(Some(meta)) = member.catalog.view().meta() {
+            break meta.name;
+        }
+        sleep(CHECK_INTERVAL).await;
+    };
     let (mut notified, mut failed_at) = (BTreeMap::new(), BTreeMap::<_, Instant>::new());
     let mut served_at = member.catalog.now();
     loop {

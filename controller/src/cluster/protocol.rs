@@ -68,6 +68,10 @@ pub(super) struct Report {
     pub confirmed_index: Option<u64>,
     /// It could become active.
     pub can_serve: bool,
+    /// It belongs to the preferred site.
+    pub is_preferred: bool,
+    /// It has no store.
+    pub is_witness: bool,
     /// Its store or the disk of its log accepts no writes.
     pub has_disk_failure: bool,
     /// Its catalog has not kept up with the leader's.

@@ -110,6 +110,10 @@ impl Service {
                         .await?,
                 )
             }
+            Request::PrepareCa | Request::InstallCa(_) if member.is_witness() => Err(Error::refused(
+                ErrorKind::Conflict,
+                "it is a witness and has no CA; add it with --witness",
+            )),
             Request::PrepareCa => encode(&ByteBuf::from(
                 blocking(move || member.credentials.request_ca()).await?,
             )),

@@ -12,7 +12,7 @@ use super::{
     supervisor::{Supervisor, check_not_retired},
     tenure::Services,
     transport::Transport,
-    watch,
+    watch, witness,
 };
 use crate::{
     catalog::model::{AdminKey, CLUSTER_LEVEL, Meta},
@@ -49,6 +49,11 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
                 .then(|| identity(config))
                 .transpose()?,
         ),
+        None if config.node.witness => {
+            return Err(Error::Config(
+                "`node.witness` is set, but this controller has not joined a cluster; run `holdfast-controller join --witness`".into(),
+            ));
+        }
         None => {
             let identity = identity(config)?;
             let file = MemberFile {
@@ -81,7 +86,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         Transport::new(Arc::clone(&peers)),
     )
     .await?;
-    let (catalog, store_config) = (node.catalog().clone(), config.served_store()?);
+    let catalog = node.catalog().clone();
     if !peers.is_clustered() {
         refuse_if_moved(config, &catalog.view(), &credentials.server_tls()?).await?;
     }
@@ -89,15 +94,26 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         .await
         .map_err(lift)?;
     let store: Arc<dyn Store> = match file.store {
+        _ if config.node.witness => Arc::new(witness::open(config, &node, &mut file).await?),
+        Some(id) if id == witness::NO_STORE => {
+            return Err(Error::Config(format!(
+                "controller {} joined as a witness and cannot have a store; set `node.witness = true`, or replace the member",
+                file.name
+            )));
+        }
         Some(id) => Arc::new(reopen(config, &node, &file, id)?),
         None if peers.is_clustered() => Arc::new(initialise(config, &node, &mut file).await?),
-        None => open_store(&catalog, store_config).await?,
+        None => open_store(&catalog, config.served_store()?).await?,
     };
     let index = Arc::new(ChunkIndex::open(
         &config.data_dir.join("index"),
         IndexOptions::default(),
     )?);
-    let reserve = store_config.reserve.map(|size| size.0);
+    let reserve = config
+        .store
+        .first()
+        .and_then(|store| store.reserve)
+        .map(|size| size.0);
     let member = Arc::new(LocalMember {
         name: file.name,
         config: config.clone(),
@@ -196,10 +212,16 @@ pub(crate) async fn run(
         tracing::info!(name = %member.name, listen = %member.config.node.listen, "the cluster member has started");
         notify::ready();
     }
-    if member.credentials.get().is_err() {
+    if member.credentials.get().is_err() && !member.is_witness() {
         tracing::info!("waiting for: holdfastctl cluster add {} --kit FILE", member.name);
     }
     let supervise = async {
+        if member.is_witness() {
+            return stop
+                .run_until_cancelled(witness::supervise(&member))
+                .await
+                .unwrap_or(Ok(()));
+        }
         let Some(certificates) = stop.run_until_cancelled(member.credentials.wait()).await else {
             return Ok(());
         };
@@ -232,10 +254,12 @@ async fn member_tasks(member: Arc<LocalMember>) -> Result<()> {
     tasks.spawn(watch::poll_peers(Arc::clone(&member)));
     tasks.spawn(watch::confirm_leadership(Arc::clone(&member)));
     tasks.spawn(watch::follow_leader(Arc::clone(&member)));
-    tasks.spawn(watch::probe_store(Arc::clone(&member)));
-    tasks.spawn(watch::check_secondary_stores(Arc::clone(&member)));
-    tasks.spawn(catch_up::keep_complete(Arc::clone(&member)));
-    tasks.spawn(catch_up::keep_recoverable(Arc::clone(&member)));
+    if !member.is_witness() {
+        tasks.spawn(watch::probe_store(Arc::clone(&member)));
+        tasks.spawn(watch::check_secondary_stores(Arc::clone(&member)));
+        tasks.spawn(catch_up::keep_complete(Arc::clone(&member)));
+        tasks.spawn(catch_up::keep_recoverable(Arc::clone(&member)));
+    }
     tasks.spawn(outage::notify(member));
     tasks.join_next().await;
     Err(Error::Internal("a cluster task stopped unexpectedly".into()))

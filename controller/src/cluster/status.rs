@@ -23,7 +23,7 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Whether a member can be relied on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberState {
-    /// It is reachable and holds all data.
+    /// It is reachable and holds all data. A witness holds only the catalog.
     InSync,
     /// It is checking its store or copying data.
     CatchingUp,
@@ -53,6 +53,8 @@ pub struct MemberStatus {
     pub id: u64,
     pub name: Name,
     pub address: String,
+    pub site: Name,
+    pub is_witness: bool,
     pub is_leader: bool,
     pub is_voter: bool,
     pub state: MemberState,
@@ -77,14 +79,16 @@ impl LocalMember {
                 .map(|member| self.status_of(member, &own))
                 .collect();
         }
-        if self.is_clustered() {
+        let (false, Ok(site)) = (self.is_clustered(), self.config.site()) else {
             return Vec::new();
-        }
+        };
         let (applied_index, catalog_hash) = self.catalog.view().hash();
         vec![MemberStatus {
             id: self.id(),
             name: self.name.clone(),
             address: self.config.address().into(),
+            site,
+            is_witness: false,
             is_leader: true,
             is_voter: true,
             state: MemberState::InSync,
@@ -106,6 +110,11 @@ impl LocalMember {
         } else {
             (&*last, self.peers.reachable().contains_key(&id))
         };
+        let is_complete = if member.is_witness {
+            report.applied_index > 0
+        } else {
+            member.is_in_sync() && report.copy.is_verified && report.copy.missing == 0
+        };
         let (state, problems) = if member.is_failed {
             (
                 MemberState::Failed,
@@ -115,11 +124,7 @@ impl LocalMember {
             (MemberState::Unreachable, Vec::new())
         } else if report.has_disk_failure {
             (MemberState::Failed, report.problems.clone())
-        } else if member.is_in_sync()
-            && report.copy.is_verified
-            && report.copy.missing == 0
-            && !report.is_behind
-        {
+        } else if is_complete && !report.is_behind {
             (MemberState::InSync, self.problems_of(id, report, own))
         } else {
             (MemberState::CatchingUp, self.problems_of(id, report, own))
@@ -128,6 +133,8 @@ impl LocalMember {
             id,
             name: member.name.clone(),
             address: member.peer.address.clone(),
+            site: member.site.clone(),
+            is_witness: member.is_witness,
             is_leader: is_reachable && report.is_active,
             is_voter: self.voter_sets().iter().all(|set| set.contains(&id)),
             state,
@@ -164,7 +171,7 @@ impl LocalMember {
                 self.name
             ));
         }
-        if report.ca_expires_at < self.catalog.now() + CA_NOTICE_MS {
+        if !report.is_witness && report.ca_expires_at < self.catalog.now() + CA_NOTICE_MS {
             problems.push(
                 "its CA has expired or expires within 30 days; run `holdfastctl admin renew --kit FILE`"
                     .into(),
@@ -184,7 +191,7 @@ impl LocalMember {
             return Vec::new();
         };
         let request = &Request::Verify { read_data };
-        let others = roster.members.iter().filter(|member| member.peer.id != self.id());
+        let others = roster.data_members().filter(|member| member.peer.id != self.id());
         join_all(others.map(|Member { name, peer, .. }| async move {
             (
                 name.clone(),

@@ -57,7 +57,7 @@ impl Supervisor {
             member.state.lock().transfer_to = None;
             if member.leads() && member.confirmed_index().is_some() {
                 if let Some(successor) = successor {
-                    self.hand_over(successor).await;
+                    hand_over(member, successor).await;
                 } else if let Some(tenure) = self.activate().await
                     && let Err(error) = self.serve(tenure).await
 // Losing the leadership while starting is not a fault of this member.
@@ -125,36 +125,36 @@ impl Supervisor {
         member.reset_metrics(&self.metrics);
         served
     }
+}
 
-    /// openraft cannot transfer leadership. The leader falls silent and names a successor, which campaigns once the lease expires.
-    async fn hand_over(&self, successor: u64) {
-        let (member, raft) = (&self.member, self.member.catalog.raft());
-        tracing::info!(node = successor, "handing leadership over");
-        let wait = raft.wait(Some(HANDOVER_TIMEOUT));
-        let replicated = wait.metrics(
-            |metrics| {
-                metrics.replication.as_ref().is_none_or(|all| {
-                    all.get(&successor).copied().flatten().map(|id| id.index) == metrics.last_log_index
-                })
-            },
-            "the successor's log",
-        );
-        let mut outcome = replicated.await;
-        if outcome.is_ok() {
-            raft.runtime_config().heartbeat(false);
-            member.state.lock().successor = Some(successor);
-            outcome = wait
-                .metrics(
-                    |metrics| metrics.current_leader.is_some_and(|id| id != member.id()),
-                    "another leader",
-                )
-                .await;
-            member.state.lock().successor = None;
-            raft.runtime_config().heartbeat(true);
-        }
-        if outcome.is_err() {
-            tracing::warn!(node = successor, "the handover timed out");
-        }
+/// openraft cannot transfer leadership. The leader falls silent and names a successor, which campaigns once the lease expires.
+pub(super) async fn hand_over(member: &LocalMember, successor: u64) {
+    let raft = member.catalog.raft();
+    tracing::info!(node = successor, "handing leadership over");
+    let wait = raft.wait(Some(HANDOVER_TIMEOUT));
+    let replicated = wait.metrics(
+        |metrics| {
+            metrics.replication.as_ref().is_none_or(|all| {
+                all.get(&successor).copied().flatten().map(|id| id.index) == metrics.last_log_index
+            })
+        },
+        "the successor's log",
+    );
+    let mut outcome = replicated.await;
+    if outcome.is_ok() {
+        raft.runtime_config().heartbeat(false);
+        member.state.lock().successor = Some(successor);
+        outcome = wait
+            .metrics(
+                |metrics| metrics.current_leader.is_some_and(|id| id != member.id()),
+                "another leader",
+            )
+            .await;
+        member.state.lock().successor = None;
+        raft.runtime_config().heartbeat(true);
+    }
+    if outcome.is_err() {
+        tracing::warn!(node = successor, "the handover timed out");
     }
 }
 

@@ -6,9 +6,10 @@ use super::{
     member::LocalMember,
     membership,
     mirror::PeerMirror,
+    sites,
 };
 use crate::{
-    catalog::{Actor, Command, Queries as _},
+    catalog::{Actor, Command},
     error::{Error, Result},
     index::sync,
     raft::Catalog,
@@ -108,6 +109,7 @@ async fn serve(
         member.update_certificate();
         tokio::spawn(membership::record_reports(Arc::clone(&member), catalog.clone()));
         tokio::spawn(membership::keep_aligned(Arc::clone(&member), catalog.clone()));
+        tokio::spawn(sites::return_to_preferred(Arc::clone(&member)));
         tokio::spawn(mirror.keep_published(catalog.clone()));
         services(catalog.clone(), stop.clone()).await
     };
@@ -150,20 +152,5 @@ async fn take_over_store(member: &LocalMember, catalog: &Catalog) -> Result<()> 
     copy.update_index().await?;
     copy.index.clear_verdicts();
     sync::load_verdicts(&copy.index, &view).await?;
-    // All members count as the founder's site, so that they never satisfy a policy which demands another one.
-    if let Some(first) = view.stores()?.into_iter().next() {
-        let path = member.config.served_store()?.path.display().to_string();
-        catalog
-            .propose(
-                Actor::System,
-                None,
-                Command::AddStore {
-                    store: copy.store.id(),
-                    site: first.site,
-                    path,
-                },
-            )
-            .await?;
-    }
-    Ok(())
+    member.record_store(catalog).await
 }

@@ -119,6 +119,10 @@ impl Data {
             }
             let kept = self.keep_page(peer, &session, &root, as_of_index, page.clone());
             if let Some(answer) = kept.await? {
+                // Members receive the root only after the entry.
+                if let Some(sites) = &self.sites {
+                    sites.wait_for_members(&session, page.id).await?;
+                }
                 return Ok(answer);
             }
             is_stored = true;

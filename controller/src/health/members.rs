@@ -1,9 +1,26 @@
 //! Problems of the controller cluster's members.
 
-use super::Concern;
+use super::{Concern, protection::Copies};
 use crate::cluster::{MemberState, MemberStatus};
+use holdfast_core::Name;
 
-pub(super) fn concerns(members: &[MemberStatus]) -> Vec<Concern> {
+/// Whether the members at a site hold all data. A site without members is judged by its secondary stores instead.
+pub(super) fn copies_at(members: &[MemberStatus], site: &Name) -> Copies {
+    let there = members
+        .iter()
+        .filter(|member| member.site == *site && !member.is_witness);
+    let is_catching_up =
+        |member: &MemberStatus| member.state == MemberState::CatchingUp && member.problems.is_empty();
+    if there.clone().next().is_none() || there.clone().any(|member| member.state == MemberState::InSync) {
+        Copies::Complete
+    } else if there.clone().any(is_catching_up) {
+        Copies::Awaited(format!("site {site} is catching up"))
+    } else {
+        Copies::Failing(format!("site {site} has no controller that is in sync"))
+    }
+}
+
+pub(super) fn concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
     let mut concerns = Vec::new();
     for member in members {
         let name = &member.name;
@@ -39,14 +56,21 @@ pub(super) fn concerns(members: &[MemberStatus]) -> Vec<Concern> {
     let (count, in_sync) = (
         voters.clone().count(),
         voters
-            .filter(|member| member.state == MemberState::InSync)
+            .filter(|member| member.state == MemberState::InSync && !member.is_witness)
             .count(),
     );
-    if count > 1 && 2 * in_sync <= count {
+    if count > 1 && in_sync < min_copies {
         let text = format!(
-            "only {in_sync} of {count} controllers are in sync; backups and WAL archiving wait until a majority is"
+            "only {in_sync} of {count} controllers are in sync; backups and WAL archiving wait until {min_copies} hold all data"
         );
         concerns.push(Concern::new("members in sync", "", text).broken());
+    } else if count > 1 && 2 * in_sync <= count {
+        // Only possible with a witness, whose vote lets writes continue on a minority of the stores.
+        let text = format!(
+            "only {in_sync} of {count} voters can store new backups, so losing a minority of the controllers could lose acknowledged data"
+        );
+        let remedy = "bring the other controllers back in sync, or make writes wait with `holdfastctl site min-copies`";
+        concerns.push(Concern::new("members copies", "", text).broken().helps(remedy));
     }
     if members.len() == 2 {
         concerns.push(

@@ -1,8 +1,9 @@
 //! What is wrong with copies at further sites.
 
-use super::{Concern, Health, Report, protection::Copies};
+use super::{Concern, Health, Report, members, protection::Copies};
 use crate::{
     catalog::{CatalogView, Queries as _, model::Snapshot},
+    cluster::MemberStatus,
     error::Result,
     sites::{Demand, Placement, ReplicaReport, rule},
 };
@@ -19,6 +20,7 @@ pub(super) struct Storage {
     lacking: HashMap<VaultId, u64>,
     placement: Placement,
     stores: Vec<ReplicaReport>,
+    members: Vec<MemberStatus>,
 }
 
 impl Storage {
@@ -48,6 +50,13 @@ impl Storage {
         let Some(policy) = policy else {
             return Ok(copies);
         };
+        for site in policy.all_sites() {
+            match members::copies_at(&self.members, site) {
+                Copies::Complete => {}
+                failing @ Copies::Failing(_) => return Ok(failing),
+                awaited @ Copies::Awaited(_) => copies = awaited,
+            }
+        }
         for site in policy
             .all_sites()
             .filter(|site| self.placement.sites.contains_key(*site))
@@ -143,6 +152,7 @@ impl Health {
             lacking: lacking.unwrap_or_default(),
             placement,
             stores,
+            members: self.member.statuses(),
         })
     }
 }

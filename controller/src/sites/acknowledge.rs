@@ -2,7 +2,7 @@
 //! vault has so far, since it may rely on any of them, and the earlier roots, since WAL is of use only without gaps.
 
 use super::{
-    Sites, blocking,
+    Sites, blocking, members,
     object::{self, Object},
     placement::{policy_of, primary_sites},
     replica::Replica,
@@ -60,7 +60,7 @@ impl Sites {
                 return Err(Error::refused(ErrorKind::Unavailable, text));
             }
         }
-        Ok(())
+        members::check_in_sync(&view, &policy)
     }
 
     /// Returns once the root may be acknowledged; `Unavailable` lets its agent ask again.
@@ -108,7 +108,7 @@ impl Sites {
             })
             .await?;
         }
-        Ok(())
+        self.wait_for_members(pending.session, pending.id).await
     }
 
     /// One store of the site is enough.

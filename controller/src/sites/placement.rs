@@ -91,7 +91,11 @@ fn vaults_of(view: &CatalogView, source: &SourceRef) -> Result<BTreeSet<VaultId>
         .collect())
 }
 
+/// The sites of the controllers' own stores, which are filled by ingest and mirroring.
 pub(super) fn primary_sites(view: &CatalogView) -> Result<BTreeSet<Name>> {
+    if let Some(roster) = view.roster()? {
+        return Ok(roster.data_members().map(|member| member.site.clone()).collect());
+    }
     Ok(view.stores()?.into_iter().map(|store| store.site).collect())
 }
 

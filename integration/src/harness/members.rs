@@ -67,8 +67,34 @@ impl Members {
         self.add_all(cluster);
     }
 
+    /// Adds one controller at a site and waits until it is in sync; returns its name.
+    pub fn grow_at(&mut self, cluster: &Cluster, site: &str) -> String {
+        let name = self.join(cluster, &cluster.next_address());
+        self.start(cluster, &name);
+        let _ = cluster
+            .ctl([
+                "cluster", "add", &name, "--site", site, "--kit", "kit.txt", "--wait",
+            ])
+            .ok();
+        name
+    }
+
+    /// Adds a witness at a site and waits until it has the catalog; returns its name.
+    pub fn add_witness(&mut self, cluster: &Cluster, site: &str) -> String {
+        let name = self.join_with(cluster, &cluster.next_address(), &["--witness"]);
+        self.start(cluster, &name);
+        let _ = cluster
+            .ctl(["cluster", "add", &name, "--site", site, "--witness", "--wait"])
+            .ok();
+        name
+    }
+
     /// Creates a token and joins with it; returns the new name.
     pub fn join(&mut self, cluster: &Cluster, address: &str) -> String {
+        self.join_with(cluster, address, &[])
+    }
+
+    fn join_with(&mut self, cluster: &Cluster, address: &str, flags: &[&str]) -> String {
         self.joined += 1;
         let name = format!("ctl{}", self.joined);
         let (token, dir) = (format!("{name}.token"), cluster.dir().join(&name));
@@ -77,7 +103,8 @@ impl Members {
             .ok();
         let config = dir.join("controller.toml");
         let mut join = cluster.command(&cluster.binaries().controller());
-        join.args(["join", "--token-file", &token, "--address", address]);
+        join.args(["join", "--token-file", &token, "--address", address])
+            .args(flags);
         join.arg("--config").arg(&config).arg("--state-dir").arg(&dir);
         let _ = Output::of(join).ok();
         let text = fs::read_to_string(&config).unwrap();

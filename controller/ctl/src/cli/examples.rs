@@ -132,7 +132,13 @@ examples! {
     ]
     KEY_ROTATE: ["holdfastctl key rotate web1", "holdfastctl key status web1"]
     ADDRESS_ADD: ["holdfastctl address add backup.example.com:7443"]
-    CLUSTER_ADD: ["holdfastctl cluster add ctl2 ctl3 --kit kit.txt --wait"]
+    CLUSTER_ADD: [
+        "holdfastctl cluster add ctl2 ctl3 --kit kit.txt --wait",
+        "# A standby site, and a witness at a third one",
+        "holdfastctl cluster add ctl2 --site standby --kit kit.txt --wait",
+        "holdfastctl cluster add ctl3 --site third --witness --wait",
+    ]
+    SITE_FAILOVER: ["holdfastctl site failover standby"]
     USER_CREATE: [
         "holdfastctl user create ci --role operator --expires 90d --out ci",
         "# A tenant who can read the content of one vault",

@@ -17,7 +17,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         "Storage commands",
         &["snapshot", "retention", "store", "gc", "key"],
     ),
-    ("Cluster commands", &["cluster", "address", "admin"]),
+    ("Cluster commands", &["cluster", "site", "address", "admin"]),
     ("Access commands", &["user", "approve"]),
     ("Disaster recovery commands", &["recover", "takeover"]),
 ];

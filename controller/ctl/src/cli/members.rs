@@ -37,8 +37,14 @@ pub(crate) struct AddMembersArgs {
     #[arg(required = true)]
     pub(crate) names: Vec<Name>,
     /// The recovery kit, which signs each controller's issuing CA. It is not sent anywhere.
+    #[arg(long, required_unless_present = "witness")]
+    pub(crate) kit: Option<PathBuf>,
+    /// Their site [default: the leader's site].
     #[arg(long)]
-    pub(crate) kit: PathBuf,
+    pub(crate) site: Option<Name>,
+    /// Add a controller that joined with --witness. It gets no CA, so the kit is not needed.
+    #[arg(long, requires = "site", conflicts_with = "kit")]
+    pub(crate) witness: bool,
     /// Wait until they have copied all data.
     #[arg(long)]
     pub(crate) wait: bool,

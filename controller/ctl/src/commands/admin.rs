@@ -245,7 +245,10 @@ async fn finish(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Result<u64>
         .await?
         .into_inner()
         .members;
-    for member in members.iter().filter(|member| member.role != "leader") {
+    for member in members
+        .iter()
+        .filter(|member| member.role != "leader" && !member.is_witness)
+    {
         if let Err(fault) = super::members::issue_ca(&mut control, kit, &member.name).await {
             message!(
                 "warning: controller {} still uses its old CA; repeat this command when it is back online: {fault}",

@@ -10,7 +10,7 @@ use crate::{
 use holdfast_core::{ErrorKind, message};
 use holdfast_net::kit::RecoveryKit;
 use holdfast_proto::v1;
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -61,16 +61,37 @@ pub(super) async fn run(cluster: &Cluster, command: ClusterCommand) -> Result<()
     output::print(&output::rows(&rows, format)?)
 }
 
-async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
-    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
+fn load_kit(cluster: &Cluster, path: &Path) -> Result<RecoveryKit> {
+    let kit = RecoveryKit::load(path).map_err(lift)?;
     if kit.root.certificate() != &cluster.context.root {
         return Err(fault(
             ErrorKind::Denied,
-            format!("{} is the recovery kit of another cluster", args.kit.display()),
+            format!("{} is the recovery kit of another cluster", path.display()),
         ));
     }
+    Ok(kit)
+}
+
+async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
+    let kit = args
+        .kit
+        .as_deref()
+        .map(|path| load_kit(cluster, path))
+        .transpose()?;
     let names: Vec<String> = args.names.iter().map(ToString::to_string).collect();
     let members = cluster.members().await?;
+    let site = args.site.as_ref().map(ToString::to_string).unwrap_or_default();
+    let is_moved =
+        |member: &&v1::Member| names.contains(&member.name) && !site.is_empty() && member.site != site;
+    if let Some(v1::Member {
+        name, site: known, ..
+    }) = members.iter().find(is_moved)
+    {
+        let text = format!("controller {name} is already a member at site {known}");
+        return Err(
+            fault(ErrorKind::Conflict, text).with_hint(format!("holdfastctl site assign {name} {site}"))
+        );
+    }
     let new = names
         .iter()
         .filter(|name| members.iter().all(|member| member.name != **name));
@@ -85,17 +106,22 @@ async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
         );
     }
     // All of them first, so that a mistyped name or a stopped controller changes nothing.
-    for name in new.clone() {
-        issue_ca(&mut cluster.control(), &kit, name).await?;
+    if let Some(kit) = &kit {
+        for name in new.clone() {
+            issue_ca(&mut cluster.control(), kit, name).await?;
+        }
     }
     for name in new {
         let leader_address = args.leader_address.clone().unwrap_or_else(|| cluster.address());
         let request = v1::AddMemberRequest {
             name: name.clone(),
             leader_address,
+            site: site.clone(),
+            is_witness: args.witness,
         };
         retry(|| async { cluster.control().add_member(request.clone()).await }).await?;
-        message!("Added controller {name}; it is copying the catalog and the store.");
+        let store = if args.witness { "" } else { " and the store" };
+        message!("Added controller {name}; it is copying the catalog{store}.");
     }
     wait_for(cluster, &names, args.wait).await
 }

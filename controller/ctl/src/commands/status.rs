@@ -8,7 +8,7 @@ use crate::{
     cluster::{Cluster, retry},
     error::{Result, fault, lift},
     output::{self, Format, bytes, time},
-    rows::{MemberRow, Rule, StoreRow, id, optional_id},
+    rows::{MemberRow, Rule, SiteRow, StoreRow, id, optional_id},
 };
 use holdfast_core::{Clock as _, ClusterId, ErrorKind, StoreId, SystemClock};
 use holdfast_net::Fault;
@@ -31,6 +31,10 @@ pub(crate) struct Status {
     pub(super) leader: u64,
     node: u64,
     members: Vec<MemberRow>,
+    /// The members' sites, and what happens if each of them is lost.
+    sites: Vec<SiteRow>,
+    /// How many members must store a write.
+    min_copies: Option<u32>,
     pub(super) stores: Vec<Store>,
     pub(super) copies: Vec<StoreRow>,
     rule_3_2_1_1_0: Rule,
@@ -169,6 +173,7 @@ impl TryFrom<v1::StatusResponse> for Status {
             leader,
             node,
             members,
+            layout,
             stores,
             copies,
             rule,
@@ -206,6 +211,8 @@ impl TryFrom<v1::StatusResponse> for Status {
             leader,
             node,
             members: members.into_iter().map(MemberRow::from).collect(),
+            sites: layout.as_ref().map(SiteRow::all).unwrap_or_default(),
+            min_copies: layout.map(|layout| layout.min_copies),
             copies: copies.into_iter().map(StoreRow::from).collect(),
             rule_3_2_1_1_0: rule.into(),
             standbys: standbys.into_iter().map(Standby::from).collect(),
@@ -335,6 +342,7 @@ fn text(s: &Status, is_wide: bool) -> String {
     }
     if s.members.len() > 1 {
         text.extend(s.members.iter().map(MemberRow::line));
+        text.extend(s.sites.iter().map(SiteRow::line));
     }
     for store in &s.stores {
         let full = match store.full_millis.checked_sub(s.now_millis) {

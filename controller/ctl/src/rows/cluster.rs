@@ -20,6 +20,8 @@ pub(crate) struct MemberRow {
     catalog_hash: String,
     log_sync_ms: u64,
     problems: Vec<String>,
+    site: String,
+    witness: bool,
 }
 
 impl From<v1::Member> for MemberRow {
@@ -37,6 +39,8 @@ impl From<v1::Member> for MemberRow {
             catalog_hash,
             log_sync_ms,
             problems,
+            site,
+            is_witness,
         }: v1::Member,
     ) -> Self {
         Self {
@@ -52,6 +56,8 @@ impl From<v1::Member> for MemberRow {
             catalog_hash,
             log_sync_ms,
             problems,
+            site,
+            witness: is_witness,
         }
     }
 }
@@ -77,9 +83,9 @@ impl MemberRow {
 impl Row for MemberRow {
     const LIST: &'static str = "MemberList";
     const COLUMNS: &'static [&'static str] = &[
-        "NODE", "ADDRESS", "ROLE", "VERSION", "NAME", "STATE", "LAG", "TO COPY", "LOG SYNC",
+        "NODE", "ADDRESS", "ROLE", "VERSION", "NAME", "SITE", "STATE", "LAG", "TO COPY", "LOG SYNC",
     ];
-    const NARROW: usize = 8;
+    const NARROW: usize = 9;
 
     fn name(&self) -> String {
         self.node.to_string()
@@ -92,6 +98,7 @@ impl Row for MemberRow {
             self.role.clone(),
             self.version.clone(),
             self.name.clone(),
+            self.site.clone(),
             self.state.clone(),
             self.lag_entries.to_string(),
             bytes(self.missing_bytes),

@@ -22,6 +22,7 @@ impl Control {
                 address: member.address,
                 role: match (member.id == self.node.0, member.is_voter) {
                     (true, _) => "leader",
+                    (false, true) if member.is_witness => "witness",
                     (false, true) => "follower",
                     (false, false) => "learner",
                 }
@@ -35,6 +36,8 @@ impl Control {
                 catalog_hash: member.catalog_hash,
                 log_sync_ms: member.log_sync_ms,
                 problems: member.problems,
+                site: member.site.to_string(),
+                is_witness: member.is_witness,
             })
             .collect()
     }
@@ -97,11 +100,20 @@ impl Control {
             return Err(Error::refused(ErrorKind::Conflict, text));
         }
         let (this, name) = (self.clone(), name_of(&request.name)?);
+        let site = (!request.site.is_empty())
+            .then(|| name_of(&request.site))
+            .transpose()?;
         // In its own task: a client that disconnects must not leave a half-formed cluster.
         let added = tokio::spawn(async move {
             this.health
                 .member
-                .add(&this.catalog, actor, name, &request.leader_address)
+                .add(
+                    &this.catalog,
+                    actor,
+                    name,
+                    (site, request.is_witness),
+                    &request.leader_address,
+                )
                 .await?;
             this.fleet.addresses_changed(&this.addresses()?);
             Ok(v1::AddMemberResponse {})

@@ -71,6 +71,7 @@ impl Control {
             leader: self.catalog.leader().map_or(0, |(node, _)| node),
             node: self.node.0,
             members,
+            layout: (!scope.is_limited()).then(|| self.layout()).transpose()?,
             copies,
             rule,
             stores,

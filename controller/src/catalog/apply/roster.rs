@@ -1,6 +1,6 @@
 //! Cluster membership, tenures, and the bookkeeping of which members hold all data.
 
-use super::{Context, Outcome, Stop, identity, refuse};
+use super::{Context, Outcome, Stop, identity, member_sites, refuse};
 use crate::{
     catalog::{
         command::{Command, Proposal, Refusal, Reply},
@@ -18,6 +18,8 @@ use holdfast_repo::Root;
 const MEMBERS_MAX: usize = VOTERS_MAX + 2;
 /// Most applicants, and most retired keys; the oldest are dropped.
 const REMEMBERED_MAX: usize = 16;
+/// How long leadership stays outside the preferred site after a transfer: time to stop the previous leader.
+const TRANSFER_HOLD_MS: u64 = 10 * 60 * 1000;
 
 /// Refuses the proposal of a deposed leader.
 pub(super) fn check_tenure(txn: &impl Read, proposal: &Proposal) -> Result<Option<Refusal>> {
@@ -126,6 +128,7 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange
             RosterChange::Form {
                 name,
                 founder,
+                site,
                 level,
                 time_zone,
             },
@@ -137,8 +140,12 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange
                 members: vec![Member {
                     is_voter: true,
                     filled: cx.index,
-                    ..learner(name, founder, cx.index)
+                    ..learner(name, founder, site, cx.index)
                 }],
+                preferred_site: site.clone(),
+                home_site: site.clone(),
+                return_after: 0,
+                required_copies: None,
                 retired: Vec::new(),
                 active: founder.id,
                 tenure: 0,
@@ -153,10 +160,12 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange
     Ok(Reply::Done)
 }
 
-fn learner(name: &Name, peer: &Peer, index: u64) -> Member {
+fn learner(name: &Name, peer: &Peer, site: &Name, index: u64) -> Member {
     Member {
         name: name.clone(),
         peer: peer.clone(),
+        site: site.clone(),
+        is_witness: false,
         is_voter: false,
         is_failed: false,
         missed: index,
@@ -166,8 +175,14 @@ fn learner(name: &Name, peer: &Peer, index: u64) -> Member {
 
 fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &RosterChange) -> Outcome<()> {
     match change {
-        RosterChange::Form { .. } | RosterChange::TransferLeader { .. } => {}
-        RosterChange::Add { name } => add(cx, roster, name)?,
+        RosterChange::Form { .. } => {}
+        RosterChange::TransferLeader { .. } => roster.return_after = cx.now.saturating_add(TRANSFER_HOLD_MS),
+        RosterChange::Sites(change) => member_sites::change(roster, change)?,
+        RosterChange::Add {
+            name,
+            site,
+            is_witness,
+        } => add(cx, roster, name, site, *is_witness)?,
         RosterChange::Promote { ids } => {
             for id in roster.promotable(|id| ids.contains(&id)) {
                 follower(roster, id)?.is_voter = true;
@@ -227,7 +242,13 @@ fn follower(roster: &mut Roster, id: u64) -> Outcome<&mut Member> {
     }
 }
 
-fn add<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, name: &Name) -> Outcome<()> {
+fn add<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    roster: &mut Roster,
+    name: &Name,
+    site: &Name,
+    is_witness: bool,
+) -> Outcome<()> {
     check_name_is_free(cx, name)?;
     let mut applicants = cx.txn.applicants()?;
     let Some(peer) = applicants.named(name) else {
@@ -248,9 +269,19 @@ fn add<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, name: &Name) -
             ),
         );
     }
-    identity::put_address(cx, &peer.address, false)?;
-    announce_active_first(cx, roster)?;
-    roster.members.push(learner(name, peer, cx.index));
+    if !is_witness {
+        identity::put_address(cx, &peer.address, false)?;
+        announce_active_first(cx, roster)?;
+    } else if let Some(Member { name: other, .. }) = roster.members.iter().find(|member| member.is_witness) {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("a cluster has at most one witness; first run: holdfastctl cluster remove {other}"),
+        );
+    }
+    roster.members.push(Member {
+        is_witness,
+        ..learner(name, peer, site, cx.index)
+    });
     roster.changed_at = cx.index;
     applicants.waiting.retain(|(known, _)| known != name);
     Ok(cx.txn.put(vec![keys::APPLICANTS], &applicants)?)
@@ -286,7 +317,8 @@ pub(crate) fn check_removal<'r>(
 pub(super) fn describe(change: &RosterChange) -> (&'static str, String) {
     match change {
         RosterChange::Form { name, .. } => ("cluster.form", name.to_string()),
-        RosterChange::Add { name } => ("member.add", name.to_string()),
+        RosterChange::Add { name, .. } => ("member.add", name.to_string()),
+        RosterChange::Sites(change) => member_sites::describe(change),
         RosterChange::Remove { name, .. } => ("member.remove", name.to_string()),
         RosterChange::TransferLeader { name } => ("leader.transfer", name.to_string()),
         RosterChange::Activate { id } => ("leader.activate", format!("node {id}")),

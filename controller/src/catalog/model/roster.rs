@@ -1,6 +1,6 @@
 //! The members of a controller cluster, and which of them hold all data. A single controller has no roster.
 
-use holdfast_core::{Name, SnapshotId, VaultId};
+use holdfast_core::{Name, SnapshotId, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -28,6 +28,10 @@ pub struct Member {
     pub name: Name,
     /// How to reach it.
     pub peer: Peer,
+    /// The location with which it fails.
+    pub site: Name,
+    /// It keeps the log and the catalog, but has no store and never becomes active.
+    pub is_witness: bool,
     /// Whether it should vote. The leader brings Raft's membership in line with this.
     pub is_voter: bool,
     /// Its Raft log was rolled back, so it must be replaced.
@@ -42,7 +46,7 @@ impl Member {
     /// Whether its store holds every registered object.
     #[must_use]
     pub fn is_in_sync(&self) -> bool {
-        !self.is_failed && self.filled >= self.missed
+        !self.is_witness && !self.is_failed && self.filled >= self.missed
     }
 }
 
@@ -55,6 +59,14 @@ pub struct Roster {
     pub time_zone: String,
     /// In the order in which they were added.
     pub members: Vec<Member>,
+    /// The site whose members lead whenever they can.
+    pub preferred_site: Name,
+    /// The preferred site in normal operation, to which a failback returns.
+    pub home_site: Name,
+    /// Leadership stays outside the preferred site until then, because an operator has transferred it.
+    pub return_after: UnixMillis,
+    /// The operator's lower bound for [`Self::min_copies`].
+    pub required_copies: Option<usize>,
     /// Peer keys of recently removed or failed members, which are informed of that when they connect.
     pub retired: Vec<Name>,
     /// The member that serves clients.
@@ -98,10 +110,56 @@ impl Roster {
             .collect()
     }
 
-    /// How many in-sync voters must hold an object before it is registered: a majority.
+    /// The size of a majority of the voters.
+    #[must_use]
+    pub fn quorum(&self) -> usize {
+        self.voters().len() / 2 + 1
+    }
+
+    /// The number of voters that have a store.
+    #[must_use]
+    pub fn data_voters(&self) -> usize {
+        self.data_members().filter(|member| member.is_voter).count()
+    }
+
+    /// A majority of the voters, less the witness.
+    #[must_use]
+    pub fn default_copies(&self) -> usize {
+        let witnesses = self.voters().len() - self.data_voters();
+        self.quorum().saturating_sub(witnesses).max(1)
+    }
+
+    /// How many in-sync voters must hold an object before it is registered.
     #[must_use]
     pub fn min_copies(&self) -> usize {
-        self.voters().len() / 2 + 1
+        let required = self.required_copies.unwrap_or_default();
+        required.min(self.data_voters()).max(self.default_copies())
+    }
+
+    /// The members that have a store.
+    pub fn data_members(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !member.is_witness)
+    }
+
+    /// Whether a member at that site has a store.
+    #[must_use]
+    pub fn has_store_at(&self, site: &Name) -> bool {
+        self.data_members().any(|member| member.site == *site)
+    }
+
+    /// Whether a member at that site holds every registered object.
+    #[must_use]
+    pub fn is_in_sync_at(&self, site: &Name) -> bool {
+        self.members
+            .iter()
+            .any(|member| member.site == *site && member.is_in_sync())
+    }
+
+    /// Whether that node is a member at the preferred site.
+    #[must_use]
+    pub fn is_preferred(&self, id: u64) -> bool {
+        self.member(id)
+            .is_some_and(|member| member.site == self.preferred_site)
     }
 
     /// Whether enough of the selected members are in-sync voters.
@@ -117,11 +175,15 @@ impl Roster {
     /// no more failures than the odd one below it.
     pub fn promotable(&self, is_ready: impl Fn(u64) -> bool) -> Vec<u64> {
         let voters = self.voters().len();
-        let learners = self
+        let in_sync = self.members.iter().filter(|member| member.is_in_sync());
+        // Last, so that a member with a store is promoted in preference to it.
+        let witness = self
             .members
             .iter()
-            .filter(|member| !member.is_voter && member.is_in_sync());
-        let mut ready: Vec<u64> = learners
+            .filter(|member| member.is_witness && !member.is_failed);
+        let mut ready: Vec<u64> = in_sync
+            .chain(witness)
+            .filter(|member| !member.is_voter)
             .map(|member| member.peer.id)
             .filter(|id| is_ready(*id))
             .collect();
@@ -192,11 +254,16 @@ pub enum RosterChange {
     Form {
         name: Name,
         founder: Peer,
+        site: Name,
         level: u8,
         time_zone: String,
     },
     /// Adds an applicant as a learner.
-    Add { name: Name },
+    Add {
+        name: Name,
+        site: Name,
+        is_witness: bool,
+    },
     /// Makes in-sync learners voters.
     Promote { ids: Vec<u64> },
     /// Removes a member.
@@ -211,6 +278,22 @@ pub enum RosterChange {
     Fail { id: u64 },
     /// The entry's holders have stored a pending root.
     RootStored { vault: VaultId, id: SnapshotId },
-    /// For the audit log: an operator asked for another leader.
+    /// An operator asked for another leader, which delays the return to the preferred site.
     TransferLeader { name: Name },
+    /// Changes the sites.
+    Sites(SiteChange),
+}
+
+/// An operator's change of the members' sites.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are those of the records")]
+pub enum SiteChange {
+    /// Sets a member's site.
+    Assign { name: Name, site: Name },
+    /// Sets the home site and the preferred site.
+    Prefer { site: Name },
+    /// Sets the preferred site until the next failback.
+    FailOver { site: Name },
+    /// Raises the number of copies that a write requires, or restores the default.
+    MinCopies { copies: Option<usize> },
 }

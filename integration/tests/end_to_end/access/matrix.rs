@@ -8,7 +8,7 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use tonic::{Code, Request, Status, client::Grpc};
 
-const VIEWER: &str = "Status ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies ListSchedule \
+const VIEWER: &str = "Status ListSites ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies ListSchedule \
     ListSnapshots ListSources ListTasks ListVaults PlanRetention WatchJob";
 const AUDITOR: &str = "ListAudit ListUsers";
 const OPERATOR: &str =

@@ -1,7 +1,7 @@
 //! The rules that keep a cluster from losing data, each against the order of events that it prevents.
 
 use super::*;
-use crate::catalog::model::{Peer, PendingRoot, Roster, RosterChange};
+use crate::catalog::model::{Peer, PendingRoot, Roster, RosterChange, SiteChange};
 
 fn peer(id: u64) -> Peer {
     Peer {
@@ -17,15 +17,22 @@ fn activate(id: u64) -> Command {
 
 /// Three in-sync voters, of which node 1 is active, and an open session.
 fn cluster() -> (World, SessionId, u64) {
+    cluster_with(None)
+}
+
+/// The same, optionally with one node as a witness. Node N is at site `siteN`.
+fn cluster_with(witness: Option<u64>) -> (World, SessionId, u64) {
     let mut world = World::new();
     world.ok(Command::Roster(RosterChange::Form {
         name: name("ctl1"),
         founder: peer(1),
+        site: name("site1"),
         level: 1,
         time_zone: "UTC".into(),
     }));
     for id in [2, 3] {
         assert_eq!(world.roster().min_copies(), 1);
+        let (site, is_witness) = (name(&format!("site{id}")), witness == Some(id));
         let (auth_hash, name) = ([id as u8; 32], name(&format!("ctl{id}")));
         world.ok(Command::CreateToken {
             auth_hash,
@@ -42,7 +49,11 @@ fn cluster() -> (World, SessionId, u64) {
             version: String::new(),
             controller: Some(peer(id)),
         });
-        world.ok(Command::Roster(RosterChange::Add { name }));
+        world.ok(Command::Roster(RosterChange::Add {
+            name,
+            site,
+            is_witness,
+        }));
         world.fill(id, world.index);
         world.refused_with_audit(activate(id));
         world.ok(Command::Roster(RosterChange::Promote { ids: vec![2, 3] }));
@@ -99,6 +110,48 @@ fn a_member_that_missed_a_pack_neither_activates_nor_counts_as_a_copy() {
     };
     world.refused(ErrorKind::Conflict, remove(false));
     world.ok(remove(true));
+}
+
+fn sites(change: SiteChange) -> Command {
+    Command::Roster(RosterChange::Sites(change))
+}
+
+#[test]
+fn a_witness_votes_but_neither_activates_nor_counts_as_a_copy() {
+    let (mut world, session, fence) = cluster_with(Some(3));
+    assert_eq!((world.roster().quorum(), world.roster().min_copies()), (2, 1));
+    world.refused_with_audit(activate(3));
+    world.refused(
+        ErrorKind::NotFound,
+        sites(SiteChange::FailOver { site: name("site3") }),
+    );
+    world.refused(
+        ErrorKind::Invalid,
+        sites(SiteChange::MinCopies { copies: Some(3) }),
+    );
+    world.ok(sites(SiteChange::MinCopies { copies: Some(2) }));
+    world
+        .held_by(&[3])
+        .refused(ErrorKind::Unavailable, register(session, fence, 1));
+    world.ok(sites(SiteChange::MinCopies { copies: None }));
+    world.ok(register(session, fence, 1));
+    assert!(!world.roster().is_in_sync_at(&name("site2")));
+    world.refused_with_audit(activate(2));
+}
+
+#[test]
+fn a_failover_keeps_the_home_site_and_both_follow_a_renamed_site() {
+    let (mut world, ..) = cluster();
+    let roles = |world: &World| (world.roster().preferred_site, world.roster().home_site);
+    world.ok(sites(SiteChange::FailOver { site: name("site2") }));
+    assert_eq!(roles(&world), (name("site2"), name("site1")));
+    world.ok(sites(SiteChange::Assign {
+        name: name("ctl1"),
+        site: name("berlin"),
+    }));
+    assert_eq!(roles(&world), (name("site2"), name("berlin")));
+    world.ok(sites(SiteChange::Prefer { site: name("site3") }));
+    assert_eq!(roles(&world), (name("site3"), name("site3")));
 }
 
 #[test]

@@ -1,0 +1,121 @@
+//! `site list`, `assign`, `prefer`, `min-copies`, `failover` and `failback`. Each prints the resulting site list.
+
+use super::connect;
+use crate::{
+    cli::SiteCommand,
+    cluster::{Cluster, retry},
+    error::{Result, fault},
+    output::{self, Format},
+    rows::SiteRow,
+};
+use holdfast_core::{ErrorKind, Name, message};
+use holdfast_proto::v1::{self, configure_sites_request::Change};
+use std::{path::PathBuf, time::Duration};
+use tokio::time::{Instant, sleep};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A handover that has not succeeded after this long is requested again.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a planned failover may take.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) async fn run(config_dir: Option<PathBuf>, command: SiteCommand) -> Result<()> {
+    match command {
+        SiteCommand::List(output) => print(&connect(config_dir).await?, output.output).await,
+        SiteCommand::Assign { member, site, output } => {
+            let change = Change::Assign(v1::SiteAssignment {
+                member: member.to_string(),
+                site: site.to_string(),
+            });
+            configure(&connect(config_dir).await?, change, output.output).await
+        }
+        SiteCommand::Prefer { site, output } => {
+            configure(
+                &connect(config_dir).await?,
+                Change::Prefer(site.to_string()),
+                output.output,
+            )
+            .await
+        }
+        SiteCommand::MinCopies { copies, output } => {
+            configure(
+                &connect(config_dir).await?,
+                Change::MinCopies(copies),
+                output.output,
+            )
+            .await
+        }
+        SiteCommand::Failover(args) => {
+            let cluster = connect(config_dir).await?;
+            planned(&cluster, Some(&args.site)).await?;
+            print(&cluster, args.output.output).await
+        }
+        SiteCommand::Failback(args) => {
+            let cluster = connect(config_dir).await?;
+            planned(&cluster, None).await?;
+            print(&cluster, args.output.output).await
+        }
+    }
+}
+
+async fn layout(cluster: &Cluster) -> Result<v1::Layout> {
+    let answer = retry(|| async { cluster.control().list_sites(v1::ListSitesRequest {}).await }).await?;
+    Ok(answer.into_inner().layout.unwrap_or_default())
+}
+
+pub(super) async fn print(cluster: &Cluster, format: Format) -> Result<()> {
+    output::print(&output::rows(&SiteRow::all(&layout(cluster).await?), format)?)
+}
+
+async fn configure(cluster: &Cluster, change: Change, format: Format) -> Result<()> {
+    let sets_copies = matches!(change, Change::MinCopies(_));
+    let request = v1::ConfigureSitesRequest { change: Some(change) };
+    retry(|| async { cluster.control().configure_sites(request.clone()).await }).await?;
+    if sets_copies {
+        let copies = layout(cluster).await?.min_copies;
+        message!(
+            "A write is now acknowledged when it is stored on {}.",
+            output::count_of(u64::from(copies), "controller")
+        );
+    }
+    print(cluster, format).await
+}
+
+/// Moves leadership to a site, by default the home site, and waits until a controller there serves.
+pub(super) async fn planned(cluster: &Cluster, site: Option<&Name>) -> Result<()> {
+    let site = site.map(ToString::to_string).unwrap_or_default();
+    let request = v1::FailOverSiteRequest { site };
+    let answer = retry(|| async { cluster.control().fail_over_site(request.clone()).await }).await?;
+    let site = answer.into_inner().site;
+    let (started_at, mut requested_at) = (Instant::now(), Instant::now());
+    let mut cause = String::new();
+    while started_at.elapsed() < FAILOVER_TIMEOUT {
+        match layout(cluster).await {
+            Ok(layout)
+                if layout
+                    .sites
+                    .iter()
+                    .any(|known| known.name == site && known.has_leader) =>
+            {
+                message!("The leader is now at site {site}.");
+                return Ok(());
+            }
+            // The successor may have fallen behind before it was elected.
+            Ok(_) if requested_at.elapsed() > REPEAT_INTERVAL => {
+                requested_at = Instant::now();
+                if let Err(status) = cluster.control().fail_over_site(request.clone()).await {
+                    cause = format!(": {}", holdfast_net::Fault::from(status).message);
+                }
+            }
+            Ok(_) => {}
+            Err(error) if error.kind.is_transient() || error.kind == ErrorKind::NoQuorum => {
+                cause = format!(": {}", error.message);
+            }
+            Err(error) => return Err(error),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    let text = format!("site {site} is now preferred, but has not taken over{cause}");
+    Err(fault(ErrorKind::Timeout, text)
+        .with_hint("it takes over when one of its controllers is ready; see: holdfastctl cluster members"))
+}

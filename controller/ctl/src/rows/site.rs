@@ -1,0 +1,96 @@
+//! The sites of the controllers.
+
+use crate::output::Row;
+use holdfast_proto::v1;
+use serde::Serialize;
+
+/// A site, and what happens if it is lost.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct SiteRow {
+    name: String,
+    members: Vec<String>,
+    /// The leader is here.
+    active: bool,
+    preferred: bool,
+    /// A failback returns here.
+    home: bool,
+    on_loss: String,
+    on_loss_now: String,
+}
+
+impl SiteRow {
+    pub(crate) fn all(layout: &v1::Layout) -> Vec<Self> {
+        let row = |site: &v1::MemberSite| Self {
+            name: site.name.clone(),
+            members: site.members.clone(),
+            active: site.has_leader,
+            preferred: site.name == layout.preferred_site,
+            home: site.name == layout.home_site,
+            on_loss: site.on_loss.clone(),
+            on_loss_now: site.on_loss_now.clone(),
+        };
+        layout.sites.iter().map(row).collect()
+    }
+
+    fn roles(&self) -> String {
+        let roles = [
+            (self.active, "active"),
+            (self.preferred, "preferred"),
+            (self.home, "home"),
+        ];
+        let held: Vec<_> = roles
+            .into_iter()
+            .filter_map(|(is_held, role)| is_held.then_some(role))
+            .collect();
+        held.join(", ")
+    }
+
+    /// Its line in `status`.
+    pub(crate) fn line(&self) -> String {
+        let roles = match self.roles() {
+            roles if roles.is_empty() => roles,
+            roles => format!(" ({roles})"),
+        };
+        let now = if self.on_loss_now == self.on_loss {
+            String::new()
+        } else {
+            format!(" (currently: {})", consequence(&self.on_loss_now))
+        };
+        format!(
+            "site       {}{roles}: {}; if lost: {}{now}\n",
+            self.name,
+            self.members.join(", "),
+            consequence(&self.on_loss)
+        )
+    }
+}
+
+fn consequence(on_loss: &str) -> &str {
+    match on_loss {
+        "automatic" => "service continues automatically",
+        "read-only" => "restores continue, backups wait",
+        "forced" => "needs a forced failover",
+        "none" => "no controller can take over",
+        other => other,
+    }
+}
+
+impl Row for SiteRow {
+    const LIST: &'static str = "SiteList";
+    const COLUMNS: &'static [&'static str] = &["NAME", "MEMBERS", "ROLE", "ON LOSS", "ON LOSS NOW"];
+    const NARROW: usize = 5;
+
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name.clone(),
+            self.members.join(", "),
+            super::or_dash(&Some(self.roles()).filter(|roles| !roles.is_empty())),
+            self.on_loss.clone(),
+            self.on_loss_now.clone(),
+        ]
+    }
+}

@@ -1,0 +1,73 @@
+//! `after` for the sites of cluster members. Such a site counts only while one of its members is in sync.
+
+use super::{Sites, placement::policy_of};
+use crate::{
+    catalog::{CatalogView, Queries as _, model::Session},
+    error::{Error, Result},
+};
+use holdfast_core::{ErrorKind, Name, SnapshotId};
+use holdfast_policy::Policy;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long one attempt waits for a member to catch up.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Sites {
+    /// Returns once every member site for which the source waits holds all packs, and this root if it is committed.
+    pub(crate) async fn wait_for_members(&self, session: &Session, root: SnapshotId) -> Result<()> {
+        let view = self.catalog.view();
+        if view.roster()?.is_none() {
+            return Ok(());
+        }
+        let Some(policy) =
+            policy_of(&view, &session.source)?.filter(|policy| policy.on_unavailable.is_wait())
+        else {
+            return Ok(());
+        };
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            // Read first: the entry that ends this state also records which members lack the root.
+            let is_stored = view.pending_root(root)?.is_none();
+            let Some(site) = lacking_site(&view, &policy, is_stored)? else {
+                return Ok(());
+            };
+            if Instant::now() >= deadline {
+                // The agent then reopens the journal, and is refused before it sends anything.
+                let reopens = session.is_journal && is_stored;
+                let kind = if reopens {
+                    ErrorKind::Fenced
+                } else {
+                    ErrorKind::Unavailable
+                };
+                return Err(waiting(kind, &policy, &site));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Refuses while a member site in the policy's `after` has no in-sync member.
+pub(super) fn check_in_sync(view: &CatalogView, policy: &Policy) -> Result<()> {
+    lacking_site(view, policy, true)?
+        .map_or(Ok(()), |site| Err(waiting(ErrorKind::Unavailable, policy, &site)))
+}
+
+fn lacking_site(view: &CatalogView, policy: &Policy, is_root_stored: bool) -> Result<Option<Name>> {
+    let Some(roster) = view.roster()? else {
+        return Ok(None);
+    };
+    let mut sites = policy.after.iter().filter(|site| roster.has_store_at(site));
+    Ok(sites
+        .find(|site| !(is_root_stored && roster.is_in_sync_at(site)))
+        .cloned())
+}
+
+fn waiting(kind: ErrorKind, policy: &Policy, site: &Name) -> Error {
+    let text = format!(
+        "policy {} is waiting for site {site}: no controller there holds all data; see `holdfastctl cluster members`",
+        policy.name
+    );
+    Error::refused(kind, text)
+}
