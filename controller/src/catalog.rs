@@ -16,6 +16,7 @@ pub mod kv;
 pub mod model;
 mod new_objects;
 pub mod query;
+pub mod recovery;
 pub mod store;
 
 pub use command::{

@@ -6,6 +6,7 @@ mod keys;
 mod members;
 pub(crate) mod protection;
 mod recoverable;
+mod recovery;
 mod roots;
 mod sites;
 mod sources;
@@ -25,6 +26,7 @@ use crate::{
     maintenance::Maintenance,
     plans::Policies,
     raft::Catalog,
+    recovery::readiness::Surroundings,
     scope::Scope,
     sites::Sites,
 };
@@ -254,6 +256,12 @@ impl Health {
             .extend(members::concerns(&self.member.statuses(), min_copies));
         report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
         standbys::add(&view, &*self.fleet, scope, &mut report)?;
+        report.concerns.extend(recovery::concerns(&Surroundings {
+            view: &view,
+            fleet: &*self.fleet,
+            channels: &self.member.config().notify,
+            now,
+        })?);
         count_agents(&view, scope, &mut report.counts)?;
         keys::concerns(
             &view,

@@ -37,6 +37,7 @@ mod object;
 pub mod open_store;
 pub mod plans;
 pub mod raft;
+pub mod recovery;
 pub mod recovery_restore;
 mod root_damage;
 mod scope;

@@ -24,6 +24,7 @@ use crate::{
     ingest::Ingest,
     jobs::{Hub, dispatch, lose_jobs_without_agent},
     raft::Catalog,
+    recovery::{PlanChecks, advance_runs},
     session::{Leases, expire_leases},
     sites::Sites,
     upkeep::Upkeep,
@@ -213,6 +214,7 @@ async fn assemble(
         Box::new(scrub),
         Box::new(RootScrub::new(Arc::clone(&store))),
         Box::new(TestRestores::new(hub.clone())),
+        Box::new(PlanChecks::new(hub.clone(), Arc::clone(&channels))),
         Box::new(Tell::new(health.clone(), Arc::clone(&channels), reports)),
     ];
     let gauges = gauges::show(metrics.clone(), health.clone(), stop.clone());
@@ -231,6 +233,7 @@ async fn assemble(
     tokio::spawn(gauges);
     tokio::spawn(log_clock_steps(catalog.clone()));
     tokio::spawn(dispatch(catalog.clone(), Arc::clone(&hub), stop.clone()));
+    tokio::spawn(advance_runs(catalog.clone(), hub.clone(), channels, stop.clone()));
     tokio::spawn(lose_jobs_without_agent(catalog.clone(), hub, stop.clone()));
     tokio::spawn(expire_leases(catalog.clone(), leases, stop.clone()));
     tokio::spawn(ingest.give_up_broken(stop.clone()));

@@ -11,6 +11,7 @@ mod groups;
 mod keys;
 mod kubernetes;
 mod members;
+mod plan;
 mod restore;
 mod site;
 mod snapshots;
@@ -26,6 +27,7 @@ pub(crate) use fleet::{AddressCommand, DeleteKind};
 pub(crate) use keys::{KeyArgs, KeyCommand};
 pub(crate) use kubernetes::{ExistingPolicy, KubernetesArgs};
 pub(crate) use members::{AddMembersArgs, ClusterCommand};
+pub(crate) use plan::{FollowArgs, PlanCommand, RunPlanArgs};
 pub(crate) use restore::{
     Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs,
     Timeline,
@@ -261,6 +263,9 @@ pub(crate) enum Command {
     /// Rotate the keys that encrypt backups.
     #[command(subcommand)]
     Key(KeyCommand),
+    /// Check, run and control recovery plans.
+    #[command(subcommand)]
+    Plan(PlanCommand),
     /// Restore from a store and the recovery kit, without a controller.
     #[command(after_help = examples::RECOVER)]
     Recover(RecoverArgs),
@@ -389,6 +394,9 @@ pub(crate) enum Kind {
     /// Schedules and retention rules.
     #[value(alias = "policy")]
     Policies,
+    /// Recovery plans and whether they could run.
+    #[value(alias = "plan")]
+    Plans,
     /// Secondary stores and their replication lag.
     #[value(alias = "store")]
     Stores,

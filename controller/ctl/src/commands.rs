@@ -22,6 +22,7 @@ mod key;
 mod manual;
 mod members;
 mod notify;
+mod plan;
 mod recover;
 pub(crate) mod restore;
 mod retention;
@@ -234,6 +235,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Notify(NotifyCommand::Test { channel, output }) => {
             notify::test(&connect(config_dir).await?, channel.as_ref(), output.output).await
         }
+        Command::Plan(command) => plan::run(&connect(config_dir).await?, command).await,
         Command::Takeover(args) => takeover::run(&connect(config_dir).await?, &args).await,
         Command::Key(command) => key::run(&connect(config_dir).await?, command).await,
         Command::Gc(args) => gc::run(&connect(config_dir).await?, &args).await,

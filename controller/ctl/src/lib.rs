@@ -20,6 +20,7 @@ mod console;
 pub mod document;
 mod output;
 mod progress;
+mod recovery;
 mod report;
 mod rows;
 mod selector;

@@ -20,6 +20,7 @@ mod journal_reset;
 mod member_sites;
 mod policies;
 mod prune;
+mod recovery;
 mod replicas;
 mod requests;
 mod roster;
@@ -195,6 +196,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         ),
         Command::Access(change) => users::change(cx, change),
         Command::Roster(change) => roster::change(cx, change),
+        Command::Recovery(change) => recovery::change(cx, change),
         Command::Replica(change) => replicas::change(cx, change),
         Command::Keys(change) => rotation::change(cx, change),
         Command::AddStore { store, site, path } => identity::add_store(cx, *store, site, path),
@@ -449,6 +451,7 @@ fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
                 | ReplicaChange::Contested { .. },
             ),
         ) => true,
+        (_, Command::Recovery(change)) => recovery::is_audited(change, reply),
         (_, Command::UseToken { .. } | Command::DeleteByPolicy { .. } | Command::PruneJournal { .. }) => {
             !matches!(reply, Reply::Refused(_))
         }

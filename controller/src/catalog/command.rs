@@ -441,6 +441,8 @@ pub enum Command {
     Keys(KeyChange),
     /// Changes the members of the cluster.
     Roster(RosterChange),
+    /// Changes a recovery plan or one of its runs.
+    Recovery(super::recovery::RecoveryChange),
     /// Changes users or approvals.
     Access(AccessChange),
     /// The catalog was rolled back, and may lack holds: nothing is deleted automatically. All users are revoked.
@@ -526,6 +528,8 @@ pub enum Reply {
     Gc { fence: u64 },
     /// To ForgetSnapshots, ForgetPages, DeleteByPolicy, PruneJournal and GcDelete: how many there were.
     Count(u64),
+    /// To the start of a recovery run, and to a decision about it.
+    RecoveryRun(holdfast_recovery::RunId),
     /// To CreateUser and RevokeUser.
     User(Box<User>),
 }
@@ -563,6 +567,7 @@ impl Command {
                 keep_until: 0,
                 is_chosen: false,
             },
+            Self::Recovery(change) => Self::Recovery(change.client_part()),
             Self::Access(change) => Self::Access(change.client_part()),
             other => other,
         }

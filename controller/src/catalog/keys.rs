@@ -78,6 +78,10 @@ pub const AUDIT: Table = 0xa0;
 pub const AUDIT_HEAD: Table = 0xa1;
 pub const REQUEST: Table = 0xb0;
 pub const REQUEST_BY_TIME: Table = 0xb1;
+pub const RECOVERY_PLAN: Table = 0xc0;
+pub const RECOVERY_RUN: Table = 0xc1;
+pub const RECOVERY_HISTORY: Table = 0xc2;
+pub const RECOVERY_ACTIVE: Table = 0xc3;
 
 /// A key of `table` with these parts.
 #[must_use]

@@ -4,6 +4,7 @@ use crate::{
     catalog::{
         CatalogView, Page, Queries as _,
         model::{Agent, Findings, Meta, PolicyRecord, ReplicaRecord, Snapshot, Source, Vault, Verdict},
+        recovery::{PlanRecord, RecoveryQueries as _},
     },
     check::lift,
     error::{Error, Result},
@@ -45,6 +46,8 @@ pub struct CatalogCopy {
     pub policies: Vec<PolicyRecord>,
     /// The policy of each source that has one.
     pub plans: Vec<(SourceRef, Name)>,
+    /// All recovery plans, without their runs.
+    pub recovery_plans: Vec<PlanRecord>,
     /// The further stores.
     pub replicas: Vec<ReplicaRecord>,
     /// What was found about each source's backups.
@@ -75,6 +78,7 @@ impl CatalogCopy {
             vaults: view.vaults()?,
             written_at: now,
             policies: view.policies()?,
+            recovery_plans: view.recovery_plans()?,
             replicas: view.replicas()?,
             damaged_packs: damaged_packs(view)?,
             ..Self::default()
@@ -254,6 +258,9 @@ fn hash_settings(view: &CatalogView, hasher: &mut DefaultHasher) -> Result<()> {
     }
     for replica in view.replicas()? {
         replica.document.hash(hasher);
+    }
+    for plan in view.recovery_plans()? {
+        plan.document.hash(hasher);
     }
     for policy in view.policies()? {
         policy.changed_at.hash(hasher);

@@ -9,6 +9,7 @@ use crate::{
     catalog::{
         Actor, Command, NewFile, NewPage, Queries as _, Reply,
         model::{Agent, FilesSpec, PostgresSpec, Snapshot, SnapshotState, Source, SourceSpec},
+        recovery::{RecoveryChange, RecoveryQueries as _},
     },
     copies::{CatalogCopy, repair_keys},
     error::{Error, Result},
@@ -160,6 +161,7 @@ impl<'t> Run<'t> {
                 .await?;
             }
         }
+        self.recovery_plans().await?;
         let mut vaults: HashMap<Name, VaultId> = takeover
             .vaults
             .iter()
@@ -229,6 +231,23 @@ impl<'t> Run<'t> {
             }
         }
         Ok(later)
+    }
+
+    /// Imports the recovery plans whose names are free.
+    async fn recovery_plans(&mut self) -> Result<()> {
+        let (view, takeover) = (self.gc.catalog.view(), self.takeover);
+        for record in &takeover.copy.recovery_plans {
+            match record.plan() {
+                Ok(plan) if view.recovery_plan(&plan.name)?.is_none() => {
+                    let (name, document) = (plan.name, record.document.clone());
+                    self.propose(Command::Recovery(RecoveryChange::Put { name, document }))
+                        .await?;
+                }
+                Ok(_) => {}
+                Err(error) => self.note(error.to_string()),
+            }
+        }
+        Ok(())
     }
 
     /// Records the damage that the old catalog knew, and that `recover --rebuild` found while it filled the store.

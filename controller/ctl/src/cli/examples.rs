@@ -162,6 +162,17 @@ examples! {
         "holdfastctl recover --from s3://backups/prod --credentials cloud.toml \\",
         "    --kit kit.txt --list",
     ]
+    PLAN_CHECK: ["holdfastctl plan check shop"]
+    PLAN_RUN: [
+        "holdfastctl plan run shop --dry-run",
+        "holdfastctl plan run shop",
+        "holdfastctl plan run shop --at 2027-03-01T12:00:00Z --skip announce",
+    ]
+    PLAN_RESUME: [
+        "holdfastctl plan resume shop",
+        "# Repeat an interrupted restore in the directory that it left behind",
+        "holdfastctl plan resume shop --retry uploads --in-place",
+    ]
     TAKEOVER: [
         "holdfastctl takeover --from /var/lib/holdfast-controller/store \\",
         "    --kit old-kit.txt",

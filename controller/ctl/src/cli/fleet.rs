@@ -18,6 +18,9 @@ pub(crate) enum DeleteKind {
     /// A secondary store; its contents are not deleted.
     #[value(alias = "stores")]
     Store,
+    /// A recovery plan and the history of its runs.
+    #[value(alias = "plans")]
+    Plan,
 }
 
 #[derive(Debug, Subcommand)]

@@ -19,7 +19,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Cluster commands", &["cluster", "site", "address", "admin"]),
     ("Access commands", &["user", "approve"]),
-    ("Disaster recovery commands", &["recover", "takeover"]),
+    ("Disaster recovery commands", &["plan", "recover", "takeover"]),
 ];
 
 const OTHER: &str = "Other commands";

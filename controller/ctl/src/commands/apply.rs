@@ -31,6 +31,7 @@ enum Subject {
     Source(SourceRef),
     Policy(Name),
     Store(Name),
+    Plan(Name),
 }
 
 impl Subject {
@@ -38,6 +39,7 @@ impl Subject {
         match document {
             Document::Source(source) => Self::Source(source.name.clone()),
             Document::Policy(policy) => Self::Policy(policy.name.clone()),
+            Document::Plan(plan) => Self::Plan(plan.name.clone()),
             Document::Store(store) => Self::Store(store.name.clone()),
         }
     }
@@ -45,7 +47,7 @@ impl Subject {
     fn line(&self) -> String {
         match self {
             Self::Source(name) => format!("{name}\n"),
-            Self::Policy(name) | Self::Store(name) => format!("{name}\n"),
+            Self::Plan(name) | Self::Policy(name) | Self::Store(name) => format!("{name}\n"),
         }
     }
 }
@@ -111,6 +113,7 @@ async fn check_run_after(cluster: &Cluster, documents: &[Document]) -> Result<()
 async fn put(cluster: &Cluster, document: &Document) -> Result<&'static str> {
     let (created, changed) = match document {
         Document::Source(source) => put_source(cluster, source).await?,
+        Document::Plan(plan) => super::plan::put(cluster, plan).await?,
         Document::Store(document) => store::put(cluster, document).await?,
         Document::Policy(policy) => {
             let request = v1::PutPolicyRequest {
@@ -195,6 +198,15 @@ pub(super) async fn diff(cluster: &Cluster, files: &[PathBuf], format: Format) -
             current.insert(document.title(), document);
         }
     }
+    if documents
+        .iter()
+        .any(|document| matches!(document, Document::Plan(_)))
+    {
+        for row in crate::recovery::plans(cluster).await? {
+            let document = Document::Plan(serde_json::from_value(row.document).map_err(lift_display)?);
+            current.insert(document.title(), document);
+        }
+    }
     let mut text = String::new();
     let mut changes = Vec::new();
     for document in documents {
@@ -239,6 +251,7 @@ fn json(document: &Document) -> Result<serde_json::Value> {
     match document {
         Document::Source(source) => serde_json::to_value(source.normal()?),
         Document::Policy(policy) => serde_json::to_value(policy),
+        Document::Plan(plan) => serde_json::to_value(plan),
         Document::Store(store) => serde_json::to_value(store),
     }
     .map_err(lift_display)
@@ -255,6 +268,8 @@ struct Deleted {
     policy: Option<Name>,
     #[serde(skip_serializing_if = "Option::is_none")]
     store: Option<Name>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    plan: Option<Name>,
     #[serde(skip_serializing_if = "Option::is_none")]
     kept_until: Option<String>,
     outcome: &'static str,
@@ -276,8 +291,10 @@ pub(super) async fn delete(
     let mut kept_until = 0;
     let invalid = |error: holdfast_core::NameError| fault(ErrorKind::Invalid, format!("{name}: {error}"));
     let (mut source, mut agent, mut policy, mut store) = (None, None, None, None);
+    let mut plan = None;
     match kind {
         DeleteKind::Store => store::delete(cluster, store.insert(name.parse().map_err(invalid)?)).await?,
+        DeleteKind::Plan => super::plan::delete(cluster, plan.insert(name.parse().map_err(invalid)?)).await?,
         DeleteKind::Source => {
             let known: SourceRef = name.parse().map_err(invalid)?;
             let request = v1::DeleteSourceRequest {
@@ -331,6 +348,7 @@ pub(super) async fn delete(
         agent,
         policy,
         store,
+        plan,
         kept_until: output::time(kept_until),
         outcome: "deleted",
     };
@@ -345,6 +363,7 @@ pub(super) async fn delete(
         DeleteKind::Store => {
             format!("store {name}: deleted; its contents are retained, and it receives no more copies\n")
         }
+        DeleteKind::Plan => format!("plan {name}: deleted, with the history of its runs\n"),
         DeleteKind::Policy => format!("policy {name}: deleted\n"),
     })
 }

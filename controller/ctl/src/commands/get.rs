@@ -99,6 +99,7 @@ impl Query<'_> {
             Kind::Vaults => self.named(vaults(cluster).await?, "vault", format),
             Kind::Policies => self.named(apply::policies(cluster).await?, "policy", format),
             Kind::Stores => self.named(super::store::list(cluster).await?, "store", format),
+            Kind::Plans => self.named(crate::recovery::plans(cluster).await?, "plan", format),
             Kind::Schedule => self.schedule(cluster, format).await,
             Kind::Tasks => {
                 let answer = cluster.control().list_tasks(v1::ListTasksRequest {}).await?;

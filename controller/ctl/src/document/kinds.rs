@@ -3,6 +3,7 @@
 use super::{SourceDocument, bounds, mistakes};
 use crate::error::{invalid, lift_display};
 use holdfast_policy::{Policy, StoreDocument};
+use holdfast_recovery::RecoveryPlan;
 use serde::Deserialize;
 
 /// A document.
@@ -14,6 +15,8 @@ pub enum Document {
     Policy(Box<Policy>),
     /// Where copies are kept.
     Store(Box<StoreDocument>),
+    /// How an application is recovered.
+    Plan(Box<RecoveryPlan>),
 }
 
 impl Document {
@@ -23,6 +26,7 @@ impl Document {
         match self {
             Self::Source(source) => format!("source {}", source.name),
             Self::Store(store) => format!("store {}", store.name),
+            Self::Plan(plan) => format!("plan {}", plan.name),
             Self::Policy(policy) => format!("policy {}", policy.name),
         }
     }
@@ -35,6 +39,7 @@ impl Document {
         match self {
             Self::Source(source) => source.to_yaml(),
             Self::Store(store) => serde_norway::to_string(store).map_err(lift_display),
+            Self::Plan(plan) => serde_norway::to_string(plan).map_err(lift_display),
             Self::Policy(policy) => serde_norway::to_string(policy).map_err(lift_display),
         }
     }
@@ -49,6 +54,10 @@ struct Kind {
 
 fn is_store(kind: &str) -> bool {
     kind.eq_ignore_ascii_case("store")
+}
+
+fn is_plan(kind: &str) -> bool {
+    kind.eq_ignore_ascii_case("recoveryplan") || kind.eq_ignore_ascii_case("plan")
 }
 
 fn is_policy(kind: &str) -> bool {
@@ -69,6 +78,8 @@ pub(super) fn read(text: &str) -> impl Iterator<Item = Result<Document, serde_no
         let kind = kinds.next().flatten().flatten().and_then(|kind| kind.kind);
         let document = if kind.as_deref().is_some_and(is_policy) {
             policy(part)
+        } else if kind.as_deref().is_some_and(is_plan) {
+            plan(part)
         } else if kind.as_deref().is_some_and(is_store) {
             store(part)
         } else {
@@ -86,6 +97,11 @@ pub(super) fn read(text: &str) -> impl Iterator<Item = Result<Document, serde_no
 fn store(part: serde_norway::Deserializer<'_>) -> Result<Option<Document>, serde_norway::Error> {
     let store = Option::<StoreDocument>::deserialize(part)?;
     Ok(store.map(Box::new).map(Document::Store))
+}
+
+fn plan(part: serde_norway::Deserializer<'_>) -> Result<Option<Document>, serde_norway::Error> {
+    let plan = Option::<RecoveryPlan>::deserialize(part)?;
+    Ok(plan.map(Box::new).map(Document::Plan))
 }
 
 fn policy(part: serde_norway::Deserializer<'_>) -> Result<Option<Document>, serde_norway::Error> {
@@ -107,6 +123,7 @@ fn as_policy(
     match part {
         Some(part) if variant.is_some_and(|(kind, _)| is_policy(kind)) => policy(part),
         Some(part) if variant.is_some_and(|(kind, _)| is_store(kind)) => store(part),
+        Some(part) if variant.is_some_and(|(kind, _)| is_plan(kind)) => plan(part),
         _ => Err(error),
     }
 }
@@ -127,6 +144,9 @@ pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
             Document::Store(store) => store
                 .check()
                 .map_err(|error| invalid(format!("store {}: {error}", store.name)))?,
+            Document::Plan(plan) => plan
+                .check()
+                .map_err(|why| invalid(format!("plan {}: {why}", plan.name)))?,
             Document::Policy(policy) => policy
                 .check()
                 .map_err(|error| invalid(format!("policy {}: {error}", policy.name)))?,
@@ -182,6 +202,7 @@ pub(super) fn in_order(mut documents: Vec<Document>) -> crate::error::Result<Vec
         Document::Store(_) => 0,
         Document::Policy(_) => 1,
         Document::Source(_) => 2,
+        Document::Plan(_) => 4,
     });
     Ok(documents)
 }
@@ -196,7 +217,7 @@ pub(crate) mod tests {
         let documents = parse(text)?.into_iter();
         let sources = documents.filter_map(|document| match document {
             Document::Source(source) => Some(*source),
-            Document::Policy(_) | Document::Store(_) => None,
+            Document::Plan(_) | Document::Policy(_) | Document::Store(_) => None,
         });
         Ok(sources.collect())
     }

@@ -78,6 +78,7 @@ pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         Command::CreateToken {
             name, replace: true, ..
         } => needs("agent.replace", name, json!({})),
+        Command::Recovery(change) => super::recovery::sensitive(view, change)?,
         Command::ResetJournal { source } => needs("journal.reset", source, json!({})),
         Command::GiveUpTails { source, agent, .. } => {
             needs("journal.give-up-tail", source, json!({"agent": agent}))

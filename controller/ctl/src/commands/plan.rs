@@ -1,0 +1,212 @@
+//! `plan`: checks and runs recovery plans, and controls their runs.
+
+mod follow;
+mod summary;
+
+use crate::{
+    cli::{FollowArgs, PlanCommand, RunPlanArgs},
+    cluster::{Cluster, request_id, retry},
+    error::{Result, fault, invalid, io},
+    output::{self, Format},
+    recovery::{self, RunReport},
+};
+use holdfast_core::{ErrorKind, Name};
+use holdfast_proto::v1;
+use holdfast_recovery::{RecoveryPlan, RunKind};
+use std::io::{IsTerminal as _, stdin, stdout};
+
+pub(super) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
+    let request = |run: String, action: &str| v1::ControlRecoveryRunRequest {
+        request_id: request_id(),
+        run,
+        action: action.into(),
+        ..v1::ControlRecoveryRunRequest::default()
+    };
+    match command {
+        PlanCommand::Check { plan, output } => {
+            let id = start(cluster, start_request(&plan, RunKind::Check)).await?;
+            conclude(
+                cluster,
+                &id,
+                FollowArgs {
+                    detach: false,
+                    output,
+                },
+            )
+            .await
+        }
+        PlanCommand::Run(args) => run_plan(cluster, args).await,
+        PlanCommand::Stop {
+            run,
+            now,
+            abandon,
+            follow,
+        } => {
+            let request = request(run, if abandon { "abandon" } else { "stop" });
+            let id = control(cluster, v1::ControlRecoveryRunRequest { now, ..request }).await?;
+            summary::print(&result(cluster, &id, follow.detach).await?, follow.output.output)
+        }
+        PlanCommand::Resume(args) => {
+            let request = v1::ControlRecoveryRunRequest {
+                retry: args.retry,
+                skip: args.skip,
+                in_place: args.in_place,
+                force: args.force,
+                ..request(args.run, "resume")
+            };
+            conclude(cluster, &control(cluster, request).await?, args.follow).await
+        }
+        PlanCommand::Undo { run, yes, follow } => {
+            confirm(
+                &format!("Run the undo steps of {run}?"),
+                yes,
+                follow.output.output,
+            )?;
+            conclude(cluster, &control(cluster, request(run, "undo")).await?, follow).await
+        }
+        PlanCommand::Approve { run, step, output } => {
+            let request = v1::ControlRecoveryRunRequest {
+                step: step.unwrap_or_default(),
+                ..request(run, "approve")
+            };
+            let id = control(cluster, request).await?;
+            let report = recovery::run(cluster, &id).await?;
+            output::report_as(&report, output.output, || {
+                format!("run {id} of plan {}: approved\n", report.plan)
+            })
+        }
+        PlanCommand::Runs { plan, all, output } => {
+            let mut rows = recovery::runs(cluster, plan.as_ref().map(Name::as_str)).await?;
+            rows.retain(|row| all || row.is_executed());
+            output::print(&output::rows(&rows, output.output)?)
+        }
+        PlanCommand::Show { run, follow, output } => {
+            let report = recovery::run(cluster, &run).await?;
+            if follow {
+                conclude(
+                    cluster,
+                    &report.id.to_string(),
+                    FollowArgs {
+                        detach: false,
+                        output,
+                    },
+                )
+                .await
+            } else {
+                summary::print(&report, output.output)
+            }
+        }
+    }
+}
+
+/// Returns whether the plan was created, and whether it changed.
+pub(super) async fn put(cluster: &Cluster, plan: &RecoveryPlan) -> Result<(bool, bool)> {
+    let request = v1::PutRecoveryPlanRequest {
+        request_id: request_id(),
+        document: plan.to_json().map_err(invalid)?,
+    };
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.put_recovery_plan(request).await }
+    });
+    let answer = answer.await?.into_inner();
+    Ok((answer.created, answer.changed))
+}
+
+pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
+    let request = v1::DeleteRecoveryPlanRequest {
+        request_id: request_id(),
+        name: name.to_string(),
+    };
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.delete_recovery_plan(request).await }
+    });
+    answer.await.map(|_| ())
+}
+
+async fn run_plan(cluster: &Cluster, args: RunPlanArgs) -> Result<()> {
+    let at = args
+        .at
+        .as_deref()
+        .map(|text| super::snapshot::time_of("--at", text))
+        .transpose()?;
+    let kind = if args.dry_run {
+        RunKind::DryRun
+    } else {
+        RunKind::Real
+    };
+    let question = format!(
+        "Run plan {}? It executes commands and restores on your hosts.",
+        args.plan
+    );
+    confirm(&question, args.yes || args.dry_run, args.follow.output.output)?;
+    let request = v1::StartRecoveryRunRequest {
+        // 0 would select the newest state.
+        at: at.map_or(0, |at| at.max(1)),
+        skip: args.skip,
+        force: args.force,
+        ..start_request(&args.plan, kind)
+    };
+    conclude(cluster, &start(cluster, request).await?, args.follow).await
+}
+
+fn start_request(plan: &Name, kind: RunKind) -> v1::StartRecoveryRunRequest {
+    v1::StartRecoveryRunRequest {
+        request_id: request_id(),
+        plan: plan.to_string(),
+        kind: kind.as_str().into(),
+        ..v1::StartRecoveryRunRequest::default()
+    }
+}
+
+async fn start(cluster: &Cluster, request: v1::StartRecoveryRunRequest) -> Result<String> {
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.start_recovery_run(request).await }
+    });
+    Ok(answer.await?.into_inner().run)
+}
+
+async fn control(cluster: &Cluster, request: v1::ControlRecoveryRunRequest) -> Result<String> {
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.control_recovery_run(request).await }
+    });
+    Ok(answer.await?.into_inner().run)
+}
+
+async fn result(cluster: &Cluster, id: &str, detach: bool) -> Result<RunReport> {
+    if detach {
+        recovery::run(cluster, id).await
+    } else {
+        follow::follow(cluster, id).await
+    }
+}
+
+/// Waits for a run, prints its summary, and derives the exit code from its result.
+async fn conclude(cluster: &Cluster, id: &str, args: FollowArgs) -> Result<()> {
+    let report = result(cluster, id, args.detach).await?;
+    summary::print(&report, args.output.output)?;
+    if args.detach {
+        Ok(())
+    } else {
+        summary::outcome(&report)
+    }
+}
+
+/// Asks only a person at a terminal.
+fn confirm(question: &str, is_confirmed: bool, format: Format) -> Result<()> {
+    let is_person =
+        matches!(format, Format::Table | Format::Wide) && stdin().is_terminal() && stdout().is_terminal();
+    if is_confirmed || !is_person {
+        return Ok(());
+    }
+    output::report(&format!("{} [y/N] ", holdfast_core::escape(question)));
+    let mut line = String::new();
+    stdin().read_line(&mut line).map_err(io("read the answer"))?;
+    match line.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(fault(ErrorKind::Interrupted, "cancelled; nothing was changed")),
+    }
+}

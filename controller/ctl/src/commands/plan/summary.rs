@@ -1,0 +1,136 @@
+//! The summary of a run, and the exit code that it implies.
+
+use crate::{
+    error::{Result, fault},
+    output::{self, Format},
+    recovery::{RunReport, duration},
+};
+use holdfast_core::{ErrorKind, escape};
+use holdfast_recovery::{RunKind, RunState, StepState};
+
+pub(super) fn print(report: &RunReport, format: Format) -> Result<()> {
+    let text = match format {
+        Format::Json | Format::Yaml => output::value(report, format)?,
+        Format::Name => format!("{}\n", report.id),
+        Format::Table | Format::Wide if report.kind == RunKind::Check => lines(report),
+        Format::Table | Format::Wide => {
+            let mut steps = report.steps.clone();
+            steps.retain(|step| step.kind != "preflight");
+            format!("{}\n{}", output::rows(&steps, format)?, lines(report))
+        }
+    };
+    output::report(&text);
+    Ok(())
+}
+
+/// The result of a command that waited for this run.
+pub(super) fn outcome(report: &RunReport) -> Result<()> {
+    let RunReport { id, plan, reason, .. } = report;
+    match report.state {
+        RunState::Succeeded if report.rto_met == Some(false) || report.rpo_met == Some(false) => Err(fault(
+            ErrorKind::Findings,
+            format!("plan {plan} succeeded, but missed a target"),
+        )),
+        RunState::Succeeded | RunState::Undone | RunState::Running | RunState::Waiting => Ok(()),
+        RunState::Failed if !report.is_executed() => Err(fault(
+            ErrorKind::Findings,
+            format!("plan {plan} could not run: {reason}"),
+        )),
+        RunState::Stopped => {
+            Err(fault(ErrorKind::Io, format!("run {id} is stopped: {reason}")).with_hint(next_step(report)))
+        }
+        RunState::Failed => Err(fault(ErrorKind::Io, format!("run {id} failed: {reason}"))),
+        RunState::Abandoned => Err(fault(ErrorKind::Io, format!("run {id} was abandoned: {reason}"))),
+    }
+}
+
+fn lines(report: &RunReport) -> String {
+    let mut lines = Vec::new();
+    if report.kind != RunKind::Check {
+        for used in report.steps.iter().flat_map(|step| &step.snapshots) {
+            let time = used.recovery_point.as_deref().unwrap_or("-");
+            lines.push(format!("Snapshot: {}@{}, {time}", used.source, used.snapshot));
+        }
+    }
+    for finding in &report.findings {
+        lines.push(format!(
+            "{}: {finding}",
+            if finding.is_blocking { "Problem" } else { "Warning" }
+        ));
+    }
+    let RunReport { id, plan, reason, .. } = report;
+    let reason = if reason.is_empty() {
+        String::new()
+    } else {
+        format!(" ({reason})")
+    };
+    lines.push(match report.state {
+        RunState::Succeeded if !report.is_executed() => format!("Plan {plan} is ready to run."),
+        RunState::Failed if !report.is_executed() => format!("Plan {plan} is not ready{reason}."),
+        state => format!("Run {id} of plan {plan}: {}{reason}", state.as_str()),
+    });
+    if report.rto_ms.is_some() {
+        lines.push(format!("RTO: {}", measure(report.rto_ms, report.rto_target_ms)));
+        let since = report
+            .at
+            .as_ref()
+            .map_or_else(String::new, |at| format!(", measured from {at}"));
+        lines.push(format!(
+            "RPO: {}{since}",
+            measure(report.rpo_ms, report.rpo_target_ms)
+        ));
+        lines.extend(
+            report
+                .recovery_point
+                .as_ref()
+                .map(|time| format!("Recovery point: {time}")),
+        );
+    }
+    if matches!(report.state, RunState::Stopped | RunState::Waiting) {
+        lines.push(format!("Next: {}", next_step(report)));
+        lines.extend(
+            report
+                .contacts
+                .iter()
+                .map(|contact| format!("Contact: {contact}")),
+        );
+    }
+    lines.iter().map(|line| escape(line) + "\n").collect()
+}
+
+fn measure(measured: Option<u64>, target: Option<u64>) -> String {
+    let value = measured.map_or_else(|| "not measured".into(), duration);
+    match (measured, target) {
+        (_, None) => value,
+        (None, Some(target)) => format!("{value} (target {})", duration(target)),
+        (Some(measured), Some(target)) => {
+            let verdict = if measured <= target { "met" } else { "MISSED" };
+            format!("{value} (target {}: {verdict})", duration(target))
+        }
+    }
+}
+
+fn next_step(report: &RunReport) -> String {
+    let plan = &report.plan;
+    if report.steps.iter().any(|step| step.state == StepState::Waiting) {
+        return format!("holdfastctl plan approve {plan}");
+    }
+    match report
+        .steps
+        .iter()
+        .find(|step| step.phase == report.phase && step.needs_decision)
+    {
+        None => format!("holdfastctl plan resume {plan}"),
+        Some(step) => {
+            let (name, agent) = (&step.name, &step.agent);
+            let in_place = if step.kind == "restore" {
+                " (add --in-place to replace files in its target)"
+            } else {
+                ""
+            };
+            format!(
+                "check {agent}, then run holdfastctl plan resume {plan} with --retry {name}{in_place} or --skip {name}"
+            )
+        }
+    }
+}

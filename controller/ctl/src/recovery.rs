@@ -1,0 +1,379 @@
+//! Recovery plans and runs in their stable JSON form, for the commands and the console.
+
+use crate::{
+    cluster::{Cluster, pages, retry},
+    error::{Result, fault},
+    output::{self, Row},
+};
+use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, SourceRef};
+use holdfast_proto::v1;
+use holdfast_recovery::{Finding, Measure, Phase, Run, RunId, RunKind, RunState, StepRun, StepState};
+use serde::Serialize;
+
+/// A plan and whether it could run.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct PlanRow {
+    pub(crate) name: String,
+    /// `ready`, `not-ready` or `unchecked`.
+    pub(crate) readiness: String,
+    pub(crate) problems: Vec<String>,
+    pub(crate) checked_at: Option<String>,
+    pub(crate) changed_at: Option<String>,
+    pub(crate) last_run_id: Option<String>,
+    pub(crate) last_run_state: Option<String>,
+    pub(crate) last_run_at: Option<String>,
+    pub(crate) document: serde_json::Value,
+}
+
+/// A run with its measurements.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct RunReport {
+    pub(crate) id: RunId,
+    pub(crate) plan: Name,
+    pub(crate) kind: RunKind,
+    pub(crate) state: RunState,
+    pub(crate) phase: Phase,
+    pub(crate) reason: String,
+    pub(crate) requested_by: String,
+    pub(crate) at: Option<String>,
+    pub(crate) started_at: Option<String>,
+    pub(crate) finished_at: Option<String>,
+    pub(crate) rto_ms: Option<u64>,
+    pub(crate) rto_target_ms: Option<u64>,
+    pub(crate) rto_met: Option<bool>,
+    pub(crate) rpo_ms: Option<u64>,
+    pub(crate) rpo_target_ms: Option<u64>,
+    pub(crate) rpo_met: Option<bool>,
+    pub(crate) recovery_point: Option<String>,
+    pub(crate) contacts: Vec<String>,
+    pub(crate) findings: Vec<Finding>,
+    pub(crate) steps: Vec<StepReport>,
+    #[serde(skip)]
+    pub(crate) revision: u64,
+}
+
+/// A run in a list.
+pub(crate) type RunRow = RunReport;
+
+/// One step of a run.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct StepReport {
+    pub(crate) name: String,
+    #[serde(rename = "type")]
+    pub(crate) kind: &'static str,
+    /// Several agents are separated by commas.
+    pub(crate) agent: String,
+    pub(crate) description: String,
+    pub(crate) phase: Phase,
+    /// Steps of the same phase and stage run concurrently.
+    pub(crate) stage: usize,
+    pub(crate) optional: bool,
+    pub(crate) state: StepState,
+    /// The run can be resumed only by retrying or skipping this step.
+    pub(crate) needs_decision: bool,
+    pub(crate) attempts: u32,
+    pub(crate) started_at: Option<String>,
+    pub(crate) duration_ms: Option<u64>,
+    pub(crate) message: String,
+    pub(crate) recovery_point: Option<String>,
+    pub(crate) snapshots: Vec<UsedSnapshot>,
+    pub(crate) jobs: Vec<JobId>,
+    pub(crate) progress: Vec<JobProgress>,
+}
+
+/// A snapshot that a restore step selected.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct UsedSnapshot {
+    pub(crate) source: SourceRef,
+    pub(crate) snapshot: SnapshotId,
+    pub(crate) recovery_point: Option<String>,
+}
+
+/// An unfinished job of a step.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct JobProgress {
+    pub(crate) agent: String,
+    /// The agent has not accepted it yet.
+    pub(crate) is_waiting: bool,
+    pub(crate) phase: String,
+    pub(crate) files_done: u64,
+    pub(crate) bytes_done: u64,
+    pub(crate) bytes_total: u64,
+}
+
+/// Every plan.
+pub(crate) async fn plans(cluster: &Cluster) -> Result<Vec<PlanRow>> {
+    let found = pages(|after| async {
+        let request = v1::ListRecoveryPlansRequest { after };
+        let answer = cluster.control().list_recovery_plans(request).await?.into_inner();
+        Ok((answer.plans, answer.next))
+    })
+    .await?;
+    let given = |text: String| (!text.is_empty()).then_some(text);
+    let row = |plan: v1::RecoveryPlanInfo| {
+        Ok(PlanRow {
+            document: parse(&plan.document)?,
+            name: plan.name,
+            readiness: plan.readiness,
+            problems: plan.problems,
+            checked_at: output::time(plan.checked_at),
+            changed_at: output::time(plan.changed_at),
+            last_run_id: given(plan.last_run_id),
+            last_run_state: given(plan.last_run_state),
+            last_run_at: output::time(plan.last_run_at),
+        })
+    };
+    found.into_iter().map(row).collect()
+}
+
+/// The runs of all kinds, of one plan or of all, newest first.
+pub(crate) async fn runs(cluster: &Cluster, plan: Option<&str>) -> Result<Vec<RunRow>> {
+    let found = pages(|after| async {
+        let request = v1::ListRecoveryRunsRequest {
+            plan: plan.unwrap_or_default().into(),
+            after,
+        };
+        let answer = cluster.control().list_recovery_runs(request).await?.into_inner();
+        Ok((answer.runs, answer.next))
+    })
+    .await?;
+    let mut rows = found.iter().map(RunReport::of).collect::<Result<Vec<_>>>()?;
+    rows.sort_by(|a, b| b.started_at.cmp(&a.started_at));
+    Ok(rows)
+}
+
+/// The run with an ID, or the current or newest run of a plan.
+pub(crate) async fn run(cluster: &Cluster, run: &str) -> Result<RunReport> {
+    retry(|| next_revision(cluster, run, 0)).await
+}
+
+/// The same in one attempt, after waiting briefly for another revision than `known_revision`.
+pub(crate) async fn next_revision(cluster: &Cluster, run: &str, known_revision: u64) -> Result<RunReport> {
+    let request = v1::GetRecoveryRunRequest {
+        run: run.into(),
+        known_revision,
+    };
+    let answer = cluster.control().get_recovery_run(request).await?.into_inner();
+    RunReport::of(&answer.run.unwrap_or_default())
+}
+
+/// A duration for people. It is rounded up, so that a loss is never understated.
+pub(crate) fn duration(millis: u64) -> String {
+    let (tenths, seconds) = (millis.div_ceil(100), millis.div_ceil(1000));
+    match seconds {
+        0..60 => format!("{}.{} s", tenths / 10, tenths % 10),
+        _ if seconds % 3600 == 0 => format!("{} h", seconds / 3600),
+        60..3600 if seconds % 60 == 0 => format!("{} min", seconds / 60),
+        60..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
+        _ => format!(
+            "{} h {} min",
+            seconds.div_ceil(60) / 60,
+            seconds.div_ceil(60) % 60
+        ),
+    }
+}
+
+fn parse<T: serde::de::DeserializeOwned>(json: &str) -> Result<T> {
+    serde_json::from_str(json).map_err(|error| {
+        fault(
+            ErrorKind::Unsupported,
+            format!("cannot read the controller's record: {error}"),
+        )
+        .with_hint("upgrade holdfastctl")
+    })
+}
+
+impl RunReport {
+    fn of(wire: &v1::RecoveryRun) -> Result<Self> {
+        let run: Run = parse(&wire.record)?;
+        let (rto, rpo): (Measure, Measure) = (run.rto(), run.rpo());
+        Ok(Self {
+            steps: run
+                .steps
+                .iter()
+                .map(|step| StepReport::of(step, &wire.progress))
+                .collect(),
+            recovery_point: run.recovery_point().and_then(output::time),
+            id: run.id,
+            plan: run.plan.name,
+            kind: run.kind,
+            state: run.state,
+            phase: run.phase,
+            reason: run.reason,
+            requested_by: run.requested_by,
+            at: run.at.and_then(output::time),
+            started_at: output::time(run.started_at),
+            finished_at: output::time(run.finished_at),
+            rto_ms: rto.measured_ms,
+            rto_target_ms: rto.target_ms,
+            rto_met: rto.is_met(),
+            rpo_ms: rpo.measured_ms,
+            rpo_target_ms: rpo.target_ms,
+            rpo_met: rpo.is_met(),
+            contacts: run.plan.contacts,
+            findings: run.findings,
+            revision: run.revision,
+        })
+    }
+
+    /// Whether its steps are executed, as opposed to checked.
+    pub(crate) fn is_executed(&self) -> bool {
+        matches!(self.kind, RunKind::Real | RunKind::Drill)
+    }
+}
+
+impl StepReport {
+    fn of(step: &StepRun, progress: &[v1::RecoveryProgress]) -> Self {
+        let (task, operation) = (&step.task, &step.task.operation);
+        let agents: Vec<String> = operation.agents().iter().map(ToString::to_string).collect();
+        let snapshots = step.points.iter().map(|point| UsedSnapshot {
+            source: point.source.clone(),
+            snapshot: point.snapshot,
+            recovery_point: output::time(point.at),
+        });
+        let progress = progress
+            .iter()
+            .filter(|job| job.step == task.name)
+            .map(|job| JobProgress {
+                agent: job.agent.clone(),
+                is_waiting: job.is_waiting,
+                phase: job.phase.clone(),
+                files_done: job.files_done,
+                bytes_done: job.bytes_done,
+                bytes_total: job.bytes_total,
+            });
+        Self {
+            name: task.name.clone(),
+            kind: operation.kind(),
+            agent: agents.join(","),
+            description: operation.describe(),
+            phase: step.phase,
+            stage: task.stage,
+            optional: task.optional,
+            state: step.state,
+            needs_decision: step.needs_decision && step.is_blocking(),
+            attempts: step.attempts,
+            started_at: output::time(step.started_at),
+            duration_ms: step.duration_ms(),
+            message: step.message.clone(),
+            recovery_point: step.recovery_point.and_then(output::time),
+            snapshots: snapshots.collect(),
+            jobs: step.jobs.clone(),
+            progress: progress.collect(),
+        }
+    }
+}
+
+fn or_dash(text: Option<impl Into<String>>) -> String {
+    text.map_or_else(|| "-".into(), Into::into)
+}
+
+impl Row for PlanRow {
+    const LIST: &'static str = "RecoveryPlanList";
+    const COLUMNS: &'static [&'static str] = &[
+        "NAME",
+        "RPO",
+        "RTO",
+        "READINESS",
+        "LAST RUN",
+        "PROBLEM",
+        "CHECKED",
+    ];
+    const NARROW: usize = 6;
+
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name.clone(),
+            or_dash(self.document["rpo"].as_str()),
+            or_dash(self.document["rto"].as_str()),
+            self.readiness.clone(),
+            or_dash(self.last_run_state.as_deref()),
+            or_dash(self.problems.first()),
+            or_dash(self.checked_at.as_deref()),
+        ]
+    }
+}
+
+impl Row for RunReport {
+    const LIST: &'static str = "RecoveryRunList";
+    const COLUMNS: &'static [&'static str] = &[
+        "ID",
+        "PLAN",
+        "KIND",
+        "STATE",
+        "STARTED",
+        "RTO",
+        "RPO",
+        "REQUESTED BY",
+        "REASON",
+    ];
+    const NARROW: usize = 7;
+
+    fn name(&self) -> String {
+        self.id.to_string()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.id.to_string(),
+            self.plan.to_string(),
+            self.kind.as_str().into(),
+            self.state.as_str().into(),
+            or_dash(self.started_at.as_deref()),
+            or_dash(self.rto_ms.map(duration)),
+            or_dash(self.rpo_ms.map(duration)),
+            self.requested_by.clone(),
+            self.reason.clone(),
+        ]
+    }
+}
+
+impl Row for StepReport {
+    const LIST: &'static str = "RecoveryStepList";
+    const COLUMNS: &'static [&'static str] = &["STEP", "STATE", "TIME", "DETAILS"];
+    const NARROW: usize = 4;
+
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let details = if self.message.is_empty() {
+            &self.description
+        } else {
+            &self.message
+        };
+        vec![
+            self.name.clone(),
+            self.state.as_str().into(),
+            or_dash(self.duration_ms.map(duration)),
+            details.clone(),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::duration;
+
+    #[test]
+    fn durations_are_rounded_up() {
+        let shown = [1, 1201, 59_001, 60_001, 900_000, 3_600_000, 3_600_001].map(duration);
+        assert_eq!(
+            shown,
+            [
+                "0.1 s",
+                "1.3 s",
+                "1 min",
+                "1 min 1 s",
+                "15 min",
+                "1 h",
+                "1 h 1 min"
+            ]
+        );
+    }
+}

@@ -1,0 +1,344 @@
+//! The calls behind `holdfastctl plan`. A plan can span vaults, so `rules` admits only callers with access to all of them.
+
+use super::{
+    Control,
+    lists::{after_of, fitting, next_of},
+    name_of, request_id_of, unexpected,
+};
+use crate::{
+    catalog::{
+        Actor, CatalogView, Command, Queries as _, Reply, keys,
+        recovery::{PlanRecord, RecoveryChange, RecoveryQueries as _, RunHead, history_prefix},
+    },
+    error::{Error, Result},
+    recovery::readiness::Surroundings,
+    wire::invalid,
+};
+use holdfast_core::{ErrorKind, Name};
+use holdfast_proto::v1;
+use holdfast_recovery::{Decision, RecoveryPlan, Run, RunId, RunKind, StepState};
+use std::time::Duration;
+
+/// Most plans or runs in one response.
+const PAGE: usize = 50;
+/// Most problems listed with a plan.
+const PROBLEMS_MAX: usize = 10;
+/// The most step names in a request, and the longest one.
+const NAMES_MAX: usize = 200;
+const NAME_MAX: usize = 100;
+/// How long `GetRecoveryRun` waits for a change. The progress of jobs is reported at this interval.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+impl Control {
+    pub(super) async fn put_recovery_plan(
+        &self,
+        actor: Actor,
+        request: v1::PutRecoveryPlanRequest,
+    ) -> Result<v1::PutRecoveryPlanResponse> {
+        let plan = RecoveryPlan::from_json(&request.document)
+            .map_err(|why| invalid(format!("invalid plan: {why}")))?;
+        let change = RecoveryChange::Put {
+            document: plan.to_json().map_err(invalid)?,
+            name: plan.name,
+        };
+        match self.change_recovery(actor, &request.request_id, change).await? {
+            Reply::Put { created, changed } => Ok(v1::PutRecoveryPlanResponse { created, changed }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(super) async fn delete_recovery_plan(
+        &self,
+        actor: Actor,
+        request: v1::DeleteRecoveryPlanRequest,
+    ) -> Result<v1::DeleteRecoveryPlanResponse> {
+        let change = RecoveryChange::Delete {
+            name: name_of(&request.name)?,
+        };
+        self.change_recovery(actor, &request.request_id, change).await?;
+        Ok(v1::DeleteRecoveryPlanResponse {})
+    }
+
+    pub(super) async fn list_recovery_plans(
+        &self,
+        _: Actor,
+        request: v1::ListRecoveryPlansRequest,
+    ) -> Result<v1::ListRecoveryPlansResponse> {
+        let (view, after) = (self.catalog.read().await?, after_of(&request.after)?);
+        fitting(PAGE, |limit| {
+            let page = view.list::<PlanRecord>(&[keys::RECOVERY_PLAN], after.as_deref(), limit)?;
+            let plans = page.items.iter().map(|record| self.wire_plan(&view, record));
+            Ok(v1::ListRecoveryPlansResponse {
+                plans: plans.collect::<Result<_>>()?,
+                next: next_of(&page),
+            })
+        })
+    }
+
+    pub(super) async fn list_recovery_runs(
+        &self,
+        _: Actor,
+        request: v1::ListRecoveryRunsRequest,
+    ) -> Result<v1::ListRecoveryRunsResponse> {
+        let (view, after) = (self.catalog.read().await?, after_of(&request.after)?);
+        let prefix = match request.plan.as_str() {
+            "" => vec![keys::RECOVERY_HISTORY],
+            name => history_prefix(&find_plan(&view, &name_of(name)?)?.name),
+        };
+        fitting(PAGE, |limit| {
+            let page = view.list::<RunHead>(&prefix, after.as_deref(), limit)?;
+            let mut runs = Vec::new();
+            for head in &page.items {
+                runs.extend(
+                    view.recovery_run(head.id)?
+                        .map(|run| self.wire_run(&view, &run))
+                        .transpose()?,
+                );
+            }
+            Ok(v1::ListRecoveryRunsResponse {
+                runs,
+                next: next_of(&page),
+            })
+        })
+    }
+
+    pub(super) async fn get_recovery_run(
+        &self,
+        _: Actor,
+        request: v1::GetRecoveryRunRequest,
+    ) -> Result<v1::GetRecoveryRunResponse> {
+        let (mut applied, deadline) = (self.catalog.subscribe(), tokio::time::Instant::now() + WAIT_MAX);
+        let view = self.catalog.read().await?;
+        loop {
+            applied.borrow_and_update();
+            let run = find_run(&view, &request.run, true)?;
+            if run.revision != request.known_revision
+                || tokio::time::Instant::now() >= deadline
+                || !matches!(
+                    tokio::time::timeout_at(deadline, applied.changed()).await,
+                    Ok(Ok(()))
+                )
+            {
+                return Ok(v1::GetRecoveryRunResponse {
+                    run: Some(self.wire_run(&view, &run)?),
+                });
+            }
+        }
+    }
+
+    pub(super) async fn start_recovery_run(
+        &self,
+        actor: Actor,
+        request: v1::StartRecoveryRunRequest,
+    ) -> Result<v1::StartRecoveryRunResponse> {
+        let v1::StartRecoveryRunRequest {
+            request_id,
+            plan,
+            kind,
+            at,
+            skip,
+            force,
+        } = request;
+        let kinds = [RunKind::Real, RunKind::DryRun, RunKind::Check];
+        let kind = kinds.into_iter().find(|known| known.as_str() == kind);
+        let kind = kind.ok_or_else(|| invalid("the kind of a run must be real, dry-run or check"))?;
+        if kind == RunKind::Check && (at != 0 || force || !skip.is_empty()) {
+            return Err(invalid(
+                "a check examines the whole plan; use a dry run to try options",
+            ));
+        }
+        if at > self.catalog.now() {
+            return Err(invalid("the time to recover to is in the future"));
+        }
+        check_names(&skip)?;
+        let view = self.catalog.read().await?;
+        let plan = find_plan(&view, &name_of(&plan)?)?.plan()?;
+        let tasks = plan.tasks();
+        let mut run = Run::new(RunId::generate(), plan, kind, (at != 0).then_some(at), tasks);
+        run.force = force;
+        run.skip(&skip).map_err(invalid)?;
+        self.surroundings(&view).prepare(&mut run)?;
+        match self
+            .change_recovery(actor, &request_id, RecoveryChange::Start(Box::new(run)))
+            .await?
+        {
+            Reply::RecoveryRun(id) => Ok(v1::StartRecoveryRunResponse { run: id.to_string() }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(super) async fn control_recovery_run(
+        &self,
+        actor: Actor,
+        request: v1::ControlRecoveryRunRequest,
+    ) -> Result<v1::ControlRecoveryRunResponse> {
+        let v1::ControlRecoveryRunRequest {
+            request_id,
+            run,
+            action,
+            now,
+            retry,
+            skip,
+            in_place,
+            force,
+            step,
+        } = request;
+        for names in [&retry[..], &skip[..], std::slice::from_ref(&step)] {
+            check_names(names)?;
+        }
+        let decision = match action.as_str() {
+            "stop" | "abandon" => Decision::Stop {
+                now,
+                abandon: action == "abandon",
+            },
+            "resume" => Decision::Resume {
+                retry,
+                skip,
+                in_place,
+                force,
+            },
+            "undo" => Decision::Undo,
+            "approve" => Decision::Approve {
+                step: (!step.is_empty()).then_some(step),
+            },
+            _ => {
+                return Err(invalid(
+                    "the action must be stop, abandon, resume, undo or approve",
+                ));
+            }
+        };
+        let view = self.catalog.read().await?;
+        let run = find_run(&view, &run, matches!(decision, Decision::Stop { .. }))?.id;
+        self.change_recovery(actor, &request_id, RecoveryChange::Decide { run, decision })
+            .await?;
+        Ok(v1::ControlRecoveryRunResponse { run: run.to_string() })
+    }
+
+    async fn change_recovery(
+        &self,
+        actor: Actor,
+        request_id: &[u8],
+        change: RecoveryChange,
+    ) -> Result<Reply> {
+        self.catalog
+            .propose(actor, request_id_of(request_id)?, Command::Recovery(change))
+            .await
+    }
+
+    fn surroundings<'a>(&'a self, view: &'a CatalogView) -> Surroundings<'a> {
+        Surroundings {
+            view,
+            fleet: &*self.fleet,
+            channels: &self.channels,
+            now: self.catalog.now(),
+        }
+    }
+
+    fn wire_plan(&self, view: &CatalogView, record: &PlanRecord) -> Result<v1::RecoveryPlanInfo> {
+        let (mut problems, check) = match record.plan() {
+            Ok(plan) => self
+                .surroundings(view)
+                .readiness(&plan)
+                .map(|found| (found.problems, found.check))?,
+            Err(error) => (vec![error.to_string()], None),
+        };
+        problems.truncate(PROBLEMS_MAX);
+        let readiness = match &check {
+            _ if !problems.is_empty() => "not-ready",
+            Some(check) if check.state == holdfast_recovery::RunState::Succeeded => "ready",
+            _ => "unchecked",
+        };
+        let last = view
+            .recovery_runs(&record.name)?
+            .into_iter()
+            .find(|head| head.kind == RunKind::Real);
+        Ok(v1::RecoveryPlanInfo {
+            name: record.name.to_string(),
+            document: record.document.clone(),
+            changed_at: record.changed_at,
+            readiness: readiness.into(),
+            problems,
+            checked_at: check.map_or(0, |check| check.started_at),
+            last_run_id: last.map(|head| head.id.to_string()).unwrap_or_default(),
+            last_run_state: last
+                .map(|head| head.state.as_str().to_owned())
+                .unwrap_or_default(),
+            last_run_at: last.map_or(0, |head| head.started_at),
+        })
+    }
+
+    fn wire_run(&self, view: &CatalogView, run: &Run) -> Result<v1::RecoveryRun> {
+        let mut progress = Vec::new();
+        for step in run.steps.iter().filter(|step| step.state == StepState::Running) {
+            for id in &step.jobs {
+                let Some(job) = view.job(*id)?.filter(|job| !job.state.is_over()) else {
+                    continue;
+                };
+                let reported = self.fleet.progress(job.id).unwrap_or_default();
+                progress.push(v1::RecoveryProgress {
+                    step: step.task.name.clone(),
+                    agent: job.agent.to_string(),
+                    is_waiting: job.started_at == 0,
+                    phase: reported.phase.chars().take(NAME_MAX).collect(),
+                    files_done: reported.files_done,
+                    bytes_done: reported.bytes_done,
+                    bytes_total: reported.bytes_total,
+                });
+            }
+        }
+        Ok(v1::RecoveryRun {
+            id: run.id.to_string(),
+            plan: run.plan.name.to_string(),
+            kind: run.kind.as_str().into(),
+            state: run.state.as_str().into(),
+            record: serde_json::to_string(run).map_err(|error| Error::Internal(error.to_string()))?,
+            progress,
+            revision: run.revision,
+        })
+    }
+}
+
+fn find_plan(view: &CatalogView, name: &Name) -> Result<PlanRecord> {
+    view.recovery_plan(name)?
+        .ok_or_else(|| not_found(format!("there is no plan {name}; see `holdfastctl get plans`")))
+}
+
+/// The run with an ID, or a plan's unfinished real run, its unfinished drill, or its newest real run.
+fn find_run(view: &CatalogView, text: &str, include_drills: bool) -> Result<Run> {
+    if let Ok(id) = text.parse::<RunId>() {
+        if let Some(run) = view.recovery_run(id)? {
+            return Ok(run);
+        }
+        if text.parse::<Name>().is_err() {
+            return Err(not_found(format!(
+                "there is no run {id}; see `holdfastctl plan runs`"
+            )));
+        }
+    }
+    let name = find_plan(view, &name_of(text)?)?.name;
+    let mut heads = view.recovery_runs(&name)?;
+    heads.retain(|head| head.kind == RunKind::Real || (include_drills && head.kind == RunKind::Drill));
+    let head = heads
+        .iter()
+        .min_by_key(|head| (head.state.is_over(), head.kind != RunKind::Real));
+    let run = head.map(|head| view.recovery_run(head.id)).transpose()?.flatten();
+    run.ok_or_else(|| {
+        not_found(format!(
+            "plan {name} has not been run; see `holdfastctl plan runs {name}`"
+        ))
+    })
+}
+
+/// The names are recorded in the audit log, also when the request is refused.
+fn check_names(names: &[String]) -> Result<()> {
+    if names.len() > NAMES_MAX || names.iter().any(|name| name.len() > NAME_MAX) {
+        return Err(invalid(
+            "the request has too many step names, or one that is too long",
+        ));
+    }
+    Ok(())
+}
+
+fn not_found(text: String) -> Error {
+    Error::refused(ErrorKind::NotFound, text)
+}

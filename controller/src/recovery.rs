@@ -1,0 +1,11 @@
+//! Executes recovery plans. `holdfast_recovery` decides what happens next; these modules connect it to jobs and channels.
+
+mod checks;
+mod engine;
+pub(crate) mod launch;
+mod notify;
+pub(crate) mod readiness;
+mod settle;
+
+pub use checks::PlanChecks;
+pub use engine::advance_runs;

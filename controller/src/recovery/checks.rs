@@ -1,0 +1,103 @@
+//! Checks every plan periodically, so that `status` reports one that could not run.
+
+use super::{notify::ChannelMap, readiness::Surroundings};
+use crate::{
+    catalog::{
+        Command,
+        recovery::{RecoveryChange, RecoveryQueries as _},
+    },
+    duty::{Duty, Leading, Next},
+    error::{Error, Result},
+    fleet::Fleet,
+};
+use holdfast_core::Name;
+use holdfast_notify::ChannelConfig;
+use holdfast_recovery::{Finding, RecoveryPlan, Run, RunId, RunKind, RunState};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between checks of a plan that is ready.
+const READY_INTERVAL_MS: u64 = 6 * 3_600_000;
+/// The interval between checks of a plan that is not ready.
+const NOT_READY_INTERVAL_MS: u64 = 15 * 60_000;
+
+/// The duty that starts checks.
+pub struct PlanChecks {
+    fleet: Arc<dyn Fleet>,
+    channels: Arc<ChannelMap>,
+}
+
+impl PlanChecks {
+    /// The duty for these agents and notification channels.
+    #[must_use]
+    pub fn new(fleet: Arc<dyn Fleet>, channels: Arc<BTreeMap<Name, ChannelConfig>>) -> Self {
+        Self { fleet, channels }
+    }
+}
+
+#[async_trait::async_trait]
+impl Duty for PlanChecks {
+    fn name(&self) -> &'static str {
+        "plan checks"
+    }
+
+    async fn step(&mut self, leading: &Leading) -> Result<Next> {
+        let (view, mut started) = (leading.view(), Vec::new());
+        for record in view.recovery_plans()? {
+            // `status` reports an invalid plan.
+            let Ok(plan) = record.plan() else { continue };
+            let surroundings = Surroundings {
+                view: &view,
+                fleet: &*self.fleet,
+                channels: &self.channels,
+                now: leading.now(),
+            };
+            if !is_due(&surroundings, &plan)? {
+                continue;
+            }
+            let mut run = Run::new(
+                RunId::generate(),
+                plan.clone(),
+                RunKind::Check,
+                None,
+                plan.tasks(),
+            );
+            surroundings.prepare(&mut run)?;
+            match leading
+                .propose(Command::Recovery(RecoveryChange::Start(Box::new(run))))
+                .await
+            {
+                Ok(_) => started.push(record.name.to_string()),
+                Err(Error::Refused(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(if started.is_empty() {
+            Next::idle(POLL_INTERVAL)
+        } else {
+            Next::did(POLL_INTERVAL, format!("started checks of {}", started.join(", ")))
+        })
+    }
+}
+
+fn is_due(surroundings: &Surroundings<'_>, plan: &RecoveryPlan) -> Result<bool> {
+    // A real run changes the targets that a check examines.
+    let heads = surroundings.view.recovery_runs(&plan.name)?;
+    if heads
+        .iter()
+        .any(|head| matches!(head.kind, RunKind::Real | RunKind::Check) && !head.state.is_over())
+    {
+        return Ok(false);
+    }
+    let Some(check) = surroundings.last_check(plan)? else {
+        return Ok(true);
+    };
+    let age = surroundings.now.abs_diff(check.started_at);
+    if check.state == RunState::Succeeded {
+        return Ok(age >= READY_INTERVAL_MS);
+    }
+    // A step that had no agent or no backup has not been examined on its host yet.
+    let hid_steps = |finding: &Finding| finding.is_blocking && finding.reported_by.is_none();
+    Ok(age >= NOT_READY_INTERVAL_MS
+        || (check.findings.iter().any(hid_steps) && surroundings.catalog_problems(plan)?.is_empty()))
+}

@@ -1,0 +1,247 @@
+//! Advances the active runs on the leader. Everything except messages in transit is in the catalog, so a new leader simply
+//! continues.
+
+use super::{
+    launch,
+    notify::{self, ChannelMap},
+    settle,
+};
+use crate::{
+    catalog::{
+        Actor, Command, Queries as _, Reply,
+        model::{Job, JobWork},
+        recovery::{NewJob, RecoveryChange, RecoveryQueries as _},
+    },
+    error::{Error, Result},
+    fleet::Fleet,
+    raft::Catalog,
+};
+use futures::FutureExt as _;
+use holdfast_core::{Name, UnixMillis, limits};
+use holdfast_notify::ChannelConfig;
+use holdfast_policy::words;
+use holdfast_recovery::{Operation, Run, RunId, StepOutcome, StepRun, StepState};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{task::JoinHandle, time::Instant};
+use tokio_util::sync::CancellationToken;
+
+/// How often timeouts and messages are examined while the catalog does not change.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause after an error.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Agents enforce the timeout of an action themselves, and their error is more specific.
+const ACTION_GRACE_MS: u64 = 15_000;
+
+/// Advances runs whenever the catalog changes, until `stop`. Unlike a duty, it never rests, because pauses add to the RTO.
+pub async fn advance_runs(
+    catalog: Catalog,
+    fleet: Arc<dyn Fleet>,
+    channels: Arc<BTreeMap<Name, ChannelConfig>>,
+    stop: CancellationToken,
+) {
+    let mut applied = catalog.subscribe();
+    let mut engine = Engine {
+        catalog,
+        fleet,
+        channels,
+        began: Instant::now(),
+        deliveries: BTreeMap::new(),
+    };
+    let work = async move {
+        loop {
+            applied.borrow_and_update();
+            let changed = match engine.advance_all().await {
+                Ok(false) => applied.changed().await,
+                Ok(true) => tokio::time::timeout(POLL_INTERVAL, applied.changed())
+                    .await
+                    .unwrap_or(Ok(())),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot advance a recovery run; will retry");
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                    Ok(())
+                }
+            };
+            if changed.is_err() {
+                return;
+            }
+        }
+    };
+    stop.run_until_cancelled(work).await;
+}
+
+/// The delivery of one attempt of a `notify` step.
+enum Delivery {
+    Sending(JoinHandle<StepOutcome>),
+    /// Kept until the catalog has recorded it.
+    Done(StepOutcome),
+}
+
+struct Engine {
+    catalog: Catalog,
+    fleet: Arc<dyn Fleet>,
+    channels: Arc<ChannelMap>,
+    began: Instant,
+    /// By run, step and attempt.
+    deliveries: BTreeMap<(RunId, usize, u32), Delivery>,
+}
+
+impl Engine {
+    /// Returns whether any run is active. An error in one run does not hold up the others.
+    async fn advance_all(&mut self) -> Result<bool> {
+        let active = self.catalog.view().active_recovery_runs()?;
+        self.deliveries.retain(|(run, ..), _| active.contains(run));
+        let mut result = Ok(!active.is_empty());
+        for id in active {
+            if let Err(error) = self.advance(id).await {
+                result = Err(error);
+            }
+        }
+        result
+    }
+
+    /// Settles the finished steps and starts at most one. The resulting entry wakes the loop for the next.
+    async fn advance(&mut self, id: RunId) -> Result<()> {
+        let (view, now) = (self.catalog.view(), self.catalog.now());
+        let Some(stored) = view.recovery_run(id)? else {
+            return Ok(());
+        };
+        let (mut run, mut cancel) = (stored.clone(), Vec::<Job>::new());
+        for index in 0..run.steps.len() {
+            cancel.extend(self.observe(&mut run, index, now)?);
+        }
+        if let Some(index) = run.advance(now) {
+            let mut started = run.clone();
+            let proposed = match launch::start(&view, &mut started, index, now) {
+                Ok(create) => self.propose(started, create, &cancel).await,
+                Err(error) => Err(error),
+            };
+            let refusal = match proposed {
+                Err(Error::Refused(refusal)) if !refusal.kind.is_transient() => refusal,
+                other => return other,
+            };
+            // A restore that has run keeps its jobs, which a later retry repeats.
+            let step = &run.steps[index];
+            let jobs = if step.has_run {
+                step.jobs.clone()
+            } else {
+                Vec::new()
+            };
+            run.start_step(index, jobs, now);
+            run.finish_step(index, StepOutcome::NotStarted(refusal.text), now);
+        }
+        if run == stored && cancel.is_empty() {
+            return Ok(());
+        }
+        self.propose(run, Vec::new(), &cancel).await
+    }
+
+    /// Ends a step if it is over. Otherwise returns the jobs that a timeout or a stop request cancels.
+    fn observe(&mut self, run: &mut Run, index: usize, now: UnixMillis) -> Result<Vec<Job>> {
+        let step = &run.steps[index];
+        let outcome = match (step.state, &step.task.operation) {
+            (StepState::Running, Operation::Notify(_)) => self.deliver(run, index)?,
+            (StepState::Running, _) => return self.observe_jobs(run, index, now),
+            (StepState::Waiting, _) => None,
+            _ => return Ok(Vec::new()),
+        };
+        let timeout = step.task.timeout_ms;
+        let is_late = now >= step.started_at.saturating_add(timeout);
+        let late = || is_late.then(|| StepOutcome::Failed(format!("timed out after {}", words(timeout))));
+        if let Some(outcome) = outcome.or_else(late) {
+            run.finish_step(index, outcome, now);
+        }
+        Ok(Vec::new())
+    }
+
+    fn observe_jobs(&self, run: &mut Run, index: usize, now: UnixMillis) -> Result<Vec<Job>> {
+        let (view, step) = (self.catalog.view(), &run.steps[index]);
+        let found: Option<Vec<Job>> = step.jobs.iter().map(|id| view.job(*id)).collect::<Result<_>>()?;
+        let Some(mut jobs) = found else {
+            run.finish_step(
+                index,
+                StepOutcome::Interrupted("the record of its job has expired".into()),
+                now,
+            );
+            return Ok(Vec::new());
+        };
+        if jobs.iter().all(|job| job.state.is_over()) {
+            settle::finish(&view, run, index, &jobs)?;
+            return Ok(Vec::new());
+        }
+        jobs.retain(|job| !job.state.is_over());
+        let timed_out = jobs.iter().any(|job| self.is_late(step, job, now));
+        jobs.retain(|job| self.is_late(step, job, now) || run.cancels(step, job.started_at != 0));
+        run.steps[index].timed_out |= timed_out;
+        Ok(jobs)
+    }
+
+    fn is_late(&self, step: &StepRun, job: &Job, now: UnixMillis) -> bool {
+        let timeout = step.task.timeout_ms;
+        if job.started_at == 0 {
+            return now >= step.started_at.saturating_add(timeout);
+        }
+        // An agent that has not reached a new leader yet may hold a result.
+        if self.began.elapsed() < limits::LEASE_TTL {
+            return false;
+        }
+        let grace = if matches!(job.work, JobWork::Action(_)) {
+            ACTION_GRACE_MS
+        } else {
+            0
+        };
+        now >= job.started_at.saturating_add(timeout).saturating_add(grace)
+    }
+
+    /// Starts the delivery of a `notify` step if this leader has not done so, and returns its outcome once it is known.
+    fn deliver(&mut self, run: &Run, index: usize) -> Result<Option<StepOutcome>> {
+        let step = &run.steps[index];
+        let Operation::Notify(settings) = &step.task.operation else {
+            return Ok(None);
+        };
+        let cluster = self
+            .catalog
+            .view()
+            .meta()?
+            .map(|meta| meta.name)
+            .unwrap_or_default();
+        let delivery = self
+            .deliveries
+            .entry((run.id, index, step.attempts))
+            .or_insert_with(|| {
+                let (channels, problems) = notify::channels(&self.channels, settings);
+                let message = notify::message(cluster, run, settings, step.started_at);
+                Delivery::Sending(tokio::spawn(notify::send(channels, problems, message)))
+            });
+        if let Delivery::Sending(task) = &mut *delivery
+            && let Some(joined) = task.now_or_never()
+        {
+            *delivery = Delivery::Done(joined.unwrap_or_else(|error| StepOutcome::Failed(error.to_string())));
+        }
+        Ok(match delivery {
+            Delivery::Sending(_) => None,
+            Delivery::Done(outcome) => Some(outcome.clone()),
+        })
+    }
+
+    async fn propose(&self, run: Run, create: Vec<NewJob>, cancel: &[Job]) -> Result<()> {
+        let (id, plan, kind, state) = (run.id, run.plan.name.clone(), run.kind, run.state);
+        let change = RecoveryChange::Update {
+            run: Box::new(run),
+            create,
+            cancel: cancel.iter().map(|job| job.id).collect(),
+        };
+        let reply = self
+            .catalog
+            .propose(Actor::System, None, Command::Recovery(change))
+            .await?;
+        if matches!(reply, Reply::Put { changed: true, .. }) {
+            for job in cancel {
+                self.fleet.job_cancelled(job.id, &job.agent);
+            }
+            if !state.is_active() {
+                tracing::info!(run = %id, %plan, kind = kind.as_str(), state = state.as_str(), "a recovery run ended");
+            }
+        }
+        Ok(())
+    }
+}

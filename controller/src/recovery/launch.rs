@@ -1,0 +1,244 @@
+//! Turns a step into the jobs that agents execute.
+
+use crate::{
+    catalog::{
+        CatalogView, Queries as _,
+        model::{Action, ActionSpec, JobState, JobWork, RecoveryPoint, Requirement, RestoreStep},
+        recovery::NewJob,
+    },
+    error::{Error, Result},
+    recovery_restore,
+};
+use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
+use holdfast_recovery::{Operation, Phase, Run, RunKind, StandbyStep, StepRun, StepState, Task};
+
+/// A job without an ID.
+pub(crate) struct Order {
+    pub work: JobWork,
+    pub source: SourceRef,
+    pub agent: Name,
+}
+
+/// What a task would do now.
+#[derive(Default)]
+pub(crate) struct Work {
+    pub orders: Vec<Order>,
+    /// For a restore, one for each order.
+    pub points: Vec<RecoveryPoint>,
+    pub warnings: Vec<String>,
+}
+
+/// Starts the next attempt of a step, and returns the jobs to create.
+///
+/// # Errors
+/// `Refused` if the step cannot start. The run is then unchanged.
+pub(super) fn start(view: &CatalogView, run: &mut Run, index: usize, now: UnixMillis) -> Result<Vec<NewJob>> {
+    let step = &run.steps[index];
+    let new_job = |number: usize, Order { work, source, agent }: Order| NewJob {
+        id: job_id(run, index, number),
+        work,
+        source,
+        agent,
+    };
+    let (mut ids, mut jobs) = (Vec::<JobId>::new(), Vec::<NewJob>::new());
+    if step.has_run && matches!(step.task.operation, Operation::Restore(_)) {
+        for (number, id) in step.jobs.iter().enumerate() {
+            let job = repeated(view, step, *id)?.map(|order| new_job(number, order));
+            ids.push(job.as_ref().map_or(*id, |job| job.id));
+            jobs.extend(job);
+        }
+    } else {
+        let Work {
+            orders,
+            points,
+            warnings,
+        } = work(view, run, &step.task, now)?;
+        jobs.extend(
+            orders
+                .into_iter()
+                .enumerate()
+                .map(|(number, order)| new_job(number, order)),
+        );
+        ids.extend(jobs.iter().map(|job| job.id));
+        let subject = format!("step {}", step.task.name);
+        for warning in warnings {
+            run.add_finding(holdfast_recovery::Finding::new(&subject, &warning, "", false));
+        }
+        run.steps[index].points = points;
+    }
+    run.start_step(index, ids, now);
+    Ok(jobs)
+}
+
+/// The jobs that a task of this run would create now.
+///
+/// # Errors
+/// `Refused` if an agent, a key or a backup is missing.
+pub(crate) fn work(view: &CatalogView, run: &Run, task: &Task, now: UnixMillis) -> Result<Work> {
+    for agent in task.operation.agents() {
+        if view.agent(&agent)?.is_none() {
+            let text = format!("there is no agent {agent}; see `holdfastctl get agents`");
+            return Err(Error::refused(ErrorKind::NotFound, text));
+        }
+    }
+    let is_undo = run.phase == Phase::Undo;
+    let at = run.at.filter(|_| !is_undo);
+    let action = |agent: &Name, action: Action| Order {
+        work: JobWork::Action(ActionSpec {
+            action,
+            drill: (run.kind == RunKind::Drill).then(|| run.plan.name.clone()),
+            timeout_ms: task.timeout_ms,
+        }),
+        source: ActionSpec::source(agent),
+        agent: agent.clone(),
+    };
+    let order = match &task.operation {
+        Operation::Approval(_) | Operation::Notify(_) => return Ok(Work::default()),
+        Operation::Restore(step) => return restore(view, step, at, now),
+        Operation::Command(step) => action(
+            &step.agent,
+            Action::Command {
+                name: step.name.clone(),
+            },
+        ),
+        Operation::Check(step) => action(
+            &step.agent,
+            Action::Check {
+                name: step.name.clone(),
+            },
+        ),
+        Operation::Promote(_) if at.is_some() => {
+            return Err(Error::refused(
+                ErrorKind::Invalid,
+                "a standby cannot be promoted to an earlier time; omit --at, or restore a backup instead",
+            ));
+        }
+        Operation::Promote(step) => {
+            let (name, force) = (step.name.clone(), step.force || run.force);
+            action(&step.agent, Action::Promote { name, force })
+        }
+        Operation::Standby(step) => {
+            let (name, snapshot) = (step.name.clone(), base_backup(view, step, now)?.snapshot);
+            Order {
+                source: step.source.clone(),
+                ..action(&step.agent, Action::BuildStandby { name, snapshot })
+            }
+        }
+        Operation::Preflight { agent } => action(
+            agent,
+            Action::Preflight {
+                steps: requirements(view, run, agent, now)?,
+            },
+        ),
+        Operation::Cleanup { agent } => Order {
+            work: JobWork::DrillCleanup(run.plan.name.clone()),
+            source: ActionSpec::source(agent),
+            agent: agent.clone(),
+        },
+    };
+    Ok(Work {
+        orders: vec![order],
+        ..Work::default()
+    })
+}
+
+/// The tasks that a check or a dry run examines, with their undo steps, and whether the plan needs each to succeed.
+pub(crate) fn examined(run: &Run) -> impl Iterator<Item = (&Task, bool)> {
+    let is_included = |step: &&StepRun| {
+        step.state != StepState::Skipped && !matches!(step.task.operation, Operation::Preflight { .. })
+    };
+    run.steps.iter().filter(is_included).flat_map(|step| {
+        let undo = step.task.undo.as_deref().map(|undo| (undo, false));
+        std::iter::once((&step.task, !step.task.optional)).chain(undo)
+    })
+}
+
+fn restore(view: &CatalogView, step: &RestoreStep, at: Option<UnixMillis>, now: UnixMillis) -> Result<Work> {
+    let resolved = recovery_restore::resolve(view, step, at, now)?;
+    let mut work = Work {
+        warnings: resolved.warnings,
+        ..Work::default()
+    };
+    for job in resolved.jobs {
+        work.points.push(job.point);
+        work.orders.push(Order {
+            work: job.work,
+            source: job.source,
+            agent: job.agent,
+        });
+    }
+    Ok(work)
+}
+
+/// Selects the backup that a restore onto the standby's host would use.
+fn base_backup(view: &CatalogView, step: &StandbyStep, now: UnixMillis) -> Result<RecoveryPoint> {
+    if view
+        .source(&step.source)?
+        .is_some_and(|source| source.postgres.is_none())
+    {
+        let text = format!(
+            "{} is not a PostgreSQL source, so it cannot have a standby",
+            step.source
+        );
+        return Err(Error::refused(ErrorKind::Invalid, text));
+    }
+    let equivalent = RestoreStep {
+        source: Some(step.source.clone()),
+        agent: Some(step.agent.clone()),
+        to: Some("/standby".into()),
+        accept_loss: true,
+        ..RestoreStep::default()
+    };
+    let point = restore(view, &equivalent, None, now)?.points.pop();
+    point.ok_or_else(|| Error::Internal("a restore resolved to no snapshot".into()))
+}
+
+/// The jobs that the plan would give to an agent. Steps that cannot be resolved are already findings.
+fn requirements(view: &CatalogView, run: &Run, agent: &Name, now: UnixMillis) -> Result<Vec<Requirement>> {
+    let mut all = Vec::new();
+    for (task, _) in examined(run).filter(|(task, _)| task.operation.agents().contains(agent)) {
+        let orders = match work(view, run, task, now) {
+            Err(Error::Refused(_)) => continue,
+            other => other?.orders,
+        };
+        let own = orders.into_iter().filter(|order| order.agent == *agent);
+        all.extend(own.map(|order| Requirement {
+            step: task.name.clone(),
+            work: order.work,
+        }));
+    }
+    Ok(all)
+}
+
+/// Repeats a job of a restore unless it succeeded. The snapshot stays the same, so that a group remains consistent.
+fn repeated(view: &CatalogView, step: &StepRun, id: JobId) -> Result<Option<Order>> {
+    let Some(mut job) = view.job(id)? else {
+        let text = format!("the record of job {id} has expired; abandon this run and start a new one");
+        return Err(Error::refused(ErrorKind::NotFound, text));
+    };
+    if job.state == JobState::Succeeded {
+        return Ok(None);
+    }
+    if step.retry_in_place {
+        recovery_restore::resume(&mut job.work);
+    }
+    Ok(Some(Order {
+        work: job.work,
+        source: job.source,
+        agent: job.agent,
+    }))
+}
+
+/// The same attempt always gets the same ID. If the catalog is rolled back and starts it again, the agent refuses it.
+fn job_id(run: &Run, index: usize, number: usize) -> JobId {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(run.id.as_bytes());
+    for part in [index as u64, u64::from(run.steps[index].attempts), number as u64] {
+        hasher.update(&part.to_le_bytes());
+    }
+    let mut id = [0; 16];
+    hasher.finalize_xof().fill(&mut id[6..]);
+    // Jobs are listed and pruned by the time at the start of their ID.
+    id[..6].copy_from_slice(&run.started_at.saturating_add(index as u64).to_be_bytes()[2..]);
+    JobId(id)
+}

@@ -1,0 +1,188 @@
+//! Finds what would keep a plan from running, and prepares runs.
+//!
+//! Agents, keys and backups are examined in the catalog whenever someone asks. Sections, programs and space are known only to
+//! agents, so the result of the newest check stands for them.
+
+use super::{
+    launch,
+    notify::{self, ChannelMap},
+};
+use crate::{
+    catalog::{CatalogView, Queries as _, recovery::RecoveryQueries as _},
+    error::{Error, Result},
+    fleet::Fleet,
+};
+use holdfast_core::{ErrorKind, Name, UnixMillis};
+use holdfast_recovery::{
+    Finding, Operation, Phase, RecoveryPlan, Run, RunId, RunKind, RunState, StepRun, StepState, Task,
+};
+use std::collections::BTreeMap;
+
+/// What is examined.
+pub(crate) struct Surroundings<'a> {
+    pub view: &'a CatalogView,
+    pub fleet: &'a dyn Fleet,
+    pub channels: &'a ChannelMap,
+    pub now: UnixMillis,
+}
+
+/// Whether a plan could run now.
+pub(crate) struct Readiness {
+    /// The reasons why it could not.
+    pub problems: Vec<String>,
+    /// The newest completed check of its current document.
+    pub check: Option<Run>,
+}
+
+impl Surroundings<'_> {
+    /// Completes a new run with its findings. A check or a dry run only shows the plan's steps, and asks their agents.
+    ///
+    /// # Errors
+    /// `Refused` for a real run with a required step that cannot start. An offline agent may still connect in time.
+    pub fn prepare(&self, run: &mut Run) -> Result<()> {
+        let findings = self.examine_steps(run)?;
+        if run.kind == RunKind::Real {
+            return match findings.iter().find(|finding| finding.is_blocking) {
+                None => Ok(()),
+                Some(finding) => Err(Error::refused(
+                    ErrorKind::Conflict,
+                    format!(
+                        "plan {} was not started, because it cannot complete: {finding}. To run it without that \
+                         step, add --skip STEP",
+                        run.plan.name
+                    ),
+                )),
+            };
+        }
+        for finding in findings.into_iter().chain(self.offline_agents(run)?) {
+            run.add_finding(finding);
+        }
+        let agents = agents(run);
+        for step in run
+            .steps
+            .iter_mut()
+            .filter(|step| step.state == StepState::Pending)
+        {
+            step.state = StepState::Planned;
+        }
+        for (agent, is_required) in agents {
+            if self.fleet.is_connected(&agent) && self.view.agent(&agent)?.is_some() {
+                let task = Task::new(format!("preflight/{agent}"), 0, Operation::Preflight { agent });
+                run.steps.push(StepRun::new(
+                    Task {
+                        optional: !is_required,
+                        ..task
+                    },
+                    Phase::Main,
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a plan could run now.
+    pub fn readiness(&self, plan: &RecoveryPlan) -> Result<Readiness> {
+        let (check, mut problems) = (self.last_check(plan)?, Vec::new());
+        let reported = check.iter().flat_map(|check| &check.findings);
+        let reported = reported.filter(|finding| finding.reported_by.is_some() && finding.is_blocking);
+        problems.extend(
+            self.catalog_problems(plan)?
+                .iter()
+                .chain(reported)
+                .map(ToString::to_string),
+        );
+        let unanswered = check
+            .iter()
+            .flat_map(|check| &check.steps)
+            .filter(|step| step.is_blocking());
+        problems.extend(unanswered.map(|step| format!("the last check failed: {}", step.message)));
+        Ok(Readiness { problems, check })
+    }
+
+    /// The blocking findings that the controller can make without asking an agent.
+    pub(super) fn catalog_problems(&self, plan: &RecoveryPlan) -> Result<Vec<Finding>> {
+        let mut run = Run::new(
+            RunId::generate(),
+            plan.clone(),
+            RunKind::Check,
+            None,
+            plan.tasks(),
+        );
+        let mut findings = self.offline_agents(&run)?;
+        findings.extend(self.examine_steps(&mut run)?);
+        findings.retain(|finding| finding.is_blocking);
+        Ok(findings)
+    }
+
+    pub(super) fn last_check(&self, plan: &RecoveryPlan) -> Result<Option<Run>> {
+        let heads = self.view.recovery_runs(&plan.name)?;
+        let is_complete = |state| matches!(state, RunState::Succeeded | RunState::Failed);
+        let Some(head) = heads
+            .iter()
+            .find(|head| head.kind == RunKind::Check && is_complete(head.state))
+        else {
+            return Ok(None);
+        };
+        Ok(self.view.recovery_run(head.id)?.filter(|run| run.plan == *plan))
+    }
+
+    /// Resolves every step. A run that only shows its steps keeps the selected snapshots.
+    fn examine_steps(&self, run: &mut Run) -> Result<Vec<Finding>> {
+        let (mut findings, mut points) = (Vec::new(), BTreeMap::new());
+        for (task, is_required) in launch::examined(run) {
+            let subject = format!("step {}", task.name);
+            let mut warnings = match &task.operation {
+                Operation::Notify(step) => notify::channels(self.channels, step).1,
+                _ => Vec::new(),
+            };
+            match launch::work(self.view, run, task, self.now) {
+                Ok(work) => {
+                    warnings.extend(work.warnings);
+                    points.insert(task.name.clone(), work.points);
+                }
+                Err(Error::Refused(refusal)) => {
+                    findings.push(Finding::new(&subject, &refusal.text, "", is_required))
+                }
+                Err(error) => return Err(error),
+            }
+            findings.extend(
+                warnings
+                    .iter()
+                    .map(|warning| Finding::new(&subject, warning, "", false)),
+            );
+        }
+        if run.kind != RunKind::Real {
+            for step in &mut run.steps {
+                step.points = points.remove(&step.task.name).unwrap_or_default();
+            }
+        }
+        Ok(findings)
+    }
+
+    fn offline_agents(&self, run: &Run) -> Result<Vec<Finding>> {
+        let mut findings = Vec::new();
+        for (agent, is_required) in agents(run) {
+            if !self.fleet.is_connected(&agent) && self.view.agent(&agent)?.is_some() {
+                let subject = format!("agent {agent}");
+                findings.push(Finding::new(
+                    &subject,
+                    "it is offline",
+                    "start the agent",
+                    is_required,
+                ));
+            }
+        }
+        Ok(findings)
+    }
+}
+
+/// The agents of a run's steps, and whether the plan cannot complete without each.
+fn agents(run: &Run) -> BTreeMap<Name, bool> {
+    let mut all: BTreeMap<Name, bool> = BTreeMap::new();
+    for (task, is_required) in launch::examined(run) {
+        for agent in task.operation.agents() {
+            *all.entry(agent).or_default() |= is_required;
+        }
+    }
+    all
+}

@@ -1,0 +1,104 @@
+//! Derives the outcome of a step from its finished jobs.
+
+use super::launch;
+use crate::{
+    catalog::{
+        CatalogView,
+        model::{Job, JobOutcome, JobState},
+    },
+    error::Result,
+    recovery_restore,
+};
+use holdfast_core::{count_of, format_size};
+use holdfast_policy::words;
+use holdfast_recovery::{Finding, Operation, Run, StepOutcome, StepRun};
+
+/// Ends a step whose jobs are all over.
+pub(super) fn finish(view: &CatalogView, run: &mut Run, index: usize, jobs: &[Job]) -> Result<()> {
+    let outcome = match unsuccessful(run, &run.steps[index], jobs) {
+        Some(outcome) => outcome,
+        None => StepOutcome::Succeeded(record_success(view, run, index, jobs)?),
+    };
+    let finished_at = jobs.iter().map(|job| job.finished_at).max().unwrap_or_default();
+    run.finish_step(index, outcome, finished_at);
+    Ok(())
+}
+
+/// `None` if every job succeeded. A partial restore is a failure.
+fn unsuccessful(run: &Run, step: &StepRun, jobs: &[Job]) -> Option<StepOutcome> {
+    let bad = || jobs.iter().filter(|job| job.state != JobState::Succeeded);
+    let is_lost =
+        |job: &&Job| job.started_at != 0 && matches!(job.state, JobState::Interrupted | JobState::Cancelled);
+    let job = bad().find(is_lost).or_else(|| bad().next())?;
+    let (agent, timeout) = (&job.agent, words(step.task.timeout_ms));
+    let error = job.outcome.as_ref().map_or("", |outcome| outcome.error.as_str());
+    let why = match (job.state, &run.stop) {
+        (JobState::Cancelled, _) if step.timed_out && job.started_at == 0 => {
+            format!("agent {agent} did not accept the job within {timeout}; check that it is connected")
+        }
+        (JobState::Cancelled, _) if step.timed_out => {
+            format!("agent {agent} reported no result within {timeout}")
+        }
+        (JobState::Cancelled, Some(stop)) => format!("cancelled by {}", stop.by),
+        (JobState::Partial, _) => format!("job {} on {agent} is incomplete: {error}", job.id),
+        _ => format!("on {agent}: {error}"),
+    };
+    let was_cancelled = job.state == JobState::Cancelled && run.stop.is_none();
+    Some(if jobs.iter().all(|job| job.started_at == 0) {
+        StepOutcome::NotStarted(why)
+    } else if job.state == JobState::Interrupted
+        || (job.state == JobState::Cancelled && !(was_cancelled && step.task.operation.is_repeatable()))
+    {
+        StepOutcome::Interrupted(why)
+    } else {
+        StepOutcome::Failed(why)
+    })
+}
+
+/// Records recovery points and findings, and returns the step's message.
+fn record_success(view: &CatalogView, run: &mut Run, index: usize, jobs: &[Job]) -> Result<String> {
+    let outcomes = || jobs.iter().filter_map(|job| job.outcome.as_ref());
+    let summary = outcomes()
+        .find_map(JobOutcome::summary)
+        .unwrap_or_default()
+        .to_owned();
+    let step = &mut run.steps[index];
+    if !step.points.is_empty() {
+        for (point, job) in step.points.iter_mut().zip(jobs) {
+            *point = recovery_restore::measure(view, point, job)?;
+        }
+        step.recovery_point = step.points.iter().map(|point| point.at).min();
+        step.loss_ms = step
+            .points
+            .iter()
+            .map(holdfast_policy::RecoveryPoint::loss_ms)
+            .max();
+        let bytes = outcomes().fold(0_u64, |sum, outcome| sum.saturating_add(outcome.stats.bytes));
+        return Ok(format!(
+            "restored {} from {}",
+            format_size(bytes),
+            count_of(jobs.len(), "snapshot")
+        ));
+    }
+    match (&step.task.operation, jobs.first()) {
+        (Operation::Promote(_), Some(job)) => {
+            step.recovery_point = outcomes()
+                .find_map(JobOutcome::recovery_point)
+                .map(|at| at.min(job.finished_at));
+            step.loss_ms = step.recovery_point.map(|at| job.finished_at - at);
+        }
+        (Operation::Preflight { .. }, Some(job)) => {
+            for found in outcomes().flat_map(|outcome| &outcome.findings) {
+                let task = launch::examined(run).find(|(task, _)| task.name == found.what);
+                let is_blocking = task.is_none_or(|(_, is_required)| is_required);
+                let subject = format!("step {} on {}", found.what, job.agent);
+                run.add_finding(Finding {
+                    reported_by: Some(job.agent.clone()),
+                    ..Finding::new(&subject, &found.why, &found.fix, is_blocking)
+                });
+            }
+        }
+        _ => {}
+    }
+    Ok(summary)
+}
