@@ -9,6 +9,7 @@ mod actor;
 pub mod apply;
 pub mod command;
 mod database;
+pub mod drills;
 pub mod dump;
 pub mod groups;
 pub mod keys;

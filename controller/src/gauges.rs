@@ -1,10 +1,13 @@
 //! What `/metrics` shows of a controller: of the catalog whenever it is asked, of stores and problems as it was looked last.
 
+mod drills;
+
 use crate::{
     catalog::{
         CatalogView, Queries as _,
         model::{JobState, Source},
     },
+    drills::standings,
     error::Result,
     fleet::Fleet,
     health::{Health, Protection, Report},
@@ -99,6 +102,8 @@ impl Gauges {
             Gauge::one("pack_bytes", "Bytes of all registered packs", bytes),
         ];
         gauges.extend(of_sources(&view, self.catalog.now())?);
+        let now = self.catalog.now();
+        gauges.extend(drills::gauges(&standings(&view, now)?, now));
         if let Some(report) = &*self.report.lock() {
             gauges.extend(of_report(report));
             gauges.extend(of_copies(report));

@@ -1,6 +1,7 @@
 //! What is wrong, asked by `status`, by messages to people and by metrics alike: one list, so that none of them says something else.
 
 mod cluster;
+mod drills;
 mod hooks;
 mod keys;
 mod members;
@@ -20,6 +21,7 @@ use crate::{
     catalog::{CatalogView, Queries as _, model::JobState},
     certificate::Certificates,
     cluster::LocalMember,
+    drills::standings,
     duty::Board,
     error::Result,
     fleet::Fleet,
@@ -262,6 +264,9 @@ impl Health {
             channels: &self.member.config().notify,
             now,
         })?);
+        report
+            .concerns
+            .extend(drills::concerns(&standings(&view, now)?, now));
         count_agents(&view, scope, &mut report.counts)?;
         keys::concerns(
             &view,

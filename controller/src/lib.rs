@@ -20,6 +20,7 @@ pub mod cluster;
 pub mod config;
 pub mod copies;
 pub mod data;
+mod drills;
 pub mod duties;
 pub mod duty;
 pub mod error;

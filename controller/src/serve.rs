@@ -12,6 +12,7 @@ use crate::{
     config::Config,
     copies::Copies,
     data::{Data, DataParts},
+    drills::Drills,
     duties::{
         Channels, Collect, Retention, RootScrub, Schedules, Scrub, Tell, TestRestores, Tick, log_clock_steps,
     },
@@ -215,6 +216,7 @@ async fn assemble(
         Box::new(RootScrub::new(Arc::clone(&store))),
         Box::new(TestRestores::new(hub.clone())),
         Box::new(PlanChecks::new(hub.clone(), Arc::clone(&channels))),
+        Box::new(Drills::default()),
         Box::new(Tell::new(health.clone(), Arc::clone(&channels), reports)),
     ];
     let gauges = gauges::show(metrics.clone(), health.clone(), stop.clone());

@@ -3,6 +3,7 @@
 mod access;
 mod audit;
 mod disaster;
+mod drill;
 mod dump;
 mod examples;
 mod first_steps;
@@ -21,6 +22,7 @@ mod watch;
 pub(crate) use access::{ApproveArgs, CreateUserArgs, UserCommand};
 pub(crate) use audit::{AuditArgs, AuditCommand};
 pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
+pub(crate) use drill::{DrillCommand, ReportFormat};
 pub(crate) use dump::DumpArgs;
 pub(crate) use first_steps::{CreateBackupArgs, SetupArgs};
 pub(crate) use fleet::{AddressCommand, DeleteKind};

@@ -44,8 +44,8 @@ pub(crate) use gc::GcArgs;
 use crate::{
     address::Address,
     cli::{
-        AdminCommand, BackupCommand, Cli, Command, DiffArgs, JobCommand, JournalCommand, NotifyCommand,
-        RetentionCommand, SnapshotCommand, TokenCommand,
+        AdminCommand, BackupCommand, Cli, Command, DiffArgs, DrillCommand, JobCommand, JournalCommand,
+        NotifyCommand, PlanCommand, RetentionCommand, SnapshotCommand, TokenCommand,
     },
     cluster::Cluster,
     context::{self, Context},
@@ -234,6 +234,9 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Console(args) => crate::console::run(connect(config_dir).await?, args.listen).await,
         Command::Notify(NotifyCommand::Test { channel, output }) => {
             notify::test(&connect(config_dir).await?, channel.as_ref(), output.output).await
+        }
+        Command::Plan(PlanCommand::Drill(DrillCommand::VerifyReport { file, ca, output })) => {
+            plan::drill::verify(config_dir, &file, ca.as_deref(), output.output)
         }
         Command::Plan(command) => plan::run(&connect(config_dir).await?, command).await,
         Command::Takeover(args) => takeover::run(&connect(config_dir).await?, &args).await,

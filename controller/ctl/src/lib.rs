@@ -18,6 +18,7 @@ mod cli;
 mod commands;
 mod console;
 pub mod document;
+mod drills;
 mod output;
 mod progress;
 mod recovery;

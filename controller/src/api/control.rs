@@ -2,6 +2,7 @@
 
 mod addresses;
 mod approvals;
+mod drills;
 mod jobs;
 mod journals;
 mod lists;
@@ -530,6 +531,9 @@ control_service! {
     get_recovery_run: GetRecoveryRunRequest -> GetRecoveryRunResponse;
     list_recovery_runs: ListRecoveryRunsRequest -> ListRecoveryRunsResponse;
     test_channels: TestChannelsRequest -> TestChannelsResponse;
+    start_drill: StartDrillRequest -> StartDrillResponse;
+    list_drill_reports: ListDrillReportsRequest -> ListDrillReportsResponse;
+    get_drill_report: GetDrillReportRequest -> GetDrillReportResponse;
     list_tasks: ListTasksRequest -> ListTasksResponse;
     check_recovery: CheckRecoveryRequest -> CheckRecoveryResponse;
     gc: GcRequest -> GcResponse;

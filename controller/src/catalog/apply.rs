@@ -11,6 +11,7 @@ mod cluster_restores;
 mod clusters;
 mod damage;
 mod deleted_agents;
+mod drills;
 mod gc;
 mod history;
 mod identity;
@@ -197,6 +198,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         Command::Access(change) => users::change(cx, change),
         Command::Roster(change) => roster::change(cx, change),
         Command::Recovery(change) => recovery::change(cx, change),
+        Command::Drill(change) => drills::change(cx, change),
         Command::Replica(change) => replicas::change(cx, change),
         Command::Keys(change) => rotation::change(cx, change),
         Command::AddStore { store, site, path } => identity::add_store(cx, *store, site, path),
@@ -452,6 +454,7 @@ fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
             ),
         ) => true,
         (_, Command::Recovery(change)) => recovery::is_audited(change, reply),
+        (_, Command::Drill(change)) => drills::is_audited(change, reply),
         (_, Command::UseToken { .. } | Command::DeleteByPolicy { .. } | Command::PruneJournal { .. }) => {
             !matches!(reply, Reply::Refused(_))
         }

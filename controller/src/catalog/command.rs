@@ -443,6 +443,8 @@ pub enum Command {
     Roster(RosterChange),
     /// Changes a recovery plan or one of its runs.
     Recovery(super::recovery::RecoveryChange),
+    /// Starts, cleans up or closes a recovery drill.
+    Drill(super::drills::DrillChange),
     /// Changes users or approvals.
     Access(AccessChange),
     /// The catalog was rolled back, and may lack holds: nothing is deleted automatically. All users are revoked.

@@ -82,6 +82,8 @@ pub const RECOVERY_PLAN: Table = 0xc0;
 pub const RECOVERY_RUN: Table = 0xc1;
 pub const RECOVERY_HISTORY: Table = 0xc2;
 pub const RECOVERY_ACTIVE: Table = 0xc3;
+pub const DRILL_OPEN: Table = 0xc8;
+pub const DRILL_RECORD: Table = 0xc9;
 
 /// A key of `table` with these parts.
 #[must_use]

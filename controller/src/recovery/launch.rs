@@ -6,6 +6,7 @@ use crate::{
         model::{Action, ActionSpec, JobState, JobWork, RecoveryPoint, Requirement, RestoreStep},
         recovery::NewJob,
     },
+    drills,
     error::{Error, Result},
     recovery_restore,
 };
@@ -94,6 +95,9 @@ pub(crate) fn work(view: &CatalogView, run: &Run, task: &Task, now: UnixMillis) 
     };
     let order = match &task.operation {
         Operation::Approval(_) | Operation::Notify(_) => return Ok(Work::default()),
+        Operation::Restore(step) if run.kind == RunKind::Drill => {
+            return drills::resolve(view, &run.plan, (&task.name, step), now).map(work_of);
+        }
         Operation::Restore(step) => return restore(view, step, at, now),
         Operation::Command(step) => action(
             &step.agent,
@@ -154,7 +158,10 @@ pub(crate) fn examined(run: &Run) -> impl Iterator<Item = (&Task, bool)> {
 }
 
 fn restore(view: &CatalogView, step: &RestoreStep, at: Option<UnixMillis>, now: UnixMillis) -> Result<Work> {
-    let resolved = recovery_restore::resolve(view, step, at, now)?;
+    recovery_restore::resolve(view, step, at, now).map(work_of)
+}
+
+fn work_of(resolved: recovery_restore::ResolvedRestore) -> Work {
     let mut work = Work {
         warnings: resolved.warnings,
         ..Work::default()
@@ -167,7 +174,7 @@ fn restore(view: &CatalogView, step: &RestoreStep, at: Option<UnixMillis>, now: 
             agent: job.agent,
         });
     }
-    Ok(work)
+    work
 }
 
 /// Selects the backup that a restore onto the standby's host would use.

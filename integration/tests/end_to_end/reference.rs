@@ -74,7 +74,7 @@ fn exit_codes_are_current() {
     assert_current("exit-codes.md", &text);
 }
 
-/// Some metrics appear only with a PostgreSQL source, a schedule, a secondary store or a finished job.
+/// Some metrics appear only with a PostgreSQL source, a schedule, a secondary store, a drill or a finished job.
 #[test]
 fn metrics_are_current() {
     let mut world = Archiving::start("");
@@ -83,7 +83,8 @@ fn metrics_are_current() {
         let section = format!("[telemetry]\nmetrics_listen = \"127.0.0.1:{port}\"\n");
         text.replace("[telemetry]\n", &section)
     };
-    world.reconfigure(|text| listening(text, agent));
+    let scratch = world.path("scratch");
+    world.reconfigure(|text| format!("scratch = {scratch:?}\n{}", listening(text, agent)));
     let copy = world.cluster.dir().join("copy");
     fs::create_dir(&copy).unwrap();
     let cluster = &mut world.cluster;
@@ -93,6 +94,11 @@ fn metrics_are_current() {
     ));
     cluster.apply(&(source_document("db1/files", &copy, &[]) + "policy: standard\n"));
     let _ = cluster.backup(SOURCE).ok();
+    cluster.apply(
+        "kind: RecoveryPlan\nname: shop\ndrill: {schedule: '@every 30d'}\n\
+         steps: [{name: db, restore: {source: db1/main, agent: db1, to: /srv/pg}}]\n",
+    );
+    let _ = cluster.ctl(["plan", "drill", "shop"]).ok();
     let config = cluster.controller_config();
     fs::write(
         &config,

@@ -1,6 +1,6 @@
 //! `plan`: recovery plans and their runs.
 
-use super::{OutputArgs, examples};
+use super::{DrillCommand, OutputArgs, examples};
 use clap::{Args, Subcommand};
 use holdfast_core::Name;
 
@@ -83,6 +83,8 @@ pub(crate) enum PlanCommand {
         #[command(flatten)]
         output: OutputArgs,
     },
+    #[command(flatten)]
+    Drill(DrillCommand),
 }
 
 #[derive(Debug, Args)]

@@ -1,5 +1,6 @@
 //! `plan`: checks and runs recovery plans, and controls their runs.
 
+pub(super) mod drill;
 mod follow;
 mod summary;
 
@@ -35,6 +36,7 @@ pub(super) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
             )
             .await
         }
+        PlanCommand::Drill(command) => drill::run(cluster, command).await,
         PlanCommand::Run(args) => run_plan(cluster, args).await,
         PlanCommand::Stop {
             run,

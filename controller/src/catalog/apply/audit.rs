@@ -216,6 +216,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::Access(change) => super::users::describe(change),
         Command::Roster(change) => super::roster::describe(change),
         Command::Recovery(change) => super::recovery::describe(change),
+        Command::Drill(change) => change.describe(),
         Command::Replica(change) => super::replicas::describe(change),
         Command::Keys(change) => super::rotation::describe(change),
         Command::AddStore { store, site, .. } => ("store.add", format!("{site} ({store})")),

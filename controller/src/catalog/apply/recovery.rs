@@ -6,6 +6,7 @@ use crate::{
     catalog::{
         access::{AccessQueries as _, Operation},
         command::Reply,
+        drills::{REPORTS_KEPT, records_prefix},
         keys,
         kv::Read,
         query::Queries,
@@ -179,11 +180,14 @@ fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
         }
         remove(cx, name, &head);
     }
+    for (key, _) in cx.txn.page(&records_prefix(name), None, REPORTS_KEPT)? {
+        cx.txn.delete(key);
+    }
     cx.txn.delete(plan_key(name));
     Ok(Reply::Done)
 }
 
-fn start<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outcome {
+pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outcome {
     let name = run.plan.name.clone();
     require_plan(cx, &name)?;
     let (active_max, kept) = match run.kind {

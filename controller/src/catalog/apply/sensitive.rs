@@ -125,6 +125,7 @@ pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option
 
         // These destroy nothing. Revocation must not wait for a second person.
         Command::Access(_)
+        | Command::Drill(_)
         | Command::AddAdminKey { .. }
         | Command::CancelJob { .. }
         | Command::CreateToken { .. }

@@ -10,10 +10,10 @@ use tonic::{Code, Request, Status, client::Grpc};
 
 const VIEWER: &str = "Status ListSites ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies ListSchedule \
     ListSnapshots ListSources ListTasks ListVaults PlanRetention WatchJob \
-    GetRecoveryRun ListRecoveryPlans ListRecoveryRuns";
+    GetDrillReport ListDrillReports GetRecoveryRun ListRecoveryPlans ListRecoveryRuns";
 const AUDITOR: &str = "ListAudit ListUsers";
 const OPERATOR: &str = "CancelJob CheckRecovery RunBackup RunCheck RunClusterRestore RunRestore RunTestRestore VerifyStores \
-    StartRecoveryRun ControlRecoveryRun";
+    StartDrill StartRecoveryRun ControlRecoveryRun";
 const DATA_READS: &str = "BrowseJournal Fetch FindJournal GetRoot";
 const KIT_ADMIN: &str = "BeginRenewal DistributeKeys FinishRenewal PutVault RotateKey TakeOver";
 /// The calls of `ControlService` that a limited user may make. `tenants` checks each of them.

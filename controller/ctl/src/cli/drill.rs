@@ -1,0 +1,70 @@
+//! The `plan` subcommands for drills and their reports.
+
+use super::OutputArgs;
+use clap::{Subcommand, ValueEnum};
+use std::path::PathBuf;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum DrillCommand {
+    /// Rehearse a plan in scratch directories, clean up, and show the report.
+    ///
+    /// Exits with 1 if the drill fails or is stopped, and with 4 if it misses its RTO or RPO target.
+    #[command(after_help = "Examples:\n  holdfastctl plan drill shop")]
+    Drill {
+        /// The plan.
+        name: String,
+        /// Print the ID of the run and exit without waiting.
+        #[arg(long)]
+        detach: bool,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// List finished drills, newest first.
+    #[command(after_help = "Examples:\n  holdfastctl plan reports shop")]
+    Reports {
+        /// The plan [default: all plans].
+        name: Option<String>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Show the report of a drill, or export it with a signature.
+    #[command(
+        after_help = "Examples:\n  holdfastctl plan report shop\n  holdfastctl plan report shop --out shop-june.html"
+    )]
+    Report {
+        /// The plan.
+        name: String,
+        /// The ID of the drill's run [default: the newest finished drill].
+        #[arg(long, value_name = "ID")]
+        run: Option<String>,
+        /// The format [default: text; with --out, html for a name that ends in .html, and json otherwise].
+        #[arg(long, value_enum)]
+        format: Option<ReportFormat>,
+        /// File to write; must not exist [default: standard output].
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
+    /// Verify the signature of an exported report without contacting the cluster.
+    ///
+    /// Exits with 4 if the file was changed or was not signed by a controller of the cluster.
+    #[command(after_help = "Examples:\n  holdfastctl plan verify-report shop-june.html")]
+    VerifyReport {
+        /// The HTML or JSON report.
+        file: PathBuf,
+        /// The cluster's root certificate in PEM format [default: the one in your context].
+        #[arg(long, value_name = "FILE")]
+        ca: Option<PathBuf>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ReportFormat {
+    /// Plain text, without a signature.
+    Text,
+    /// Signed JSON.
+    Json,
+    /// A signed, self-contained page.
+    Html,
+}

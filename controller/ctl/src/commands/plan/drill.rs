@@ -1,0 +1,229 @@
+//! `plan drill`, `plan reports`, `plan report` and `plan verify-report`.
+
+use super::follow::follow;
+use crate::{
+    cli::{DrillCommand, ReportFormat},
+    cluster::Cluster,
+    context::{self, Context},
+    drills,
+    error::{Result, fault, lift},
+    output::{self, Format, Row},
+};
+use holdfast_core::{ClusterId, ErrorKind, escape, message};
+use holdfast_net::{
+    drill_report::{Report, Step, Summary, Verdict, duration},
+    durable, pem,
+    pki::Fingerprint,
+    signed_file,
+};
+use serde::Serialize;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+/// How often the report is requested during the cleanup.
+const POLL: Duration = Duration::from_millis(300);
+/// The largest report or certificate file that is read.
+const FILE_MAX: usize = holdfast_core::limits::MESSAGE_MAX;
+
+pub(super) async fn run(cluster: &Cluster, command: DrillCommand) -> Result<()> {
+    match command {
+        DrillCommand::Drill { name, detach, output } => drill(cluster, &name, detach, output.output).await,
+        DrillCommand::Reports { name, output } => output::print(&output::rows(
+            &drills::list(cluster, name.as_deref()).await?,
+            output.output,
+        )?),
+        DrillCommand::Report {
+            name,
+            run,
+            format,
+            out,
+        } => export(cluster, &name, run.as_deref(), format, out.as_deref()).await,
+        DrillCommand::VerifyReport { file, ca, output } => verify(
+            Some(cluster.context.dir.clone()),
+            &file,
+            ca.as_deref(),
+            output.output,
+        ),
+    }
+}
+
+async fn drill(cluster: &Cluster, plan: &str, detach: bool, format: Format) -> Result<()> {
+    let run = drills::start(cluster, plan).await?;
+    if detach {
+        return output::report_as(&serde_json::json!({"plan": plan, "run": run}), format, || {
+            format!("{run}\n")
+        });
+    }
+    follow(cluster, &run).await?;
+    let cleaned_up = async {
+        loop {
+            match drills::report(cluster, plan, Some(&run)).await {
+                Err(error) if error.kind == ErrorKind::Conflict => tokio::time::sleep(POLL).await,
+                report => break report,
+            }
+        }
+    };
+    message!("cleaning up");
+    let report = tokio::select! {
+        report = cleaned_up => report?,
+        _ = tokio::signal::ctrl_c() => {
+            return Err(fault(ErrorKind::Interrupted, format!("stopped waiting; the cleanup of drill {run} continues")));
+        }
+    };
+    let text = text(&report)?;
+    output::report_as(&report, format, || text)?;
+    let (kind, outcome) = match report.verdict {
+        Verdict::Passed => return Ok(()),
+        Verdict::MissedTarget => (ErrorKind::Findings, "missed a target"),
+        Verdict::Failed => (ErrorKind::Io, "failed"),
+        Verdict::Stopped => (ErrorKind::Io, "was stopped"),
+    };
+    Err(fault(kind, format!("the drill of plan {plan} {outcome}")))
+}
+
+async fn export(
+    cluster: &Cluster,
+    plan: &str,
+    run: Option<&str>,
+    format: Option<ReportFormat>,
+    out: Option<&Path>,
+) -> Result<()> {
+    let format = format.unwrap_or(match out {
+        None => ReportFormat::Text,
+        Some(path) if path.extension().is_some_and(|extension| extension == "html") => ReportFormat::Html,
+        Some(_) => ReportFormat::Json,
+    });
+    let content = match format {
+        ReportFormat::Text => text(&drills::report(cluster, plan, run).await?)?.into_bytes(),
+        ReportFormat::Json => drills::export(cluster, plan, run, signed_file::Format::Json).await?,
+        ReportFormat::Html => drills::export(cluster, plan, run, signed_file::Format::Html).await?,
+    };
+    let Some(path) = out else {
+        return output::print_bytes(&content);
+    };
+    durable::create(path, &content, durable::PRIVATE_FILE).map_err(lift)?;
+    message!("Wrote {}.", path.display());
+    Ok(())
+}
+
+#[derive(Serialize)]
+struct Verified {
+    cluster: ClusterId,
+    signed_by: String,
+    signed_at: Option<String>,
+}
+
+/// Needs no connection.
+pub(in crate::commands) fn verify(
+    config_dir: Option<PathBuf>,
+    path: &Path,
+    ca: Option<&Path>,
+    format: Format,
+) -> Result<()> {
+    let root = match ca {
+        Some(ca) => pem::certificates(&durable::read_text(ca, FILE_MAX).map_err(lift)?)
+            .map_err(lift)?
+            .swap_remove(0),
+        None => Context::load(context::directory(config_dir)?)?.root,
+    };
+    let file = durable::read(path, FILE_MAX).map_err(lift)?;
+    let invalid = |why: &dyn std::fmt::Display| {
+        fault(
+            ErrorKind::Findings,
+            format!("{} is not an authentic report: {why}", path.display()),
+        )
+    };
+    let file = std::str::from_utf8(&file).map_err(|error| invalid(&error))?;
+    let signer = signed_file::verify(file, Fingerprint::of(&root)).map_err(|error| invalid(&error))?;
+    let verified = Verified {
+        cluster: signer.identity.cluster,
+        signed_by: signer.identity.actor(),
+        signed_at: output::time(signer.signed_at),
+    };
+    output::report_as(&verified, format, || {
+        format!(
+            "The signature is valid. The report is unchanged since {} of cluster {} signed it at {}.\n",
+            verified.signed_by,
+            verified.cluster,
+            output::short_time(signer.signed_at)
+        )
+    })
+}
+
+fn text(report: &Report) -> Result<String> {
+    let stores = report
+        .store
+        .as_ref()
+        .map_or_else(|| "any".into(), |store| format!("only {store}"));
+    let mut lines = vec![
+        format!(
+            "Drill {} of plan {}: {}",
+            report.run,
+            report.plan,
+            report.verdict.as_str()
+        ),
+        format!("Started  {}", report.started_at),
+        format!("Stores   {stores}"),
+        format!("RTO      {}", report.rto.text()),
+        format!("RPO      {}", report.rpo.text()),
+    ];
+    if !report.findings.is_empty() {
+        lines.push(String::new());
+        lines.push("Findings:".into());
+        lines.extend(report.findings.iter().map(|finding| format!("  {finding}")));
+    }
+    let lines: Vec<String> = lines.iter().map(|line| escape(line)).collect();
+    let mut text = format!(
+        "{}\n\n{}",
+        lines.join("\n"),
+        output::rows(&report.steps, Format::Table)?
+    );
+    if !report.trend.is_empty() {
+        text.push_str("\nEarlier drills:\n");
+        text.push_str(&output::rows(&report.trend, Format::Table)?);
+    }
+    Ok(text)
+}
+
+impl Row for Summary {
+    const LIST: &'static str = "DrillList";
+    const COLUMNS: &'static [&'static str] = &["PLAN", "RUN", "STARTED", "RESULT", "RTO", "RPO"];
+    const NARROW: usize = 6;
+
+    fn name(&self) -> String {
+        self.run.clone()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.plan.clone(),
+            self.run.clone(),
+            self.started_at.clone(),
+            self.verdict.as_str().into(),
+            self.rto.text(),
+            self.rpo.text(),
+        ]
+    }
+}
+
+impl Row for Step {
+    const LIST: &'static str = "DrillStepList";
+    const COLUMNS: &'static [&'static str] = &["STEP", "AGENT", "STATE", "DURATION", "DETAIL"];
+    const NARROW: usize = 5;
+
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name.clone(),
+            self.agent.clone(),
+            self.state.clone(),
+            self.duration_ms.map(duration).unwrap_or_default(),
+            self.detail.clone(),
+        ]
+    }
+}

@@ -1,0 +1,110 @@
+//! Starting drills, and exporting their signed reports.
+
+use super::{Control, name_of};
+use crate::{
+    catalog::{
+        Actor, Command, Queries as _,
+        drills::{DrillChange, DrillQueries as _, DrillRecord},
+        keys,
+        recovery::RecoveryQueries as _,
+    },
+    check::lift,
+    drills::{html, new_run},
+    error::{Error, Result},
+    wire::{id, invalid},
+};
+use holdfast_core::{ErrorKind, JobId};
+use holdfast_net::signed_file::{Format, sign};
+use holdfast_proto::v1;
+use holdfast_recovery::{RecoveryPlan, RunKind};
+
+/// The most drills in one response.
+const LISTED_MAX: usize = 1000;
+
+impl Control {
+    pub(super) async fn start_drill(
+        &self,
+        actor: Actor,
+        request: v1::StartDrillRequest,
+    ) -> Result<v1::StartDrillResponse> {
+        let name = name_of(&request.plan)?;
+        let run: JobId = if request.run.is_empty() {
+            JobId::generate()
+        } else {
+            id(&request.run)?
+        };
+        let view = self.catalog.read().await?;
+        let record = view.recovery_plan(&name)?.ok_or_else(|| {
+            Error::refused(
+                ErrorKind::NotFound,
+                format!("there is no plan {name}; see `holdfastctl get plans`"),
+            )
+        })?;
+        let plan = RecoveryPlan::from_json(&record.document)
+            .and_then(|plan| plan.check_drill().map(|()| plan))
+            .map_err(|why| invalid(format!("plan {name}: {why}")))?;
+        let known = view.recovery_run(run)?;
+        if known.is_none_or(|known| known.plan.name != name || known.kind != RunKind::Drill) {
+            let change = DrillChange::Start(Box::new(new_run(run, plan)));
+            self.catalog.propose(actor, None, Command::Drill(change)).await?;
+        }
+        Ok(v1::StartDrillResponse { run: run.to_string() })
+    }
+
+    pub(super) async fn list_drill_reports(
+        &self,
+        _actor: Actor,
+        request: v1::ListDrillReportsRequest,
+    ) -> Result<v1::ListDrillReportsResponse> {
+        let view = self.catalog.read().await?;
+        let mut drills: Vec<DrillRecord> = match request.plan.as_str() {
+            "" => view.all(&[keys::DRILL_RECORD])?,
+            plan => view.drill_records(&name_of(plan)?)?,
+        };
+        drills.sort_by_key(|drill| std::cmp::Reverse(drill.started_at));
+        let summaries = drills
+            .iter()
+            .take(LISTED_MAX)
+            .map(|drill| serde_json::to_string(&drill.report.summary()));
+        Ok(v1::ListDrillReportsResponse {
+            summaries: summaries
+                .collect::<Result<_, _>>()
+                .map_err(|error| Error::Internal(error.to_string()))?,
+        })
+    }
+
+    pub(super) async fn get_drill_report(
+        &self,
+        _actor: Actor,
+        request: v1::GetDrillReportRequest,
+    ) -> Result<v1::GetDrillReportResponse> {
+        let (plan, run) = (name_of(&request.plan)?, request.run);
+        let view = self.catalog.read().await?;
+        if view
+            .open_drill(&plan)?
+            .is_some_and(|open| open.run.to_string() == run)
+        {
+            return Err(Error::refused(
+                ErrorKind::Conflict,
+                format!("drill {run} has not finished"),
+            ));
+        }
+        let mut drills = view.drill_records(&plan)?.into_iter();
+        let Some(DrillRecord { report, .. }) = drills.find(|drill| run.is_empty() || drill.report.run == run)
+        else {
+            let which = if run.is_empty() { "" } else { "such " };
+            let text = format!("plan {plan} has no {which}drill report; see `holdfastctl plan reports`");
+            return Err(Error::refused(ErrorKind::NotFound, text));
+        };
+        let (text, format) = if request.html {
+            (html(&report), Format::Html)
+        } else {
+            let json =
+                serde_json::to_string_pretty(&report).map_err(|error| Error::Internal(error.to_string()))?;
+            (json, Format::Json)
+        };
+        let now = holdfast_core::unix_millis(holdfast_core::now());
+        let file = sign(&text, format, &self.certificates.current().tls, now).map_err(lift)?;
+        Ok(v1::GetDrillReportResponse { file: file.into() })
+    }
+}

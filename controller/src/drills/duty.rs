@@ -1,0 +1,121 @@
+//! The leader's background task for drills: it starts scheduled ones, cleans up after every one, and writes the reports.
+
+use super::{jobs::new_run, report, standing::standings};
+use crate::{
+    catalog::{
+        CatalogView, Command, Queries as _,
+        drills::{DrillChange, DrillQueries as _, OpenDrill},
+        keys,
+        model::{Job, JobState},
+        recovery::RecoveryQueries as _,
+    },
+    duty::{Duty, Leading, Next},
+    error::{Error, Result},
+};
+use holdfast_core::{JobId, Name, UnixMillis};
+use std::{collections::BTreeMap, time::Duration};
+
+/// How often schedules are checked, and open drills.
+const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(200));
+/// The pause after the catalog refused to start a scheduled drill, for example during a real recovery.
+const REFUSED_PAUSE_MS: u64 = 60_000;
+/// How long a report waits for an offline agent. Its cleanup job stays queued afterwards.
+const OFFLINE_WAIT_MS: u64 = 5 * 60_000;
+/// Cleanup jobs for one agent. The agent also cleans up whenever it starts.
+const CLEANUP_ATTEMPTS_MAX: u32 = 3;
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Drills {
+    /// When the last start of a plan's drill was refused.
+    refused_at: BTreeMap<Name, UnixMillis>,
+}
+
+#[async_trait::async_trait]
+impl Duty for Drills {
+    fn name(&self) -> &'static str {
+        "drills"
+    }
+
+    async fn step(&mut self, leading: &Leading) -> Result<Next> {
+        let (view, now) = (leading.view(), leading.now());
+        let open: Vec<OpenDrill> = view.all(&[keys::DRILL_OPEN])?;
+        let mut changes = Vec::new();
+        for drill in &open {
+            changes.extend(conclude(&view, drill, now)?);
+        }
+        self.refused_at
+            .retain(|_, at| now.abs_diff(*at) < REFUSED_PAUSE_MS);
+        for standing in standings(&view, now)? {
+            let name = &standing.plan.name;
+            let is_blocked =
+                self.refused_at.contains_key(name) || open.iter().any(|drill| drill.plan == *name);
+            if !is_blocked && standing.next_at.is_some_and(|at| at <= now) {
+                changes.push(DrillChange::Start(Box::new(new_run(
+                    JobId::generate(),
+                    standing.plan,
+                ))));
+            }
+        }
+        let mut done = None;
+        for change in changes {
+            let (action, object) = change.describe();
+            let started = match &change {
+                DrillChange::Start(run) => Some(run.plan.name.clone()),
+                _ => None,
+            };
+            match leading.propose(Command::Drill(change)).await {
+                Ok(_) => done = Some(format!("{action} {object}")),
+                Err(Error::Refused(refusal)) => {
+                    tracing::warn!(action, object, %refusal, "cannot advance a drill; will retry");
+                    self.refused_at.extend(started.map(|plan| (plan, now)));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let pause = if open.is_empty() { PAUSE.0 } else { PAUSE.1 };
+        Ok(Next { pause, done })
+    }
+}
+
+/// What an open drill needs next: nothing while it runs, then cleanup jobs, then its report.
+fn conclude(view: &CatalogView, drill: &OpenDrill, now: UnixMillis) -> Result<Vec<DrillChange>> {
+    let run = view.recovery_run(drill.run)?;
+    if run.as_ref().is_some_and(|run| !run.state.is_over()) {
+        return Ok(Vec::new());
+    }
+    let (mut changes, mut jobs, mut is_waiting) = (Vec::new(), Vec::<Job>::new(), false);
+    for cleanup in &drill.cleanup {
+        if view.agent(&cleanup.agent)?.is_none() {
+            continue;
+        }
+        let job = cleanup.job.map(|job| view.job(job)).transpose()?.flatten();
+        let needs_job = job
+            .as_ref()
+            .is_none_or(|job| matches!(job.state, JobState::Failed | JobState::Interrupted));
+        if needs_job && cleanup.attempts < CLEANUP_ATTEMPTS_MAX {
+            changes.push(DrillChange::CleanUp {
+                plan: drill.plan.clone(),
+                run: drill.run,
+                agent: cleanup.agent.clone(),
+                job: JobId::generate(),
+            });
+        } else if let Some(job) = job {
+            is_waiting |= job.state == JobState::Running
+                || (!job.state.is_over() && now.saturating_sub(job.created_at) < OFFLINE_WAIT_MS);
+            jobs.push(job);
+        }
+    }
+    if is_waiting || !changes.is_empty() {
+        return Ok(changes);
+    }
+    let earlier = view.drill_records(&drill.plan)?;
+    let report = run
+        .zip(view.meta()?)
+        .map(|(run, meta)| report::build(meta.cluster, &run, &jobs, &earlier, now));
+    Ok(vec![DrillChange::Finish {
+        plan: drill.plan.clone(),
+        run: drill.run,
+        report: report.map(Box::new),
+    }])
+}

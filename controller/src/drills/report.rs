@@ -1,0 +1,162 @@
+//! Builds the report of a drill from its run and its cleanup jobs.
+
+use crate::catalog::{
+    drills::DrillRecord,
+    model::{Job, JobState},
+};
+use holdfast_core::{ClusterId, UnixMillis};
+use holdfast_net::drill_report::{Measure, Report, Step, Verdict};
+use holdfast_recovery::{Operation, Run, RunState, StepRun, StepState, Task};
+
+/// Earlier drills that a report shows: a year of monthly drills.
+const TREND_MAX: usize = 12;
+
+pub(super) fn build(
+    cluster: ClusterId,
+    run: &Run,
+    cleanup: &[Job],
+    earlier: &[DrillRecord],
+    now: UnixMillis,
+) -> Report {
+    let is_recovered = run.state == RunState::Succeeded;
+    let measure = |measure: holdfast_recovery::Measure| Measure {
+        measured_ms: measure.measured_ms.filter(|_| is_recovered),
+        target_ms: measure.target_ms,
+    };
+    let (rto, rpo) = (measure(run.rto()), measure(run.rpo()));
+    let mut findings = Vec::from_iter((!is_recovered).then(|| run.reason.clone()));
+    for job in cleanup.iter().filter(|job| job.state != JobState::Succeeded) {
+        findings.push(format!(
+            "scratch data may remain on agent {}: {}",
+            job.agent,
+            cleanup_detail(job)
+        ));
+    }
+    for (name, measure) in [("RTO", rto), ("RPO", rpo)] {
+        if is_recovered && measure.is_missed() {
+            findings.push(format!("the {name} was {}", measure.text()));
+        }
+    }
+    findings.extend(run.findings.iter().map(ToString::to_string));
+    let mut steps = Vec::new();
+    for task in run.plan.tasks() {
+        let executed = run.steps.iter().find(|step| step.task.name == task.name);
+        findings.extend(limitation(&task, executed));
+        steps.push(executed.map_or_else(|| skipped_step(&task), executed_step));
+    }
+    steps.extend(cleanup.iter().map(cleanup_step));
+    let verdict = match run.state {
+        _ if cleanup.iter().any(|job| job.state != JobState::Succeeded) => Verdict::Failed,
+        RunState::Succeeded if rto.is_missed() || rpo.is_missed() => Verdict::MissedTarget,
+        RunState::Succeeded => Verdict::Passed,
+        RunState::Abandoned => Verdict::Stopped,
+        _ => Verdict::Failed,
+    };
+    let store = run
+        .plan
+        .drill
+        .as_ref()
+        .and_then(|settings| settings.store.as_ref());
+    Report {
+        cluster,
+        plan: run.plan.name.to_string(),
+        run: run.id.to_string(),
+        requested_by: run.requested_by.clone(),
+        store: store.map(ToString::to_string),
+        started_at: time(run.started_at),
+        finished_at: time(now),
+        verdict,
+        rto,
+        rpo,
+        steps,
+        findings,
+        trend: earlier
+            .iter()
+            .take(TREND_MAX)
+            .map(|drill| drill.report.summary())
+            .collect(),
+    }
+}
+
+/// A difference from a real recovery that affects what the measurements mean.
+fn limitation(task: &Task, executed: Option<&StepRun>) -> Option<String> {
+    let name = &task.name;
+    let restores = executed.is_some_and(|step| step.task.operation.recovers_data());
+    match &task.operation {
+        operation if operation.recovers_data() && !restores => Some(format!(
+            "step {name} recovers data but was not tested, so the RTO and RPO do not cover it"
+        )),
+        Operation::Restore(step) if step.targets().iter().any(|target| target.into.is_some()) => {
+            Some(format!(
+                "step {name} restored files instead of loading a server, so the RTO excludes the time to load them"
+            ))
+        }
+        _ => None,
+    }
+}
+
+fn executed_step(step: &StepRun) -> Step {
+    let operation = &step.task.operation;
+    let agents: Vec<String> = operation.agents().iter().map(ToString::to_string).collect();
+    Step {
+        name: step.task.name.clone(),
+        kind: operation.kind().into(),
+        agent: agents.join(", "),
+        state: match step.state {
+            StepState::Pending => "not-run",
+            state => state.as_str(),
+        }
+        .into(),
+        duration_ms: step.duration_ms(),
+        detail: match step.message.as_str() {
+            "" => operation.describe(),
+            message => format!("{}: {message}", operation.describe()),
+        },
+    }
+}
+
+fn skipped_step(task: &Task) -> Step {
+    Step {
+        name: task.name.clone(),
+        kind: task.operation.kind().into(),
+        agent: String::new(),
+        state: "skipped".into(),
+        duration_ms: None,
+        detail: format!("no drill replacement for: {}", task.operation.describe()),
+    }
+}
+
+fn cleanup_step(job: &Job) -> Step {
+    let has_run = job.state.is_over() && job.started_at > 0;
+    Step {
+        name: "cleanup".into(),
+        kind: "cleanup".into(),
+        agent: job.agent.to_string(),
+        state: match job.state {
+            JobState::Succeeded => "succeeded",
+            _ if has_run => "failed",
+            _ => "not-run",
+        }
+        .into(),
+        duration_ms: has_run.then(|| job.finished_at.saturating_sub(job.started_at)),
+        detail: cleanup_detail(job),
+    }
+}
+
+fn cleanup_detail(job: &Job) -> String {
+    match &job.outcome {
+        None => format!(
+            "the agent is offline; job {} removes the data when it reconnects",
+            job.id
+        ),
+        Some(_) if job.state == JobState::Succeeded => "removed the scratch data".into(),
+        Some(outcome) => outcome.error.clone(),
+    }
+}
+
+fn time(millis: UnixMillis) -> String {
+    let time = i64::try_from(millis)
+        .ok()
+        .and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
+    time.map_or_else(String::new, |time| format!("{time:.3}"))
+}

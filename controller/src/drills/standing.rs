@@ -1,0 +1,58 @@
+//! Where each plan stands with its drills. The schedule, `status` and the metrics all use this.
+
+use crate::{
+    catalog::{
+        CatalogView,
+        drills::{DrillQueries as _, DrillRecord},
+        recovery::RecoveryQueries as _,
+    },
+    error::Result,
+};
+use holdfast_core::UnixMillis;
+use holdfast_net::drill_report::Verdict;
+use holdfast_recovery::RecoveryPlan;
+
+/// The drills of one plan.
+#[derive(Debug, Clone)]
+pub(crate) struct Standing {
+    pub(crate) plan: RecoveryPlan,
+    /// The newest drill that was not stopped. Stopping a drill neither clears a failure nor satisfies the schedule.
+    pub(crate) last: Option<DrillRecord>,
+    /// When the next drill starts.
+    pub(crate) next_at: Option<UnixMillis>,
+    /// When the lack of a newer result becomes a problem.
+    pub(crate) overdue_at: Option<UnixMillis>,
+}
+
+impl Standing {
+    pub(crate) fn is_overdue(&self, now: UnixMillis) -> bool {
+        self.overdue_at.is_some_and(|at| at <= now)
+    }
+}
+
+/// Omits plans that this version cannot read; `status` reports those separately.
+pub(crate) fn standings(view: &CatalogView, now: UnixMillis) -> Result<Vec<Standing>> {
+    let mut all = Vec::new();
+    for record in view.recovery_plans()? {
+        let Ok(plan) = record.plan() else {
+            continue;
+        };
+        let drills = view.drill_records(&plan.name)?;
+        // A time in the future comes from a clock that was corrected since, and must not suspend the schedule.
+        let since = |drill: Option<&DrillRecord>| {
+            let since = drill.map_or(record.changed_at, |drill| drill.started_at);
+            if since > now { 0 } else { since }
+        };
+        let last = drills
+            .iter()
+            .find(|drill| drill.report.verdict != Verdict::Stopped);
+        let settings = plan.drill.as_ref();
+        all.push(Standing {
+            next_at: settings.and_then(|settings| settings.next(since(drills.first()))),
+            overdue_at: settings.and_then(|settings| settings.overdue_at(since(last))),
+            last: last.cloned(),
+            plan,
+        });
+    }
+    Ok(all)
+}

@@ -1,0 +1,55 @@
+//! Drills that failed, missed a target or are overdue.
+
+use super::Concern;
+use crate::drills::Standing;
+use holdfast_core::UnixMillis;
+use holdfast_net::drill_report::Verdict;
+use holdfast_policy::words;
+
+pub(super) fn concerns(standings: &[Standing], now: UnixMillis) -> Vec<Concern> {
+    let mut concerns = Vec::new();
+    for standing in standings {
+        let name = &standing.plan.name;
+        let subject = format!("plan {name}");
+        if let Some(last) = standing
+            .last
+            .as_ref()
+            .filter(|last| last.report.verdict != Verdict::Passed)
+        {
+            let outcome = match last.report.verdict {
+                Verdict::MissedTarget => "missed a target",
+                _ => "failed",
+            };
+            let why = last.report.findings.first().map_or("", String::as_str);
+            let text = format!("the last drill {outcome}: {why}");
+            let concern = Concern {
+                since: last.started_at,
+                ..Concern::new(
+                    format!("drill {name} {}", last.report.verdict.as_str()),
+                    &subject,
+                    text,
+                )
+            };
+            concerns.push(concern.broken().helps(format!(
+                "see `holdfastctl plan report {name}`, fix the cause, and run `holdfastctl plan drill {name}`"
+            )));
+        }
+        if let Some(since) = standing.overdue_at.filter(|_| standing.is_overdue(now)) {
+            let text = match &standing.last {
+                Some(last) => format!(
+                    "the drill is overdue; the last completed drill started {} ago",
+                    words(now.saturating_sub(last.started_at))
+                ),
+                None => "the drill is overdue; no drill has been completed".into(),
+            };
+            let concern = Concern {
+                since,
+                ..Concern::new(format!("drill {name} overdue"), &subject, text)
+            };
+            concerns.push(concern.broken().helps(format!(
+                "see `holdfastctl plan runs {name}`, or run `holdfastctl plan drill {name}`"
+            )));
+        }
+    }
+    concerns
+}
