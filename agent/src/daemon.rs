@@ -16,7 +16,7 @@ use holdfast_core::{
 };
 use holdfast_net::{
     Fault,
-    client::{ClientTls, ConnectOptions, Connection, connect},
+    client::{ClientTls, ConnectOptions, Connection, connect, watch_generation},
     keys::TlsKey,
     metrics::Metrics,
     notify, shutdown, telemetry,
@@ -111,6 +111,7 @@ async fn serve(
     };
     notify::ready();
     notify::spawn_watchdog(stop.clone(), || true);
+    tokio::spawn(watch_generation(state.addresses.clone(), tls.clone()));
     tokio::spawn(keep_certificate_fresh(
         Arc::clone(&state),
         tls.clone(),

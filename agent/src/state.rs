@@ -173,6 +173,10 @@ impl State {
         let (layout, state) = (Layout(dir), Self::read(dir)?);
         let lock = lock(&layout.lock())?;
         durable::create_private_dir(&layout.cache())?;
+        state
+            .addresses
+            .generation()
+            .keep_in(dir, state.membership.cluster);
         Ok(Self {
             _lock: Some(lock),
             ..state
@@ -209,9 +213,11 @@ impl State {
             .ok()
             .and_then(|text| text.trim().parse().ok())
             .ok_or_else(|| AgentError::Invalid(format!("{} is damaged", layout.sealing().display())))?;
+        let addresses = Addresses::new(&membership.addresses)?;
+        addresses.generation().load(dir, membership.cluster);
         Ok(Self {
             dir: dir.to_owned(),
-            addresses: Addresses::new(&membership.addresses)?,
+            addresses,
             learned: Mutex::new(learned),
             membership,
             keys: Arc::new(VaultKeys::decode(&vault)?),

@@ -18,6 +18,7 @@ pub mod model;
 mod new_objects;
 pub mod query;
 pub mod recovery;
+pub mod split;
 pub mod store;
 
 pub use command::{

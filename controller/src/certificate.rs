@@ -128,6 +128,24 @@ impl Certificates {
         Ok(())
     }
 
+    /// Reissues the controller's certificate for a newer generation of the cluster, which clients read from its incarnation.
+    pub(crate) fn set_generation(&self, generation: u64) -> Result<()> {
+        let _alone = self.wanted.lock();
+        let (before, incarnation) = (self.current(), u32::try_from(generation).unwrap_or(u32::MAX));
+        if incarnation > before.tls.identity().incarnation {
+            let identity = Identity {
+                incarnation,
+                ..before.tls.identity().clone()
+            };
+            let tls = own(&before.issuing, &identity, &before.tls.hosts())?;
+            self.replace(ControllerIdentity {
+                tls,
+                ..(*before).clone()
+            });
+        }
+        Ok(())
+    }
+
     /// Shows them from the next handshake on, and stores the controller's own.
     fn replace(&self, identity: ControllerIdentity) {
         match ControllerIdentity::save_own(&self.dir, &identity.tls) {

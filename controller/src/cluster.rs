@@ -9,6 +9,8 @@ mod catch_up;
 mod credentials;
 mod directory;
 mod election;
+mod failover_service;
+mod force;
 mod healing;
 pub mod join;
 mod layout;
@@ -30,6 +32,7 @@ mod transport;
 mod watch;
 mod witness;
 
+pub(crate) use failover_service::Failover;
 pub use layout::{Layout, SiteStatus, Survival};
 pub use member::LocalMember;
 pub(crate) use start::{open, run};

@@ -8,6 +8,7 @@
 
 mod condemn;
 mod execute;
+mod forced;
 mod import;
 mod mark;
 mod pages;
@@ -26,6 +27,7 @@ use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries, Reply,
         model::{Now, SnapshotState, Vault},
+        split::Split,
     },
     error::{Error, Result},
     index::{ChunkIndex, sync},
@@ -159,6 +161,7 @@ impl Gc {
     }
 
     async fn collect(&self, actor: Actor, options: GcOptions) -> Result<GcReport> {
+        Split::refuse_while_open(&self.catalog.view(), "garbage collection")?;
         let busy = |_| {
             Error::refused(
                 ErrorKind::Conflict,

@@ -8,7 +8,7 @@ use crate::{
         standard,
     },
     check::{check_identity, lift},
-    cluster::{self, LocalMember, Services},
+    cluster::{self, Failover, LocalMember, Services},
     config::Config,
     copies::Copies,
     data::{Data, DataParts},
@@ -170,6 +170,7 @@ async fn assemble(
     if !member.is_clustered() {
         gc.take_back().await?;
     }
+    gc.check_after_forced_failover().await?;
     let collect = Collect::new(gc.clone());
     let scrub = Scrub::new(verify.clone());
     let copies = Copies::new(catalog.clone(), Arc::clone(&store));
@@ -229,6 +230,7 @@ async fn assemble(
         stop: stop.clone(),
     };
     let routes = Routes::new(data.into_server())
+        .add_service(Failover::server(Arc::clone(member), Some(catalog.clone())))
         .add_service(AgentServiceServer::new(agents).max_decoding_message_size(limits::MESSAGE_MAX))
         .add_service(ControlServiceServer::new(control).max_decoding_message_size(limits::MESSAGE_MAX));
     let routes = standard::add_to(routes, catalog, stop)?;

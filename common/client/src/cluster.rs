@@ -60,6 +60,7 @@ impl Cluster {
         }
         let tls = ClientTls::new(&context.tls, &context.root).map_err(lift)?;
         let addresses = Addresses::new(&context.addresses).map_err(lift)?;
+        addresses.generation().keep_in(&context.dir, context.cluster);
         let connection = connect(&addresses, &tls, &ConnectOptions::default())
             .await
             .map_err(lift)?;

@@ -1,15 +1,17 @@
 //! The client side of the wire: connections to whichever controller answers, over TLS 1.3 only.
 
 mod addresses;
+mod generation;
 mod race;
 mod refusal;
 mod silence;
 
 pub use addresses::{ADDRESSES_MAX, Addresses, ControllerAddresses, merged};
+pub use generation::NewestGeneration;
 
 use crate::{
     error::{NetError, Result},
-    identity::CONTROLLER_DNS_NAME,
+    identity::{CONTROLLER_DNS_NAME, Identity},
     pki::{
         Fingerprint, TlsIdentity,
         peer::{OneKey, PeerRule},
@@ -48,6 +50,9 @@ pub const DEFAULT_PORT: u16 = 7443;
 const PROBE_HEAD_START: Duration = Duration::from_secs(1);
 /// Connection timeout between cluster members.
 const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How often [`watch_generation`] asks the other controllers.
+const GENERATION_CHECK: Duration = Duration::from_secs(60);
 
 /// Who we are and whom we trust. Clones share the certificate, so that one renewal serves all connections.
 #[derive(Clone)]
@@ -149,6 +154,19 @@ where
         pool.push(connect(&addresses, tls, options).await?);
     }
     Ok(pool)
+}
+
+/// Looks for a newer generation at the addresses that are not in use. Finding one closes the connections to the current
+/// controller, which may be cut off from it and unaware of the forced failover. Never returns.
+pub async fn watch_generation(addresses: Addresses, tls: ClientTls) {
+    loop {
+        tokio::time::sleep(crate::retry::jittered(GENERATION_CHECK)).await;
+        for address in addresses.in_order().iter().skip(1) {
+            if let Ok(other) = addresses.only(address) {
+                let _ = connect(&other, &tls, &ConnectOptions::default()).await;
+            }
+        }
+    }
 }
 
 /// Connects without a certificate, to join: the server is recognised by the fingerprint of its root, which is
@@ -266,8 +284,9 @@ impl Dialer {
     /// Tries each address once, beginning with the one that last answered.
     async fn dial(&self) -> Result<Watched<TlsStream<ReadAhead<TcpStream>>>> {
         let (address, stream) = self.dial_any(self.addresses.in_order()).await?;
-        let dialer = self.clone();
-        Ok(Watched::new(stream, move || {
+        let (dialer, addresses, generation) = (self.clone(), self.addresses.clone(), generation_of(&stream));
+        let is_superseded = move || generation < addresses.generation().get();
+        Ok(Watched::new(stream, is_superseded, move || {
             Box::pin(dialer.clone().should_abandon(address.clone()))
         }))
     }
@@ -344,8 +363,20 @@ impl Dialer {
         if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
             return Err(NetError::Untrusted("the server does not support HTTP/2".into()));
         }
+        self.addresses.generation().admit(generation_of(&stream))?;
         Ok(stream)
     }
+}
+
+/// The generation in a controller's certificate, which the handshake has verified.
+fn generation_of(stream: &TlsStream<ReadAhead<TcpStream>>) -> u32 {
+    let leaf = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .and_then(|chain| chain.first());
+    let identity = leaf.and_then(|leaf| Identity::from_certificate(leaf).ok());
+    identity.map_or(0, |identity| identity.incarnation)
 }
 
 /// Adds the default port to an address without one.

@@ -19,6 +19,9 @@ use std::{fmt, path::Path};
 use typed::Typed;
 use zeroize::Zeroizing;
 
+/// The administrator under whose name commands connect with the kit alone.
+pub const KIT_ADMIN: &str = "recovery-kit";
+
 const VERSION: &str = "1";
 const KIT_MAX: usize = 64 * 1024;
 /// Width of wrapped values: fits a page and a terminal.

@@ -141,6 +141,15 @@ const AGENT: &[Rule] = &[
     ("Renew", Agents, OwnVaults),
 ];
 
+const FAILOVER: &[Rule] = &[
+    ("ListFormerMembers", Admins, AllVaults),
+    ("FindMissingObjects", KitAdmins, AllVaults),
+    ("ForceFailover", KitAdmins, AllVaults),
+    ("ImportObject", KitAdmins, AllVaults),
+    ("PreviewForcedFailover", KitAdmins, AllVaults),
+    ("ResolveFormerMember", KitAdmins, AllVaults),
+];
+
 const PEER: &[Rule] = &[
     ("Call", Nobody, AllVaults),
     ("Pull", Nobody, AllVaults),
@@ -155,6 +164,7 @@ const SERVICES: &[(&str, &[Rule])] = &[
     ("holdfast.v1.ControlService", CONTROL),
     ("holdfast.v1.DataService", DATA),
     ("holdfast.v1.AgentService", AGENT),
+    ("holdfast.v1.FailoverService", FAILOVER),
     ("holdfast.v1.PeerService", PEER),
     ("grpc.health.v1.Health", HEALTH),
     ("grpc.reflection.v1.ServerReflection", REFLECTION),

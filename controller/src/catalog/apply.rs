@@ -31,6 +31,7 @@ mod sessions;
 mod shortfalls;
 mod snapshots;
 mod sources;
+mod split;
 mod tails;
 mod taken_back;
 mod takeover;
@@ -199,6 +200,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         Command::Roster(change) => roster::change(cx, change),
         Command::Recovery(change) => recovery::change(cx, change),
         Command::Drill(change) => drills::change(cx, change),
+        Command::Split(change) => split::change(cx, change),
         Command::Replica(change) => replicas::change(cx, change),
         Command::Keys(change) => rotation::change(cx, change),
         Command::AddStore { store, site, path } => identity::add_store(cx, *store, site, path),

@@ -445,6 +445,8 @@ pub enum Command {
     Recovery(super::recovery::RecoveryChange),
     /// Starts, cleans up or closes a recovery drill.
     Drill(super::drills::DrillChange),
+    /// Forces a failover, or resolves the members that it removed.
+    Split(super::split::SplitChange),
     /// Changes users or approvals.
     Access(AccessChange),
     /// The catalog was rolled back, and may lack holds: nothing is deleted automatically. All users are revoked.

@@ -74,6 +74,7 @@ pub const PROTECTION: Table = 0x96;
 pub const ROSTER: Table = 0x98;
 pub const APPLICANTS: Table = 0x99;
 pub const PENDING_ROOT: Table = 0x9a;
+pub const SPLIT: Table = 0x9f;
 pub const AUDIT: Table = 0xa0;
 pub const AUDIT_HEAD: Table = 0xa1;
 pub const REQUEST: Table = 0xb0;

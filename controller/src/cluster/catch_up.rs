@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     blocking::blocking,
-    catalog::Queries as _,
+    catalog::{Queries as _, split::Split},
     copies::Copies,
     error::Result,
     index::ChunkIndex,
@@ -198,7 +198,10 @@ async fn pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
         copy.update_index().await?;
     }
     // Once per garbage collection, because it lists the whole store.
-    if progress.swept < roster.deleted_at && copy.view.gc_run()?.is_none() && copy.follow_tombstones().await?
+    if progress.swept < roster.deleted_at
+        && Split::read(&copy.view)?.is_none()
+        && copy.view.gc_run()?.is_none()
+        && copy.follow_tombstones().await?
     {
         progress.swept = roster.deleted_at;
         if copy.index.blocking(ChunkIndex::needs_sweep).await? {

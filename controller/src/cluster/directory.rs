@@ -16,7 +16,8 @@ pub(super) const PEER_KEY_FILE: &str = "peer.pem";
 /// The peers to trust. Members pass newer versions to each other, so that one which was offline learns of a new leader's key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Directory {
-    /// Index of the entry that last changed it; 0 until this controller has been added.
+    /// Index of the entry that last changed it; 0 until this controller has been added. The generation is in
+    /// the high bits, so that the directory of a forced failover supersedes every earlier one.
     pub version: u64,
     pub peers: Vec<Peer>,
     /// Keys of former members.

@@ -1,6 +1,6 @@
 //! The controller's one port. It routes each connection to the peer service, to the local tenure, or to the leader.
 
-use super::{member::LocalMember, peers::POLL_INTERVAL, service};
+use super::{failover_service::Failover, member::LocalMember, peers::POLL_INTERVAL, service};
 use crate::{check::lift, error::Result};
 use holdfast_core::{ErrorKind, limits};
 use holdfast_net::{
@@ -98,7 +98,7 @@ pub(super) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> R
     }
 }
 
-async fn route(member: &LocalMember, mut socket: TcpStream, origin: Origin) -> io::Result<()> {
+async fn route(member: &Arc<LocalMember>, mut socket: TcpStream, origin: Origin) -> io::Result<()> {
     let (mut local, mut leader) = (member.clients.subscribe(), member.leader_address.subscribe());
     let inactive_for = member
         .state
@@ -140,7 +140,8 @@ async fn route(member: &LocalMember, mut socket: TcpStream, origin: Origin) -> i
     }
     if origin == Origin::Client && member.roster().is_some() {
         let tls = member.credentials.server_tls().map_err(io::Error::other)?;
-        server::refuse(socket, &tls, outage(member))
+        let forced_failover = Routes::new(Failover::server(Arc::clone(member), None));
+        server::refuse(socket, &tls, outage(member), forced_failover)
             .await
             .map_err(io::Error::other)?;
     }
@@ -194,7 +195,7 @@ pub(super) fn outage(member: &LocalMember) -> Fault {
         member.name.as_str()
     };
     Fault::new(ErrorKind::NoQuorum, format!("{what} ({})", states.join("; "))).with_hint(format!(
-        "start or reconnect the other controllers. To restore without them, run on {host}: holdfastctl recover --from {} --kit KIT --list",
+        "start or reconnect the other controllers. If their site is lost, see `holdfastctl site failover --help`. To restore without them, run on {host}: holdfastctl recover --from {} --kit KIT --list",
         store.display()
     ))
 }

@@ -13,6 +13,7 @@ use crate::{
     catalog::{
         Queries as _,
         model::{CLUSTER_LEVEL, Roster},
+        split,
     },
     certificate::Certificates,
     config::Config,
@@ -147,9 +148,13 @@ impl LocalMember {
     pub(super) fn refresh(&self) -> Result<()> {
         let mut saved_version = self.saved_version.lock();
         let view = self.catalog.view();
+        // Before the roster, so that an old roster is never taken for one of a new generation.
+        let generation = split::generation(&view)?;
         let (applied, roster) = (view.hash(), view.roster()?);
         if let Some(roster) = &roster {
-            self.peers.learn(&Directory::from(roster));
+            let mut directory = Directory::from(roster);
+            directory.version += split::first_counter(generation);
+            self.peers.learn(&directory);
         }
         self.update_certificate();
         let ca_end = self
@@ -197,6 +202,8 @@ impl LocalMember {
             }
             Ok(hosts)
         });
+        let updated =
+            updated.and_then(|()| certificates.set_generation(split::generation(&self.catalog.view())?));
         self.set_problem("cannot update the names in its certificate", updated.err());
     }
 

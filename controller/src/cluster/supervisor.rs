@@ -162,6 +162,15 @@ pub(super) fn check_not_retired(member: &LocalMember) -> Result<()> {
     if !member.peers.is_retired(member.peers.fingerprint()) {
         return Ok(());
     }
+    if member.is_superseded() {
+        let text = format!(
+            "controller {0} is no longer a member, because a failover was forced to another one. Disable this service and \
+             keep its store, which may hold the only copy of recent backups. Import it with: holdfastctl site failback \
+             --import {0}=STORE --kit FILE",
+            member.name
+        );
+        return Err(Error::refused(ErrorKind::Denied, text));
+    }
     Err(Error::refused(
         ErrorKind::Denied,
         format!(

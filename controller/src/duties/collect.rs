@@ -1,7 +1,7 @@
 //! Frees the room of what was deleted, beside backups.
 
 use crate::{
-    catalog::{Actor, Queries as _},
+    catalog::{Actor, Queries as _, split::Split},
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     gc::{Gc, GcOptions},
@@ -80,7 +80,9 @@ impl Duty for Collect {
     async fn step(&mut self, leading: &Leading) -> Result<Next> {
         let now = leading.now();
         let conflicts = self.conflicts.take();
-        if now < self.next_at || self.gc.is_running() || leading.view().retention_paused_at()?.is_some() {
+        let is_paused =
+            leading.view().retention_paused_at()?.is_some() || Split::read(&leading.view())?.is_some();
+        if now < self.next_at || self.gc.is_running() || is_paused {
             return Ok(Next::idle(LOOK));
         }
         let anyway_at = *self.anyway_at.get_or_insert(now + BETWEEN_MS);

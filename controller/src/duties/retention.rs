@@ -1,7 +1,7 @@
 //! Deletes what no rule of a source's policy wants to stay. Deleted snapshots can be brought back until their undo period is over.
 
 use crate::{
-    catalog::{Command, Queries as _, Reply, apply::GC_BATCH, model::Source},
+    catalog::{Command, Queries as _, Reply, apply::GC_BATCH, model::Source, split::Split},
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     plans::{Compiled, Policies, retention, wal},
@@ -38,7 +38,7 @@ impl Duty for Retention {
 
     async fn step(&mut self, leading: &Leading) -> Result<Next> {
         let (view, now) = (leading.view(), leading.now());
-        if view.retention_paused_at()?.is_some() {
+        if view.retention_paused_at()?.is_some() || Split::read(&view)?.is_some() {
             return Ok(Next::idle(LOOK));
         }
         let policies = Policies::read(&view)?;

@@ -120,7 +120,7 @@ impl Gc {
 
     /// Where registered packs are gone from the store, a later collection than the catalog knows has moved their content: notes them as
     /// damaged, and registers what the store has instead. Says whether it did.
-    async fn mend_packs(&self, view: &CatalogView) -> Result<bool> {
+    pub(super) async fn mend_packs(&self, view: &CatalogView) -> Result<bool> {
         let there = self.packs_there().await?;
         let mut gone = Vec::new();
         let mut after = None;

@@ -151,6 +151,7 @@ impl<'t> Run<'t> {
         // The new kit opens the vaults before anything is added to them.
         repair_keys(&view, &*gc.store).await?;
         gc.register_found_packs(&view).await?;
+        gc.merge_former_member(&takeover.copy.snapshots).await?;
         for policy in &takeover.copy.policies {
             if view.policy(&policy.name)?.is_none() {
                 self.propose(Command::PutPolicy {

@@ -5,6 +5,7 @@ use crate::{
     catalog::{
         CatalogView, Queries as _,
         access::{ADMIN_YEAR_MS, AccessQueries as _},
+        split::Split,
     },
     error::Result,
     fleet::DOUBLE_HINT,
@@ -71,6 +72,18 @@ impl Health {
                  are lost. All users were revoked, and the two-person approval setting may be outdated";
             let concern = Concern::new("rollback", "", text)
                 .helps("reapply the changes, create the users again, check `holdfastctl approve`, then run: holdfastctl retention resume");
+            concerns.push(Concern { since, ..concern });
+        }
+        if let Some(split) = Split::read(view)? {
+            let text = format!(
+                "retention and garbage collection are paused after a forced failover: the former members {} may hold backups \
+                 and WAL that are missing here",
+                split.names()
+            );
+            let (concern, since) = (
+                Concern::new("forced", "", text).helps(split.remedy()),
+                split.forced_at,
+            );
             concerns.push(Concern { since, ..concern });
         }
         if view.requires_approval()? && view.approvers(now)?.len() < 2 {

@@ -4,6 +4,8 @@
 //! detected by the stamp in the owner file. Each stamp is recorded in the catalog first, so a new leader recognises the stamps of its
 //! predecessors. A controller writes a stamp before it first uses a store and before it deletes there.
 //!
+//! The high bits of a stamp hold the cluster's generation. Controllers that a forced failover has replaced leave the store alone.
+//!
 //! **Architecture invariant.** After any change of the owner file by another writer, the file is stamped and then the store is
 //! listed, before anything counts as copied. The stamp stops the other writer, which checks the file before each deletion.
 
@@ -12,6 +14,7 @@ use crate::{
     catalog::{
         Actor, Command, Queries as _,
         model::{ReplicaChange, ReplicaRecord},
+        split,
     },
     error::{Error, Result},
 };
@@ -29,7 +32,18 @@ fn is_from_clone(found: Option<OwnerStamp>, recorded: Option<OwnerStamp>) -> boo
         .is_some_and(|(found, recorded)| found != recorded && found.generation >= recorded.generation)
 }
 
+/// The generation of the cluster that stamped the file.
+fn cluster_generation(owner: Owner) -> Option<u64> {
+    owner.stamp().map(|stamp| split::generation_of(stamp.generation))
+}
+
 impl Sites {
+    /// Whether this cluster, in its current generation, may write and delete.
+    fn is_admitted(&self, replica: &Replica, owner: Owner) -> Result<bool> {
+        let own = split::generation(&self.catalog.view())?;
+        Ok(owner.admits(replica.cluster) && cluster_generation(owner) <= Some(own))
+    }
+
     /// Fails unless this cluster owns the store. If the owner file has changed, the store's epoch ends and it must be listed again.
     pub(super) async fn check_owner(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
         let _alone = replica.maintenance.lock().await;
@@ -40,9 +54,10 @@ impl Sites {
     pub(super) async fn check_owner_locked(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
         let asked_at = self.catalog.now();
         let (owner, name) = (store.owner().await?, &replica.document.name);
+        let is_admitted = self.is_admitted(replica, owner)?;
         {
             let mut state = replica.state.lock();
-            state.is_foreign = !owner.admits(replica.cluster);
+            state.is_foreign = !is_admitted;
             state.note_contact(asked_at);
             if state.owner == Some(owner) {
                 return Ok(());
@@ -50,8 +65,11 @@ impl Sites {
             state.owner = None;
             state.invalidate();
         }
-        if !owner.admits(replica.cluster) {
+        if !is_admitted {
             let why = match owner {
+                _ if owner.admits(replica.cluster) => {
+                    "a forced failover has given the store to a newer generation of this cluster".into()
+                }
                 Owner::Cluster(other) | Owner::Stamped(other, _) => {
                     format!("the store belongs to cluster {other}")
                 }
@@ -70,7 +88,8 @@ impl Sites {
         let record = replica.record(&self.catalog.view())?;
         let recorded =
             record.and_then(|record| record.stamp.or((!record.marks.is_empty()).then_some(unstamped)));
-        if is_from_clone(owner.stamp(), recorded) && !self.is_contested(replica)? {
+        let is_same_generation = cluster_generation(owner) == Some(split::generation(&self.catalog.view())?);
+        if is_same_generation && is_from_clone(owner.stamp(), recorded) && !self.is_contested(replica)? {
             tracing::error!(store = %name, "another controller with this cluster's identity has used the store; deletion is disabled");
             self.note(ReplicaChange::Contested { id: replica.id }).await?;
         }
@@ -101,10 +120,11 @@ impl Sites {
             .into_iter()
             .flatten()
             .map(|stamp| stamp.generation);
+        let first = split::first_counter(split::generation(&self.catalog.view())?);
         let stamp = OwnerStamp {
             // The low bits of an ID are random.
             instance: u128::from_be_bytes(RequestId::generate().0) as u64,
-            generation: generations.max().unwrap_or(0).saturating_add(1),
+            generation: generations.fold(first, u64::max).saturating_add(1),
         };
         self.note(ReplicaChange::Stamp {
             id: replica.id,
@@ -126,7 +146,7 @@ impl Sites {
     pub(crate) async fn claim(&self, actor: Actor, name: &Name) -> Result<v1::ClaimStoreResponse> {
         let replica = self.replica(name)?;
         let store = replica.open().await?;
-        if !store.owner().await?.admits(replica.cluster) {
+        if !self.is_admitted(&replica, store.owner().await?)? {
             location::claim(&replica.document, replica.id, replica.cluster).await?;
             replica.close().await;
         } else if let Err(error) = self.check_owner(&replica, &*store).await {

@@ -11,6 +11,7 @@ use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _,
         model::{ReplicaChange, Watermark},
+        split::Split,
     },
     error::{Error, Result},
 };
@@ -28,6 +29,7 @@ const LISTED_MAX: usize = 200;
 const BEHIND: &str = "the store lacks snapshots or packs that replace the deleted ones; let it catch up first. If it is too full for that, \
     add --make-room; it may then be unable to restore anything until it has caught up";
 const UNSOUND: &str = "the primary store lacks data; see `holdfastctl verify`";
+const SPLIT: &str = "deletion is paused after a forced failover; see `holdfastctl status`";
 const CONTESTED: &str = "another controller has used the store; see `holdfastctl status`";
 
 /// What a store holds of its vaults, and the catalog does not.
@@ -168,6 +170,8 @@ impl Sites {
         if let Some(actor) = confirmed_by {
             let obstacle = if self.is_contested(&replica)? {
                 Some(CONTESTED)
+            } else if Split::read(&self.catalog.view())?.is_some() {
+                Some(SPLIT)
             } else if makes_room {
                 (!self.is_primary_sound().await?).then_some(UNSOUND)
             } else {
@@ -233,6 +237,9 @@ impl Sites {
         surplus: &Surplus,
     ) -> Result<Option<&'static str>> {
         let view = self.catalog.view();
+        if Split::read(&view)?.is_some() {
+            return Ok(Some(SPLIT));
+        }
         // What replaces a pack was registered before that was deleted.
         let mut last = 0;
         for (kind, _) in &surplus.packs {

@@ -2,6 +2,7 @@
 
 mod failover;
 mod fleet;
+mod forced;
 mod membership;
 mod partitions;
 mod quickstart;

@@ -1,6 +1,6 @@
 //! Where controllers may be: a list that connections share, and that may change while they are open.
 
-use super::with_port;
+use super::{NewestGeneration, with_port};
 use crate::error::{NetError, Result};
 use parking_lot::RwLock;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ pub const ADDRESSES_MAX: usize = 32;
 
 /// Addresses of the controllers. Clones share them: a connection that has to be made anew tries those of that moment.
 #[derive(Clone, Debug)]
-pub struct Addresses(Arc<RwLock<Known>>);
+pub struct Addresses(Arc<RwLock<Known>>, Arc<NewestGeneration>);
 
 #[derive(Debug)]
 struct Known {
@@ -22,9 +22,22 @@ impl Addresses {
     /// # Errors
     /// `Invalid` for none, too many, and what is no address.
     pub fn new(addresses: &[String]) -> Result<Self> {
-        Ok(Self(Arc::new(RwLock::new(Known {
-            all: checked(addresses)?,
-        }))))
+        let all = checked(addresses)?;
+        Ok(Self(Arc::new(RwLock::new(Known { all })), Arc::default()))
+    }
+
+    /// A separate list of one address, which shares [`Self::generation`] with this one.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn only(&self, address: &str) -> Result<Self> {
+        Ok(Self(Self::new(&[address.to_owned()])?.0, Arc::clone(&self.1)))
+    }
+
+    /// The newest generation that has answered at any of them.
+    #[must_use]
+    pub fn generation(&self) -> &NewestGeneration {
+        &self.1
     }
 
     /// Other addresses from the next dial on.

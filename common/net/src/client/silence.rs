@@ -19,9 +19,11 @@ const SILENCE: Duration = Duration::from_secs(3);
 /// Resolves to true if the connection should be abandoned.
 pub(super) type Probe = Pin<Box<dyn Future<Output = bool> + Send>>;
 
-/// A stream whose blocked reads and writes fail once a probe has decided against it.
+/// A stream whose blocked reads and writes fail once a probe has decided against it. Reads also fail once the
+/// client has seen a newer generation.
 pub(super) struct Watched<S> {
     stream: S,
+    is_superseded: Box<dyn Fn() -> bool + Send>,
     start_probe: Box<dyn Fn() -> Probe + Send>,
     probe: Option<Probe>,
     read_at: Instant,
@@ -29,9 +31,14 @@ pub(super) struct Watched<S> {
 }
 
 impl<S> Watched<S> {
-    pub(super) fn new(stream: S, start_probe: impl Fn() -> Probe + Send + 'static) -> Self {
+    pub(super) fn new(
+        stream: S,
+        is_superseded: impl Fn() -> bool + Send + 'static,
+        start_probe: impl Fn() -> Probe + Send + 'static,
+    ) -> Self {
         Self {
             stream,
+            is_superseded: Box::new(is_superseded),
             start_probe: Box::new(start_probe),
             probe: None,
             read_at: Instant::now(),
@@ -76,6 +83,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if (self.is_superseded)() {
+            let text = "a forced failover has replaced this controller";
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, text)));
+        }
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         if read.is_ready() {
             (self.read_at, self.probe) = (Instant::now(), None);

@@ -2,29 +2,35 @@
 
 use super::{Acceptor, PeerIdentity, ServerTls};
 use crate::{error::Result, identity::Role, pki::verify::AllowAll, status::Fault};
-use axum::{Extension, Router};
+use axum::Extension;
 use holdfast_core::limits;
 use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
+use tonic::{Status, service::Routes};
 
 /// Answers a client's first call with `fault`, then closes the connection so that the client tries other controllers.
 /// Only operators get the fault itself. Agents get a bare `UNAVAILABLE`, which they retry like a network outage.
+/// Calls of `exceptions` are served instead, and must check their caller themselves.
 ///
 /// # Errors
 /// `Invalid` when the certificates do not fit.
-pub async fn refuse(socket: TcpStream, tls: &ServerTls, fault: Fault) -> Result<()> {
+pub async fn refuse(socket: TcpStream, tls: &ServerTls, fault: Fault, exceptions: Routes) -> Result<()> {
     let answered = CancellationToken::new();
     let close = answered.clone();
-    let router = Router::new().fallback(async move |Extension(peer): Extension<PeerIdentity>| {
-        close.cancel();
-        let status = match peer.0 {
-            Some(identity) if matches!(identity.role, Role::Admin | Role::User) => Status::from(fault),
-            _ => Status::unavailable("the controllers have no leader"),
-        };
-        status.into_http::<axum::body::Body>()
-    });
+    let router =
+        exceptions
+            .into_axum_router()
+            .fallback(async move |Extension(peer): Extension<PeerIdentity>| {
+                close.cancel();
+                let status = match peer.0 {
+                    Some(identity) if matches!(identity.role, Role::Admin | Role::User) => {
+                        Status::from(fault)
+                    }
+                    _ => Status::unavailable("the controllers have no leader"),
+                };
+                status.into_http::<axum::body::Body>()
+            });
     let mut socket = Some(socket);
     let next = || {
         let (socket, answered) = (socket.take(), &answered);

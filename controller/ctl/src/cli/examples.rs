@@ -138,7 +138,17 @@ examples! {
         "holdfastctl cluster add ctl2 --site standby --kit kit.txt --wait",
         "holdfastctl cluster add ctl3 --site third --witness --wait",
     ]
-    SITE_FAILOVER: ["holdfastctl site failover standby"]
+    SITE_FAILBACK: [
+        "holdfastctl site failback",
+        "# After a forced failover",
+        "holdfastctl site failback --import ctl1=/var/lib/holdfast-controller/store --kit kit.txt",
+        "holdfastctl site failback --lost ctl1,ctl2",
+    ]
+    SITE_FAILOVER: [
+        "holdfastctl site failover standby",
+        "# The other site is lost",
+        "holdfastctl site failover standby --force --kit kit.txt",
+    ]
     USER_CREATE: [
         "holdfastctl user create ci --role operator --expires 90d --out ci",
         "# A tenant who can read the content of one vault",

@@ -1,6 +1,6 @@
 //! `site`: the sites of the controllers.
 
-use super::{OutputArgs, examples};
+use super::{ForceArgs, FormerMemberArgs, OutputArgs, examples};
 use clap::{Args, Subcommand};
 use holdfast_core::Name;
 
@@ -38,9 +38,16 @@ pub(crate) enum SiteCommand {
     ///
     /// A planned failover loses no data, and running backups and restores resume. It is refused unless a controller at
     /// that site is in sync and votes.
+    ///
+    /// If the other sites are lost and there is no quorum, use --force. It shows what may be lost, and asks before it
+    /// changes anything.
     #[command(after_help = examples::SITE_FAILOVER)]
     Failover(FailoverArgs),
     /// Move leadership back to the site that leads in normal operation.
+    ///
+    /// After a forced failover, each former member must first be imported or declared lost. Retention and garbage
+    /// collection resume then. Leadership returns once new controllers were added at that site.
+    #[command(after_help = examples::SITE_FAILBACK)]
     Failback(FailbackArgs),
 }
 
@@ -49,11 +56,15 @@ pub(crate) struct FailoverArgs {
     /// The site that takes over.
     pub(crate) site: Name,
     #[command(flatten)]
+    pub(crate) forced: ForceArgs,
+    #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct FailbackArgs {
+    #[command(flatten)]
+    pub(crate) former: FormerMemberArgs,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }

@@ -16,7 +16,7 @@ use holdfast_net::{
     Fault, Identity, Role,
     client::{ClientTls, ConnectOptions, connect, with_port},
     keys::{SealingKey, TlsKey},
-    kit::RecoveryKit,
+    kit::{KIT_ADMIN as KIT, RecoveryKit},
     pki::{TlsIdentity, ends_at},
 };
 use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
@@ -34,9 +34,6 @@ pub(crate) struct RenewArgs {
     #[arg(long)]
     pub(crate) admin: Option<Name>,
 }
-
-/// How audit records name who comes with the kit alone.
-const KIT: &str = "recovery-kit";
 
 type Control = ControlServiceClient<holdfast_net::client::Connection>;
 
@@ -161,7 +158,7 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
     Ok(())
 }
 
-fn issue(kit: &RecoveryKit, name: Name, incarnation: u32) -> Result<TlsIdentity> {
+pub(super) fn issue(kit: &RecoveryKit, name: Name, incarnation: u32) -> Result<TlsIdentity> {
     let key = TlsKey::generate().map_err(lift)?;
     let request = key.certificate_request().map_err(lift)?;
     let identity = Identity {

@@ -238,7 +238,7 @@ async fn open_store(args: &RecoverArgs, kit: &RecoveryKit) -> Result<Arc<dyn Sto
     Ok(bucket)
 }
 
-fn open_directory(from: &str) -> Result<Arc<dyn Store>> {
+pub(super) fn open_directory(from: &str) -> Result<Arc<dyn Store>> {
     let path = location(from)?;
     Ok(Arc::new(
         DirStore::open_read_only(&path).map_err(|error| no_store(&path, error))?,

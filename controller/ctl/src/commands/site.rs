@@ -1,6 +1,6 @@
 //! `site list`, `assign`, `prefer`, `min-copies`, `failover` and `failback`. Each prints the resulting site list.
 
-use super::connect;
+use super::{connect, failback, forced};
 use crate::{
     cli::SiteCommand,
     cluster::{Cluster, retry},
@@ -45,6 +45,14 @@ pub(super) async fn run(config_dir: Option<PathBuf>, command: SiteCommand) -> Re
             )
             .await
         }
+        SiteCommand::Failover(args) if args.forced.force => {
+            let dir = crate::context::directory(config_dir)?;
+            print(
+                &forced::fail_over(dir, &args.site, &args.forced).await?,
+                args.output.output,
+            )
+            .await
+        }
         SiteCommand::Failover(args) => {
             let cluster = connect(config_dir).await?;
             planned(&cluster, Some(&args.site)).await?;
@@ -52,7 +60,14 @@ pub(super) async fn run(config_dir: Option<PathBuf>, command: SiteCommand) -> Re
         }
         SiteCommand::Failback(args) => {
             let cluster = connect(config_dir).await?;
-            planned(&cluster, None).await?;
+            match failback::resolve_former_members(&cluster, &args.former).await? {
+                failback::Resolved::Some => {}
+                failback::Resolved::All if !has_home_member(&cluster).await? => message!(
+                    "Next, join controllers with empty directories at the original site, add them with `holdfastctl cluster \
+                     add NAME... --site SITE --kit FILE --wait`, and run `holdfastctl site failback` again."
+                ),
+                _ => planned(&cluster, None).await?,
+            }
             print(&cluster, args.output.output).await
         }
     }
@@ -61,6 +76,11 @@ pub(super) async fn run(config_dir: Option<PathBuf>, command: SiteCommand) -> Re
 async fn layout(cluster: &Cluster) -> Result<v1::Layout> {
     let answer = retry(|| async { cluster.control().list_sites(v1::ListSitesRequest {}).await }).await?;
     Ok(answer.into_inner().layout.unwrap_or_default())
+}
+
+async fn has_home_member(cluster: &Cluster) -> Result<bool> {
+    let home = layout(cluster).await?.home_site;
+    Ok(cluster.members().await?.iter().any(|member| member.site == home))
 }
 
 pub(super) async fn print(cluster: &Cluster, format: Format) -> Result<()> {

@@ -142,7 +142,7 @@ async fn check_store(cluster: &Cluster, id: StoreId) -> Result<()> {
 }
 
 /// The messages for the controller, and how many roots are left out of them.
-async fn parts(
+pub(super) async fn parts(
     cluster: &Cluster,
     recovery: &Recovery,
     kit: &RecoveryKit,

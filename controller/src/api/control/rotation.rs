@@ -9,6 +9,7 @@ use crate::{
         Actor, CatalogView, Command, Queries as _,
         apply::CONCURRENT_ROTATION,
         model::{AgentGrant, KeyChange},
+        split::Split,
     },
     error::{Error, Result},
     key_epoch,
@@ -32,6 +33,8 @@ impl Control {
     ) -> Result<v1::RotateKeyResponse> {
         let vault = id(&request.vault)?;
         let view = self.catalog.read().await?;
+        // A former member may have given the same epoch another key.
+        Split::refuse_while_open(&view, "key rotation")?;
         let name = vault_name(&view, vault)?;
         vaults::check(&view, vault, &name, &request.key_object)?;
         let epoch = sealed::epoch(&request.key_object);

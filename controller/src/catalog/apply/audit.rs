@@ -217,6 +217,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::Roster(change) => super::roster::describe(change),
         Command::Recovery(change) => super::recovery::describe(change),
         Command::Drill(change) => change.describe(),
+        Command::Split(change) => super::split::describe(change),
         Command::Replica(change) => super::replicas::describe(change),
         Command::Keys(change) => super::rotation::describe(change),
         Command::AddStore { store, site, .. } => ("store.add", format!("{site} ({store})")),

@@ -8,6 +8,7 @@ use crate::{
         kv::Read,
         model::{Member, Peer, Roster, RosterChange, VOTERS_MAX},
         query::Queries as _,
+        split::SplitChange,
     },
     error::Result,
 };
@@ -23,10 +24,12 @@ const TRANSFER_HOLD_MS: u64 = 10 * 60 * 1000;
 
 /// Refuses the proposal of a deposed leader.
 pub(super) fn check_tenure(txn: &impl Read, proposal: &Proposal) -> Result<Option<Refusal>> {
-    let is_stale = !matches!(proposal.command, Command::Roster(RosterChange::Activate { .. }))
-        && txn
-            .roster()?
-            .is_some_and(|roster| roster.tenure != proposal.replication.tenure);
+    let is_stale = !matches!(
+        proposal.command,
+        Command::Roster(RosterChange::Activate { .. }) | Command::Split(SplitChange::Force { .. })
+    ) && txn
+        .roster()?
+        .is_some_and(|roster| roster.tenure != proposal.replication.tenure);
     Ok(is_stale.then(|| Refusal::new(ErrorKind::Unavailable, "the leader has changed; try again")))
 }
 
@@ -112,7 +115,7 @@ pub(super) fn enrol<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, peer: &Pe
     Ok(cx.txn.put(vec![keys::APPLICANTS], &applicants)?)
 }
 
-fn remember<T>(list: &mut Vec<T>, item: T) {
+pub(super) fn remember<T>(list: &mut Vec<T>, item: T) {
     list.push(item);
     list.drain(..list.len().saturating_sub(REMEMBERED_MAX));
 }

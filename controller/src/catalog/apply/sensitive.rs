@@ -7,6 +7,7 @@ use crate::{
         command::Command,
         model::{JobWork, PolicyChange, ReplicaChange, Snapshot},
         query::Queries,
+        split::SplitChange,
     },
     error::{Error, Result},
 };
@@ -84,6 +85,7 @@ pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option
             needs("journal.give-up-tail", source, json!({"agent": agent}))
         }
         Command::AcceptChange { source } => needs("source.accept", source, json!({})),
+        Command::Split(SplitChange::Lost { name }) => needs("member.declare-lost", name, json!({})),
         Command::ResumeRetention => needs("retention.resume", "", json!({})),
         Command::PutPolicy {
             name,
@@ -134,6 +136,7 @@ pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         | Command::MoveJob { .. }
         | Command::PutAddress { .. }
         | Command::PutVault { .. }
+        | Command::Split(_)
         | Command::TakeBackPacks { .. }
         | Command::TakeBackSnapshot { .. }
         | Command::TakeOverPage { .. }

@@ -7,9 +7,10 @@ use crate::catalog::{
     kv::Read,
     model::{
         Agent, ClosedJournal, Deadline, Divergent, Findings, Journal, JournalFile, JournalOutcome,
-        JournalPage, NewRoots, PolicyChange, Source, SourcePlan,
+        JournalPage, NewRoots, PolicyChange, Source, SourcePlan, segment_of,
     },
     query::Queries,
+    split::Split,
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId, limits};
 use holdfast_postgres::Generation;
@@ -184,6 +185,8 @@ pub(super) fn page<R: Read>(
         source.journal.get_or_insert_with(|| Journal::new(system_id))
     };
     let is_newest = new.number >= journal.next_page;
+    // After a forced failover both sides number their pages alike, so only the names show which WAL is newer.
+    let is_split = Split::read(&*cx.txn)?.is_some();
     let mut outcomes = Vec::with_capacity(new.files.len());
     for file in &new.files {
         let (record, outcome) = match cx.txn.journal_file(name, generation, &file.name)? {
@@ -200,7 +203,11 @@ pub(super) fn page<R: Read>(
             None => {
                 journal.files += 1;
                 journal.bytes = journal.bytes.saturating_add(file.len);
-                if is_newest {
+                if is_split {
+                    if segment_of(&file.name) > segment_of(&journal.last_file) {
+                        (journal.last_file, journal.last_at) = (file.name.clone(), at.max(journal.last_at));
+                    }
+                } else if is_newest {
                     (journal.last_file, journal.last_at) = (file.name.clone(), at);
                 }
                 (

@@ -1,0 +1,104 @@
+//! Reconciles the store with the catalog after a forced failover, and after the import of a former member.
+
+use super::{BATCH, Gc};
+use crate::{
+    blocking::blocking,
+    catalog::{
+        Actor, Command, Queries as _, keys,
+        model::{RootDamage, Snapshot, SnapshotState},
+        split::{Split, SplitChange},
+    },
+    error::Result,
+    object, root_damage,
+    verify::Verify,
+};
+use holdfast_store::ObjectKind;
+use std::sync::Arc;
+
+impl Gc {
+    /// The survivor may have lagged: its catalog then lists objects that never arrived, and has deleted packs that were to be
+    /// replaced by them. Registers those packs again, repairs from secondary stores, and records the rest as damaged, so that it
+    /// is never mistaken for absent. Runs before the controller serves.
+    pub(crate) async fn check_after_forced_failover(&self) -> Result<()> {
+        let view = self.catalog.view();
+        if view.roster()?.is_none_or(|roster| roster.members.len() > 1) || Split::read(&view)?.is_none() {
+            return Ok(());
+        }
+        let (inventory, catalog) = (object::list(&*self.store).await?, view.clone());
+        let (missing, deleted) = blocking(move || {
+            let missing = object::all(&catalog, |object| !object.is_in(&inventory))?;
+            let mut deleted = Vec::new();
+            for kind in inventory.keys() {
+                if let ObjectKind::Pack(id) = kind
+                    && catalog.pack_deleted_at(*id)?.is_some()
+                {
+                    deleted.push(*id);
+                }
+            }
+            Ok((missing, deleted))
+        })
+        .await?;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        tracing::warn!(
+            objects = missing.len(),
+            "the store is incomplete after the forced failover; repairing it"
+        );
+        for packs in deleted.chunks(BATCH) {
+            let lift = SplitChange::LiftTombstones {
+                packs: packs.to_vec(),
+            };
+            self.catalog
+                .propose(Actor::System, None, Command::Split(lift))
+                .await?;
+        }
+        // Indexing reads each missing pack from a secondary store, if one has it.
+        self.register_found_packs(&view).await?;
+        self.mend_packs(&view).await?;
+        let roots = missing.iter().filter_map(|object| match object.kind {
+            ObjectKind::Root(_, id) => Some(id),
+            _ => None,
+        });
+        root_damage::examine(&self.catalog, &*self.store, &roots.collect::<Vec<_>>()).await
+    }
+
+    /// The part of a takeover that applies only to a former member: clears the damage that its objects have repaired, and
+    /// copies its holds on the snapshots that both sides know.
+    pub(super) async fn merge_former_member(&self, snapshots: &[Snapshot]) -> Result<()> {
+        let view = self.catalog.view();
+        if Split::read(&view)?.is_none() {
+            return Ok(());
+        }
+        let verify = Verify {
+            catalog: self.catalog.clone(),
+            store: Arc::clone(&self.store),
+            index: Arc::clone(&self.index),
+        };
+        for damage in view.damaged_packs(None)? {
+            if let Some(pack) = view.pack(damage.id)? {
+                verify.examine(&pack).await?;
+            }
+        }
+        let damaged = view.all::<RootDamage>(&[keys::ROOT_DAMAGE])?;
+        let roots: Vec<_> = damaged.iter().map(|damage| damage.id).collect();
+        root_damage::examine(&self.catalog, &*self.store, &roots).await?;
+
+        for old in snapshots.iter().filter(|old| !old.hold.is_empty()) {
+            let now = self.catalog.both_clocks()?;
+            let is_unprotected =
+                |known: Snapshot| known.state == SnapshotState::Visible && !known.is_held(now);
+            if (old.hold_until == 0 || old.hold_until > now.date)
+                && view.snapshot(old.id)?.is_some_and(is_unprotected)
+            {
+                let hold = Command::HoldSnapshot {
+                    snapshot: old.id,
+                    reason: old.hold.clone(),
+                    until: old.hold_until,
+                };
+                self.catalog.propose(Actor::System, None, hold).await?;
+            }
+        }
+        Ok(())
+    }
+}

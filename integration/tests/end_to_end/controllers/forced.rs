@@ -1,0 +1,291 @@
+//! Forced failover to a standby site without a quorum, and the failback.
+
+use super::{assert_recovers, assert_verifies, objects};
+use holdfast_integration::{
+    harness::{Archiving, Cluster, Members, Output, archiving},
+    seed::Rng,
+    tree::{self, Tree},
+    wait,
+};
+use std::{fs, path::PathBuf};
+
+const FILES: &str = "web1/files";
+const PRIMARY: [&str; 2] = ["ctl1", "ctl2"];
+const STANDBY: &str = "ctl3";
+const FORCE: [&str; 6] = ["site", "failover", "standby", "--force", "--kit", "kit.txt"];
+const PAUSED: &str = "paused after a forced failover";
+
+/// A file source, and every snapshot that was acknowledged.
+struct Files {
+    source: String,
+    root: PathBuf,
+    snapshots: Vec<(String, Tree)>,
+}
+
+impl Files {
+    fn add(cluster: &mut Cluster, agent: &str) -> Self {
+        let (source, root) = (
+            format!("{agent}/files"),
+            cluster.dir().join(format!("{agent}-data")),
+        );
+        fs::create_dir(&root).unwrap();
+        cluster.add_agent(agent, &[&root]);
+        cluster.apply_source(&source, &root);
+        Self {
+            source,
+            root,
+            snapshots: Vec::new(),
+        }
+    }
+
+    /// Adds a file, and returns the ID of the new snapshot.
+    fn back_up(&mut self, cluster: &Cluster) -> String {
+        let (number, mut bytes) = (self.snapshots.len() as u64, vec![0; 200_000]);
+        Rng::new(number + 1).fill(&mut bytes);
+        fs::write(self.root.join(number.to_string()), bytes).unwrap();
+        let done = cluster.ctl(["backup", "run", &self.source, "--wait", "-o", "name"]);
+        let id = done.ok().text().trim().to_owned();
+        self.snapshots
+            .push((format!("{}@{id}", self.source), tree::read(&self.root)));
+        id
+    }
+
+    fn assert_all_restore(&self, cluster: &Cluster) {
+        for (snapshot, expected) in &self.snapshots {
+            cluster.assert_restores(snapshot, &self.root, expected);
+        }
+    }
+}
+
+/// Two members at the primary site and one at the standby.
+fn two_sites(cluster: &mut Cluster) -> Members {
+    let mut members = Members::of(cluster);
+    members.grow_at(cluster, "primary");
+    members.grow_at(cluster, "standby");
+    cluster.wait_in_sync();
+    members
+}
+
+fn force(cluster: &Cluster) -> Output {
+    cluster.ctl(FORCE.into_iter().chain(["--yes"]))
+}
+
+fn assert_refused(output: &Output, reason: &str) {
+    assert!(
+        output.code != 0 && output.stderr.contains(reason),
+        "{}: {}",
+        output.code,
+        output.stderr
+    );
+}
+
+fn is_paused(cluster: &Cluster) -> bool {
+    cluster.ctl(["status"]).ok().text().contains(PAUSED)
+}
+
+/// Replaces the primary site's members with empty ones.
+fn rebuild_primary(cluster: &Cluster, members: &mut Members) {
+    for name in PRIMARY {
+        members.all.remove(name);
+        members.grow_at(cluster, "primary");
+    }
+    cluster.wait_in_sync();
+}
+
+fn wait_for_leader_at_primary(cluster: &Cluster) {
+    cluster.wait_for_members("led by the primary site", |rows| {
+        rows.iter()
+            .any(|row| row["role"] == "leader" && row["name"] != STANDBY)
+    });
+}
+
+#[test]
+fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
+    let mut cluster = Cluster::start();
+    let mut files = Files::add(&mut cluster, "web1");
+    let mut members = two_sites(&mut cluster);
+    let cluster = &cluster;
+    files.back_up(cluster);
+    assert_refused(&force(cluster), "a forced failover is refused");
+
+    // The standby lacks the packs of the second snapshot, as if it had lagged.
+    let standby_store = members.all[STANDBY].store_dir.clone();
+    cluster.wait_in_sync();
+    let before = objects(&standby_store);
+    let incomplete = files.back_up(cluster);
+    cluster.wait_in_sync();
+    cluster.wait_equal_catalogs();
+    for name in PRIMARY {
+        members.process(name).kill();
+        fs::remove_dir_all(&members.all[name].data_dir).unwrap();
+        fs::remove_dir_all(&members.all[name].store_dir).unwrap();
+    }
+    for pack in objects(&standby_store)
+        .difference(&before)
+        .filter(|path| path.starts_with("packs"))
+    {
+        fs::remove_file(standby_store.join(pack)).unwrap();
+    }
+
+    let unconfirmed = wait::until("the standby to notice the loss", || {
+        Some(cluster.ctl(FORCE)).filter(|output| output.stderr.contains("What may be lost"))
+    });
+    assert_refused(&unconfirmed, "--yes");
+    assert_refused(&unconfirmed, "ctl1 (site primary), ctl2 (site primary)");
+    assert_refused(&unconfirmed, "which ctl3 has not received");
+    let _ = force(cluster).ok();
+    assert!(force(cluster).ok().stderr.contains("already forced"));
+    assert!(is_paused(cluster));
+    assert_refused(&cluster.ctl(["gc"]), PAUSED);
+    assert_refused(&cluster.ctl(["site", "failback"]), "ctl1, ctl2 must be imported");
+    let status = cluster.ctl(["status"]).ok().text();
+    assert!(status.contains("damaged or missing pack"), "{status}");
+    files.snapshots.truncate(1);
+    files.assert_all_restore(cluster);
+    let _ = cluster.ctl(["snapshot", "delete", &incomplete]).ok();
+
+    // The agent reconnects by itself, and the new generation survives a restart.
+    files.back_up(cluster);
+    members.process(STANDBY).kill();
+    members.start(cluster, STANDBY);
+    cluster.wait_in_sync();
+    files.back_up(cluster);
+
+    rebuild_primary(cluster, &mut members);
+    assert_refused(&cluster.ctl(["site", "failback", "--lost", "ctl1,ctl2"]), "--yes");
+    let _ = cluster
+        .ctl(["site", "failback", "--lost", "ctl1,ctl2", "--yes"])
+        .ok();
+    wait_for_leader_at_primary(cluster);
+    assert!(!is_paused(cluster));
+    files.back_up(cluster);
+    files.assert_all_restore(cluster);
+    let audit = cluster.ctl(["audit"]).ok().text();
+    assert!(
+        audit.contains("site.force-failover") && audit.contains("member.declare-lost"),
+        "{audit}"
+    );
+}
+
+/// The sites are separated by running only one of them at a time. Neither learns what the other acknowledges.
+#[test]
+fn after_failback_everything_restores_that_either_side_acknowledged() {
+    let mut world = Archiving::start("");
+    let mut files = Files::add(&mut world.cluster, "web1");
+    world.server.execute("CREATE TABLE t (n int)");
+    let _ = world.cluster.backup(archiving::SOURCE).ok();
+    let mut members = two_sites(&mut world.cluster);
+    let shared = files.back_up(&world.cluster);
+    let write = |world: &Archiving| {
+        world
+            .server
+            .execute("INSERT INTO t SELECT generate_series(1, 1000)");
+        world.archive_all();
+        world.wait_drained();
+    };
+    write(&world);
+    world.cluster.wait_in_sync();
+    world.cluster.wait_equal_catalogs();
+
+    // The primary site keeps its quorum, and goes on without the standby.
+    members.process(STANDBY).kill();
+    world.cluster.wait_for_members("led without the standby", |rows| {
+        rows.iter()
+            .any(|row| row["name"] == STANDBY && row["state"] == "unreachable")
+    });
+    let mut late_files = Files::add(&mut world.cluster, "web2");
+    let (world, cluster) = (&world, &world.cluster);
+    let _ = cluster
+        .ctl(["snapshot", "hold", &shared, "--reason", "audit"])
+        .ok();
+    late_files.back_up(cluster);
+    for _ in 0..2 {
+        files.back_up(cluster);
+        write(world);
+    }
+    for name in PRIMARY {
+        let store = members.all[name].store_dir.to_str().unwrap();
+        wait::until("the store to be complete", || {
+            let listed = cluster.ctl(["recover", "--from", store, "--kit", "kit.txt", "--list"]);
+            (listed.code == 0).then_some(())
+        });
+    }
+    // This brings the leader's catalog copy up to date.
+    let _ = cluster.ctl(["doctor"]);
+    PRIMARY.iter().for_each(|name| members.process(name).kill());
+
+    // The standby knows none of that, and uses the same page numbers.
+    members.start(cluster, STANDBY);
+    let _ = force(cluster).ok();
+    assert_eq!(cluster.snapshots(FILES), [shared.clone()]);
+    let newest = files.back_up(cluster);
+    write(world);
+
+    // Agents and operators that have seen the new generation refuse the old one, although it has a quorum.
+    members.process(STANDBY).kill();
+    let agent = cluster.agent_process("web1");
+    let mark = agent.mark();
+    PRIMARY.iter().for_each(|name| members.start(cluster, name));
+    let replaced = "which a forced failover has replaced";
+    assert!(
+        agent
+            .wait_for_line(mark, wait::PATIENCE, |line| line.contains(replaced))
+            .is_some(),
+        "{}",
+        agent.tail(20)
+    );
+    wait::until("holdfastctl to refuse the old generation", || {
+        let status = cluster.ctl(["status"]);
+        assert_ne!(status.code, 0);
+        status.stderr.contains(replaced).then_some(())
+    });
+
+    // The old members stop as soon as they reach the new generation.
+    members.start(cluster, STANDBY);
+    for name in PRIMARY {
+        wait::until("the former member to stop", || members.process(name).exited());
+        let process = members.process(name);
+        let hint = |line: &str| line.contains("site failback --import");
+        assert!(
+            process.wait_for_line(0, wait::PATIENCE, hint).is_some(),
+            "{}",
+            process.tail(20)
+        );
+    }
+    cluster.wait_in_sync();
+
+    let import = |name: &str, of: &str| {
+        let store = format!("{name}={}", members.all[of].store_dir.display());
+        cluster.ctl(["site", "failback", "--import", &store, "--kit", "kit.txt"])
+    };
+    assert_refused(&import("ctl1", STANDBY), "in use by the cluster");
+    let imported = import("ctl1", "ctl1").ok().stderr;
+    assert!(imported.contains("imported 3 snapshots"), "{imported}");
+    assert_refused(&import("ctl2", "ctl1"), "already imported");
+    assert!(is_paused(cluster));
+    let _ = import("ctl2", "ctl2").ok();
+    assert!(!is_paused(cluster));
+
+    rebuild_primary(cluster, &mut members);
+    let _ = cluster.ctl(["site", "failback"]).ok();
+    wait_for_leader_at_primary(cluster);
+    let listed = cluster.snapshots(FILES);
+    assert_eq!((listed.len(), &listed[0]), (4, &newest));
+    assert_refused(&cluster.ctl(["snapshot", "delete", &shared]), "is held");
+    late_files.back_up(cluster);
+    write(world);
+    assert_verifies(cluster);
+    files.assert_all_restore(cluster);
+    late_files.assert_all_restore(cluster);
+    for (snapshot, expected) in &files.snapshots {
+        assert_recovers(
+            cluster,
+            &members.all["ctl4"].store_dir,
+            snapshot,
+            &files.root,
+            expected,
+        );
+    }
+    let (copy, _) = world.started_copy("copy", &["restore", archiving::SOURCE]);
+    assert_eq!(copy.number("SELECT count(*) FROM t"), 5000);
+}
