@@ -6,6 +6,7 @@ mod forced;
 mod membership;
 mod partitions;
 mod quickstart;
+mod recovery_plans;
 mod repair;
 mod shop;
 

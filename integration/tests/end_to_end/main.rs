@@ -60,6 +60,7 @@ mod postgres_table;
 mod postgres_test_restore;
 mod postgres_versions;
 mod recover_without_controller;
+mod recovery_plans;
 mod redis;
 mod redis_deployments;
 mod redis_failures;

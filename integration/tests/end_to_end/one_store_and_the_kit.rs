@@ -164,6 +164,7 @@ fn a_new_controller_takes_the_old_store_over() {
     cluster.apply(&format!(
         "kind: Policy\nname: ours\nkeep: {{last: 9}}\n---\n{source}policy: ours\n"
     ));
+    cluster.apply("kind: RecoveryPlan\nname: shop\nsteps: [{name: go, approval: {}}]\n");
     let _ = cluster.ctl(["snapshot", "hold", &held, "--reason", "audit"]).ok();
     let _ = cluster.ctl(["snapshot", "delete", &deleted]).ok();
     let _ = cluster.ctl(["doctor"]).ok();
@@ -188,6 +189,7 @@ fn a_new_controller_takes_the_old_store_over() {
         );
     }
     assert_eq!(cluster.snapshots(SOURCE), [held.as_str()]);
+    assert_eq!(cluster.ctl(["get", "plans", "-o", "name"]).ok().text(), "shop\n");
     assert!(
         cluster
             .ctl(["snapshot", "delete", &held])
