@@ -45,7 +45,6 @@ impl Run {
             };
             format!("step {} {verb}: {}", step.task.name, step.message)
         });
-        let phase = self.phase;
         self.state = RunState::Running;
         if stage.is_none() && failure.is_none() {
             self.complete(now);
@@ -65,11 +64,7 @@ impl Run {
             }
             return due;
         }
-        if self.phase == phase {
-            None
-        } else {
-            self.advance(now)
-        }
+        None
     }
 
     /// Begins an attempt. Its jobs must be created by the catalog entry that stores this change.
@@ -130,10 +125,9 @@ impl Run {
     }
 
     fn complete(&mut self, now: UnixMillis) {
-        self.stop = None;
+        (self.stop, self.finished_at) = (None, now);
         let problems = self.findings.iter().filter(|finding| finding.is_blocking).count();
-        let state = match (self.kind, self.phase) {
-            (_, Phase::Cleanup) => RunState::Failed,
+        self.state = match (self.kind, self.phase) {
             (_, Phase::Undo) => RunState::Undone,
             (RunKind::Real | RunKind::Drill, Phase::Main) => {
                 self.recovered_at = now;
@@ -145,7 +139,6 @@ impl Run {
                 RunState::Failed
             }
         };
-        self.end(state, now);
     }
 
     pub(crate) fn halt(&mut self, reason: String, now: UnixMillis) {
@@ -156,24 +149,12 @@ impl Run {
         {
             step.state = StepState::Pending;
         }
-        let state = match (self.kind, self.stop.take()) {
+        self.state = match (self.kind, self.stop.take()) {
             (_, Some(stop)) if stop.abandon => RunState::Abandoned,
             (RunKind::Real, _) => RunState::Stopped,
             _ if self.current().any(StepRun::is_blocking) => RunState::Failed,
             _ => RunState::Abandoned,
         };
-        if self.phase != Phase::Cleanup {
-            self.reason = reason;
-        }
-        self.end(state, now);
-    }
-
-    /// Ends the current phase. The cleanup does not change the result of the phase before it.
-    fn end(&mut self, state: RunState, now: UnixMillis) {
-        if self.phase == Phase::Main && self.steps.iter().any(|step| step.phase == Phase::Cleanup) {
-            (self.phase, self.result) = (Phase::Cleanup, Some(state));
-        } else {
-            (self.state, self.finished_at) = (self.result.take().unwrap_or(state), now);
-        }
+        (self.reason, self.finished_at) = (reason, now);
     }
 }

@@ -75,8 +75,6 @@ named_enum! {
         Main = "main",
         /// Their undo steps.
         Undo = "undo",
-        /// The steps that follow a drill, however it ends.
-        Cleanup = "cleanup",
     }
 }
 
@@ -284,8 +282,6 @@ pub struct Run {
     pub phase: Phase,
     /// The time to recover to; `None` for the newest state.
     pub at: Option<UnixMillis>,
-    /// During the cleanup, the state in which the run will end.
-    pub result: Option<RunState>,
     /// Promote standbys even if their primaries accept writes.
     pub force: bool,
     /// Who started it, as in audit records.
@@ -327,7 +323,6 @@ impl Run {
             state: RunState::Running,
             phase: Phase::Main,
             at,
-            result: None,
             force: false,
             requested_by: String::new(),
             person: String::new(),
@@ -342,20 +337,6 @@ impl Run {
                 .map(|task| StepRun::new(task, Phase::Main))
                 .collect(),
         }
-    }
-
-    /// Adds steps that run after the others, however those end. Their failure is only a finding.
-    pub fn push_cleanup(&mut self, tasks: Vec<Task>) {
-        let step = |task| {
-            StepRun::new(
-                Task {
-                    optional: true,
-                    ..task
-                },
-                Phase::Cleanup,
-            )
-        };
-        self.steps.extend(tasks.into_iter().map(step));
     }
 
     /// Records a finding once. At the limit, a blocking finding replaces a warning.

@@ -85,11 +85,6 @@ pub enum Operation {
         /// The agent.
         agent: Name,
     },
-    /// Removes a drill's scratch data. Only drills have this operation.
-    Cleanup {
-        /// The agent.
-        agent: Name,
-    },
 }
 
 /// A step with its defaults applied.
@@ -138,7 +133,6 @@ impl Operation {
             Self::Approval(_) => "approval",
             Self::Notify(_) => "notify",
             Self::Preflight { .. } => "preflight",
-            Self::Cleanup { .. } => "cleanup",
         }
     }
 
@@ -150,8 +144,7 @@ impl Operation {
             | Self::Check(NamedStep { agent, .. })
             | Self::Standby(StandbyStep { agent, .. })
             | Self::Promote(PromoteStep { agent, .. })
-            | Self::Preflight { agent }
-            | Self::Cleanup { agent } => [agent.clone()].into(),
+            | Self::Preflight { agent } => [agent.clone()].into(),
             Self::Restore(step) => step
                 .targets()
                 .into_iter()
@@ -170,7 +163,6 @@ impl Operation {
                 | Self::Approval(_)
                 | Self::Notify(_)
                 | Self::Preflight { .. }
-                | Self::Cleanup { .. }
         )
     }
 
@@ -199,14 +191,13 @@ impl Operation {
             Self::Approval(step) => format!("wait for approval: {}", step.message),
             Self::Notify(step) => format!("notify: {}", step.message),
             Self::Preflight { agent } => format!("check the prerequisites on {agent}"),
-            Self::Cleanup { agent } => format!("remove the scratch data on {agent}"),
         }
     }
 
     fn default_timeout_ms(&self) -> u64 {
         match self {
             Self::Check(_) | Self::Notify(_) | Self::Preflight { .. } => 2 * MINUTE_MS,
-            Self::Command(_) | Self::Promote(_) | Self::Cleanup { .. } => 10 * MINUTE_MS,
+            Self::Command(_) | Self::Promote(_) => 10 * MINUTE_MS,
             Self::Standby(_) | Self::Restore(_) | Self::Approval(_) => 24 * 60 * MINUTE_MS,
         }
     }

@@ -175,17 +175,11 @@ fn a_stop_waits_for_the_running_step_and_an_approval_cannot_be_skipped() {
 }
 
 #[test]
-fn a_failed_drill_cleans_up_and_cannot_be_resumed() {
+fn a_failed_drill_cannot_be_resumed() {
     let mut run = start(&json!([command("a"), command("b")]));
-    let cleanup = Operation::Cleanup {
-        agent: "web".parse().unwrap(),
-    };
     run.kind = RunKind::Drill;
-    run.push_cleanup(vec![Task::new("cleanup".into(), 0, cleanup)]);
     start_due(&mut run);
     run.finish_step(0, StepOutcome::Failed("exit 1".into()), 2000);
-    assert_eq!(start_due(&mut run), ["cleanup"]);
-    succeed(&mut run, 2);
     assert!(start_due(&mut run).is_empty() && run.state == RunState::Failed);
     assert_eq!(run.reason, "step a failed: exit 1");
     assert!(resume(&mut run, &["a"], &[]).is_err());

@@ -134,11 +134,6 @@ pub(crate) fn work(view: &CatalogView, run: &Run, task: &Task, now: UnixMillis) 
                 steps: requirements(view, run, agent, now)?,
             },
         ),
-        Operation::Cleanup { agent } => Order {
-            work: JobWork::DrillCleanup(run.plan.name.clone()),
-            source: ActionSpec::source(agent),
-            agent: agent.clone(),
-        },
     };
     Ok(Work {
         orders: vec![order],
