@@ -159,10 +159,7 @@ impl Operation {
     pub fn is_repeatable(&self) -> bool {
         matches!(
             self,
-            Self::Check(_)
-                | Self::Approval(_)
-                | Self::Notify(_)
-                | Self::Preflight { .. }
+            Self::Check(_) | Self::Approval(_) | Self::Notify(_) | Self::Preflight { .. }
         )
     }
 

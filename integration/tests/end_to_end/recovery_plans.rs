@@ -24,7 +24,9 @@ fn command(name: &str, options: &str) -> String {
 fn wait_for_status(app: &App, expected: Option<&str>) {
     wait::until(&format!("status to report {expected:?}"), || {
         let status = app.ctl("status").text();
-        expected.map_or(!status.contains("plan shop"), |text| status.contains(text)).then_some(())
+        expected
+            .map_or(!status.contains("plan shop"), |text| status.contains(text))
+            .then_some(())
     });
 }
 
@@ -32,17 +34,29 @@ fn wait_for_status(app: &App, expected: Option<&str>) {
 fn a_plan_is_checked_run_and_undone() {
     let mut app = App::start();
     let document = app.plan();
-    let mistake = app.apply("", &document.replace("approval:", "aproval:")).expect_code(2);
-    assert!(mistake.stderr.contains("did you mean `approval`?"), "{}", mistake.stderr);
+    let mistake = app
+        .apply("", &document.replace("approval:", "aproval:"))
+        .expect_code(2);
+    assert!(
+        mistake.stderr.contains("did you mean `approval`?"),
+        "{}",
+        mistake.stderr
+    );
 
     // Problems are found before the disaster, also without `plan check`.
-    app.cluster.apply(&document.replace("name: start}", "name: missing}"));
+    app.cluster
+        .apply(&document.replace("name: start}", "name: missing}"));
     wait_for_status(&app, Some("has no complete snapshot"));
     let refused = app.ctl("plan run shop").expect_code(11);
     assert!(refused.stderr.contains("was not started"), "{}", refused.stderr);
     let _ = app.cluster.backup(fixture::SOURCE).ok();
     wait_for_status(&app, Some("action.missing"));
-    assert!(app.ctl("plan check shop").expect_code(4).text().contains("step start on app"));
+    assert!(
+        app.ctl("plan check shop")
+            .expect_code(4)
+            .text()
+            .contains("step start on app")
+    );
     let _ = app.apply("", &document).ok();
     let _ = app.ctl("diff -f plan.yaml").ok();
     let _ = app.ctl("plan check shop").ok();
@@ -55,7 +69,9 @@ fn a_plan_is_checked_run_and_undone() {
 
     let snapshot = app.cluster.snapshots(fixture::SOURCE).remove(0);
     assert!(app.ctl("plan run shop --dry-run").ok().text().contains(&snapshot));
-    let _ = app.ctl("plan run shop --dry-run --at 2020-01-01T00:00:00Z").expect_code(4);
+    let _ = app
+        .ctl("plan run shop --dry-run --at 2020-01-01T00:00:00Z")
+        .expect_code(4);
     assert!(app.log().is_empty() && !app.target().exists());
 
     let running = app.cluster.ctl_beside(&["plan", "run", "shop", "-o", "json"]);
@@ -64,12 +80,20 @@ fn a_plan_is_checked_run_and_undone() {
     let _ = app.ctl("plan run shop").expect_code(11);
     let _ = app.ctl("delete plan shop").expect_code(11);
     // The run keeps its own copy of the plan.
-    app.cluster.apply(&document.replace("rpo: 1h", "rpo: 1s").replace("name: start}", "name: fail}"));
+    app.cluster.apply(
+        &document
+            .replace("rpo: 1h", "rpo: 1s")
+            .replace("name: start}", "name: fail}"),
+    );
     let _ = app.ctl("plan approve shop").ok();
     let output = running.join().unwrap().ok();
     let run = output.json();
     assert!(output.stderr.contains("files: succeeded"), "{}", output.stderr);
-    assert_eq!((&run["rto_met"], &run["rpo_met"]), (&Value::Bool(true), &Value::Bool(true)), "{run}");
+    assert_eq!(
+        (&run["rto_met"], &run["rpo_met"]),
+        (&Value::Bool(true), &Value::Bool(true)),
+        "{run}"
+    );
     assert_eq!(step(&run, "files")["snapshots"][0]["snapshot"], snapshot.as_str());
     assert_eq!(app.log(), ["stop", "prepare", "start", "announce"]);
     app.assert_restored();
@@ -81,8 +105,13 @@ fn a_plan_is_checked_run_and_undone() {
     assert!(app.ctl("audit").ok().text().contains("plan.step"));
 
     // A run that misses a target says so.
-    let restore = format!("{{source: {}, agent: app, to: {:?}}}", fixture::SOURCE, app.target().with_file_name("late"));
-    app.cluster.apply(&plan(&format!("- {{name: files, restore: {restore}}}\n")).replace("rpo: 1h", "rpo: 1s"));
+    let restore = format!(
+        "{{source: {}, agent: app, to: {:?}}}",
+        fixture::SOURCE,
+        app.target().with_file_name("late")
+    );
+    app.cluster
+        .apply(&plan(&format!("- {{name: files, restore: {restore}}}\n")).replace("rpo: 1h", "rpo: 1s"));
     wait::pause_for(std::time::Duration::from_secs(1));
     assert!(app.ctl("plan run shop").expect_code(4).text().contains("MISSED"));
     let _ = app.ctl("delete plan shop").ok();
@@ -94,13 +123,32 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
     let mut app = started();
     app.cluster.join_agent("gone", &[]);
     let offline = "- {name: old, command: {agent: gone, name: stop}, timeout: 1s, optional: true}\n";
-    app.cluster.apply(&plan(&[offline, &command("fail", ""), &command("stop", ""), &command("start", "")].concat()));
+    app.cluster.apply(&plan(
+        &[
+            offline,
+            &command("fail", ""),
+            &command("stop", ""),
+            &command("start", ""),
+        ]
+        .concat(),
+    ));
 
     let run = app.ctl("plan run shop -o json").expect_code(1).json();
     assert_eq!(run["state"], "stopped");
-    assert!(step(&run, "old")["message"].as_str().unwrap().contains("did not accept"), "{run}");
+    assert!(
+        step(&run, "old")["message"]
+            .as_str()
+            .unwrap()
+            .contains("did not accept"),
+        "{run}"
+    );
     wait_for_status(&app, Some("is stopped"));
-    assert!(app.ctl("plan resume shop").expect_code(11).stderr.contains("--retry fail"));
+    assert!(
+        app.ctl("plan resume shop")
+            .expect_code(11)
+            .stderr
+            .contains("--retry fail")
+    );
     let _ = app.ctl("plan resume shop --retry fail").expect_code(1);
     assert_eq!(app.log(), ["fail", "fail"]);
 
@@ -111,7 +159,10 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
     let _ = app.ctl("plan stop shop --detach").ok();
     app.release("stop");
     let run = app.wait_for_run("stopped");
-    assert_eq!([&step(&run, "stop")["state"], &step(&run, "start")["state"]], ["succeeded", "pending"]);
+    assert_eq!(
+        [&step(&run, "stop")["state"], &step(&run, "start")["state"]],
+        ["succeeded", "pending"]
+    );
 
     app.hold("start");
     let _ = app.ctl("plan resume shop --detach").ok();
@@ -119,19 +170,36 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
     let run = app.ctl("plan stop shop --now -o json").ok().json();
     assert_eq!(step(&run, "start")["state"], "interrupted");
     let _ = app.ctl("plan resume shop").expect_code(11);
-    assert_eq!(app.ctl("plan stop shop --abandon -o json").ok().json()["state"], "abandoned");
+    assert_eq!(
+        app.ctl("plan stop shop --abandon -o json").ok().json()["state"],
+        "abandoned"
+    );
     assert_eq!(app.log(), ["fail", "fail", "stop", "start"]);
 
     // A restore replaces existing files only if the person says so.
     fs::create_dir_all(app.target()).unwrap();
     fs::write(app.target().join("other"), "").unwrap();
     let restore = format!("- {{name: files, restore: {}}}\n", app.restore());
-    app.cluster.apply(&plan(&format!("{restore}- {{name: go, approval: {{}}, timeout: 1s}}\n")));
+    app.cluster.apply(&plan(&format!(
+        "{restore}- {{name: go, approval: {{}}, timeout: 1s}}\n"
+    )));
     let _ = app.ctl("plan run shop").expect_code(1);
-    let run = app.ctl("plan resume shop --retry files -o json").expect_code(1).json();
+    let run = app
+        .ctl("plan resume shop --retry files -o json")
+        .expect_code(1)
+        .json();
     assert_eq!(step(&run, "files")["state"], "failed");
-    let run = app.ctl("plan resume shop --retry files --in-place -o json").expect_code(1).json();
-    assert!(run["reason"].as_str().unwrap().contains("step go failed: timed out"), "{run}");
+    let run = app
+        .ctl("plan resume shop --retry files --in-place -o json")
+        .expect_code(1)
+        .json();
+    assert!(
+        run["reason"]
+            .as_str()
+            .unwrap()
+            .contains("step go failed: timed out"),
+        "{run}"
+    );
     app.assert_restored();
     let _ = app.ctl("plan resume shop --skip go").expect_code(11);
 
@@ -147,8 +215,20 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
 fn a_plan_bypasses_neither_roles_nor_approvals() {
     let app = started();
     let undo = "undo: {command: {agent: app, name: unstop}}";
-    let document = plan(&[&command("stop", undo), "- {name: go, approval: {}}\n", &command("fail", "")].concat());
-    for user in ["bob --role admin", "olga --role operator", "vic --role viewer", "lim --role admin --vault app"] {
+    let document = plan(
+        &[
+            &command("stop", undo),
+            "- {name: go, approval: {}}\n",
+            &command("fail", ""),
+        ]
+        .concat(),
+    );
+    for user in [
+        "bob --role admin",
+        "olga --role operator",
+        "vic --role viewer",
+        "lim --role admin --vault app",
+    ] {
         let name = user.split(' ').next().unwrap();
         let _ = app.ctl(&format!("user create {user} --out {name}")).ok();
     }
@@ -165,7 +245,13 @@ fn a_plan_bypasses_neither_roles_nor_approvals() {
     };
     approved("apply -f plan.yaml");
     let _ = app.ctl("apply -f plan.yaml").ok();
-    for line in ["vic plan run shop", "vic plan check shop", "lim plan run shop", "lim get plans", "lim plan runs"] {
+    for line in [
+        "vic plan run shop",
+        "vic plan check shop",
+        "lim plan run shop",
+        "lim get plans",
+        "lim plan runs",
+    ] {
         let _ = app.ctl(&format!("--config-dir {line}")).expect_code(12);
     }
     let olga = |line: &str| format!("--config-dir olga plan {line}");

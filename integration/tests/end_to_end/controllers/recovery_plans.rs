@@ -12,7 +12,14 @@ use std::{fs, time::Duration};
 
 const COMMANDS: [&str; 3] = ["stop", "prepare", "start"];
 /// The steps of each stage.
-const STAGES: [&[&str]; 6] = [&["stop"], &["files", "prepare"], &["go"], &["start"], &["health"], &["announce"]];
+const STAGES: [&[&str]; 6] = [
+    &["stop"],
+    &["files", "prepare"],
+    &["go"],
+    &["start"],
+    &["health"],
+    &["announce"],
+];
 
 #[derive(Clone, Copy, PartialEq)]
 enum Victim {
@@ -65,26 +72,42 @@ impl World {
         STAGES.concat().iter().for_each(|name| self.hold(name, true));
         self.begin();
         for stage in STAGES {
-            let before = self.until(stage[0], false, |run| stage.iter().all(|name| self.has_reached(run, name)));
+            let before = self.until(stage[0], false, |run| {
+                stage.iter().all(|name| self.has_reached(run, name))
+            });
             let leader = self.app.cluster.wait_in_sync();
             self.kill(victim, &leader);
             let held = |name: &&&str| COMMANDS.contains(name) && step(&before, name)["state"] == "running";
             let held: Vec<&str> = stage.iter().filter(held).copied().collect();
             if victim == Victim::Agent && !held.is_empty() {
                 let run = self.app.wait_for_run("stopped");
-                assert!(held.iter().all(|name| step(&run, name)["state"] == "interrupted"), "{run}");
+                assert!(
+                    held.iter().all(|name| step(&run, name)["state"] == "interrupted"),
+                    "{run}"
+                );
                 let refused = self.until_answered("plan resume shop --detach");
                 assert!(refused.contains("--retry"), "{refused}");
             }
             stage.iter().for_each(|name| self.hold(name, false));
             let is_done = |run: &Value, name: &str| {
-                ["succeeded", "skipped", "failed"].iter().any(|state| step(run, name)["state"] == *state)
+                ["succeeded", "skipped", "failed"]
+                    .iter()
+                    .any(|state| step(run, name)["state"] == *state)
                     && step(run, name)["needs_decision"] == false
             };
-            let run = self.until(stage[0], stage == ["go"], |run| stage.iter().all(|name| is_done(run, name)));
+            let run = self.until(stage[0], stage == ["go"], |run| {
+                stage.iter().all(|name| is_done(run, name))
+            });
             // A command that the agent has started does not depend on the leader.
-            let expected = if victim == Victim::Leader { "succeeded" } else { "skipped" };
-            assert!(held.iter().all(|name| step(&run, name)["state"] == expected), "{run}");
+            let expected = if victim == Victim::Leader {
+                "succeeded"
+            } else {
+                "skipped"
+            };
+            assert!(
+                held.iter().all(|name| step(&run, name)["state"] == expected),
+                "{run}"
+            );
         }
         self.finish();
     }
@@ -93,9 +116,15 @@ impl World {
     fn hold(&self, name: &str, is_held: bool) {
         if name == "files" {
             let source = source_document(SOURCE, &self.app.cluster.dir().join("data"), &[]);
-            let limits = if is_held { "limits: {bandwidth: 64KiB/s}\n" } else { "" };
+            let limits = if is_held {
+                "limits: {bandwidth: 64KiB/s}\n"
+            } else {
+                ""
+            };
             let document = format!("{source}policy: none\n{limits}");
-            wait::until("the limit to be applied", || (self.app.apply("", &document).code == 0).then_some(()));
+            wait::until("the limit to be applied", || {
+                (self.app.apply("", &document).code == 0).then_some(())
+            });
         } else if is_held {
             self.app.hold(name);
         } else {
@@ -129,8 +158,15 @@ impl World {
         let run = self.until("the end", true, |run| run["state"] == "succeeded");
         for name in COMMANDS {
             let (step, count) = (step(&run, name), self.app.count(name));
-            let is_as_reported = if step["state"] == "succeeded" { count == 1 } else { count <= 1 };
-            assert!(is_as_reported && step["attempts"] == 1, "{name} ran {count} times: {run}");
+            let is_as_reported = if step["state"] == "succeeded" {
+                count == 1
+            } else {
+                count <= 1
+            };
+            assert!(
+                is_as_reported && step["attempts"] == 1,
+                "{name} ran {count} times: {run}"
+            );
         }
         assert_eq!(step(&run, "health")["state"], "succeeded");
         assert!(self.app.count("announce") > 0 && run["rpo_met"] == true, "{run}");
@@ -168,7 +204,11 @@ impl World {
         } else if run["state"] == "stopped" {
             assert!(run["reason"].as_str().unwrap().starts_with("step "), "{run}");
             let mut line = "plan resume shop --detach".to_owned();
-            for name in STAGES.concat().into_iter().filter(|name| step(run, name)["needs_decision"] == true) {
+            for name in STAGES
+                .concat()
+                .into_iter()
+                .filter(|name| step(run, name)["needs_decision"] == true)
+            {
                 line += &match name {
                     "files" => " --retry files --in-place".to_owned(),
                     command => format!(" --skip {command}"),

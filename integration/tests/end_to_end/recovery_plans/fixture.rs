@@ -22,7 +22,9 @@ pub(crate) struct App {
 /// A step in the JSON of a run.
 pub(crate) fn step<'r>(run: &'r Value, name: &str) -> &'r Value {
     let mut steps = run["steps"].as_array().unwrap().iter();
-    steps.find(|step| step["name"] == name).unwrap_or_else(|| panic!("no step {name} in {run}"))
+    steps
+        .find(|step| step["name"] == name)
+        .unwrap_or_else(|| panic!("no step {name} in {run}"))
 }
 
 /// A command that logs its name and then waits while it is held, as a TOML array.
@@ -36,7 +38,10 @@ fn logged(dir: &Path, name: &str) -> String {
 
 /// Gives a controller that is not running the channel `ops`.
 pub(crate) fn add_channel(cluster: &Cluster, config: &Path) {
-    let (text, program) = (fs::read_to_string(config).unwrap(), logged(cluster.dir(), "announce"));
+    let (text, program) = (
+        fs::read_to_string(config).unwrap(),
+        logged(cluster.dir(), "announce"),
+    );
     fs::write(config, format!("{text}\n[notify.ops]\nprogram = {program}\n")).unwrap();
 }
 
@@ -48,7 +53,9 @@ impl App {
         cluster.wait_ready();
         let dir = cluster.dir().to_owned();
         let actions = ["stop", "prepare", "start", "unstop", "unstart", "fail"];
-        let actions = actions.map(|name| format!("[action.{name}]\nrun = {}\n", logged(&dir, name))).concat();
+        let actions = actions
+            .map(|name| format!("[action.{name}]\nrun = {}\n", logged(&dir, name)))
+            .concat();
         let hold = dir.join("hold-health");
         let port = http_mock::serve(move |_| http_mock::response(if hold.exists() { 503 } else { 200 }, ""));
         let sections = format!("{actions}[check.health]\nhttp = 'http://127.0.0.1:{port}/'\n");
@@ -137,7 +144,9 @@ steps:
     }
 
     pub(crate) fn wait_for_log(&self, name: &str) {
-        wait::until(&format!("{name} to start"), || (self.count(name) > 0).then_some(()));
+        wait::until(&format!("{name} to start"), || {
+            (self.count(name) > 0).then_some(())
+        });
     }
 
     /// The current run, unless the cluster cannot answer.

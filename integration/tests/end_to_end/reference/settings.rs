@@ -27,7 +27,7 @@ fn every_setting_is_documented() {
         fs::write(&file, format!("kind: {kind}\n{key}: {value}\n")).unwrap();
         cluster.ctl(["apply", "-f", file.to_str().unwrap()]).stderr
     };
-    let parsers: [(&str, Parser<'_>); 5] = [
+    let parsers: [(&str, Parser<'_>); 6] = [
         ("agent.toml", &|input| toml(cluster.binaries().agent(), input)),
         ("controller.toml", &|input| {
             toml(cluster.binaries().controller(), input)
@@ -35,6 +35,7 @@ fn every_setting_is_documented() {
         ("Source", &|input| yaml("Source", input)),
         ("Policy", &|input| yaml("Policy", input)),
         ("Store", &|input| yaml("Store", input)),
+        ("RecoveryPlan", &|input| yaml("RecoveryPlan", input)),
     ];
     let text = fs::read_to_string(page("settings.md")).unwrap();
     let mut problems = Vec::new();
