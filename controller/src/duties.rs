@@ -1,6 +1,8 @@
 //! The duties of the leader.
 
 mod collect;
+mod group_retention;
+mod groups;
 mod retention;
 mod root_scrub;
 mod schedules;
@@ -10,6 +12,8 @@ mod test_restores;
 mod tick;
 
 pub use collect::Collect;
+pub use group_retention::GroupExpiry;
+pub use groups::Groups;
 pub use retention::Retention;
 pub use root_scrub::RootScrub;
 pub use schedules::Schedules;

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod drills;
+mod groups;
 mod hooks;
 mod keys;
 mod members;
@@ -252,6 +253,9 @@ impl Health {
         self.cluster(&view, now, &mut report)?;
         let storage = self.copies(&view, now, &mut report).await?;
         self.sources(&view, scope, &policies, &storage, now, &mut report)?;
+        if !scope.is_limited() {
+            report.concerns.extend(groups::concerns(&view, &policies, now)?);
+        }
         let min_copies = view.roster()?.map_or(1, |roster| roster.min_copies());
         report
             .concerns

@@ -1,12 +1,16 @@
 //! What policies want of each source: the next run, and which snapshots stay. Read from the catalog whenever it is asked.
 
 mod adaptive;
+mod group_outlook;
+mod group_retention;
 mod members;
 mod outlook;
 mod retention;
 pub mod retired;
 mod wal;
 
+pub use group_outlook::{GroupOutlook, group_obstacle, group_outlook, next_group_run};
+pub use group_retention::{GroupRetention, group_retention};
 pub(crate) use members::{better_agent, connected_agent, serving_agent};
 pub use outlook::{Outlook, outlook};
 pub(crate) use outlook::{newest_restorable, waits_for_window};

@@ -14,7 +14,8 @@ use crate::{
     data::{Data, DataParts},
     drills::Drills,
     duties::{
-        Channels, Collect, Retention, RootScrub, Schedules, Scrub, Tell, TestRestores, Tick, log_clock_steps,
+        Channels, Collect, GroupExpiry, Groups, Retention, RootScrub, Schedules, Scrub, Tell, TestRestores,
+        Tick, log_clock_steps,
     },
     duty::{Board, Duty, carry_out},
     error::{Error, Result},
@@ -212,6 +213,8 @@ async fn assemble(
         }),
         Box::new(Schedules::new(hub.clone())),
         Box::new(Retention::default()),
+        Box::new(Groups::new(hub.clone())),
+        Box::new(GroupExpiry::default()),
         Box::new(collect),
         Box::new(scrub),
         Box::new(RootScrub::new(Arc::clone(&store))),

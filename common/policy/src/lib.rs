@@ -12,6 +12,7 @@
 )]
 
 mod adaptive;
+mod group;
 mod length;
 mod lost;
 mod policy;
@@ -29,6 +30,7 @@ mod wall;
 mod window;
 
 pub use adaptive::{Adaptive, Bounds, Interval, Sample};
+pub use group::GroupDocument;
 pub use length::{millis, words};
 pub use lost::{Known, lost_most};
 pub use policy::{Keep, Missed, OnUnavailable, Policy, PolicyError, STANDARD};

@@ -145,7 +145,8 @@ pub(crate) enum Command {
     /// Restore a snapshot, or selected files or keys.
     #[command(after_help = examples::RESTORE)]
     #[command(override_usage = "holdfastctl restore [OPTIONS] --to <TO> <SOURCE>\n       \
-                                holdfastctl restore [OPTIONS] --into <SERVER> --keys <PATTERN> <SOURCE>")]
+                                holdfastctl restore [OPTIONS] --into <SERVER> --keys <PATTERN> <SOURCE>\n       \
+                                holdfastctl restore [OPTIONS] --to <TO> --group <GROUP>")]
     Restore(RestoreArgs),
     /// List the files in a snapshot.
     #[command(after_help = examples::LS)]
@@ -401,6 +402,12 @@ pub(crate) enum Kind {
     /// Recovery plans and whether they could run.
     #[value(alias = "plan")]
     Plans,
+    /// Sources that are backed up and restored together.
+    #[value(alias = "group")]
+    Groups,
+    /// The runs of all groups, or of the named group.
+    #[value(alias = "group-run")]
+    GroupRuns,
     /// Secondary stores and their replication lag.
     #[value(alias = "store")]
     Stores,
@@ -425,7 +432,7 @@ pub(crate) struct GetArgs {
     /// Print the list again after each change, until interrupted.
     #[arg(long)]
     pub(crate) watch: bool,
-    /// Include deleted snapshots.
+    /// Include deleted snapshots and expired group runs.
     #[arg(long)]
     pub(crate) include_deleted: bool,
 }
@@ -454,11 +461,17 @@ pub(crate) enum BackupCommand {
     /// Create a file source and back it up.
     #[command(after_help = examples::BACKUP_CREATE)]
     Create(CreateBackupArgs),
-    /// Back up a source now.
+    /// Back up a source or a group now.
     #[command(after_help = examples::BACKUP_RUN)]
+    #[command(override_usage = "holdfastctl backup run [OPTIONS] <SOURCE>\n       \
+                                holdfastctl backup run [OPTIONS] --group <NAME>")]
     Run {
         /// Source, for example web1/uploads.
-        source: SourceRef,
+        #[arg(required_unless_present = "group")]
+        source: Option<SourceRef>,
+        /// Back up the members of this group in order.
+        #[arg(long, value_name = "NAME", conflicts_with_all = ["source", "agent"])]
+        group: Option<Name>,
         /// Member of the source that runs the backup [default: the source's agent, or a connected member if that agent
         /// is offline].
         #[arg(long)]

@@ -17,6 +17,8 @@ mod forced;
 mod gather;
 mod gc;
 pub(crate) mod get;
+mod group;
+mod group_restore;
 mod init;
 pub(crate) mod job;
 mod journal;
@@ -131,18 +133,27 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             backup::create(&connect(config_dir).await?, &args).await
         }
         Command::Backup(BackupCommand::Run {
+            group: Some(name),
+            wait,
+            output,
+            ..
+        }) => group::back_up(&connect(config_dir).await?, &name, wait, output.output).await,
+        Command::Backup(BackupCommand::Run {
             source,
             agent,
             wait,
             output,
+            group: None,
         }) => {
+            let source = source.ok_or_else(|| crate::error::invalid("a source or --group is required"))?;
             let wanted = backup::Wanted { source, agent };
             backup::run(&connect(config_dir).await?, &wanted, wait, output.output).await
         }
+        Command::Restore(args) if args.group => group_restore::run(&connect(config_dir).await?, args).await,
         // What is written wrong is said before anyone is asked.
-        Command::Restore(args) => {
+        Command::Restore(mut args) => {
             let (cluster, address) = locate(config_dir, &args.source).await?;
-            restore::run(&cluster, address, args).await
+            restore::run(&cluster, address, &mut args).await
         }
         Command::Ls {
             source,

@@ -3,10 +3,15 @@
 use crate::error::{Result, io, lift_display};
 use clap::ValueEnum;
 pub(crate) use holdfast_client::format::{path_hex, short_time, time};
-pub(crate) use holdfast_core::{count_of, format_size as bytes, report};
+pub(crate) use holdfast_core::{count_of, format_size as bytes};
 use holdfast_core::{escape, escape_lines};
 use serde::Serialize;
-use std::io::Write as _;
+use std::{cell::RefCell, io::Write as _};
+
+tokio::task_local! {
+    /// What was reported inside [`capture`].
+    static CAPTURED: RefCell<String>;
+}
 
 /// How data is shown. `json` is stable; the others may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -69,6 +74,22 @@ pub(crate) fn value<T: Serialize>(value: &T, format: Format) -> Result<String> {
             .map_err(lift_display),
         _ => serde_norway::to_string(value).map_err(lift_display),
     }
+}
+
+/// Writes what a command did to standard output; see [`holdfast_core::report`].
+pub(crate) fn report(text: &str) {
+    if CAPTURED
+        .try_with(|captured| captured.borrow_mut().push_str(text))
+        .is_err()
+    {
+        holdfast_core::report(text);
+    }
+}
+
+/// Returns what `work` reports instead of printing it, so that a command of several parts can print one JSON value.
+pub(crate) async fn capture<T>(work: impl Future<Output = T>) -> (T, String) {
+    let work = async { (work.await, CAPTURED.with(RefCell::take)) };
+    CAPTURED.scope(RefCell::default(), work).await
 }
 
 /// Reports what a command did: to programs as a value, to people as a text.

@@ -3,6 +3,7 @@
 mod agent;
 mod cluster;
 mod cluster_report;
+mod group;
 mod job;
 mod limits;
 mod policy;
@@ -14,6 +15,7 @@ mod tables;
 pub(crate) use agent::AgentRow;
 pub(crate) use cluster::{AuditRow, MemberRow};
 pub(crate) use cluster_report::{ClusterReportRow, DamagedRow, RecoveryRow, ServerRow};
+pub(crate) use group::{GroupRow, GroupRunRow};
 pub(crate) use job::{Finding, JobRow};
 pub(crate) use policy::{FateRow, PolicyRow, ScheduleRow, TaskRow};
 pub(crate) use site::SiteRow;

@@ -3,6 +3,7 @@
 mod addresses;
 mod approvals;
 mod drills;
+mod groups;
 mod jobs;
 mod journals;
 mod lists;
@@ -519,6 +520,11 @@ control_service! {
     put_policy: PutPolicyRequest -> PutPolicyResponse;
     delete_policy: DeletePolicyRequest -> DeletePolicyResponse;
     list_policies: ListPoliciesRequest -> ListPoliciesResponse;
+    put_group: PutGroupRequest -> PutGroupResponse;
+    delete_group: DeleteGroupRequest -> DeleteGroupResponse;
+    list_groups: ListGroupsRequest -> ListGroupsResponse;
+    run_group: RunGroupRequest -> RunGroupResponse;
+    list_group_runs: ListGroupRunsRequest -> ListGroupRunsResponse;
     list_schedule: ListScheduleRequest -> ListScheduleResponse;
     plan_retention: PlanRetentionRequest -> PlanRetentionResponse;
     accept_change: AcceptChangeRequest -> AcceptChangeResponse;

@@ -13,6 +13,9 @@ mod damage;
 mod deleted_agents;
 mod drills;
 mod gc;
+mod group_runs;
+mod group_turns;
+mod groups;
 mod history;
 mod identity;
 mod jobs;
@@ -40,6 +43,7 @@ mod tokens;
 mod users;
 
 pub(crate) use gc::GC_BATCH;
+pub(crate) use groups::inherits_policy;
 pub(crate) use policies::{TOLD_MAX, of_job as policy_of_job};
 pub(crate) use roster::check_removal;
 pub(crate) use rotation::CONCURRENT_ROTATION;
@@ -47,7 +51,7 @@ pub(crate) use rotation::CONCURRENT_ROTATION;
 use super::{
     command::{Actor, Command, Proposal, Refusal, Reply},
     kv::{Read, Txn},
-    model::{ReplicaChange, RosterChange},
+    model::{GroupChange, ReplicaChange, RosterChange},
     query::Queries,
 };
 use crate::error::{Error, Result};
@@ -202,6 +206,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         Command::Drill(change) => drills::change(cx, change),
         Command::Split(change) => split::change(cx, change),
         Command::Replica(change) => replicas::change(cx, change),
+        Command::Group(change) => groups::change(cx, change),
         Command::Keys(change) => rotation::change(cx, change),
         Command::AddStore { store, site, path } => identity::add_store(cx, *store, site, path),
         Command::PutSource {
@@ -457,9 +462,13 @@ fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
         ) => true,
         (_, Command::Recovery(change)) => recovery::is_audited(change, reply),
         (_, Command::Drill(change)) => drills::is_audited(change, reply),
-        (_, Command::UseToken { .. } | Command::DeleteByPolicy { .. } | Command::PruneJournal { .. }) => {
-            !matches!(reply, Reply::Refused(_))
-        }
+        (
+            _,
+            Command::Group(GroupChange::Expire { .. })
+            | Command::UseToken { .. }
+            | Command::DeleteByPolicy { .. }
+            | Command::PruneJournal { .. },
+        ) => !matches!(reply, Reply::Refused(_)),
         _ => false,
     }
 }

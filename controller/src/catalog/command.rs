@@ -2,7 +2,7 @@
 
 use super::access::{AccessChange, User};
 use super::model::{
-    Admin, AdminKey, Agent, Deadline, FileCount, FilesSpec, Findings, Job, JobOutcome, JobWork,
+    Admin, AdminKey, Agent, Deadline, FileCount, FilesSpec, Findings, GroupChange, Job, JobOutcome, JobWork,
     JournalOutcome, KeyChange, Meta, Peer, PolicyChange, PostgresSpec, Problem, RecoverySpec, ReplicaChange,
     Replication, RosterChange, RunStats, Scrub, Session, Snapshot, Source, SourceSpec, Token, TokenRole,
     Told, WalRange, is_zero,
@@ -447,6 +447,8 @@ pub enum Command {
     Drill(super::drills::DrillChange),
     /// Forces a failover, or resolves the members that it removed.
     Split(super::split::SplitChange),
+    /// Changes a group or its runs.
+    Group(GroupChange),
     /// Changes users or approvals.
     Access(AccessChange),
     /// The catalog was rolled back, and may lack holds: nothing is deleted automatically. All users are revoked.

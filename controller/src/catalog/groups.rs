@@ -131,7 +131,7 @@ pub trait GroupQueries: Queries {
     ) -> Result<Option<InspectedRun>> {
         let mut found = None;
         self.scan(&keys::group_run_prefix(name), |_, value| {
-            found = Some(self.inspect_group_run(decode(value)?)?).filter(|run| fits(run));
+            found = Some(self.inspect_group_run(decode(value)?)?).filter(&fits);
             Ok(found.is_none())
         })?;
         Ok(found)

@@ -3,7 +3,12 @@
 use crate::{
     catalog::{
         CatalogView, Page, Queries as _,
-        model::{Agent, Findings, Meta, PolicyRecord, ReplicaRecord, Snapshot, Source, Vault, Verdict},
+        groups::GroupQueries as _,
+        keys,
+        model::{
+            Agent, Findings, GroupRun, GroupSpec, Meta, PolicyRecord, ReplicaRecord, Snapshot, Source, Vault,
+            Verdict,
+        },
         recovery::{PlanRecord, RecoveryQueries as _},
     },
     check::lift,
@@ -54,6 +59,10 @@ pub struct CatalogCopy {
     pub findings: Vec<(SourceRef, Findings)>,
     /// The packs that were corrupt or missing in the primary store.
     pub damaged_packs: Vec<PackId>,
+    /// All groups.
+    pub groups: Vec<GroupSpec>,
+    /// Their runs, and those of deleted groups.
+    pub group_runs: Vec<GroupRun>,
     /// Pages that hold the archived WAL of each source.
     pages: Vec<(SourceRef, Vec<SnapshotId>)>,
     contents: Vec<VaultContent>,
@@ -72,6 +81,12 @@ impl CatalogCopy {
             version: 2,
             applied_index: view.applied_index(),
             meta: view.meta()?,
+            // Before the snapshots, so that the copy has those that the runs name.
+            group_runs: collect(
+                |after| view.list::<GroupRun>(&[keys::GROUP_RUN], after, LIST_PAGE),
+                identity,
+            )?,
+            groups: view.groups()?.into_iter().map(|group| group.spec).collect(),
             snapshots: collect(|after| view.snapshots(after, LIST_PAGE), identity)?,
             sources: collect(|after| view.sources(after, LIST_PAGE), identity)?,
             agents: collect(|after| view.agents(after, LIST_PAGE), identity)?,
@@ -262,6 +277,9 @@ fn hash_settings(view: &CatalogView, hasher: &mut DefaultHasher) -> Result<()> {
     for plan in view.recovery_plans()? {
         plan.document.hash(hasher);
     }
+    for group in view.groups()? {
+        group.spec.document.hash(hasher);
+    }
     for policy in view.policies()? {
         policy.changed_at.hash(hasher);
     }
@@ -269,12 +287,16 @@ fn hash_settings(view: &CatalogView, hasher: &mut DefaultHasher) -> Result<()> {
     Ok(())
 }
 
-/// Hashes the findings that put a source at risk or pause its retention. Successful backups do not change them.
+/// Hashes the findings that put a source at risk or pause its retention, and the last run of its group.
 fn hash_findings(view: &CatalogView, source: &Source, hasher: &mut DefaultHasher) -> Result<()> {
     let (shortfall, plan) = (view.shortfall(&source.source)?, view.source_plan(&source.source)?);
     shortfall
         .deadline
         .map(|deadline| (deadline.sequence, deadline.at))
+        .hash(hasher);
+    // A run ends after its last snapshot has become visible.
+    view.group_of(&source.source)?
+        .map(|group| group.last_number)
         .hash(hasher);
     for loss in &shortfall.losses {
         loss.path.hash(hasher);

@@ -12,9 +12,9 @@ use std::{collections::HashMap, time::Duration};
 /// How often it is looked whether a source has a new snapshot.
 const LOOK: Duration = Duration::from_secs(2);
 /// Time to review the plan after a policy is changed, assigned or replaced by the built-in one.
-const PREVIEW_MS: u64 = 3600 * 1000;
+pub(super) const PREVIEW_MS: u64 = 3600 * 1000;
 /// How often plans are made anew although nothing is new: holds end.
-const ANEW_MS: u64 = 6 * 3600 * 1000;
+pub(super) const ANEW_MS: u64 = 6 * 3600 * 1000;
 
 /// What a source was like when its plan was last carried out.
 #[derive(Debug, PartialEq, Eq)]

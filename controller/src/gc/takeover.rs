@@ -4,6 +4,8 @@
 //! is stored. Which vault a host belongs to follows from such roots, never from the copy of the old catalog, which nobody signed.
 //! No session is open meanwhile, nothing is deleted, and a takeover that broke off is simply repeated.
 
+mod groups;
+
 use super::{Gc, take_back::Found, unknown::has_record};
 use crate::{
     catalog::{
@@ -199,6 +201,7 @@ impl<'t> Run<'t> {
                 self.report.left += 1;
             }
         }
+        self.groups().await?;
         gc.remove_refused(&wanted, &copied).await?;
         // After the roots: a snapshot with a damaged pack would be refused, although most of it can be restored.
         self.examine_suspect_packs().await?;

@@ -2,7 +2,7 @@
 
 use super::{Compiled, newest_restorable};
 use crate::{
-    catalog::{Queries, model::Snapshot},
+    catalog::{Queries, groups::GroupQueries as _, model::Snapshot},
     error::Result,
 };
 use holdfast_core::{SourceRef, UnixMillis};
@@ -20,6 +20,10 @@ pub(super) fn adapt(
     let Some(bounds) = policy.timetable.bounds() else {
         return Ok(None);
     };
+    // A group runs at the longest interval.
+    if view.scheduling_group(name)?.is_some() {
+        return Ok(None);
+    }
     let Some(source) = view.source(name)? else {
         return Ok(None);
     };

@@ -5,6 +5,7 @@ use crate::{
     catalog::{
         Queries,
         apply::policy_of_job,
+        groups::GroupQueries as _,
         model::{Deadline, Job, JobWork, Snapshot, Source, SourcePlan},
     },
     error::Result,
@@ -92,6 +93,8 @@ pub fn outlook<'p>(
     };
     let chain = Chain::read(view, policies, name, now)?;
     let run = match &policy.policy.run_after {
+        // The runs of its group are its backups.
+        _ if view.scheduling_group(name)?.is_some() => None,
         None => chain.timetable(policy).next(&name.to_string(), &progress, now),
         Some(_) if chain.obstacle.is_some() => None,
         Some(first) => policy
@@ -235,7 +238,7 @@ impl<'p> Chain<'p> {
         for (name, policy) in self.links.iter().rev() {
             let table = &policy.timetable;
             let Some(first) = &policy.policy.run_after else {
-                deadline = self.timetable(policy).overdue_at(&name.to_string(), since);
+                deadline = self.timetable(policy).overdue_at(&view.spread_name(name)?, since);
                 continue;
             };
             // The predecessor's first backup since then counts. Later ones must not postpone the deadline.

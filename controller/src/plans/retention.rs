@@ -4,6 +4,7 @@ use super::{Compiled, retired::day};
 use crate::{
     catalog::{
         Queries,
+        groups::GroupQueries as _,
         model::{Now, RunStats, Snapshot, SnapshotState, Source},
         query::PackDamage,
     },
@@ -11,7 +12,7 @@ use crate::{
 };
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis, count_of, limits};
 use holdfast_policy::{Known, Rules, Taken, plan, words};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 /// A snapshot of the plan.
 #[derive(Debug, Clone)]
@@ -121,6 +122,17 @@ pub fn retention(
     policy: &Compiled,
     now: Now,
 ) -> Result<RetentionPlan> {
+    retention_releasing(view, source, policy, now, &HashSet::new())
+}
+
+/// The same if the groups' rules no longer retained the snapshots in `released`. All other snapshots of runs stay.
+pub(super) fn retention_releasing(
+    view: &impl Queries,
+    source: &SourceRef,
+    policy: &Compiled,
+    now: Now,
+    released: &HashSet<SnapshotId>,
+) -> Result<RetentionPlan> {
     // Before the snapshots: what changes meanwhile makes the plan void.
     let history = view.history_hash(source)?;
     let mut visible: Vec<Snapshot> = Vec::new();
@@ -141,7 +153,7 @@ pub fn retention(
         .policy
         .rules()
         .map_err(|error| Error::corrupt(format!("policy {}", policy.record.name), error.to_string()))?;
-    let Some(rules) = rules else {
+    let Some(rules) = rules.or((!released.is_empty()).then(Rules::default)) else {
         let fates = visible.into_iter().map(|snapshot| Fate {
             snapshot,
             stays: vec!["the policy keeps everything".into()],
@@ -162,8 +174,19 @@ pub fn retention(
         .filter(|kept| !kept.is_over(now));
     let waits = why_nothing_goes(view, &visible)?;
     let takes_all = policy.policy.keep.as_ref().is_some_and(|keep| keep.manual);
+    let mut runs = HashMap::new();
+    for snapshot in &visible {
+        let run = view.run_of_snapshot(snapshot.id)?.filter(|run| !run.is_expired);
+        runs.extend(run.map(|run| (snapshot.id, run)));
+    }
+    // Under another policy, a run could displace a snapshot and then expire sooner than that one would have.
+    let shares_policy = view.scheduling_group(source)?.is_some();
     let is_ruled = |snapshot: &Snapshot| {
-        !snapshot.is_brought_back && (takes_all || snapshot.policy.is_some() || snapshot.is_on_change)
+        !snapshot.is_brought_back
+            && match runs.get(&snapshot.id) {
+                Some(run) => shares_policy && (takes_all || run.requested_by.is_none()),
+                None => takes_all || snapshot.policy.is_some() || snapshot.is_on_change,
+            }
     };
     let meant = view.source_plan(source)?.and_then(|plan| plan.meant);
     let lost = lost(&visible, meant);
@@ -218,6 +241,12 @@ pub fn retention(
         } else {
             vec!["manual backup".into()]
         };
+        if let Some(run) = runs.get(&snapshot.id).filter(|_| !snapshot.is_brought_back) {
+            stays.clear();
+            if !released.contains(&snapshot.id) {
+                stays.push(format!("run {} of group {}", run.number, run.group));
+            }
+        }
         if let Some(kept) = former.filter(|kept| stays.is_empty() && snapshot.finished_at <= kept.at.date) {
             let until = if kept.until == 0 {
                 "deleted manually".into()

@@ -56,6 +56,8 @@ examples! {
         "holdfastctl backup run web1/uploads --wait",
         "# Back up a PostgreSQL source from its standby",
         "holdfastctl backup run db1/main --agent db2 --wait",
+        "# Back up all members of a group as one recovery point",
+        "holdfastctl backup run --group shop --wait",
     ]
     RESTORE: [
         "# The latest snapshot, into an empty directory",
@@ -65,6 +67,8 @@ examples! {
         "# Deleted files, in their original location on the original host",
         "holdfastctl restore web1/uploads --agent web1 --to /srv/uploads \\",
         "    --strip-prefix /srv/uploads --in-place --only-missing",
+        "# All members of a group",
+        "holdfastctl restore --group shop --to /srv/restored",
         "# PostgreSQL, to a point in time",
         "holdfastctl restore db1/main --at '2027-03-01 09:30 UTC' \\",
         "    --to /srv/pg/restored --start --server-options '-p 5433'",

@@ -15,6 +15,9 @@ pub(crate) enum DeleteKind {
     /// A schedule with retention rules; refused while a source uses it.
     #[value(alias = "policies")]
     Policy,
+    /// A group; its sources and runs are retained.
+    #[value(alias = "groups")]
+    Group,
     /// A secondary store; its contents are not deleted.
     #[value(alias = "stores")]
     Store,

@@ -13,6 +13,17 @@ use std::{
 pub(crate) struct RestoreArgs {
     /// Snapshot to restore: SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME (with a time zone).
     pub(crate) source: String,
+    /// Treat SOURCE as the name of a group, and restore its newest good run, or the newest that had finished by --at.
+    /// Each member is restored to AGENT/SOURCE below --to.
+    #[arg(long, conflicts_with_all = [
+        "paths", "tablespaces", "strip_prefix", "keep_newer", "only_missing", "overwrite", "numeric_owner", "delete",
+        "into", "into_command", "server_program", "repository", "xid", "lsn", "name", "immediate", "latest", "standby",
+        "start", "timeline", "action", "exclusive",
+    ])]
+    pub(crate) group: bool,
+    /// With --group: the number of the run to restore.
+    #[arg(long, value_name = "NUMBER", requires = "group", conflicts_with = "at")]
+    pub(crate) run: Option<u64>,
     /// Directory to restore to.
     #[arg(long, required_unless_present_any = ["into", "into_command"])]
     pub(crate) to: Option<PathBuf>,

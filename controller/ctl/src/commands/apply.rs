@@ -1,6 +1,6 @@
 //! `apply`, `diff`, `delete`: documents and the catalog.
 
-use super::store;
+use super::{group, store};
 use crate::{
     cli::DeleteKind,
     cluster::{Cluster, pages, request_id, retry, wire_source},
@@ -30,6 +30,7 @@ struct Applied {
 enum Subject {
     Source(SourceRef),
     Policy(Name),
+    Group(Name),
     Store(Name),
     Plan(Name),
 }
@@ -40,6 +41,7 @@ impl Subject {
             Document::Source(source) => Self::Source(source.name.clone()),
             Document::Policy(policy) => Self::Policy(policy.name.clone()),
             Document::Plan(plan) => Self::Plan(plan.name.clone()),
+            Document::Group(group) => Self::Group(group.name.clone()),
             Document::Store(store) => Self::Store(store.name.clone()),
         }
     }
@@ -47,7 +49,9 @@ impl Subject {
     fn line(&self) -> String {
         match self {
             Self::Source(name) => format!("{name}\n"),
-            Self::Plan(name) | Self::Policy(name) | Self::Store(name) => format!("{name}\n"),
+            Self::Plan(name) | Self::Group(name) | Self::Policy(name) | Self::Store(name) => {
+                format!("{name}\n")
+            }
         }
     }
 }
@@ -114,6 +118,7 @@ async fn put(cluster: &Cluster, document: &Document) -> Result<&'static str> {
     let (created, changed) = match document {
         Document::Source(source) => put_source(cluster, source).await?,
         Document::Plan(plan) => super::plan::put(cluster, plan).await?,
+        Document::Group(document) => group::put(cluster, document).await?,
         Document::Store(document) => store::put(cluster, document).await?,
         Document::Policy(policy) => {
             let request = v1::PutPolicyRequest {
@@ -207,6 +212,15 @@ pub(super) async fn diff(cluster: &Cluster, files: &[PathBuf], format: Format) -
             current.insert(document.title(), document);
         }
     }
+    if documents
+        .iter()
+        .any(|document| matches!(document, Document::Group(_)))
+    {
+        for row in group::list(cluster).await? {
+            let document = Document::Group(serde_json::from_value(row.document).map_err(lift_display)?);
+            current.insert(document.title(), document);
+        }
+    }
     let mut text = String::new();
     let mut changes = Vec::new();
     for document in documents {
@@ -252,6 +266,7 @@ fn json(document: &Document) -> Result<serde_json::Value> {
         Document::Source(source) => serde_json::to_value(source.normal()?),
         Document::Policy(policy) => serde_json::to_value(policy),
         Document::Plan(plan) => serde_json::to_value(plan),
+        Document::Group(group) => serde_json::to_value(group),
         Document::Store(store) => serde_json::to_value(store),
     }
     .map_err(lift_display)
@@ -266,6 +281,8 @@ struct Deleted {
     agent: Option<Name>,
     #[serde(skip_serializing_if = "Option::is_none")]
     policy: Option<Name>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<Name>,
     #[serde(skip_serializing_if = "Option::is_none")]
     store: Option<Name>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -292,7 +309,9 @@ pub(super) async fn delete(
     let invalid = |error: holdfast_core::NameError| fault(ErrorKind::Invalid, format!("{name}: {error}"));
     let (mut source, mut agent, mut policy, mut store) = (None, None, None, None);
     let mut plan = None;
+    let mut group = None;
     match kind {
+        DeleteKind::Group => group::delete(cluster, group.insert(name.parse().map_err(invalid)?)).await?,
         DeleteKind::Store => store::delete(cluster, store.insert(name.parse().map_err(invalid)?)).await?,
         DeleteKind::Plan => super::plan::delete(cluster, plan.insert(name.parse().map_err(invalid)?)).await?,
         DeleteKind::Source => {
@@ -347,6 +366,7 @@ pub(super) async fn delete(
         source,
         agent,
         policy,
+        group,
         store,
         plan,
         kept_until: output::time(kept_until),
@@ -364,6 +384,7 @@ pub(super) async fn delete(
             format!("store {name}: deleted; its contents are retained, and it receives no more copies\n")
         }
         DeleteKind::Plan => format!("plan {name}: deleted, with the history of its runs\n"),
+        DeleteKind::Group => format!("group {name}: deleted; its runs are retained, and no longer expire\n"),
         DeleteKind::Policy => format!("policy {name}: deleted\n"),
     })
 }

@@ -100,6 +100,11 @@ impl Query<'_> {
             Kind::Policies => self.named(apply::policies(cluster).await?, "policy", format),
             Kind::Stores => self.named(super::store::list(cluster).await?, "store", format),
             Kind::Plans => self.named(crate::recovery::plans(cluster).await?, "plan", format),
+            Kind::Groups => self.named(super::group::list(cluster).await?, "group", format),
+            Kind::GroupRuns => output::rows(
+                &super::group::runs(cluster, self.name, self.include_deleted).await?,
+                format,
+            ),
             Kind::Schedule => self.schedule(cluster, format).await,
             Kind::Tasks => {
                 let answer = cluster.control().list_tasks(v1::ListTasksRequest {}).await?;

@@ -34,17 +34,17 @@ use holdfast_restore::RestoreOptions;
 use report::{Removals, finish};
 use std::sync::{Arc, atomic::Ordering};
 
-pub(super) async fn run(cluster: &Cluster, address: Address, mut args: RestoreArgs) -> Result<()> {
-    let mut request = request::from_args(address, &args);
+pub(super) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreArgs) -> Result<()> {
+    let mut request = request::from_args(address, args);
     if let Some((plan, restore)) = prepare_without_keys(cluster, &request).await? {
         git::check_kind(&args.git, None)?;
         redis::reject_options(&args.redis)?;
-        return on_agent::run(cluster, &restore, &plan, &args).await;
+        return on_agent::run(cluster, &restore, &plan, args).await;
     }
     let chosen = select(cluster, &mut request).await?;
     // A time that selected the snapshot is not a recovery target.
     args.target.at.clone_from(&request.recovery.at);
-    let (args, format) = (&args, args.output.output);
+    let (args, format) = (&*args, args.output.output);
     if args.agent.is_some() && !request.files.is_whole() {
         redis::reject_options(&args.redis)?;
     } else if let Some(restore) = by_kind::Request::from(args)

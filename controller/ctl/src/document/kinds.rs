@@ -2,7 +2,7 @@
 
 use super::{SourceDocument, bounds, mistakes};
 use crate::error::{invalid, lift_display};
-use holdfast_policy::{Policy, StoreDocument};
+use holdfast_policy::{GroupDocument, Policy, StoreDocument};
 use holdfast_recovery::RecoveryPlan;
 use serde::Deserialize;
 
@@ -13,6 +13,8 @@ pub enum Document {
     Source(Box<SourceDocument>),
     /// When, and for how long it is kept.
     Policy(Box<Policy>),
+    /// Sources that are backed up together.
+    Group(Box<GroupDocument>),
     /// Where copies are kept.
     Store(Box<StoreDocument>),
     /// How an application is recovered.
@@ -25,6 +27,7 @@ impl Document {
     pub fn title(&self) -> String {
         match self {
             Self::Source(source) => format!("source {}", source.name),
+            Self::Group(group) => format!("group {}", group.name),
             Self::Store(store) => format!("store {}", store.name),
             Self::Plan(plan) => format!("plan {}", plan.name),
             Self::Policy(policy) => format!("policy {}", policy.name),
@@ -38,6 +41,7 @@ impl Document {
     pub fn to_yaml(&self) -> crate::error::Result<String> {
         match self {
             Self::Source(source) => source.to_yaml(),
+            Self::Group(group) => serde_norway::to_string(group).map_err(lift_display),
             Self::Store(store) => serde_norway::to_string(store).map_err(lift_display),
             Self::Plan(plan) => serde_norway::to_string(plan).map_err(lift_display),
             Self::Policy(policy) => serde_norway::to_string(policy).map_err(lift_display),
@@ -50,6 +54,10 @@ impl Document {
 struct Kind {
     #[serde(default)]
     kind: Option<String>,
+}
+
+fn is_group(kind: &str) -> bool {
+    kind.eq_ignore_ascii_case("group")
 }
 
 fn is_store(kind: &str) -> bool {
@@ -80,6 +88,8 @@ pub(super) fn read(text: &str) -> impl Iterator<Item = Result<Document, serde_no
             policy(part)
         } else if kind.as_deref().is_some_and(is_plan) {
             plan(part)
+        } else if kind.as_deref().is_some_and(is_group) {
+            group(part)
         } else if kind.as_deref().is_some_and(is_store) {
             store(part)
         } else {
@@ -92,6 +102,11 @@ pub(super) fn read(text: &str) -> impl Iterator<Item = Result<Document, serde_no
         Some(document.transpose())
     });
     documents.flatten()
+}
+
+fn group(part: serde_norway::Deserializer<'_>) -> Result<Option<Document>, serde_norway::Error> {
+    let group = Option::<GroupDocument>::deserialize(part)?;
+    Ok(group.map(Box::new).map(Document::Group))
 }
 
 fn store(part: serde_norway::Deserializer<'_>) -> Result<Option<Document>, serde_norway::Error> {
@@ -122,6 +137,7 @@ fn as_policy(
     let part = serde_norway::Deserializer::from_str(text).nth(number);
     match part {
         Some(part) if variant.is_some_and(|(kind, _)| is_policy(kind)) => policy(part),
+        Some(part) if variant.is_some_and(|(kind, _)| is_group(kind)) => group(part),
         Some(part) if variant.is_some_and(|(kind, _)| is_store(kind)) => store(part),
         Some(part) if variant.is_some_and(|(kind, _)| is_plan(kind)) => plan(part),
         _ => Err(error),
@@ -141,6 +157,9 @@ pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
     for document in read(text) {
         let document = document.map_err(|error| mistakes::explain(text, &error))?;
         match &document {
+            Document::Group(group) => group
+                .check()
+                .map_err(|error| invalid(format!("group {}: {error}", group.name)))?,
             Document::Store(store) => store
                 .check()
                 .map_err(|error| invalid(format!("store {}: {error}", store.name)))?,
@@ -202,6 +221,7 @@ pub(super) fn in_order(mut documents: Vec<Document>) -> crate::error::Result<Vec
         Document::Store(_) => 0,
         Document::Policy(_) => 1,
         Document::Source(_) => 2,
+        Document::Group(_) => 3,
         Document::Plan(_) => 4,
     });
     Ok(documents)
@@ -217,7 +237,7 @@ pub(crate) mod tests {
         let documents = parse(text)?.into_iter();
         let sources = documents.filter_map(|document| match document {
             Document::Source(source) => Some(*source),
-            Document::Plan(_) | Document::Policy(_) | Document::Store(_) => None,
+            Document::Plan(_) | Document::Group(_) | Document::Policy(_) | Document::Store(_) => None,
         });
         Ok(sources.collect())
     }

@@ -8,6 +8,7 @@ use super::{
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _, Reply,
+        groups::GroupQueries as _,
         model::{JobWork, PolicyChange, Source},
     },
     duties::why_waits,
@@ -242,6 +243,8 @@ impl Control {
             .obstacle
             .clone()
             .or(waits_for.map(|wait| wait.to_string()));
+        let group = view.scheduling_group(name)?;
+        let waits_for = waits_for.or(group.map(|group| format!("the next run of group {}", group.spec.name)));
         let follows = outlook.policy.policy.run_after.as_ref();
         let follows = follows.filter(|_| outlook.run.is_none());
         let waits_for = waits_for.or_else(|| follows.map(|first| format!("the next backup of {first}")));

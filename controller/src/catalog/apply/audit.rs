@@ -219,6 +219,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::Drill(change) => change.describe(),
         Command::Split(change) => super::split::describe(change),
         Command::Replica(change) => super::replicas::describe(change),
+        Command::Group(change) => super::groups::describe(change),
         Command::Keys(change) => super::rotation::describe(change),
         Command::AddStore { store, site, .. } => ("store.add", format!("{site} ({store})")),
     }

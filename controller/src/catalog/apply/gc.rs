@@ -114,6 +114,7 @@ pub(super) fn forget<R: Read>(
             );
         }
         cx.txn.delete(keys::snapshot(*id));
+        super::group_turns::note_forgotten(cx, *id)?;
         cx.txn.delete(keys::root_damage(&snapshot.source, *id));
         super::replicas::note_forgotten(cx, *id)?;
         // Until its root object is gone, which would count as one that only the store knows.

@@ -1,7 +1,8 @@
 //! Jobs: one winner per attempt, and an end for every job.
 
 use super::{
-    Context, Outcome, cluster_restores, clusters, policies, refuse, replicas, sessions, test_restores,
+    Context, Outcome, cluster_restores, clusters, group_turns, policies, refuse, replicas, sessions,
+    test_restores,
 };
 use crate::catalog::{
     command::Reply,
@@ -465,6 +466,7 @@ fn end<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, outcome: JobOutcome, 
     }
     test_restores::remember(cx, &job, &outcome)?;
     policies::note_end(cx, &job, &outcome)?;
+    group_turns::note_end(cx, &job, &outcome)?;
     job.state = outcome.state;
     job.finished_at = cx.now;
     job.outcome = Some(outcome);

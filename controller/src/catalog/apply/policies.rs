@@ -3,6 +3,7 @@
 use super::{Context, Outcome, jobs, refuse, shortfalls};
 use crate::catalog::{
     command::Reply,
+    groups::GroupQueries as _,
     keys,
     kv::Read,
     model::{
@@ -87,6 +88,22 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outco
         };
         return refuse(ErrorKind::NotFound, why);
     }
+    for mut group in cx.txn.groups()? {
+        if group.spec.policy.as_ref() != Some(name) {
+            continue;
+        }
+        if name.as_str() != STANDARD {
+            return refuse(
+                ErrorKind::Conflict,
+                format!(
+                    "group {} uses policy {name}; first assign another policy",
+                    group.spec.name
+                ),
+            );
+        }
+        group.changed_at = cx.now;
+        cx.txn.put(keys::group(&group.spec.name), &group)?;
+    }
     for Source { source, .. } in cx.txn.all(&[keys::SOURCE])? {
         let Some(mut plan) = cx.txn.source_plan(&source)?.filter(|plan| plan.policy == *name) else {
             continue;
@@ -123,8 +140,12 @@ pub(super) fn assign<R: Read>(
             .parse::<Name>()
             .or_else(|error| refuse(ErrorKind::Internal, error.to_string()))?,
         PolicyChange::None => {
-            cx.txn.delete(keys::source_plan(source));
-            return Ok(before.is_some());
+            // A member of a group inherits the group's policy.
+            let Some(inherited) = cx.txn.group_of(source)?.and_then(|group| group.spec.policy) else {
+                cx.txn.delete(keys::source_plan(source));
+                return Ok(before.is_some());
+            };
+            inherited
         }
         PolicyChange::Is(name) => name.clone(),
     };

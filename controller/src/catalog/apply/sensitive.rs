@@ -1,11 +1,12 @@
 //! Decides which commands need two-person approval, and describes them for the approver.
 
-use super::sources::Settings;
+use super::{groups::inherits_policy, sources::Settings};
 use crate::{
     catalog::{
         access::{AccessChange, Operation, UserSpec},
         command::Command,
-        model::{JobWork, PolicyChange, ReplicaChange, Snapshot},
+        groups::GroupQueries as _,
+        model::{GroupChange, GroupSpec, JobWork, PolicyChange, ReplicaChange, Snapshot},
         query::Queries,
         split::SplitChange,
     },
@@ -110,6 +111,8 @@ pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option
             let settings = Settings { files: &None, postgres: &None, spec: Some(spec), limits };
             changed_source(view, source, document, &settings, policy)?
         }
+        Command::Group(GroupChange::Put(spec)) => changed_group(view, spec)?,
+        Command::Group(GroupChange::Delete { name }) => needs("group.delete", name, json!({})),
         Command::Replica(ReplicaChange::Delete { name }) => needs("store.delete", name, json!({})),
         Command::Replica(ReplicaChange::Put { name, document, .. }) => {
             let before = view.replicas()?.into_iter().find(|store| store.name == *name);
@@ -132,6 +135,7 @@ pub(super) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         | Command::CancelJob { .. }
         | Command::CreateToken { .. }
         | Command::DeletePolicy { .. }
+        | Command::Group(_)
         | Command::Keys(_)
         | Command::MoveJob { .. }
         | Command::PutAddress { .. }
@@ -297,9 +301,10 @@ fn changed_source(
         limits: &source.limits,
     };
     let old_policy = view.source_plan(name)?.map(|plan| plan.policy);
+    let inherited = view.group_of(name)?.and_then(|group| group.spec.policy);
     let new_policy = match change {
         PolicyChange::Keep | PolicyChange::Standard => old_policy.as_ref(),
-        PolicyChange::None => None,
+        PolicyChange::None => inherited.as_ref(),
         PolicyChange::Is(name) => Some(name),
     };
     let plan = |name: Option<&Name>| name.map_or(Ok(None), |name| stored_policy(view, name));
@@ -320,6 +325,22 @@ fn changed_source(
     let details =
         json!({"before": shown(&old, before)?, "after": shown(new, after)?, "document": parsed(document)});
     Ok(needs("source.put", name, details))
+}
+
+/// The operation, if an existing group changes, or a new one could cause existing snapshots to expire.
+fn changed_group(view: &impl Queries, spec: &GroupSpec) -> Result<Option<Operation>> {
+    let before = view.group(&spec.name)?.map(|group| group.spec);
+    let mut is_sensitive = before.as_ref().is_some_and(|before| before != spec);
+    if before.is_none() && spec.policy.is_some() {
+        is_sensitive = view.find_group_run(&spec.name, |_| true)?.is_some();
+        for member in &spec.members {
+            let has_snapshots = view.source(member)?.is_some_and(|source| source.snapshots > 0);
+            is_sensitive |= has_snapshots && inherits_policy(view, member)?;
+        }
+    }
+    let details =
+        json!({"before": before.map(|before| parsed(&before.document)), "after": parsed(&spec.document)});
+    Ok(needs("group.put", &spec.name, details).filter(|_| is_sensitive))
 }
 
 /// The operation, if `after` could protect less than `before`.

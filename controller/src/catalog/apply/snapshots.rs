@@ -3,6 +3,7 @@
 use super::{Context, Outcome, gc, policies, refuse, sessions, shortfalls};
 use crate::catalog::{
     command::{Actor, NewSnapshot, Reply},
+    groups::GroupQueries as _,
     keys,
     kv::Read,
     model::{Now, RunStats, SessionState, Snapshot, SnapshotState, Source},
@@ -199,6 +200,15 @@ pub(super) fn delete_by_policy<R: Read>(
         let snapshot = find(cx, *id)?;
         check_hold(cx, &snapshot)?;
         was_whole |= !snapshot.partial;
+        if let Some(run) = cx.txn.run_of_snapshot(*id)?.filter(|run| !run.is_expired) {
+            return refuse(
+                ErrorKind::Conflict,
+                format!(
+                    "snapshot {id} belongs to run {} of group {}",
+                    run.number, run.group
+                ),
+            );
+        }
         if snapshot.source != *source || snapshot.state != SnapshotState::Visible {
             return refuse(
                 ErrorKind::Invalid,

@@ -3,6 +3,7 @@
 use super::{Context, Outcome, deleted_agents, policies, refuse, sessions, shortfalls};
 use crate::catalog::{
     command::Reply,
+    groups::GroupQueries as _,
     keys,
     kv::Read,
     model::{FilesSpec, Journal, NewRoots, PolicyChange, PostgresSpec, SessionState, Source, SourceSpec},
@@ -209,6 +210,15 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
     let Some(source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
+    if let Some(group) = cx.txn.group_of(name)? {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "source {name} is a member of group {}; remove it from the group first",
+                group.spec.name
+            ),
+        );
+    }
     if let Some(job) = source.active_job {
         return refuse(
             ErrorKind::Conflict,

@@ -11,6 +11,7 @@ use tonic::{Code, Request, Status, client::Grpc};
 const VIEWER: &str = "Status ListSites ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies ListSchedule \
     ListSnapshots ListSources ListTasks ListVaults PlanRetention WatchJob \
     GetDrillReport ListDrillReports GetRecoveryRun ListRecoveryPlans ListRecoveryRuns";
+const GROUP_VIEWER: &str = "ListGroupRuns ListGroups";
 const AUDITOR: &str = "ListAudit ListUsers";
 const OPERATOR: &str = "CancelJob CheckRecovery RunBackup RunCheck RunClusterRestore RunRestore RunTestRestore VerifyStores \
     StartDrill StartRecoveryRun ControlRecoveryRun";
@@ -31,6 +32,8 @@ fn is_expected(role: &str, is_limited: bool, service: &str, method: &str) -> boo
         ("FailoverService", "kit-admin") => true,
         ("FailoverService", "admin") => !is_limited && method == "ListFormerMembers",
         ("ControlService", _) if is_limited && !within(LIMITED) => false,
+        ("ControlService", "operator" | "auditor" | "viewer") if within(GROUP_VIEWER) => true,
+        ("ControlService", "operator") if method == "RunGroup" => true,
         ("ControlService", "kit-admin") => true,
         ("ControlService", "admin") => !within(KIT_ADMIN),
         ("ControlService", "operator") => within(VIEWER) || within(OPERATOR),

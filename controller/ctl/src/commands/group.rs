@@ -1,0 +1,202 @@
+//! Applies, lists, deletes and backs up groups.
+
+use super::job;
+use crate::{
+    cluster::{Cluster, pages, request_id, retry},
+    error::{Result, fault, lift_display},
+    output::{self, Format},
+    rows::{GroupRow, GroupRunRow},
+};
+use holdfast_core::{ErrorKind, Name, escape, message};
+use holdfast_policy::GroupDocument;
+use holdfast_proto::v1;
+use std::time::{Duration, Instant};
+
+/// Interval at which a run is polled between its jobs.
+const POLL: Duration = Duration::from_millis(250);
+/// How long the controllers may be unavailable during `--wait`.
+const PATIENCE: Duration = Duration::from_secs(180);
+/// The number of newest runs among which `--wait` looks for its own.
+const RECENT: u32 = 16;
+
+/// Returns whether the group was created, and whether it changed.
+pub(super) async fn put(cluster: &Cluster, document: &GroupDocument) -> Result<(bool, bool)> {
+    let request = v1::PutGroupRequest {
+        request_id: request_id(),
+        document: serde_json::to_string(document).map_err(lift_display)?,
+    };
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.put_group(request).await }
+    });
+    let answer = answer.await?.into_inner();
+    Ok((answer.created, answer.changed))
+}
+
+pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
+    let request = v1::DeleteGroupRequest {
+        request_id: request_id(),
+        name: name.to_string(),
+    };
+    retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.delete_group(request).await }
+    })
+    .await?;
+    Ok(())
+}
+
+/// Every group.
+pub(super) async fn list(cluster: &Cluster) -> Result<Vec<GroupRow>> {
+    let found = pages(|after| async {
+        let request = v1::ListGroupsRequest { after };
+        let answer = cluster.control().list_groups(request).await?.into_inner();
+        Ok((answer.groups, answer.next))
+    })
+    .await?;
+    found.into_iter().map(GroupRow::try_from).collect()
+}
+
+/// The runs of one group or of all, newest first.
+pub(super) async fn runs(
+    cluster: &Cluster,
+    group: Option<&str>,
+    include_expired: bool,
+) -> Result<Vec<GroupRunRow>> {
+    let found = pages(|after| async {
+        let request = v1::ListGroupRunsRequest {
+            group: group.unwrap_or_default().to_owned(),
+            after,
+            limit: 0,
+            include_expired,
+            explain_retention: true,
+        };
+        let answer = cluster.control().list_group_runs(request).await?.into_inner();
+        Ok((answer.runs, answer.next))
+    })
+    .await?;
+    found.into_iter().map(GroupRunRow::try_from).collect()
+}
+
+/// `backup run --group`.
+pub(super) async fn back_up(cluster: &Cluster, name: &Name, wait: bool, format: Format) -> Result<()> {
+    let request = v1::RunGroupRequest {
+        request_id: request_id(),
+        name: name.to_string(),
+    };
+    let number = loop {
+        let answer = retry(|| {
+            let (mut control, request) = (cluster.control(), request.clone());
+            async move { control.run_group(request).await }
+        });
+        match answer.await {
+            Ok(answer) => break answer.into_inner().number,
+            // The run in progress may have read data before it changed.
+            Err(fault) if wait && fault.kind == ErrorKind::Conflict => {
+                let Some(other) = recent_runs(cluster, name).await?.into_iter().next() else {
+                    return Err(fault);
+                };
+                message!("note: a run of group {name} is in progress; this one starts when it finishes");
+                follow(cluster, name, other.number).await?;
+                tokio::time::sleep(POLL).await;
+            }
+            Err(fault) => return Err(fault),
+        }
+    };
+    if !wait {
+        let started = serde_json::json!({"group": name, "number": number});
+        output::report_as(&started, format, || format!("{name}/{number}\n"))?;
+        message!("Next: holdfastctl get group-runs {name}");
+        return Ok(());
+    }
+    let run = follow(cluster, name, number).await?;
+    output::report_as(&run, format, || match format {
+        Format::Name => format!("{name}/{number}\n"),
+        _ => describe(&run),
+    })?;
+    let kind = match run.state.as_str() {
+        "good" => return Ok(()),
+        "suspect" => ErrorKind::Findings,
+        "cancelled" => ErrorKind::Interrupted,
+        _ if run.members.iter().any(|member| member.snapshot.is_some()) => ErrorKind::Partial,
+        _ => ErrorKind::Unavailable,
+    };
+    Err(fault(kind, escape(&run.summary())).with_hint(format!("holdfastctl describe group-runs {name}")))
+}
+
+fn describe(run: &GroupRunRow) -> String {
+    let mut text = String::new();
+    for member in &run.members {
+        let outcome = match (&member.error, member.snapshot) {
+            (Some(error), _) => format!("FAILED: {}", escape(error)),
+            (None, Some(snapshot)) => format!("snapshot {snapshot}"),
+            (None, None) => "not backed up".into(),
+        };
+        text.push_str(&format!("{}: {outcome}\n", member.source));
+    }
+    if run.state == "good" {
+        text.push_str(&format!("{}\n", run.summary()));
+    }
+    text
+}
+
+/// Waits for the end of a run, and shows the progress of its jobs.
+async fn follow(cluster: &Cluster, name: &Name, number: u64) -> Result<GroupRunRow> {
+    let following = async {
+        loop {
+            let recent = recent_runs(cluster, name).await?;
+            let Some(run) = recent.into_iter().find(|run| run.number == number) else {
+                let text = format!("run {number} of group {name} no longer exists");
+                return Err(fault(ErrorKind::NotFound, text));
+            };
+            if run.state != "running" {
+                return Ok(run);
+            }
+            let mut members = run.members.iter();
+            let current = members.find(|member| member.snapshot.is_none() && member.error.is_none());
+            if let Some(id) = current.and_then(|member| member.job) {
+                job::follow(cluster, id).await?;
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = tokio::signal::ctrl_c() => {
+            let text = format!("stopped waiting; run {number} of group {name} continues");
+            Err(fault(ErrorKind::Interrupted, text).with_hint(format!("holdfastctl get group-runs {name}")))
+        }
+        outcome = following => outcome,
+    }
+}
+
+/// The newest runs. Waits through a change of the leader.
+async fn recent_runs(cluster: &Cluster, name: &Name) -> Result<Vec<GroupRunRow>> {
+    let request = v1::ListGroupRunsRequest {
+        group: name.to_string(),
+        limit: RECENT,
+        include_expired: true,
+        ..v1::ListGroupRunsRequest::default()
+    };
+    let began = Instant::now();
+    loop {
+        let answer = retry(|| {
+            let (mut control, request) = (cluster.control(), request.clone());
+            async move { control.list_group_runs(request).await }
+        });
+        match answer.await {
+            Ok(answer) => {
+                return answer
+                    .into_inner()
+                    .runs
+                    .into_iter()
+                    .map(GroupRunRow::try_from)
+                    .collect();
+            }
+            Err(fault) if fault.kind.is_transient() && began.elapsed() < PATIENCE => {
+                tokio::time::sleep(POLL).await
+            }
+            Err(fault) => return Err(fault),
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Expires the runs of groups that no rule retains.
+
+use super::retention::{ANEW_MS, PREVIEW_MS};
+use crate::{
+    catalog::{Command, Queries as _, Reply, groups::GroupQueries as _},
+    duty::{Duty, Leading, Next},
+    error::{Error, Result},
+    plans::{Policies, group_retention},
+};
+use holdfast_core::{ErrorKind, Name, UnixMillis, count_of};
+use std::{collections::HashMap, time::Duration};
+
+/// Interval between checks for finished runs.
+const LOOK: Duration = Duration::from_secs(2);
+
+/// The number of a group's last run, and when the group and its policy changed.
+type Seen = (u64, (UnixMillis, UnixMillis));
+
+/// Carries out the retention plans of groups.
+#[derive(Default)]
+pub struct GroupExpiry {
+    /// The state for which nothing was left to expire, and when to plan again regardless.
+    settled: HashMap<Name, (Seen, UnixMillis)>,
+}
+
+#[async_trait::async_trait]
+impl Duty for GroupExpiry {
+    fn name(&self) -> &'static str {
+        "group-retention"
+    }
+
+    async fn step(&mut self, leading: &Leading) -> Result<Next> {
+        let (view, now) = (leading.view(), leading.now());
+        if view.retention_paused_at()?.is_some() {
+            return Ok(Next::idle(LOOK));
+        }
+        let mut settled = std::mem::take(&mut self.settled);
+        let mut expired = Vec::new();
+        for group in view.groups()? {
+            let name = group.spec.name.clone();
+            let seen = (group.last_number, view.group_settings_times(&group)?);
+            if let Some(known) = settled
+                .remove(&name)
+                .filter(|(before, until)| *before == seen && now < *until)
+            {
+                self.settled.insert(name, known);
+                continue;
+            }
+            let plan = group_retention(
+                &view,
+                &Policies::read(&view)?,
+                &group,
+                leading.catalog().both_clocks()?,
+            )?;
+            let preview_ends = plan.changed_at.saturating_add(PREVIEW_MS);
+            let Some(change) = plan.expiry() else {
+                self.settled.insert(name, (seen, now.saturating_add(ANEW_MS)));
+                continue;
+            };
+            if now < preview_ends {
+                self.settled.insert(name, (seen, preview_ends));
+                continue;
+            }
+            match leading.propose(Command::Group(change)).await {
+                Ok(Reply::Count(count)) => {
+                    tracing::info!(group = %name, count, "deleted expired group runs");
+                    expired.push(format!("{} of group {name}", count_of(count, "run")));
+                }
+                Ok(_) => {}
+                Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
+                    tracing::debug!(group = %name, %refusal, "recomputing the retention plan");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(if expired.is_empty() {
+            Next::idle(LOOK)
+        } else {
+            Next::did(LOOK, format!("deleted {}", expired.join(", ")))
+        })
+    }
+}

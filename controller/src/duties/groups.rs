@@ -1,0 +1,183 @@
+//! Starts the scheduled runs of groups, and queues the members of each run one after another.
+
+use crate::{
+    catalog::{
+        CatalogView, Command, Queries as _,
+        groups::GroupQueries as _,
+        model::{GroupChange, GroupRun, JobState},
+    },
+    duty::{Duty, Leading, Next},
+    error::{Error, Result},
+    fleet::Fleet,
+    plans::{Policies, next_group_run, who},
+};
+use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// Interval between checks while no run is in progress.
+const IDLE: Duration = Duration::from_millis(500);
+/// Interval during a run. It adds to the spread once per member.
+const ACTIVE: Duration = Duration::from_millis(200);
+/// Longest time for which the schedules are not evaluated while the catalog is unchanged.
+const RECHECK_MS: u64 = 60_000;
+/// How long this leader must have seen a member blocked before it gives up. Agents need time to find a new leader.
+const BLOCKED_MIN: Duration = Duration::from_secs(30);
+
+/// Drives the runs of groups. All progress is in the catalog.
+pub struct Groups {
+    fleet: Arc<dyn Fleet>,
+    /// The applied index at the last evaluation, and the time of the next.
+    seen: (u64, UnixMillis),
+    /// Since when the current member of each run, by number, has been unable to start.
+    blocked: HashMap<(SourceRef, u64), Instant>,
+}
+
+impl Groups {
+    /// The duty over the connected agents.
+    #[must_use]
+    pub fn new(fleet: Arc<dyn Fleet>) -> Self {
+        Self {
+            fleet,
+            seen: (0, 0),
+            blocked: HashMap::new(),
+        }
+    }
+
+    /// Queues the backup of the current member if necessary. Returns why it cannot start.
+    async fn advance(&self, leading: &Leading, run: &GroupRun) -> Result<Option<String>> {
+        let view = leading.view();
+        let Some(member) = run.current() else {
+            return Ok(None);
+        };
+        let name = &member.source;
+        if let Some(id) = member.job {
+            let waiting = view
+                .job(id)?
+                .filter(|job| matches!(job.state, JobState::Queued | JobState::Offered));
+            return Ok(waiting.and_then(|job| self.why_unavailable(&job.agent)));
+        }
+        let source = view.source(name)?;
+        if let Some(job) = source.as_ref().and_then(|source| source.active_job) {
+            return Ok(Some(format!("its earlier job {job} has not finished")));
+        }
+        if is_collecting(&view)? {
+            return Ok(None);
+        }
+        let agent = source.and_then(|source| who(&source, self.fleet.as_ref()).ok());
+        let change = GroupChange::Queue {
+            run: run.id(),
+            source: name.clone(),
+            job: JobId::generate(),
+            agent: agent.unwrap_or_else(|| name.agent.clone()),
+        };
+        match leading.propose(Command::Group(change)).await {
+            Ok(_) => Ok(None),
+            Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => Ok(Some(refusal.text)),
+            // The source or its agent was deleted.
+            Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::NotFound => {
+                give_up(leading, run, name, refusal.text).await?;
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn why_unavailable(&self, agent: &Name) -> Option<String> {
+        if self.fleet.doubles().contains(agent) {
+            return Some(format!("two hosts use the identity of agent {agent}"));
+        }
+        (!self.fleet.is_connected(agent)).then(|| format!("agent {agent} is not connected"))
+    }
+}
+
+#[async_trait::async_trait]
+impl Duty for Groups {
+    fn name(&self) -> &'static str {
+        "groups"
+    }
+
+    async fn step(&mut self, leading: &Leading) -> Result<Next> {
+        let (view, now) = (leading.view(), leading.now());
+        let index = view.applied_index();
+        if self.seen.0 == index && now < self.seen.1 {
+            return Ok(Next::idle(IDLE));
+        }
+        let groups = view.groups()?;
+        let policies = if groups.is_empty() {
+            Policies::default()
+        } else {
+            Policies::read(&view)?
+        };
+        let (mut next_look, mut pause, mut done) = (now + RECHECK_MS, IDLE, None);
+        let blocked = std::mem::take(&mut self.blocked);
+        for group in groups {
+            let run = group.active_run.as_ref().map(|id| view.group_run(id));
+            if let Some(run) = run.transpose()?.flatten() {
+                // Connections change no index.
+                next_look = now;
+                let (Some(reason), Some(member)) = (self.advance(leading, &run).await?, run.current()) else {
+                    pause = ACTIVE;
+                    continue;
+                };
+                let key = (member.source.clone(), run.number);
+                let since = blocked.get(&key).copied().unwrap_or_else(Instant::now);
+                self.blocked.insert(key, since);
+                if since.elapsed() >= BLOCKED_MIN && is_hopeless(&run, now) {
+                    give_up(leading, &run, &member.source, reason).await?;
+                }
+                continue;
+            }
+            let Some(next) = next_group_run(&policies, &group, now) else {
+                continue;
+            };
+            next_look = next_look.min(next.begins);
+            if next.begins <= now && !is_collecting(&view)? {
+                let name = group.spec.name;
+                done = Some(format!("started a run of group {name}"));
+                tracing::info!(group = %name, "starting a scheduled group run");
+                let planned = Some(next.planned);
+                propose(leading, GroupChange::Start { name, planned }).await?;
+                pause = ACTIVE;
+            }
+        }
+        self.seen = (index, next_look);
+        Ok(Next { pause, done })
+    }
+}
+
+/// Whether waiting any longer would only keep the remaining members from their backups.
+fn is_hopeless(run: &GroupRun, now: UnixMillis) -> bool {
+    let since = match run.started_at {
+        0 => run.turn_at,
+        started_at => started_at,
+    };
+    now.saturating_sub(since) > run.max_spread_ms || run.members.iter().any(|member| member.error.is_some())
+}
+
+fn is_collecting(view: &CatalogView) -> Result<bool> {
+    Ok(view.gc_run()?.is_some_and(|run| !run.is_beside))
+}
+
+async fn give_up(leading: &Leading, run: &GroupRun, source: &SourceRef, reason: String) -> Result<()> {
+    tracing::warn!(group = %run.group, %source, reason, "skipping a member of a group run");
+    let change = GroupChange::GiveUp {
+        run: run.id(),
+        source: source.clone(),
+        reason,
+    };
+    propose(leading, change).await
+}
+
+/// A change that the catalog has overtaken is dropped; the next step decides again.
+async fn propose(leading: &Leading, change: GroupChange) -> Result<()> {
+    match leading.propose(Command::Group(change)).await {
+        Err(Error::Refused(refusal)) if matches!(refusal.kind, ErrorKind::Conflict | ErrorKind::NotFound) => {
+            Ok(())
+        }
+        outcome => outcome.map(|_| ()),
+    }
+}

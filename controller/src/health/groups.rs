@@ -1,0 +1,46 @@
+//! Groups without a recent good run.
+
+use super::Concern;
+use crate::{
+    catalog::{CatalogView, groups::GroupQueries as _},
+    error::Result,
+    plans::{Policies, group_outlook},
+};
+use holdfast_core::UnixMillis;
+
+/// Call this after the sources were judged: a problem of a group is not a defect of the member that routes it.
+pub(super) fn concerns(view: &CatalogView, policies: &Policies, now: UnixMillis) -> Result<Vec<Concern>> {
+    let mut concerns = Vec::new();
+    for group in view.groups()? {
+        let name = &group.spec.name;
+        // A member with the group's policy selects that policy's notification channels.
+        let mut source = None;
+        for member in &group.spec.members {
+            if source.is_none() && view.scheduling_group(member)?.is_some() {
+                source = Some(member.clone());
+            }
+        }
+        let about = |kind: &str, text: String| Concern {
+            source: source.clone(),
+            ..Concern::new(format!("group {kind} {name}"), format!("group {name}"), text)
+        };
+        let remedy = format!("see `get group-runs {name}`, then run `backup run --group {name} --wait`");
+        let outlook = group_outlook(view, policies, &group, now)?;
+        concerns.extend(outlook.obstacle.map(|text| about("plan", text).broken()));
+        concerns.extend(match (outlook.shortfall, outlook.setback) {
+            (Some(shortfall), Some(setback)) => Some(
+                about("backup", format!("{shortfall}; {setback}"))
+                    .broken()
+                    .helps(remedy),
+            ),
+            (Some(shortfall), None) => Some(about("backup", shortfall).broken().helps(remedy)),
+            (None, Some(setback)) => Some(about("run", setback).helps(remedy)),
+            (None, None) => outlook.good.is_none().then(|| Concern {
+                is_quiet: true,
+                ..about("first", "it has no good run yet".into())
+                    .helps(format!("run `backup run --group {name}`"))
+            }),
+        });
+    }
+    Ok(concerns)
+}
