@@ -12,6 +12,7 @@ pub mod peers;
 mod pgbackrest;
 mod place;
 pub mod postgres;
+pub mod recovery_plan;
 pub mod redis;
 pub mod replay;
 pub mod report;

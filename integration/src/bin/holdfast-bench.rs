@@ -7,7 +7,7 @@
     reason = "tests and measurements tell what they saw"
 )]
 
-use holdfast_integration::bench::{copies, daily, dump, git, load, postgres, redis, replay, run};
+use holdfast_integration::bench::{copies, daily, dump, git, load, postgres, recovery_plan, redis, replay, run};
 use std::{path::PathBuf, time::Duration};
 
 fn number<T: std::str::FromStr>(name: &str, default: T) -> anyhow::Result<T> {
@@ -46,6 +46,9 @@ fn main() -> anyhow::Result<()> {
     }
     if plan.data.iter().any(|name| name == "dump") {
         return dump::run(&plan);
+    }
+    if plan.data.iter().any(|name| name == "plan") {
+        return recovery_plan::run(&plan);
     }
     if plan.data.iter().any(|name| name == "postgres") {
         return postgres::run(&plan);
