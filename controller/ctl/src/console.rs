@@ -17,7 +17,9 @@ mod jobs;
 mod overview;
 mod page;
 mod paging;
+mod plans;
 mod query;
+mod reports;
 mod restore;
 mod server;
 mod session;
@@ -67,6 +69,11 @@ fn routes(restores: Arc<restore::Runs>) -> Router {
         .route("/jobs", get(jobs::list))
         .route("/job", get(jobs::show))
         .route("/job/cancel", post(jobs::cancel))
+        .route("/plans", get(plans::list))
+        .route("/plan", get(plans::show))
+        .route("/run", get(plans::run))
+        .route("/report", get(reports::show))
+        .route("/report/download", get(reports::download))
         .route("/cluster", get(infrastructure::show))
         .route("/approvals", get(approvals::show))
         .route("/approvals/decide", post(approvals::decide))

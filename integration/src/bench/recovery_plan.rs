@@ -51,7 +51,10 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
     }
     let (direct, planned) = (median(direct), median(planned));
     println!("| Median | {direct:.2} | {planned:.2} |");
-    println!("\nRatio of the medians: {:.3} (goal: at most {GOAL})", planned / direct);
+    println!(
+        "\nRatio of the medians: {:.3} (goal: at most {GOAL})",
+        planned / direct
+    );
     Ok(())
 }
 
@@ -80,7 +83,10 @@ fn prepare(cluster: &mut Cluster, plan: &Plan) -> anyhow::Result<Vec<Step>> {
         cluster.apply_source(&source, &root);
         ctl(cluster, AGENT, &["backup", "run", &source, "--wait"])?;
         let to = targets(cluster).join(name).display().to_string();
-        writeln!(document, "  - {{name: {name}, restore: {{source: {source}, agent: {AGENT}, to: {to:?}}}}}")?;
+        writeln!(
+            document,
+            "  - {{name: {name}, restore: {{source: {source}, agent: {AGENT}, to: {to:?}}}}}"
+        )?;
         steps.push(Step {
             expected: tree::read(&root),
             source,

@@ -7,7 +7,9 @@
     reason = "tests and measurements tell what they saw"
 )]
 
-use holdfast_integration::bench::{copies, daily, dump, git, load, postgres, recovery_plan, redis, replay, run};
+use holdfast_integration::bench::{
+    copies, daily, dump, git, load, postgres, recovery_plan, redis, replay, run,
+};
 use std::{path::PathBuf, time::Duration};
 
 fn number<T: std::str::FromStr>(name: &str, default: T) -> anyhow::Result<T> {

@@ -4,6 +4,7 @@ mod browser;
 mod files;
 mod guards;
 mod pages;
+mod plans;
 mod restore;
 mod roles;
 mod speed;

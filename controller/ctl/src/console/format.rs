@@ -16,6 +16,10 @@ pub(super) fn add_filters(environment: &mut Environment<'static>) {
     add("bytes", |value| number(value).map(format_size));
     add("number", |value| number(value).map(grouped));
     add("duration", |value| number(value).map(duration));
+    // An RTO or RPO is never understated.
+    add("duration_up", |value| {
+        number(value).map(crate::recovery::duration)
+    });
     add("time", |value| {
         instant(value).map(|at| date(at, "%Y-%m-%d %H:%M:%S UTC"))
     });

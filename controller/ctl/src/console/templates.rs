@@ -29,6 +29,11 @@ const TEMPLATES: &[(&str, &str)] = embedded![
     "restore_form.html",
     "search.html",
     "versions.html",
+    "plan.html",
+    "plans.html",
+    "plans_ui.html",
+    "report.html",
+    "run.html",
 ];
 
 pub(super) struct Templates {

@@ -1,4 +1,5 @@
 //! The console in headless Chromium. With `HOLDFAST_SCREENSHOTS=DIR`, these tests save every page in both themes.
 
 mod monitor;
+mod plans;
 mod restore;

@@ -31,7 +31,7 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
     problems_come_first(&console);
     a_job_can_be_cancelled(&cluster, &console);
     let _ = page(&console, "/cluster").shows(&[
-        "ctl1",
+        "ctl1 primary",
         "Leader",
         "No secondary store",
         "web1 Connected",
@@ -54,7 +54,7 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
 
 /// Requests a page, and checks what applies to all pages.
 #[track_caller]
-fn page(console: &Console, path: &str) -> Response {
+pub(super) fn page(console: &Console, path: &str) -> Response {
     let response = console.get(path).expect(200);
     let html = response.html();
     for forbidden in ["<script", "<style", " style=", MISSING] {

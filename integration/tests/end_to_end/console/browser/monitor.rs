@@ -77,6 +77,7 @@ fn an_operator_finds_the_problem_and_controls_jobs() {
     browser.wait_for("//h1[contains(., 'Cancelled')]");
 
     for (label, name) in [
+        ("Recovery plans", "plans-empty"),
         ("Cluster", "cluster"),
         ("Approvals", "approvals-disabled"),
         ("Audit log", "audit"),
