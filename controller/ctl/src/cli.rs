@@ -107,7 +107,7 @@ pub(crate) enum Command {
     /// Create join tokens for new hosts.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Create or update sources, policies and stores from YAML.
+    /// Create or update sources, groups, policies, stores and plans from YAML.
     ///
     /// Resources that the documents do not mention are not changed.
     #[command(after_help = examples::APPLY)]
@@ -117,7 +117,7 @@ pub(crate) enum Command {
     /// Exits with 4 if there are differences.
     #[command(after_help = examples::DIFF)]
     Diff(DiffArgs),
-    /// Delete a source, agent, policy or store.
+    /// Delete a source, group, agent, policy, store or plan.
     ///
     /// Existing snapshots are retained. To delete a snapshot, use `snapshot delete`.
     #[command(after_help = examples::DELETE)]

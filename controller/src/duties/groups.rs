@@ -12,11 +12,7 @@ use crate::{
     plans::{Policies, next_group_run, who},
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
-use std::{
-    collections::HashMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 /// Interval between checks while no run is in progress.
 const IDLE: Duration = Duration::from_millis(500);
@@ -25,7 +21,7 @@ const ACTIVE: Duration = Duration::from_millis(200);
 /// Longest time for which the schedules are not evaluated while the catalog is unchanged.
 const RECHECK_MS: u64 = 60_000;
 /// How long this leader must have seen a member blocked before it gives up. Agents need time to find a new leader.
-const BLOCKED_MIN: Duration = Duration::from_secs(30);
+const BLOCKED_MIN_MS: u64 = 30_000;
 
 /// Drives the runs of groups. All progress is in the catalog.
 pub struct Groups {
@@ -33,7 +29,7 @@ pub struct Groups {
     /// The applied index at the last evaluation, and the time of the next.
     seen: (u64, UnixMillis),
     /// Since when the current member of each run, by number, has been unable to start.
-    blocked: HashMap<(SourceRef, u64), Instant>,
+    blocked: HashMap<(SourceRef, u64), UnixMillis>,
 }
 
 impl Groups {
@@ -124,9 +120,9 @@ impl Duty for Groups {
                     continue;
                 };
                 let key = (member.source.clone(), run.number);
-                let since = blocked.get(&key).copied().unwrap_or_else(Instant::now);
+                let since = blocked.get(&key).copied().unwrap_or(now);
                 self.blocked.insert(key, since);
-                if since.elapsed() >= BLOCKED_MIN && is_hopeless(&run, now) {
+                if now.saturating_sub(since) >= BLOCKED_MIN_MS && is_hopeless(&run, now) {
                     give_up(leading, &run, &member.source, reason).await?;
                 }
                 continue;

@@ -3,6 +3,7 @@
 mod failover;
 mod fleet;
 mod forced;
+mod groups;
 mod membership;
 mod partitions;
 mod quickstart;

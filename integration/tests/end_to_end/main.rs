@@ -26,6 +26,7 @@ mod ended_session_changes_nothing;
 mod flipped_bits;
 mod git;
 mod git_remotes;
+mod groups;
 mod hosts_change;
 mod interruptions_cost_time;
 mod job_cancel;

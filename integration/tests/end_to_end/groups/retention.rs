@@ -1,0 +1,140 @@
+//! The schedule and retention of a group, over several nights of the test clock.
+
+use super::{ctl, member, restored_version, runs, snapshot_of, status};
+use holdfast_integration::{
+    harness::{Cluster, Options},
+    wait,
+};
+use serde_json::Value;
+use std::cell::Cell;
+
+const HOUR: u64 = 3600;
+const DAY: u64 = 24 * HOUR;
+/// The first member has a policy of its own, which would keep only one snapshot.
+const OWN: &str = "web2/a";
+const INHERITING: &str = "web1/b";
+const DOCUMENTS: &str = "\
+kind: Policy\nname: nightly\nschedule: '0 2 * * *'\ntime_zone: UTC\nkeep: {last: 2, at_least: 1}\n---\n\
+kind: Policy\nname: strict\nkeep: {last: 1, at_least: 1, manual: true}\n---\n\
+kind: Group\nname: shop\nmembers: [web2/a, web1/b]\npolicy: nightly\n";
+
+fn numbers(runs: &[Value]) -> Vec<u64> {
+    runs.iter().map(|run| run["number"].as_u64().unwrap()).collect()
+}
+
+#[test]
+fn scheduled_runs_expire_whole() {
+    let mut cluster = Cluster::start_with(Options::with_test_clock());
+    for agent in ["web1", "web2"] {
+        let dir = cluster.dir().join(agent);
+        std::fs::create_dir(&dir).unwrap();
+        cluster.add_agent(agent, &[&dir]);
+    }
+    let ahead = Cell::new(0);
+    let pass = |cluster: &Cluster, seconds: u64| {
+        ahead.set(ahead.get() + seconds);
+        cluster.set_clock_ahead(ahead.get());
+    };
+    // At eight in the morning, so that no scheduled run falls between two steps.
+    pass(
+        &cluster,
+        (DAY + 8 * HOUR - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY,
+    );
+    let write = |cluster: &Cluster, version: u64| {
+        let own = member(cluster, OWN, &version.to_string());
+        own.replace("policy: none", "policy: strict") + &member(cluster, INHERITING, &version.to_string())
+    };
+    cluster.apply(&(write(&cluster, 0) + DOCUMENTS));
+    let night = |cluster: &Cluster, number: u64| {
+        write(cluster, number);
+        pass(cluster, DAY);
+        let run = wait::until("the scheduled run", || {
+            let newest = runs(cluster).into_iter().next()?;
+            (newest["number"] == number && newest["state"] != "running").then_some(newest)
+        });
+        assert_eq!(run["state"], "good", "{run}");
+        run
+    };
+    let retained = |cluster: &Cluster, expected: &[u64]| {
+        wait::until(&format!("runs {expected:?} to remain"), || {
+            Some(runs(cluster)).filter(|runs| numbers(runs) == expected)
+        })
+    };
+
+    let held = snapshot_of(&night(&cluster, 1), 1).to_owned();
+    let _ = ctl(&cluster, &format!("snapshot hold {held} --reason audit")).ok();
+    for number in 2..=4 {
+        night(&cluster, number);
+    }
+    // The member's own retention expires the first of these, and nothing that belongs to a run.
+    let manual = [(); 2].map(|()| {
+        let output = ctl(&cluster, &format!("backup run {OWN} --wait -o name")).ok();
+        output.text().trim().to_owned()
+    });
+    wait::until("the member's own retention", || {
+        (!cluster.snapshots(OWN).contains(&manual[0])).then_some(())
+    });
+    let kept = retained(&cluster, &[4, 3, 1]);
+    assert_eq!(kept[2]["retained_by"][0], "web1/b: held: audit");
+    assert!(kept.iter().all(|run| run["state"] == "good"), "{kept:?}");
+    let in_runs = |member: usize| kept.iter().map(move |run| snapshot_of(run, member).to_owned());
+    assert_eq!(cluster.snapshots(INHERITING), in_runs(1).collect::<Vec<_>>());
+    let own: Vec<String> = std::iter::once(manual[1].clone()).chain(in_runs(0)).collect();
+    assert_eq!(cluster.snapshots(OWN), own);
+    let _ = ctl(&cluster, "restore --group shop --run 1 --to restored").ok();
+    for source in [OWN, INHERITING] {
+        assert_eq!(
+            restored_version(&cluster, &cluster.dir().join("restored"), source),
+            "1"
+        );
+    }
+    let source = ctl(&cluster, &format!("get sources {INHERITING} -o json"))
+        .ok()
+        .rows();
+    assert_eq!(source[0]["policy"], "nightly");
+    let _ = ctl(&cluster, "delete policy nightly").expect_code(11);
+
+    // An expired run is listed until its snapshots can no longer be undeleted.
+    let all = |cluster: &Cluster| {
+        ctl(cluster, "get group-runs shop --include-deleted -o json")
+            .ok()
+            .rows()
+    };
+    assert_eq!(all(&cluster)[2]["state"], "expired");
+    let _ = ctl(&cluster, &format!("snapshot release {held}")).ok();
+    night(&cluster, 5);
+    retained(&cluster, &[5, 4]);
+    wait::until("a garbage collection", || {
+        (ctl(&cluster, "gc --ignore-undo-period").code == 0).then_some(())
+    });
+    assert_eq!(numbers(&all(&cluster)), [5, 4, 3, 1]);
+    assert!(!status(&cluster).contains("group shop"));
+
+    // An offline member is skipped once the run cannot be good, and failed runs displace no good one.
+    cluster.kill_agent("web2");
+    pass(&cluster, DAY);
+    let sixth = |cluster: &Cluster| runs(cluster).into_iter().find(|run| run["number"] == 6);
+    wait::until("the sixth run", || sixth(&cluster));
+    pass(&cluster, 2 * HOUR);
+    wait::until("the offline member to be skipped", || {
+        let is_skipped = sixth(&cluster)?["members"][0]["error"].is_string();
+        if !is_skipped {
+            pass(&cluster, 10);
+        }
+        is_skipped.then_some(())
+    });
+    let failed = wait::until("the end of the run", || {
+        sixth(&cluster).filter(|run| run["state"] != "running")
+    });
+    assert_eq!(
+        failed["reason"], "web2/a: agent web2 is not connected",
+        "{failed}"
+    );
+    assert!(failed["members"][1]["snapshot"].is_string(), "{failed}");
+    assert!(status(&cluster).contains("group shop: its last good run is"));
+    let good: Vec<Value> = runs(&cluster)
+        .into_iter()
+        .filter(|run| run["state"] == "good" && run["expires"] == false)
+        .collect();
+    assert_eq!(numbers(&good), [5, 4]);
+}
