@@ -180,6 +180,15 @@ url = "git://127.0.0.1/app"
 [postgres_dump.dump]
 connection = "host=/srv/pg user=postgres"
 allow_restore = true
+[action.stop]
+run = 'systemctl stop git-daemon'
+[action.daemon]
+user = "nobody"
+run = '(until [ -e /srv/app/go ]; do sleep 0.1; done; echo output; touch /srv/app/survived) &'
+[check.orders]
+postgres = "host=/srv/pg user=postgres"
+query = "TABLE orders"
+equals = "7"
 END
     printf -- '---\nkind: Source\nname: box/%s\n%s\n' plain 'command: {}' user 'command: {}' dump 'postgres_dump: {}' \
         local 'git: {roots: [/srv/git]}' remote 'git: {remotes: [app]}' | holdfastctl apply -f -
@@ -190,6 +199,17 @@ END
     done
     holdfastctl restore box/dump --agent box --into dump --database postgres --as copy || wrong "the dump is not restored"
     [ "$(psql -Ath /srv/pg -U postgres -d copy -c 'TABLE orders')" = 7 ] || wrong "the restored database differs"
+
+    # The steps of a plan may control services and start daemons.
+    printf 'kind: RecoveryPlan\nname: units\nsteps:\n' >/root/plan.yaml
+    printf -- '- {name: %s, %s: {agent: box, name: %s}}\n' a command stop b command daemon c check orders >>/root/plan.yaml
+    holdfastctl apply -f /root/plan.yaml
+    holdfastctl plan check units || wrong "the check of the plan ends with $?"
+    holdfastctl plan run units || wrong "the plan ends with $?"
+    if systemctl --quiet is-active git-daemon; then wrong "the plan did not stop the service"; fi
+    systemctl restart holdfast-agent
+    touch /srv/app/go
+    soon test -e /srv/app/survived
 
     # Another user, its directory and temporary files need the settings that the guide lists.
     holdfastctl backup run box/user --wait 2>/root/refused && wrong "the agent's unit may change its user"

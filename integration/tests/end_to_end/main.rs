@@ -44,6 +44,7 @@ mod old_or_new_is_whole;
 mod one_store_and_the_kit;
 mod one_trace;
 mod plan_restores;
+mod plan_steps;
 mod postgres_agent_restore;
 mod postgres_backup;
 mod postgres_check;

@@ -1,0 +1,129 @@
+//! Checks by TCP, HTTP, HTTPS, SQL and Redis pass only with the expected result.
+
+use super::{AGENT, apply, assert_step, plan};
+use holdfast_integration::harness::{Cluster, Server, free_port, http_mock, redis};
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    net::TcpListener,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+use tokio_rustls::rustls::{self, pki_types::PrivatePkcs8KeyDer};
+
+#[test]
+fn checks_pass_only_with_the_expected_result() {
+    let mut cluster = Cluster::start();
+    let base = Server::base();
+    let mut postgres = Server::init(base.path(), "main");
+    postgres.start();
+    postgres.execute("CREATE TABLE orders AS SELECT generate_series(1, 3) AS id; CREATE SEQUENCE numbers");
+    let redis = redis::Server::start(&cluster.dir().join("redis"), "");
+    redis.run("SET greeting SECRET");
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&requests);
+    let http = http_mock::serve(move |request| match request.target() {
+        "/starting" => match counter.fetch_add(1, Ordering::SeqCst) {
+            0 => http_mock::response(503, "ready"),
+            1 => http_mock::response(200, "loading"),
+            _ => http_mock::response(200, "all ready"),
+        },
+        _ => http_mock::response(401, "SECRET"),
+    });
+    let ca = cluster.dir().join("ca.pem");
+    let https = serve_tls(&ca);
+    let sql = |query: &str, more: &str| {
+        format!(
+            "postgres = {:?}\nquery = {query:?}\n{more}",
+            postgres.connection()
+        )
+    };
+    let key = |more: &str| format!("redis = {:?}\n{more}", redis.url);
+    let passing = [
+        format!("tcp = '127.0.0.1:{}'", redis.port),
+        format!("http = 'http://127.0.0.1:{http}/starting'\ncontains = 'ready'"),
+        format!("http = 'http://127.0.0.1:{http}/login'\nstatus = 401"),
+        format!("http = 'https://127.0.0.1:{https}/'\ntls_ca_file = {ca:?}\nequals = 'secure'"),
+        sql("SELECT count(*), 0 FROM orders; ", "min = 3\nmax = 3"),
+        sql(
+            "SELECT count(*) FROM pg_index WHERE NOT indisvalid -- none",
+            "max = 0",
+        ),
+        key(""),
+        key("command = ['GET', 'greeting']\nequals = 'SECRET'"),
+        key("command = ['DBSIZE']\nmin = 1"),
+    ];
+    let failing = [
+        format!("tcp = '127.0.0.1:{}'", free_port()),
+        format!("http = 'http://127.0.0.1:{http}/login?token=SECRET'"),
+        format!("http = 'https://127.0.0.1:{https}/'"),
+        sql("SELECT count(*) FROM orders", "min = 4"),
+        sql("SELECT count(*) = 0 FROM orders", ""),
+        sql("SELECT nextval('numbers')", ""),
+        key("command = ['GET', 'greeting']\nequals = 'hello'"),
+        key("command = ['GET', 'missing']"),
+    ];
+    let (mut sections, mut steps) = (String::new(), Vec::new());
+    for (group, checks, timeout) in [("passing", &passing[..], "2m"), ("failing", &failing[..], "3s")] {
+        let mut parallel = Vec::new();
+        for (index, settings) in checks.iter().enumerate() {
+            let name = format!("{group}-{index}");
+            sections += &format!("[check.{name}]\n{settings}\n");
+            parallel.push(format!(
+                "{{name: {name}, check: {{agent: {AGENT}, name: {name}}}, timeout: {timeout}, optional: true}}"
+            ));
+        }
+        steps.push(format!("{{parallel: [{}]}}", parallel.join(", ")));
+    }
+    cluster.add_agent_with(AGENT, None, &sections);
+    apply(&cluster, "checks", &steps.join("\n"));
+    let _ = cluster.ctl(["plan", "check", "checks"]).ok();
+    assert_eq!(requests.load(Ordering::SeqCst), 0, "`plan check` ran a check");
+
+    let run = plan(&cluster, &["run", "checks"]);
+    for index in 0..passing.len() {
+        assert_step(&run, &format!("passing-{index}"), "succeeded", "");
+    }
+    for index in 0..failing.len() {
+        let step = assert_step(&run, &format!("failing-{index}"), "failed", "");
+        println!("{}", step["message"]);
+    }
+    assert!(
+        requests.load(Ordering::SeqCst) >= 3,
+        "a wrong status or text was accepted"
+    );
+    assert_eq!(
+        postgres.query("SELECT is_called FROM numbers"),
+        "f",
+        "a check wrote"
+    );
+    assert!(!run.to_string().contains("SECRET"), "{run:#}");
+}
+
+/// Answers every request over TLS, with a self-signed certificate that it writes to `certificate`.
+fn serve_tls(certificate: &Path) -> u16 {
+    let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    fs::write(certificate, issued.cert.pem()).unwrap();
+    let key = PrivatePkcs8KeyDer::from(issued.signing_key.serialize_der());
+    let builder = rustls::ServerConfig::builder().with_no_client_auth();
+    let config = Arc::new(
+        builder
+            .with_single_cert(vec![issued.cert.der().clone()], key.into())
+            .unwrap(),
+    );
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let connection = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
+            let mut stream = rustls::StreamOwned::new(connection, client);
+            if stream.read(&mut [0; 4096]).is_ok_and(|len| len > 0) {
+                let _ = stream.write_all(&http_mock::response(200, "secure"));
+            }
+        }
+    });
+    port
+}
