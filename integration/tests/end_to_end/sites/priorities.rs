@@ -24,7 +24,7 @@ fn an_urgent_vault_is_copied_first_and_a_low_one_is_not_starved() {
     };
     let known = objects(&primary);
     set_policy(&scenario, "sites: [standby]\npriority: P0");
-    for _ in 0..2 {
+    for _ in 0..8 {
         scenario.rewrite_blob(350_000);
         scenario.backup();
     }
@@ -41,6 +41,10 @@ fn an_urgent_vault_is_copied_first_and_a_low_one_is_not_starved() {
     let low = added_to(&known);
 
     rename(&drawer, &copy);
+    wait::until("the first copy of the low vault", || {
+        low.iter().find(|name| copy.join(name).exists())
+    });
+    cluster.apply(&store_document("copy", &copy));
     let times = |names: &[PathBuf]| {
         let time = |name| copy.join(name).metadata().ok()?.modified().ok();
         let mut times: Vec<_> = wait::until("the copies", || names.iter().map(time).collect());
