@@ -10,6 +10,7 @@ mod quickstart;
 mod recovery_plans;
 mod repair;
 mod shop;
+mod sites;
 
 use holdfast_integration::{
     harness::{Cluster, entries, restored_root},
