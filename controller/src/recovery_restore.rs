@@ -209,12 +209,18 @@ fn group_snapshots(
     bounds: Bounds,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<Snapshot>> {
-    let Some((_, snapshots)) = view.good_group_run(group, Some(bounds.finished_by()))? else {
+    let Some((run, snapshots)) = view.good_group_run(group, Some(bounds.finished_by()))? else {
         return Err(not_found(format!(
             "group {group} has no complete run{}; see `holdfastctl get group-runs {group}`",
             bounds.describe()
         )));
     };
+    let doubt = view.inspect_group_run(run)?.reason;
+    if !doubt.is_empty() {
+        warnings.push(format!(
+            "the selected run of group {group} may be damaged: {doubt}"
+        ));
+    }
     for Snapshot { source, .. } in &snapshots {
         if !targets
             .iter()

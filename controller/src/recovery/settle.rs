@@ -55,6 +55,17 @@ fn unsuccessful(run: &Run, step: &StepRun, jobs: &[Job]) -> Option<StepOutcome> 
     })
 }
 
+/// Keeps what the agents noted about their restores, such as WAL that could not be replayed or owners that do not exist.
+fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
+    for job in jobs {
+        let subject = format!("step {}, {}", run.steps[index].task.name, job.source);
+        let notes = job.outcome.iter().flat_map(|outcome| &outcome.findings);
+        for note in notes.filter(|note| note.what != "result") {
+            run.add_finding(Finding::new(&subject, &note.why, &note.fix, false));
+        }
+    }
+}
+
 /// Records recovery points and findings, and returns the step's message.
 fn record_success(view: &CatalogView, run: &mut Run, index: usize, jobs: &[Job]) -> Result<String> {
     let outcomes = || jobs.iter().filter_map(|job| job.outcome.as_ref());
@@ -62,6 +73,9 @@ fn record_success(view: &CatalogView, run: &mut Run, index: usize, jobs: &[Job])
         .find_map(JobOutcome::summary)
         .unwrap_or_default()
         .to_owned();
+    if !run.steps[index].points.is_empty() {
+        record_notes(run, index, jobs);
+    }
     let step = &mut run.steps[index];
     if !step.points.is_empty() {
         for (point, job) in step.points.iter_mut().zip(jobs) {

@@ -229,7 +229,7 @@ protect() {
 retire() {
     local other=standby
     [ "$1" = primary ] || other=primary
-    quietly ctl delete plan "shop-to-$other" --yes
+    quietly ctl delete plan "shop-to-$other"
     apply backups.yaml "$1" none
 }
 
