@@ -114,6 +114,12 @@ pub fn resolve_known(
             None => select(view, &source, bounds, warnings)?,
         };
         require_keys(view, agent, &snapshot)?;
+        if kind == Kind::Redis && settings.into.is_some() && !settings.replace {
+            warnings.push(format!(
+                "without `replace`, existing keys are not restored from {name}, and the recovery point does not \
+                 apply to them"
+            ));
+        }
         let work = if kind == Kind::Postgres {
             let recovery =
                 postgres::recovery(view, &source, &snapshot, (settings, replay), bounds, warnings)?;

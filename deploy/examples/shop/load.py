@@ -51,8 +51,8 @@ def check_rpo(url: str, log: Path, report_file: Path) -> None:
     report = json.loads(report_file.read_text())
     acknowledged, lost = compare(url, log)
     observed = acknowledged[-1] - lost[0] if lost else 0.0
-    print(f"    observed loss: {len(lost)} of {len(acknowledged)} orders, over {observed:.1f} s")
-    print(f"    reported RPO: {report['rpo_ms'] / 1000:.1f} s, RTO: {report['rto_ms'] / 1000:.1f} s")
+    print(f"    observed loss: {len(lost)} of {len(acknowledged)} orders, over {observed:.3f} s")
+    print(f"    reported RPO: {report['rpo_ms'] / 1000:.3f} s")
     if report["rpo_ms"] / 1000 < observed:
         sys.exit("the reported RPO understates the observed loss")
     point = datetime.fromisoformat(report["recovery_point"].replace("Z", "+00:00"))

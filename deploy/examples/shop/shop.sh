@@ -179,15 +179,15 @@ add_controllers() {
         quietly ctl token create "$name" --role controller --out "$base/run/token"
         quietly "$base/bin/holdfast-controller" join --token-file "$base/run/token" --address "127.0.0.1:$(port "$name")" \
             --config "$base/$1/$name/controller.toml" --state-dir "$base/$1/$name"
-        rm "$base/run/token"
+        rm -f "$base/run/token"
         start_controller "$1" "$name"
     done
-    quietly ctl cluster add "${@:2}" --site "$1" --kit "$base/kit.txt" --wait
+    retry "the new controllers" ctl cluster add "${@:2}" --site "$1" --kit "$base/kit.txt" --wait
 }
 
 is_connected() {
     ctl get agents -o json | python3 -c 'import json, sys
-sys.exit(not any(agent["name"] == sys.argv[1] and agent["connected"] for agent in json.load(sys.stdin)))' "$1"
+sys.exit(not any(agent["name"] == sys.argv[1] and agent["connected"] for agent in json.load(sys.stdin)["items"]))' "$1"
 }
 
 # add_agent SITE TOKEN_OPTIONS…
@@ -195,7 +195,7 @@ add_agent() {
     quietly ctl token create "app-$1" --out "$base/run/token" "${@:2}"
     render agent.toml "$1" >"$base/$1/agent.toml"
     quietly "$base/bin/holdfast-agent" join --token-file "$base/run/token" --config "$base/$1/agent.toml"
-    rm "$base/run/token"
+    rm -f "$base/run/token"
     start "$1-agent" "$base/bin/holdfast-agent" run --config "$base/$1/agent.toml"
     retry "agent app-$1" is_connected "app-$1"
 }
@@ -213,10 +213,13 @@ wait_for_orders() { retry "orders at the $1 site" has_orders "$1" $(($(count_ord
 # A scheduled run may be in progress.
 back_up() { retry "a backup of the $1 site" ctl backup run --group "shop-$1" --wait; }
 
+# is_copied_offsite TIME: whether the bucket has everything up to that Unix time. Under load it may never be fully current.
 is_copied_offsite() {
-    ctl get stores -o json | python3 -c 'import json, sys
-store = next(store for store in json.load(sys.stdin) if store["name"] == "bucket")
-sys.exit(store["state"] != "ok")'
+    local now
+    now=$(date +%s)
+    ctl get stores bucket -o json | python3 -c 'import json, sys
+store = json.load(sys.stdin)["items"][0]
+sys.exit(store["state"] not in ("ok", "copying") or store["lag_seconds"] > int(sys.argv[1]))' $((now - $1))
 }
 
 # protect SITE: schedules the backups of the site at which the shop runs, and applies the plan that moves it away
@@ -266,7 +269,7 @@ up() {
 drill() {
     require up
     say "Rehearsing the plan from the offsite bucket"
-    retry "the offsite copy" is_copied_offsite
+    retry "the offsite copy" is_copied_offsite $(($(date +%s) + 2))
     show plan drill shop-to-standby
     show plan report shop-to-standby --format html --out "$base/drill-report.html"
 }
@@ -325,6 +328,7 @@ failback() {
     retire standby
     protect primary
     back_up primary
+    services standby stop
     rm -rf "$base/standby/shop/"*
     show plan check shop-to-standby
     note "the shop runs at $(url primary) again"
