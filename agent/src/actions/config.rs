@@ -210,6 +210,11 @@ impl StandbyConfig {
                 "`primary` must be a libpq string such as \"host=db1 port=5432 user=replicator\"".into(),
             );
         }
+        if self.primary.contains(',') {
+            return Err(
+                "`primary` must name one server, so that its state can be checked before a promotion".into(),
+            );
+        }
         // It is passed to `psql` as an argument.
         if keys.contains(&"password") || keys.contains(&"sslpassword") {
             return Err("`primary` contains a password: use passfile=FILE instead".into());

@@ -24,6 +24,9 @@ use std::{
     path::Path,
 };
 
+/// The catalog keeps this many findings of a job.
+const FINDINGS_MAX: usize = 16;
+
 /// Returns one finding for each step that could not run. `steps` are in the plan's order.
 pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Result<JobResult> {
     let mut preflight = Preflight {
@@ -51,6 +54,14 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
                 });
             }
         }
+    }
+    if findings.len() > FINDINGS_MAX {
+        let omitted = findings.split_off(FINDINGS_MAX - 1).len();
+        findings.push(CheckFinding {
+            what: "(others)".into(),
+            why: format!("{omitted} more steps have problems"),
+            fix: "correct the listed ones and check again".into(),
+        });
     }
     Ok(JobResult {
         state: "succeeded".into(),

@@ -20,7 +20,7 @@ use std::{
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// How long the old primary may remain in an unknown state, as it does while it shuts down.
-const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(15);
+const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit for one run of a PostgreSQL program.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT_SECONDS: &str = "5";
@@ -121,23 +121,21 @@ fn report(section: &StandbyConfig, before: &Replica, after: Replica) -> JobResul
 
 /// Succeeds only if the old primary does not respond at all, or reports that it is a standby.
 async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Result<()> {
-    // Without TLS and credentials, so that a certificate error cannot pass for silence. A rejection is a response.
-    let ping = format!(
-        "--dbname={} sslmode=disable sslrootcert='' passfile=/nonexistent",
-        section.primary
-    );
     let login = format!("--dbname={} replication=true", section.primary);
     let started = Instant::now();
     let reason = loop {
-        let received = Replica::query(section).await?.received;
-        let timeout = format!("--timeout={CONNECT_TIMEOUT_SECONDS}");
-        let status = programs.run("pg_isready", &[&timeout, &ping]).await?.status;
-        let doubt = if status.code() == Some(NO_RESPONSE) {
+        let replica = Replica::query(section).await?;
+        let doubt = if programs.is_silent(&section.primary).await? {
+            // `primary` may be out of date, or may contain a mistake if the standby was built by hand.
+            let is_sender_silent = match &replica.sender {
+                Some(sender) => programs.is_silent(sender).await?,
+                None => true,
+            };
             tokio::time::sleep(POLL_INTERVAL).await;
-            if Replica::query(section).await?.received == received {
+            if is_sender_silent && Replica::query(section).await?.received == replica.received {
                 return Ok(());
             }
-            "the old primary does not accept connections but still sends WAL"
+            "`primary` in agent.toml does not respond, but the standby still streams from a running server"
         } else {
             let arguments = ["-XAtw", "--command=SHOW in_hot_standby", &login];
             match programs.run("psql", &arguments).await?.stdout.trim_ascii() {
@@ -182,6 +180,15 @@ impl Programs {
             Ok(Self { dir, owner })
         })
         .await
+    }
+
+    /// Whether no server responds. A rejected login is a response.
+    async fn is_silent(&self, connection: &str) -> Result<bool> {
+        // Without TLS, so that a certificate error cannot pass for silence, and therefore without a password.
+        let server = format!("--dbname={connection} sslmode=disable sslrootcert='' passfile=/nonexistent");
+        let timeout = format!("--timeout={CONNECT_TIMEOUT_SECONDS}");
+        let output = self.run("pg_isready", &[&timeout, &server]).await?;
+        Ok(output.status.code() == Some(NO_RESPONSE))
     }
 
     async fn run(&self, name: &str, arguments: &[&str]) -> Result<Output> {

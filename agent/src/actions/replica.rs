@@ -17,11 +17,12 @@ const QUERY: &str = "SELECT current_setting('data_directory'), pg_is_in_recovery
     (greatest(r.latest_end_lsn, pg_last_wal_receive_lsn()) - pg_last_wal_replay_lsn())::int8, \
     pg_last_wal_receive_lsn()::text, pg_last_wal_replay_lsn()::text, \
     floor(extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::int8, \
-    floor(extract(epoch FROM c.checkpoint_time) * 1000)::int8, floor(extract(epoch FROM now()) * 1000)::int8 \
+    floor(extract(epoch FROM c.checkpoint_time) * 1000)::int8, floor(extract(epoch FROM now()) * 1000)::int8, \
+    'host=' || quote_literal(r.sender_host) || ' port=' || r.sender_port \
     FROM pg_control_checkpoint() c LEFT JOIN pg_stat_wal_receiver r ON true";
 
 /// A server that is or was a standby.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(super) struct Replica {
     pub is_standby: bool,
     pub accepts_writes: bool,
@@ -30,6 +31,8 @@ pub(super) struct Replica {
     pub is_streaming: bool,
     /// The WAL that the primary has announced and that is not replayed yet.
     pub lag_bytes: u64,
+    /// The host and port that it streams from, as a connection string.
+    pub sender: Option<String>,
     pub received: Option<String>,
     pub replayed: Option<String>,
     /// `None` if no commit was replayed since the server started.
@@ -74,6 +77,7 @@ impl Replica {
             is_synchronous: column(&row, 3)?,
             is_streaming: column(&row, 4)?,
             lag_bytes: number(5)?.unwrap_or_default(),
+            sender: column(&row, 11)?,
             received: column(&row, 6)?,
             replayed: column(&row, 7)?,
             last_commit_at: number(8)?,

@@ -77,6 +77,17 @@ fn a_standby_is_built_monitored_and_promoted() {
         "failed",
         "not promoted",
     );
+    apply(
+        cluster,
+        "mistyped",
+        "{name: promote, promote: {agent: db2, name: mistyped}}",
+    );
+    assert_step(
+        &plan(cluster, &["run", "mistyped"]),
+        "promote",
+        "failed",
+        "still streams",
+    );
     assert_eq!(standby.query("SELECT pg_is_in_recovery()"), "t");
     assert_step(
         &plan(cluster, &["run", "force"]),
@@ -151,6 +162,13 @@ fn join(world: &mut Archiving, standbys: &[(&str, &Server)]) {
             format!("{} -c archive_mode=off", server.options()),
         );
     }
+    let (_, first) = standbys[0];
+    text += &format!(
+        "[standby.mistyped]\nsource = {SOURCE:?}\ndata_dir = {:?}\nprimary = 'host={}'\nconnection = {:?}\n",
+        first.data(),
+        world.path("nowhere").display(),
+        first.connection(),
+    );
     fs::write(path, text).unwrap();
     world.cluster.start_agent(HOST, None);
     world.cluster.wait_connected(HOST);
