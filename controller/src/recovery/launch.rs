@@ -48,6 +48,12 @@ pub(super) fn start(view: &CatalogView, run: &mut Run, index: usize, now: UnixMi
             ids.push(job.as_ref().map_or(*id, |job| job.id));
             jobs.extend(job);
         }
+        // The old site may have accepted writes since the first attempt.
+        if run.at.is_none() {
+            for point in &mut run.steps[index].points {
+                point.measured_from = now;
+            }
+        }
     } else {
         let Work {
             orders,

@@ -213,8 +213,9 @@ pub(super) fn in_order(mut documents: Vec<Document>) -> crate::error::Result<Vec
         return Err(invalid(format!("{} is defined twice", twice.title())));
     }
     if documents.is_empty() {
-        return Err(invalid("the input contains no document")
-            .with_hint("a document starts with `kind: Source`, `kind: Policy` or `kind: Store`"));
+        return Err(invalid("the input contains no document").with_hint(
+            "a document starts with `kind:` and one of Source, Group, Policy, Store and RecoveryPlan",
+        ));
     }
     // Sources name policies, which name sites: what is named is first, in whatever order they were written.
     documents.sort_by_key(|document| match document {
