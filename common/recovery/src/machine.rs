@@ -149,7 +149,13 @@ impl Run {
         {
             step.state = StepState::Pending;
         }
+        let has_failed = self
+            .current()
+            .any(|step| step.state == StepState::Failed || step.timed_out);
         self.state = match (self.kind, self.stop.take()) {
+            // The steps that a stop interrupts say nothing about the backups, but an earlier failure does.
+            (RunKind::Drill, Some(_)) if has_failed => RunState::Failed,
+            (RunKind::Drill, Some(_)) => RunState::Abandoned,
             (_, Some(stop)) if stop.abandon => RunState::Abandoned,
             (RunKind::Real, _) => RunState::Stopped,
             _ if self.current().any(StepRun::is_blocking) => RunState::Failed,

@@ -13,9 +13,12 @@ use serde_json::Value;
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 const HOUR: u64 = 3600;
+/// The pause between two steps of the test clock.
+const PACE: Duration = Duration::from_millis(100);
 
 fn drill(cluster: &Cluster, plan: &str) -> Output {
     cluster.ctl(["plan", "drill", plan, "-o", "json"])
@@ -283,6 +286,17 @@ fn apply_files_plan(cluster: &Cluster, settings: &str, command: Option<&str>) {
     ));
 }
 
+fn wait_hanging(scratch: &Path) {
+    wait::until("the drill's command", || {
+        scratch.join("drill-shop/started").exists().then_some(())
+    });
+}
+
+fn start_hanging_drill(cluster: &Cluster, scratch: &Path) {
+    let _ = cluster.ctl(["plan", "drill", "shop", "--detach"]).ok();
+    wait_hanging(scratch);
+}
+
 #[test]
 fn a_drill_cleans_up_after_a_refusal_a_stop_and_restarts() {
     let mut cluster = Cluster::start();
@@ -299,18 +313,12 @@ fn a_drill_cleans_up_after_a_refusal_a_stop_and_restarts() {
     assert_clean(&scratch);
 
     apply_files_plan(&cluster, "", Some("hang"));
-    let start = |cluster: &Cluster| {
-        let _ = cluster.ctl(["plan", "drill", "shop", "--detach"]).ok();
-        wait::until("the drill's command", || {
-            scratch.join("drill-shop/started").exists().then_some(())
-        });
-    };
-    start(&cluster);
+    start_hanging_drill(&cluster, &scratch);
     assert!(drill(&cluster, "shop").stderr.contains("has not finished"));
     cluster.kill_controller();
     cluster.start_controller(None);
     cluster.wait_ready();
-    let _ = cluster.ctl(["plan", "stop", "shop", "--now"]);
+    let _ = cluster.ctl(["plan", "stop", "shop", "--now"]).ok();
     assert_eq!(newest_report(&cluster, 2)["verdict"], "stopped");
     assert_clean(&scratch);
     assert!(
@@ -318,7 +326,7 @@ fn a_drill_cleans_up_after_a_refusal_a_stop_and_restarts() {
         "a stop does not clear a failure"
     );
 
-    start(&cluster);
+    start_hanging_drill(&cluster, &scratch);
     cluster.kill_agent("web1");
     cluster.start_agent("web1", None);
     let report = newest_report(&cluster, 3);
@@ -385,15 +393,13 @@ fn scheduled_drills_alert_when_they_miss_a_target_or_are_overdue() {
     cluster.set_clock_ahead(ahead);
     has_metric("overdue", 1);
     assert!(status(&cluster).contains("plan shop: the drill is overdue"));
-    wait::until("the drill's command", || {
-        scratch.join("drill-shop/started").exists().then_some(())
-    });
-    let _ = cluster.ctl(["plan", "stop", "shop", "--now"]);
+    wait_hanging(&scratch);
+    let _ = cluster.ctl(["plan", "stop", "shop", "--now"]).ok();
     assert_eq!(newest_report(&cluster, 4)["verdict"], "stopped");
     wait::until("the notifications", || {
         ahead += 60;
         cluster.set_clock_ahead(ahead);
-        wait::pause_for(std::time::Duration::from_millis(200));
+        wait::pause_for(PACE);
         (is_notified("the drill is overdue") && is_notified("missed a target")).then_some(())
     });
 
@@ -402,5 +408,28 @@ fn scheduled_drills_alert_when_they_miss_a_target_or_are_overdue() {
     let _ = cluster.backup("web1/data").ok();
     let _ = drill(&cluster, "shop").ok();
     assert!(!status(&cluster).contains("drill"));
+    assert_clean(&scratch);
+
+    // An agent that stays offline does not hold up the report, and cleans up when it returns.
+    apply_files_plan(&cluster, settings, Some("hang"));
+    start_hanging_drill(&cluster, &scratch);
+    cluster.kill_agent("web1");
+    wait::until("the report", || {
+        ahead += 60;
+        cluster.set_clock_ahead(ahead);
+        wait::pause_for(PACE);
+        (reports(&cluster).len() == 6).then_some(())
+    });
+    let report = newest_report(&cluster, 6);
+    assert_eq!(report["verdict"], "failed");
+    assert!(
+        report["findings"]
+            .to_string()
+            .contains("scratch data may remain on agent web1"),
+        "{report:#}"
+    );
+    assert!(drill(&cluster, "shop").stderr.contains("has not cleaned up"));
+    cluster.start_agent("web1", None);
+    wait::until("the cleanup", || entries(&scratch).is_empty().then_some(()));
     assert_clean(&scratch);
 }
