@@ -12,7 +12,7 @@ steps:
     command: {agent: app-@SITE@, name: stop-shop}
     timeout: 5s
     optional: true
-  - name: restore
+  - name: data
     restore:
       group: shop-@SITE@
       agent: app-@OTHER@

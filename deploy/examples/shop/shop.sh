@@ -104,8 +104,8 @@ install_programs() {
 }
 
 create_base() {
-    [[ $base =~ ^[A-Za-z0-9/._-]{1,70}$ ]] ||
-        fail "HOLDFAST_SHOP_DIR must have at most 70 characters: letters, digits and / . _ -"
+    [[ $base =~ ^[A-Za-z0-9/._-]{1,32}$ ]] ||
+        fail "HOLDFAST_SHOP_DIR must have at most 32 letters, digits and / . _ -, because it contains sockets"
     if is_ours; then down; fi
     mkdir -m 711 "$base" || fail "cannot create $base; set HOLDFAST_SHOP_DIR to a new directory"
     touch "$base/$MARKER"
@@ -116,7 +116,7 @@ create_base() {
 postgres_user() { if [ "$(id -u)" = 0 ]; then id -u postgres; else id -u; fi; }
 
 create_site() {
-    mkdir -m 711 "$base/$1" "$base/$1"/{shop,scratch}
+    mkdir -m 711 "$base/$1" "$base/$1"/{shop,tmp}
     install -d -m 700 -o "$(postgres_user)" "$base/$1/run"
 }
 

@@ -1,6 +1,6 @@
 //! The shop example loses its primary site under load, recovers at the standby and fails back.
 
-use holdfast_integration::harness::{Binaries, Output, Server};
+use holdfast_integration::harness::{Binaries, Output};
 use std::{fs, path::PathBuf, process::Command};
 
 /// The example's directory. Its processes are stopped when this is dropped.
@@ -47,10 +47,9 @@ impl Drop for Shop {
 
 #[test]
 fn the_shop_survives_the_loss_of_its_primary_site_and_fails_back() {
-    let parent = Server::base();
-    let shop = Shop {
-        dir: parent.path().join("shop"),
-    };
+    // Not below TMPDIR, which may be too long for the example's sockets.
+    let name = format!("/var/tmp/holdfast-shop-{}", std::process::id());
+    let shop = Shop { dir: name.into() };
     shop.expect("up", "shop-to-standby");
     shop.expect("drill", "passed");
     shop.expect("disaster", "disks are deleted");
