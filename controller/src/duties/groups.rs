@@ -51,10 +51,12 @@ impl Groups {
         };
         let name = &member.source;
         if let Some(id) = member.job {
-            let waiting = view
-                .job(id)?
-                .filter(|job| matches!(job.state, JobState::Queued | JobState::Offered));
-            return Ok(waiting.and_then(|job| self.why_unavailable(&job.agent)));
+            return Ok(match view.job(id)? {
+                Some(job) if job.state == JobState::Running => None,
+                Some(job) if !job.state.is_over() => self.why_unavailable(&job.agent),
+                // Normally the run has moved on since it was read. If not, it must not wait forever.
+                _ => Some(format!("job {id} ended without a result")),
+            });
         }
         let source = view.source(name)?;
         if let Some(job) = source.as_ref().and_then(|source| source.active_job) {

@@ -106,8 +106,10 @@ pub fn group_retention(
         histories: Vec::new(),
     };
     let mut released = HashSet::new();
+    let restorable = runs.iter().find(|found| found.condition.is_restorable());
+    let restorable = restorable.map(|found| found.run.id());
     for found in &runs {
-        let reasons: Vec<String> = if is_ruled(found) {
+        let mut reasons: Vec<String> = if is_ruled(found) {
             let reasons = selected.next().unwrap_or_default();
             reasons
                 .into_iter()
@@ -118,6 +120,10 @@ pub fn group_retention(
         } else {
             vec!["manual backup".into()]
         };
+        // The rules pass over a run that lacks files, although `restore` may select it.
+        if reasons.is_empty() && restorable == Some(found.run.id()) {
+            reasons.push("newest".into());
+        }
         if reasons.is_empty() {
             released.extend(found.snapshots.iter().map(|snapshot| snapshot.id));
         }
