@@ -71,13 +71,16 @@ pub fn stop(dir: &Path) -> io::Result<()> {
     stop_matching(dir, Signal::QUIT, Seen::is_from)
 }
 
-/// As [`stop`], and then stops every other process whose working directory is in `dir`.
+/// Stops every process whose working directory is in `dir`.
 ///
 /// # Errors
 /// As [`stop`].
 pub fn stop_all(dir: &Path) -> io::Result<()> {
-    stop(dir)?;
-    stop_matching(dir, Signal::TERM, |seen, dir| seen.works_in.starts_with(dir))
+    // For PostgreSQL, SIGTERM means waiting for its clients and writing a checkpoint.
+    stop_matching(dir, Signal::TERM, |seen, dir| {
+        seen.works_in.starts_with(dir) && !seen.program.ends_with("postgres")
+    })?;
+    stop(dir)
 }
 
 /// Whether a process belongs to a directory.

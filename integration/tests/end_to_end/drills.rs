@@ -165,10 +165,11 @@ steps:
         ));
     }
 
-    fn assert_fails(&self, plan: &str, step: &str) {
+    fn assert_fails(&self, plan: &str, step: &str, reason: &str) {
         let report = drill(&self.world.cluster, plan).expect_code(1).json();
         assert_eq!(report["verdict"], "failed", "{report:#}");
         assert!(states(&report).contains(&format!("{step}=failed")), "{report:#}");
+        assert!(report["steps"].to_string().contains(reason), "{report:#}");
         assert!(report["rto"]["measured_ms"].is_null() && report["rpo"]["measured_ms"].is_null());
         assert_clean(&self.scratch);
     }
@@ -212,16 +213,16 @@ fn a_drill_proves_the_backups_and_leaves_production_unchanged() {
     let mut wal = objects(&shop.offsite, "packs");
     wal.retain(|pack| !before_wal.contains(pack));
     damage(&wal);
-    shop.assert_fails("shop", "db");
+    shop.assert_fails("shop", "db", "damaged");
     assert!(status(cluster).contains("plan shop: the last drill failed"));
     damage(&wal);
     damage(&objects(&shop.offsite, "roots"));
-    shop.assert_fails("shop", "files");
+    shop.assert_fails("shop", "files", "hash differs");
     let _ = drill(cluster, "local").ok();
 
     damage(&objects(&shop.offsite, "packs"));
     damage(&objects(&cluster.store_dir(), "packs"));
-    shop.assert_fails("local", "files");
+    shop.assert_fails("local", "files", "damaged");
 
     tree::assert_same("the uploads", &uploads, &tree::read(&shop.uploads));
     assert_eq!(world.kept(), archive);
