@@ -6,7 +6,7 @@
 use super::{forced, recover, takeover};
 use crate::{
     cli::FormerMemberArgs,
-    cluster::{Cluster, bytes_of, retry},
+    cluster::{Cluster, bytes_of, pages, retry},
     error::{Result, fault, invalid, lift},
     output::{self, count_of},
 };
@@ -249,7 +249,15 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Res
         };
         part.roots.retain(is_new);
     }
+    let divergent_before = divergent_wal(cluster).await?;
     let taken = take_over(cluster, parts).await?;
+    if let count @ 1.. = divergent_wal(cluster).await?.saturating_sub(divergent_before) {
+        message!(
+            "warning: {name} has {} whose names exist here with different content. Keep {path}, from which \
+             `holdfastctl recover` restores that history",
+            count_of(count, "WAL file")
+        );
+    }
     message!(
         "{name}: imported {} and {} of archived WAL",
         count_of(taken.snapshots.saturating_sub(taken.known_snapshots), "snapshot"),
@@ -279,6 +287,21 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Res
         "keep {path}, from which `holdfastctl recover --from {path} --kit FILE` restores them. Import the other former members \
          and try again, or continue without them: holdfastctl site failback --lost {name}"
     )))
+}
+
+/// How many WAL files of all sources were submitted under a name that already had another content.
+async fn divergent_wal(cluster: &Cluster) -> Result<u64> {
+    let sources = pages(|after| async {
+        let request = v1::ListRequest { after, limit: 0 };
+        let answer = cluster.control().list_sources(request).await?.into_inner();
+        Ok((answer.sources, answer.next))
+    })
+    .await?;
+    Ok(sources
+        .iter()
+        .filter_map(|source| source.journal.as_ref())
+        .map(|journal| journal.divergent)
+        .sum())
 }
 
 /// The catalog accepts a takeover only while no backup is running.

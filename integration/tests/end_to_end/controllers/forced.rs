@@ -1,18 +1,22 @@
 //! Forced failover to a standby site without a quorum, and the failback.
 
-use super::{assert_recovers, assert_verifies, objects};
+use super::{DAY, assert_recovers, assert_verifies, objects};
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Members, Output, archiving},
-    seed::Rng,
+    harness::{Archiving, Cluster, Members, Options, Output, archiving, entries},
+    seed::{self, Rng},
     tree::{self, Tree},
     wait,
 };
-use std::{fs, path::PathBuf};
+use std::{fs, path::PathBuf, process::Command};
 
 const FILES: &str = "web1/files";
 const PRIMARY: [&str; 2] = ["ctl1", "ctl2"];
 const STANDBY: &str = "ctl3";
 const FORCE: [&str; 6] = ["site", "failover", "standby", "--force", "--kit", "kit.txt"];
+const PEER_HOST: &str = "127.0.0.1";
+const HIDDEN_HOST: &str = "127.0.0.2";
+/// The context of an operator who has not seen the new generation.
+const OLD_CONTEXT: &str = "old-admin";
 const PAUSED: &str = "paused after a forced failover";
 
 /// A file source, and every snapshot that was acknowledged.
@@ -40,9 +44,13 @@ impl Files {
 
     /// Adds a file, and returns the ID of the new snapshot.
     fn back_up(&mut self, cluster: &Cluster) -> String {
-        let (number, mut bytes) = (self.snapshots.len() as u64, vec![0; 200_000]);
-        Rng::new(number + 1).fill(&mut bytes);
-        fs::write(self.root.join(number.to_string()), bytes).unwrap();
+        let (number, mut bytes) = (entries(&self.root).len() as u64, vec![0; 200_000]);
+        Rng::part(number, self.snapshots.len() as u64).fill(&mut bytes);
+        fs::write(
+            self.root.join(format!("{number}-{}", self.snapshots.len())),
+            bytes,
+        )
+        .unwrap();
         let done = cluster.ctl(["backup", "run", &self.source, "--wait", "-o", "name"]);
         let id = done.ok().text().trim().to_owned();
         self.snapshots
@@ -83,6 +91,17 @@ fn is_paused(cluster: &Cluster) -> bool {
     cluster.ctl(["status"]).ok().text().contains(PAUSED)
 }
 
+/// Kills the standby, and starts it with a changed configuration.
+fn restart_standby(cluster: &Cluster, members: &mut Members, from: &str, to: &str) {
+    members.process(STANDBY).kill();
+    let standby = members.all.get_mut(STANDBY).unwrap();
+    let config = fs::read_to_string(&standby.config).unwrap();
+    assert!(config.contains(from), "{config}");
+    fs::write(&standby.config, config.replace(from, to)).unwrap();
+    standby.address = standby.address.replace(from, to);
+    members.start(cluster, STANDBY);
+}
+
 /// Replaces the primary site's members with empty ones.
 fn rebuild_primary(cluster: &Cluster, members: &mut Members) {
     for name in PRIMARY {
@@ -101,35 +120,48 @@ fn wait_for_leader_at_primary(cluster: &Cluster) {
 
 #[test]
 fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_with(Options::with_test_clock());
     let mut files = Files::add(&mut cluster, "web1");
     let mut members = two_sites(&mut cluster);
     let cluster = &cluster;
+    let mut garbage = vec![0; 4 << 20];
+    Rng::new(99).fill(&mut garbage);
+    fs::write(files.root.join("garbage"), garbage).unwrap();
+    let deleted = files.back_up(cluster);
+    fs::remove_file(files.root.join("garbage")).unwrap();
     files.back_up(cluster);
+    files.snapshots.remove(0);
     assert_refused(&force(cluster), "a forced failover is refused");
 
-    // The standby lacks the packs of the second snapshot, as if it had lagged.
-    let standby_store = members.all[STANDBY].store_dir.clone();
+    // The standby's store is full. It misses a rewritten pack and a snapshot, while its catalog keeps up.
     cluster.wait_in_sync();
-    let before = objects(&standby_store);
+    restart_standby(cluster, &mut members, "\"1MiB\"", "\"100000GiB\"");
+    let stored = |name: &str| {
+        let mut packs = objects(&members.all[name].store_dir);
+        packs.retain(|path| path.starts_with("packs"));
+        packs
+    };
+    let before = stored("ctl1");
+    let _ = cluster.ctl(["snapshot", "delete", &deleted]).ok();
+    cluster.set_clock_ahead(2 * DAY);
+    wait::until("a pack to be rewritten", || {
+        let is_collected = cluster.ctl(["gc", "--ignore-undo-period"]).code == 0;
+        (is_collected && !before.is_subset(&stored("ctl1"))).then_some(())
+    });
+    assert!(before.is_subset(&stored(STANDBY)));
+    fs::write(files.root.join("missed"), "only the primary site has this").unwrap();
     let incomplete = files.back_up(cluster);
-    cluster.wait_in_sync();
+    files.snapshots.pop();
     cluster.wait_equal_catalogs();
     for name in PRIMARY {
         members.process(name).kill();
         fs::remove_dir_all(&members.all[name].data_dir).unwrap();
         fs::remove_dir_all(&members.all[name].store_dir).unwrap();
     }
-    for pack in objects(&standby_store)
-        .difference(&before)
-        .filter(|path| path.starts_with("packs"))
-    {
-        fs::remove_file(standby_store.join(pack)).unwrap();
-    }
+    restart_standby(cluster, &mut members, "\"100000GiB\"", "\"1MiB\"");
 
-    let unconfirmed = wait::until("the standby to notice the loss", || {
-        Some(cluster.ctl(FORCE)).filter(|output| output.stderr.contains("What may be lost"))
-    });
+    let unconfirmed = cluster.ctl(FORCE);
+    assert_refused(&unconfirmed, "What may be lost");
     assert_refused(&unconfirmed, "--yes");
     assert_refused(&unconfirmed, "ctl1 (site primary), ctl2 (site primary)");
     assert_refused(&unconfirmed, "which ctl3 has not received");
@@ -140,8 +172,17 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     assert_refused(&cluster.ctl(["site", "failback"]), "ctl1, ctl2 must be imported");
     let status = cluster.ctl(["status"]).ok().text();
     assert!(status.contains("damaged or missing pack"), "{status}");
-    files.snapshots.truncate(1);
+    // This needs the pack that the catalog had deleted.
     files.assert_all_restore(cluster);
+    assert_ne!(
+        cluster
+            .restore(
+                &format!("{FILES}@{incomplete}"),
+                &cluster.dir().join("incomplete")
+            )
+            .code,
+        0
+    );
     let _ = cluster.ctl(["snapshot", "delete", &incomplete]).ok();
 
     // The agent reconnects by itself, and the new generation survives a restart.
@@ -167,7 +208,7 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     );
 }
 
-/// The sites are separated by running only one of them at a time. Neither learns what the other acknowledges.
+/// The old site acknowledges backups before and after the failover, and neither side learns of the other's.
 #[test]
 fn after_failback_everything_restores_that_either_side_acknowledged() {
     let mut world = Archiving::start("");
@@ -175,6 +216,15 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     world.server.execute("CREATE TABLE t (n int)");
     let _ = world.cluster.backup(archiving::SOURCE).ok();
     let mut members = two_sites(&mut world.cluster);
+    // Where clients find the standby, and the other members do not.
+    let hidden = members.all[STANDBY].address.replace(PEER_HOST, HIDDEN_HOST);
+    let _ = world.cluster.ctl(["address", "add", &hidden]).ok();
+    let offsite = world.cluster.dir().join("offsite");
+    fs::create_dir(&offsite).unwrap();
+    world.cluster.apply(&format!(
+        "kind: Store\nname: copy\nsite: offsite\nlocation: {}\n",
+        offsite.display()
+    ));
     let shared = files.back_up(&world.cluster);
     let write = |world: &Archiving| {
         world
@@ -198,32 +248,38 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     let _ = cluster
         .ctl(["snapshot", "hold", &shared, "--reason", "audit"])
         .ok();
-    late_files.back_up(cluster);
     for _ in 0..2 {
         files.back_up(cluster);
-        write(world);
+        write(&world);
     }
-    for name in PRIMARY {
-        let store = members.all[name].store_dir.to_str().unwrap();
-        wait::until("the store to be complete", || {
-            let listed = cluster.ctl(["recover", "--from", store, "--kit", "kit.txt", "--list"]);
-            (listed.code == 0).then_some(())
-        });
-    }
-    // This brings the leader's catalog copy up to date.
-    let _ = cluster.ctl(["doctor"]);
+    let mut copy = Command::new("cp");
+    copy.arg("-a")
+        .arg(cluster.config_dir())
+        .arg(cluster.dir().join(OLD_CONTEXT));
+    let _ = Output::of(copy).ok();
     PRIMARY.iter().for_each(|name| members.process(name).kill());
+    world.cluster.kill_agent("web2");
+    let cluster = &world.cluster;
 
     // The standby knows none of that, and uses the same page numbers.
     members.start(cluster, STANDBY);
     let _ = force(cluster).ok();
     assert_eq!(cluster.snapshots(FILES), [shared.clone()]);
     let newest = files.back_up(cluster);
-    write(world);
+    write(&world);
+    let owner = || fs::read_to_string(offsite.join("holdfast-store.owner")).unwrap_or_default();
+    wait::until("the new generation to stamp the secondary store", || {
+        Some(owner()).filter(|text| {
+            text.split_whitespace()
+                .last()
+                .and_then(|number| number.parse::<u64>().ok())
+                > Some(1 << 40)
+        })
+    });
 
     // Agents and operators that have seen the new generation refuse the old one, although it has a quorum.
     members.process(STANDBY).kill();
-    let agent = cluster.agent_process("web1");
+    let (agent, stamp) = (cluster.agent_process("web1"), owner());
     let mark = agent.mark();
     PRIMARY.iter().for_each(|name| members.start(cluster, name));
     let replaced = "which a forced failover has replaced";
@@ -240,8 +296,54 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
         status.stderr.contains(replaced).then_some(())
     });
 
+    // It still serves a host and an operator that have not, but it leaves the secondary store alone.
+    world.cluster.start_agent("web2", None);
+    let (world, cluster) = (&world, &world.cluster);
+    let at_old_site = |args: &[&str]| cluster.ctl(["--config-dir", OLD_CONTEXT].iter().chain(args));
+    wait::until("the old site to refuse the secondary store", || {
+        at_old_site(&["get", "stores"])
+            .text()
+            .contains("foreign")
+            .then_some(())
+    });
+    fs::write(late_files.root.join("late"), "after the failover").unwrap();
+    let late = at_old_site(&["backup", "run", &late_files.source, "--wait", "-o", "name"])
+        .ok()
+        .text();
+    late_files.snapshots.push((
+        format!("{}@{}", late_files.source, late.trim()),
+        tree::read(&late_files.root),
+    ));
+    assert_eq!(owner(), stamp);
+    // This brings the leader's catalog copy up to date.
+    let _ = at_old_site(&["doctor"]);
+    for name in PRIMARY {
+        let store = members.all[name].store_dir.to_str().unwrap();
+        wait::until("the store to be complete", || {
+            let listed = cluster.ctl(["recover", "--from", store, "--kit", "kit.txt", "--list"]);
+            (listed.code == 0 && listed.text().contains(late.trim())).then_some(())
+        });
+    }
+
+    // Both generations run side by side.
+    restart_standby(cluster, &mut members, PEER_HOST, HIDDEN_HOST);
+    cluster.wait_in_sync();
+    assert_refused(
+        &cluster.ctl(["site", "failback", "--lost", "ctl1", "--yes"]),
+        "still running: ctl1, ctl2",
+    );
+    if seed::long() {
+        let agent = cluster.agent_process("web2");
+        let has_moved = |line: &str| line.contains("the cluster has a new generation");
+        assert!(
+            agent.wait_for_line(0, wait::PATIENCE, has_moved).is_some(),
+            "{}",
+            agent.tail(20)
+        );
+    }
+
     // The old members stop as soon as they reach the new generation.
-    members.start(cluster, STANDBY);
+    restart_standby(cluster, &mut members, HIDDEN_HOST, PEER_HOST);
     for name in PRIMARY {
         wait::until("the former member to stop", || members.process(name).exited());
         let process = members.process(name);
