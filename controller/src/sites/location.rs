@@ -99,7 +99,7 @@ impl Sites {
         let (view, name) = (self.catalog.view(), &document.name);
         if primary_sites(&view)?.contains(&document.site) {
             return Err(invalid(format!(
-                "store {name}: site {} belongs to the primary store; choose another name, such as standby",
+                "store {name}: site {} belongs to the primary store; choose another name, such as offsite",
                 document.site
             )));
         }

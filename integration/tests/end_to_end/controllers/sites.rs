@@ -2,7 +2,7 @@
 
 use super::{assert_recovers, assert_verifies, objects};
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Members, Options, Output, archiving},
+    harness::{Archiving, Cluster, Members, Options, Output, archiving, source_document},
     scenario::{self, Scenario},
     seed, wait,
 };
@@ -10,6 +10,7 @@ use holdfast_net::seed::ControllerIdentity;
 use serde_json::{Value, json};
 use std::fs;
 
+const FILES: &str = "web1/files";
 /// More than one pack.
 const FILE_LEN: usize = 18 << 20;
 
@@ -188,10 +189,15 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
 #[test]
 fn a_member_site_in_after_counts_only_while_it_is_in_sync() {
     let mut world = Archiving::start("");
+    let root = world.cluster.dir().join("source");
+    fs::create_dir(&root).unwrap();
+    fs::write(root.join("file"), "content").unwrap();
+    world.cluster.add_agent("web1", &[&root]);
+    let files = source_document(FILES, &root, &[]);
     let mut members = two_and_one(&mut world.cluster);
     let (cluster, source) = (&world.cluster, archiving::SOURCE);
     cluster.apply(&format!(
-        "kind: Policy\nname: both\nafter: [standby]\n---\n\
+        "kind: Policy\nname: both\nafter: [standby]\n---\n{files}policy: both\n---\n\
          kind: Source\nname: {source}\npostgres: {{fast_checkpoint: true}}\npolicy: both\n"
     ));
     world.archive_all();
@@ -215,7 +221,16 @@ fn a_member_site_in_after_counts_only_while_it_is_in_sync() {
         "WAL was acknowledged without the standby site"
     );
 
+    let job = cluster.start_backup(FILES);
+    wait::until("a visible snapshot", || cluster.snapshots(FILES).pop());
+    wait_for_status(
+        cluster,
+        "web1/files: site standby has no controller that is in sync",
+    );
+    assert_eq!(cluster.job(&job)["state"], "running");
+
     members.start(cluster, "ctl3");
+    cluster.wait_for_job(&job, "succeeded", |job| job["state"] == "succeeded");
     world.wait_archived(&segment);
     let roots = |name: &str| {
         let mut all = objects(&members.all[name].store_dir);
