@@ -244,7 +244,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
             .any(|row| row["name"] == STANDBY && row["state"] == "unreachable")
     });
     let mut late_files = Files::add(&mut world.cluster, "web2");
-    let (world, cluster) = (&world, &world.cluster);
+    let cluster = &world.cluster;
     let _ = cluster
         .ctl(["snapshot", "hold", &shared, "--reason", "audit"])
         .ok();
