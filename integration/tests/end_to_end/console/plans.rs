@@ -58,7 +58,7 @@ fn plans_runs_and_reports_are_shown_as_text_and_reports_verify() {
     a_report_can_be_read_and_downloaded(&cluster, &console);
     a_run_is_followed_to_its_end(&cluster, &console);
 
-    let unknown = "0".repeat(32);
+    let unknown = "0".repeat(26);
     for (path, status) in [
         ("/plan?name=other".to_owned(), 404),
         ("/plan?name=%3Cscript%3E".to_owned(), 400),
