@@ -14,9 +14,11 @@ use std::fs;
 /// [`page`] fails if this reaches a page without being escaped.
 const MARKUP: &str = "<script>x</script>";
 
-/// Adds an agent with a backup and the plan `shop`, whose last command fails.
+/// Adds an agent with a backup and the plan `shop`, whose last command waits while the file `hold` exists, and then fails.
 pub(super) fn add_shop(cluster: &mut Cluster, note: &str) {
-    cluster.add_agent_with("shop1", Some("shop"), "[action.start]\nrun = 'exit 3'");
+    let hold = cluster.dir().join("hold");
+    let action = format!("[action.start]\nrun = 'while [ -e {hold:?} ]; do sleep 0.1; done; exit 3'");
+    cluster.add_agent_with("shop1", Some("shop"), &action);
     let (root, targets) = (cluster.dir().join("shop"), cluster.dir().join("agent-restores"));
     fs::create_dir_all(&targets).unwrap();
     fs::write(root.join("file"), "content").unwrap();
@@ -151,7 +153,15 @@ fn a_run_is_followed_to_its_end(cluster: &Cluster, console: &Console) {
     assert!(reloads(&run) && !reloads(&open(console, &run, "paused=true")));
     let _ = open(console, &run, "/job?").shows(&["Restore of shop1/uploads Succeeded"]);
 
+    fs::write(cluster.dir().join("hold"), "").unwrap();
     let _ = cluster.ctl(["plan", "approve", &id]).ok();
+    let run = wait::until("the command's progress", || {
+        Some(page(console, &path)).filter(|run| run.html().contains("<progress"))
+    });
+    assert!(reloads(
+        &run.shows(&["Recovery of shop Running", "start Running"])
+    ));
+    fs::remove_file(cluster.dir().join("hold")).unwrap();
     wait_for_run(cluster, "stopped");
     let run = page(console, &path).shows(&[
         "Recovery of shop Stopped",

@@ -2,7 +2,7 @@
 
 use super::{assert_recovers, assert_verifies, objects};
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Members, Options, Output, archiving, source_document},
+    harness::{Archiving, Cluster, Members, Options, Output, archiving, console::Console, source_document},
     scenario::{self, Scenario},
     seed, wait,
 };
@@ -138,6 +138,17 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
         sites(cluster, "on_loss"),
         json!({"primary": "automatic", "standby": "automatic", "third": "automatic"})
     );
+    let console = Console::start(cluster);
+    wait::until("the console to show the sites", || {
+        let text = console.get("/cluster").text();
+        let parts = [
+            "ctl2 standby",
+            "Witness; holds no backup data",
+            "third ctl3 – Service continues",
+        ];
+        parts.iter().all(|part| text.contains(part)).then_some(())
+    });
+    drop(console);
     assert_refused(cluster, &["site", "failover", "third"], "ctl3 is a witness");
     let _ = eventually(cluster, &["site", "min-copies", "2"]);
     assert_eq!(sites(cluster, "on_loss")["primary"], "read-only");
