@@ -1,7 +1,7 @@
 //! Checks by TCP, HTTP, HTTPS, SQL and Redis pass only with the expected result.
 
 use super::{AGENT, apply, assert_step, plan};
-use holdfast_integration::harness::{Cluster, Server, free_port, http_mock, redis};
+use holdfast_integration::harness::{Cluster, Server, http_mock, redis};
 use std::{
     fs,
     io::{Read as _, Write as _},
@@ -56,8 +56,11 @@ fn checks_pass_only_with_the_expected_result() {
         key("command = ['GET', 'greeting']\nequals = 'SECRET'"),
         key("command = ['DBSIZE']\nmin = 1"),
     ];
+    // Bound but not listening, so that no other test can take the port.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let failing = [
-        format!("tcp = '127.0.0.1:{}'", free_port()),
+        format!("tcp = '{}'", closed.local_addr().unwrap()),
         format!("http = 'http://127.0.0.1:{http}/login?token=SECRET'"),
         format!("http = 'https://127.0.0.1:{https}/'"),
         sql("SELECT count(*) FROM orders", "min = 4"),
