@@ -112,6 +112,18 @@ fn only_configured_commands_run_and_their_daemons_survive() {
     let _ = cluster.ctl(["plan", "check", "right"]).ok();
     assert!(!fresh.exists() && !outside.exists());
 
+    fs::remove_file(log("failing")).unwrap();
+    let command = "command: {agent: web1, name: failing}";
+    let steps = format!(
+        "{}\n{{name: b, {command}, drill: {{{command}}}}}",
+        restore("a", &fresh)
+    );
+    apply(&cluster, "careless", &steps);
+    let report = cluster.ctl(["plan", "drill", "careless"]);
+    let text = report.text() + &report.stderr;
+    assert!(report.code != 0 && text.contains("is for production"), "{text}");
+    assert!(!log("failing").exists(), "a drill ran a production command");
+
     cluster.kill_agent(AGENT);
     fs::write(dir.join("go"), "").unwrap();
     wait::until("the daemon to write", || {
