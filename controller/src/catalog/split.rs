@@ -95,6 +95,11 @@ pub(crate) fn generation(view: &impl Read) -> Result<u64> {
     Ok(view.meta()?.map_or(1, |meta| meta.generation))
 }
 
+/// The snapshot and group run numbers up to this one are left to earlier generations.
+pub(crate) fn numbers_skipped(view: &impl Read) -> Result<u64> {
+    Ok(generation(view)?.saturating_sub(1) * SEQUENCE_GAP)
+}
+
 /// The lowest value that a directory version or an owner stamp has in that generation.
 pub(crate) fn first_counter(generation: u64) -> u64 {
     generation.saturating_sub(1) << COUNTER_BITS

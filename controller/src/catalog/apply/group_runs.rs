@@ -12,6 +12,7 @@ use crate::catalog::{
     kv::Read,
     model::{Group, GroupRun, GroupRunRef, GroupRunState, JobState, JobWork, RunMember, Snapshot},
     query::Queries as _,
+    split,
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
 
@@ -60,6 +61,7 @@ pub(super) fn start<R: Read>(
         error: None,
     });
     let last_number = recent.first().map_or(0, |run| run.number).max(group.last_number);
+    let last_number = last_number.max(split::numbers_skipped(&*cx.txn)?);
     let run = GroupRun {
         group: name.clone(),
         number: last_number.saturating_add(1),

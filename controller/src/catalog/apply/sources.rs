@@ -8,6 +8,7 @@ use crate::catalog::{
     kv::Read,
     model::{FilesSpec, Journal, NewRoots, PolicyChange, PostgresSpec, SessionState, Source, SourceSpec},
     query::Queries,
+    split,
 };
 use holdfast_core::{ErrorKind, HostLimits, Name, SessionId, SourceRef, VaultId, limits};
 use std::collections::BTreeSet;
@@ -78,6 +79,10 @@ pub(super) fn put<R: Read>(
     let before = cx.txn.source(name)?;
     let created = before.is_none();
     let mut source = before.unwrap_or_else(|| Source::new(name.clone(), cx.now));
+    // A former member may have a new source with the same name.
+    if created {
+        source.next_sequence += split::numbers_skipped(&*cx.txn)?;
+    }
     // Otherwise the journal would be neither monitored nor pruned, and restores would try to replay it.
     if spec.is_some() && source.journal.is_some() {
         return refuse(

@@ -264,7 +264,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     // The standby knows none of that, and uses the same page numbers.
     members.start(cluster, STANDBY);
     let _ = force(cluster).ok();
-    assert_eq!(cluster.snapshots(FILES), [shared.clone()]);
+    assert_eq!(cluster.snapshots(FILES), [shared.as_str()]);
     let newest = files.back_up(cluster);
     write(&world);
     let owner = || fs::read_to_string(offsite.join("holdfast-store.owner")).unwrap_or_default();
