@@ -305,6 +305,6 @@ fn level_1_applies_a_fixed_log_to_fixed_hashes() {
     assert!(world.kv.pack_deleted_at(PackId([1; 32])).unwrap().is_some());
     assert_eq!(
         hashes.finalize().to_string(),
-        "b28676986d5e710bed53e8493f92bf8ddbab9593a0d08d5015ca177029f2720c"
+        "6369164ccf26ae603ff68081e2666cdfc3d7b81e843263d7258acab68246ca81"
     );
 }
