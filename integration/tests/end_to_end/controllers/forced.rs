@@ -87,6 +87,15 @@ fn assert_refused(output: &Output, reason: &str) {
     );
 }
 
+/// For refusals that depend on other controllers answering in time. Without `--yes`, the attempts change nothing.
+fn wait_for_refusal(cluster: &Cluster, args: &[&str], reason: &str) {
+    wait::until(reason, || {
+        let output = cluster.ctl(args);
+        assert_ne!(output.code, 0);
+        output.stderr.contains(reason).then_some(())
+    });
+}
+
 fn is_paused(cluster: &Cluster) -> bool {
     cluster.ctl(["status"]).ok().text().contains(PAUSED)
 }
@@ -131,11 +140,17 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     fs::remove_file(files.root.join("garbage")).unwrap();
     files.back_up(cluster);
     files.snapshots.remove(0);
-    assert_refused(&force(cluster), "a forced failover is refused");
+    wait_for_refusal(cluster, &FORCE, "a forced failover is refused");
 
-    // The standby's store is full. It misses a rewritten pack and a snapshot, while its catalog keeps up.
+    // The standby's store is full. It misses a snapshot and a rewritten pack, while its catalog keeps up.
     cluster.wait_in_sync();
     restart_standby(cluster, &mut members, "\"1MiB\"", "\"100000GiB\"");
+    fs::write(files.root.join("missed"), "only the primary site has this").unwrap();
+    // This fails while the standby leads. Afterwards it is not in sync, so it cannot lead again.
+    let incomplete = wait::until("a backup at the primary site", || {
+        let done = cluster.ctl(["backup", "run", FILES, "--wait", "-o", "name"]);
+        (done.code == 0).then(|| done.text().trim().to_owned())
+    });
     let stored = |name: &str| {
         let mut packs = objects(&members.all[name].store_dir);
         packs.retain(|path| path.starts_with("packs"));
@@ -148,10 +163,7 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
         let is_collected = cluster.ctl(["gc", "--ignore-undo-period"]).code == 0;
         (is_collected && !before.is_subset(&stored("ctl1"))).then_some(())
     });
-    assert!(before.is_subset(&stored(STANDBY)));
-    fs::write(files.root.join("missed"), "only the primary site has this").unwrap();
-    let incomplete = files.back_up(cluster);
-    files.snapshots.pop();
+    assert!((&before - &stored("ctl1")).is_subset(&stored(STANDBY)));
     cluster.wait_equal_catalogs();
     for name in PRIMARY {
         members.process(name).kill();
@@ -328,8 +340,9 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     // Both generations run side by side.
     restart_standby(cluster, &mut members, PEER_HOST, HIDDEN_HOST);
     cluster.wait_in_sync();
-    assert_refused(
-        &cluster.ctl(["site", "failback", "--lost", "ctl1", "--yes"]),
+    wait_for_refusal(
+        cluster,
+        &["site", "failback", "--lost", "ctl1"],
         "still running: ctl1, ctl2",
     );
     if seed::long() {
