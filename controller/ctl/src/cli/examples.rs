@@ -145,7 +145,8 @@ examples! {
     SITE_FAILBACK: [
         "holdfastctl site failback",
         "# After a forced failover",
-        "holdfastctl site failback --import ctl1=/var/lib/holdfast-controller/store --kit kit.txt",
+        "holdfastctl site failback --kit kit.txt \\",
+        "    --import ctl1=/var/lib/holdfast-controller/store",
         "holdfastctl site failback --lost ctl1,ctl2",
     ]
     SITE_FAILOVER: [
