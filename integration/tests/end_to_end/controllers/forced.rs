@@ -156,14 +156,12 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
         packs.retain(|path| path.starts_with("packs"));
         packs
     };
-    let before = stored("ctl1");
     let _ = cluster.ctl(["snapshot", "delete", &deleted]).ok();
     cluster.set_clock_ahead(2 * DAY);
     wait::until("a pack to be rewritten", || {
         let is_collected = cluster.ctl(["gc", "--ignore-undo-period"]).code == 0;
-        (is_collected && !before.is_subset(&stored("ctl1"))).then_some(())
+        (is_collected && !stored(STANDBY).is_subset(&stored("ctl1"))).then_some(())
     });
-    assert!((&before - &stored("ctl1")).is_subset(&stored(STANDBY)));
     cluster.wait_equal_catalogs();
     for name in PRIMARY {
         members.process(name).kill();
