@@ -11,6 +11,10 @@ pub(crate) enum ClusterCommand {
     Members(OutputArgs),
     /// Add controllers that have joined and are running.
     #[command(after_help = examples::CLUSTER_ADD)]
+    #[command(
+        override_usage = "holdfastctl cluster add [OPTIONS] --kit <KIT> <NAMES>...\n       \
+                                holdfastctl cluster add [OPTIONS] --witness --site <SITE> <NAMES>..."
+    )]
     Add(AddMembersArgs),
     /// Remove a controller. Its files are not deleted.
     Remove {

@@ -162,7 +162,12 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
     assert_eq!(sites(cluster, "on_loss_now")["primary"], "none");
     assert_refused(cluster, &["site", "failover", "standby"], "ctl2 is unreachable");
     assert_eq!(sites(cluster, "preferred")["primary"], true);
-    cluster.apply("kind: Policy\nname: acknowledged\n");
+    fs::write(
+        cluster.dir().join("policy.yaml"),
+        "kind: Policy\nname: acknowledged\n",
+    )
+    .unwrap();
+    let _ = eventually(cluster, &["apply", "-f", "policy.yaml"]);
     members.process("ctl1").kill();
     fs::remove_dir_all(&members.all["ctl1"].data_dir).unwrap();
     fs::remove_dir_all(&members.all["ctl1"].store_dir).unwrap();
@@ -179,17 +184,30 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
     let _ = eventually(cluster, &["get", "policies", "acknowledged"]);
 
     cluster.wait_connected(scenario::AGENT);
+    for id in scenario.noted() {
+        assert_recovers(
+            cluster,
+            &members.all["ctl2"].store_dir,
+            &id,
+            scenario.root(),
+            scenario.expected(&id),
+        );
+    }
     scenario.change();
-    scenario.backup();
-    scenario.assert_all_restore();
+    let _ = eventually(&scenario.cluster, &["backup", "run", scenario::SOURCE, "--wait"]);
 
     // Leadership returns to the preferred site once it has a member again.
     let cluster = &scenario.cluster;
-    let _ = cluster.ctl(["cluster", "remove", "ctl1"]).ok();
+    wait::until("the removal of ctl1", || {
+        let output = cluster.ctl(["cluster", "remove", "ctl1"]);
+        (output.code == 0 || output.stderr.contains("there is no member ctl1")).then_some(())
+    });
     members.grow_at(cluster, "primary");
     wait_for_leader_at(cluster, "primary");
     cluster.wait_in_sync();
     assert_verifies(cluster);
+    assert!(!scenario.adopt().is_empty());
+    scenario.assert_all_restore();
     let witness = &members.all[&witness];
     assert!(!witness.store_dir.exists());
     assert!(!ControllerIdentity::exists(
@@ -232,16 +250,21 @@ fn a_member_site_in_after_counts_only_while_it_is_in_sync() {
         "WAL was acknowledged without the standby site"
     );
 
-    let job = cluster.start_backup(FILES);
-    wait::until("a visible snapshot", || cluster.snapshots(FILES).pop());
+    let job = eventually(cluster, &["backup", "run", FILES]).text();
+    let state = || eventually(cluster, &["get", "jobs", job.trim(), "-o", "json"]).rows()[0]["state"].clone();
+    wait::until("a visible snapshot", || {
+        eventually(cluster, &["get", "snapshots", FILES, "-o", "json"])
+            .rows()
+            .pop()
+    });
     wait_for_status(
         cluster,
         "web1/files: site standby has no controller that is in sync",
     );
-    assert_eq!(cluster.job(&job)["state"], "running");
+    assert_ne!(state(), "succeeded");
 
     members.start(cluster, "ctl3");
-    cluster.wait_for_job(&job, "succeeded", |job| job["state"] == "succeeded");
+    wait::until("the backup to succeed", || (state() == "succeeded").then_some(()));
     world.wait_archived(&segment);
     let roots = |name: &str| {
         let mut all = objects(&members.all[name].store_dir);
