@@ -7,7 +7,7 @@ mod refusal;
 mod silence;
 
 pub use addresses::{ADDRESSES_MAX, Addresses, ControllerAddresses, merged};
-pub use generation::NewestGeneration;
+pub use generation::{GENERATION_REPLACED, NewestGeneration};
 
 use crate::{
     error::{NetError, Result},

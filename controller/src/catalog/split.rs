@@ -12,7 +12,9 @@ use serde::{Deserialize, Serialize};
 pub const SEQUENCE_GAP: u64 = 1_000_000;
 /// The last generation. All gaps together must fit into the range of one journal generation.
 pub const GENERATION_MAX: u64 = 500;
-/// Counters that must order generations first have the number of forced failovers above this bit.
+/// A member starts only generations that equal its node ID modulo this, so that two survivors do not start the same one.
+const GENERATION_STRIDE: u64 = 16;
+/// Counters that must order generations first have the generation above this bit.
 const COUNTER_BITS: u32 = 40;
 
 /// The former members that are neither imported nor declared lost.
@@ -33,7 +35,7 @@ pub struct FormerMember {
     pub name: Name,
     /// Its site.
     pub site: Name,
-    /// `host:port`.
+    /// `host:port`; empty if the member was reopened.
     pub address: String,
 }
 
@@ -49,6 +51,8 @@ pub enum SplitChange {
     Imported { name: Name, store: StoreId },
     /// Whatever only this former member has is given up.
     Lost { name: Name },
+    /// Makes a former member unresolved again, so that its store can be imported.
+    Reopen { name: Name, store: StoreId },
 }
 
 impl Split {
@@ -95,6 +99,11 @@ pub(crate) fn generation(view: &impl Read) -> Result<u64> {
     Ok(view.meta()?.map_or(1, |meta| meta.generation))
 }
 
+/// The first generation from `lowest` on that this node may start.
+pub(crate) fn generation_for(node: u64, lowest: u64) -> u64 {
+    lowest.saturating_add(node.wrapping_sub(lowest) % GENERATION_STRIDE)
+}
+
 /// The snapshot and group run numbers up to this one are left to earlier generations.
 pub(crate) fn numbers_skipped(view: &impl Read) -> Result<u64> {
     Ok(generation(view)?.saturating_sub(1) * SEQUENCE_GAP)
@@ -108,4 +117,15 @@ pub(crate) fn first_counter(generation: u64) -> u64 {
 /// The generation of such a value.
 pub(crate) fn generation_of(counter: u64) -> u64 {
     (counter >> COUNTER_BITS) + 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn survivors_start_different_generations() {
+        assert_eq!([1, 2, 3, 20].map(|node| generation_for(node, 2)), [17, 2, 3, 4]);
+        assert_eq!([1, 2, 3, 20].map(|node| generation_for(node, 4)), [17, 18, 19, 4]);
+    }
 }

@@ -152,12 +152,18 @@ impl Failover {
                 .replicas()?
                 .iter()
                 .any(|replica| replica.id == store);
-            if store == self.member.copy.store.id() || is_secondary {
+            let reports = self.member.peers.reachable();
+            let is_followers = reports.values().any(|report| report.store == Some(store));
+            if store == self.member.copy.store.id() || is_secondary || is_followers {
                 return Err(invalid(format!(
                     "this store is in use by the cluster; specify the store of {name}"
                 )));
             }
-            SplitChange::Imported { name, store }
+            if request.reopen {
+                SplitChange::Reopen { name, store }
+            } else {
+                SplitChange::Imported { name, store }
+            }
         };
         catalog.propose(actor, None, Command::Split(change)).await?;
         Ok(v1::ResolveFormerMemberResponse {})
@@ -224,7 +230,7 @@ impl FailoverService for Failover {
     }
 }
 
-/// Only the root key in the recovery kit issues administrator certificates, and this name is never stored in a context.
+/// Only the root key in the recovery kit issues administrator certificates, and `holdfastctl` creates no context with this name.
 fn kit_holder<T>(request: &Request<T>) -> Result<Actor, Status> {
     let identity = PeerIdentity::of(request)?;
     if identity.role == Role::Admin && identity.name.as_str() == KIT_ADMIN {

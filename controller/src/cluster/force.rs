@@ -69,8 +69,8 @@ impl LocalMember {
         })
     }
 
-    /// Starts that generation. The member then elects and activates itself as usual.
-    pub(super) async fn force(self: Arc<Self>, actor: Actor, generation: u64) -> Result<()> {
+    /// Starts a generation from `lowest` on. The member then elects and activates itself as usual.
+    pub(super) async fn force(self: Arc<Self>, actor: Actor, lowest: u64) -> Result<()> {
         let conflict = |text: String| Error::refused(ErrorKind::Conflict, text);
         if let Some(obstacle) = self.obstacle().await {
             return Err(conflict(obstacle.into()));
@@ -78,7 +78,8 @@ impl LocalMember {
         let _alone = self.reconfiguring.lock().await;
         let ((_, own), view) = (self.own_entry()?, self.catalog.view());
         let (current, known) = (split::generation(&view)?, self.peers.directory());
-        if generation <= current || generation > GENERATION_MAX {
+        let generation = split::generation_for(self.id(), lowest);
+        if lowest <= current || generation > GENERATION_MAX {
             return Err(conflict(format!(
                 "generation {generation} cannot follow generation {current}"
             )));

@@ -338,6 +338,7 @@ impl LocalMember {
             sees_leader: leads || self.peers.leader().is_some(),
             successor: state.successor,
             confirmed_index,
+            store: Some(self.copy.store.id()),
             can_serve,
             is_preferred: state
                 .roster

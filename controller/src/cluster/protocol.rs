@@ -6,7 +6,7 @@ use crate::{
     error::Result,
     raft::types::{LogId, TypeConfig, Vote},
 };
-use holdfast_core::{Name, PackId, UnixMillis, limits};
+use holdfast_core::{Name, PackId, StoreId, UnixMillis, limits};
 use holdfast_proto::v1::PeerFrame;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -66,6 +66,8 @@ pub(super) struct Report {
     pub successor: Option<u64>,
     /// Of a leader: an applied index that includes every entry of earlier leaders.
     pub confirmed_index: Option<u64>,
+    /// The ID of its store.
+    pub store: Option<StoreId>,
     /// It could become active.
     pub can_serve: bool,
     /// It belongs to the preferred site.

@@ -162,6 +162,14 @@ pub(super) fn check_not_retired(member: &LocalMember) -> Result<()> {
     if !member.peers.is_retired(member.peers.fingerprint()) {
         return Ok(());
     }
+    if member.is_superseded() && member.is_witness() {
+        let text = format!(
+            "witness {} is no longer a member, because a failover was forced. Disable this service, or move its identity and \
+             data directories away and join again with a new token",
+            member.name
+        );
+        return Err(Error::refused(ErrorKind::Denied, text));
+    }
     if member.is_superseded() {
         let text = format!(
             "controller {0} is no longer a member, because a failover was forced to another one. Disable this service and \

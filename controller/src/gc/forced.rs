@@ -5,15 +5,22 @@ use crate::{
     blocking::blocking,
     catalog::{
         Actor, Command, Queries as _, keys,
-        model::{RootDamage, Snapshot, SnapshotState},
+        model::{PolicyRecord, RootDamage, Snapshot, SnapshotState},
         split::{Split, SplitChange},
     },
+    copies::CatalogCopy,
     error::Result,
     object, root_damage,
     verify::Verify,
 };
+use holdfast_core::Name;
+use holdfast_policy::{Policy, STANDARD, retains_as_much};
+use holdfast_proto::v1::TakeOverResponse;
 use holdfast_store::ObjectKind;
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
+
+/// Most holds, and most sources, that the answer to an import names.
+const LISTED_MAX: usize = 200;
 
 impl Gc {
     /// The survivor may have lagged: its catalog then lists objects that never arrived, and has deleted packs that were to be
@@ -65,7 +72,11 @@ impl Gc {
 
     /// The part of a takeover that applies only to a former member: clears the damage that its objects have repaired, and
     /// copies its holds on the snapshots that both sides know.
-    pub(super) async fn merge_former_member(&self, snapshots: &[Snapshot]) -> Result<()> {
+    pub(super) async fn merge_former_member(
+        &self,
+        snapshots: &[Snapshot],
+        report: &mut TakeOverResponse,
+    ) -> Result<()> {
         let view = self.catalog.view();
         if Split::read(&view)?.is_none() {
             return Ok(());
@@ -77,12 +88,14 @@ impl Gc {
         };
         for damage in view.damaged_packs(None)? {
             if let Some(pack) = view.pack(damage.id)? {
-                verify.examine(&pack).await?;
+                report.repaired += u64::from(!verify.examine(&pack).await?);
             }
         }
         let damaged = view.all::<RootDamage>(&[keys::ROOT_DAMAGE])?;
         let roots: Vec<_> = damaged.iter().map(|damage| damage.id).collect();
         root_damage::examine(&self.catalog, &*self.store, &roots).await?;
+        let remaining = view.all::<RootDamage>(&[keys::ROOT_DAMAGE])?.len();
+        report.repaired += roots.len().saturating_sub(remaining) as u64;
 
         for old in snapshots.iter().filter(|old| !old.hold.is_empty()) {
             let now = self.catalog.both_clocks()?;
@@ -97,8 +110,50 @@ impl Gc {
                     until: old.hold_until,
                 };
                 self.catalog.propose(Actor::System, None, hold).await?;
+                if report.holds.len() < LISTED_MAX {
+                    report.holds.push(format!("{}@{}", old.source, old.id));
+                }
             }
         }
         Ok(())
+    }
+
+    /// Describes the sources of which retention would delete more than it did in a former member's catalog.
+    pub(super) fn weaker_policies(&self, old: &CatalogCopy) -> Result<Vec<String>> {
+        let (view, mut found) = (self.catalog.view(), Vec::new());
+        if Split::read(&view)?.is_none() {
+            return Ok(found);
+        }
+        let policies = view.policies()?;
+        let old_plans: HashMap<_, _> = old
+            .plans
+            .iter()
+            .map(|(source, policy)| (source, policy))
+            .collect();
+        for source in old.sources.iter().map(|record| &record.source) {
+            let Some(plan) = view.source_plan(source)? else {
+                continue;
+            };
+            let before = old_plans.get(source).and_then(|name| policy(&old.policies, name));
+            if found.len() < LISTED_MAX
+                && !retains_as_much(policy(&policies, &plan.policy).as_ref(), before.as_ref())
+            {
+                let before = before.and_then(|policy| policy.to_json().ok());
+                found.push(format!(
+                    "{source} has policy {} here, but had {}",
+                    plan.policy,
+                    before.as_deref().unwrap_or("no policy")
+                ));
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// The applied or built-in policy with that name.
+fn policy(records: &[PolicyRecord], name: &Name) -> Option<Policy> {
+    match records.iter().find(|record| record.name == *name) {
+        Some(record) => Policy::from_json(&record.document).ok(),
+        None => (name.as_str() == STANDARD).then(|| Policy::standard(name.clone())),
     }
 }

@@ -153,7 +153,8 @@ impl<'t> Run<'t> {
         // The new kit opens the vaults before anything is added to them.
         repair_keys(&view, &*gc.store).await?;
         gc.register_found_packs(&view).await?;
-        gc.merge_former_member(&takeover.copy.snapshots).await?;
+        gc.merge_former_member(&takeover.copy.snapshots, &mut self.report)
+            .await?;
         for policy in &takeover.copy.policies {
             if view.policy(&policy.name)?.is_none() {
                 self.propose(Command::PutPolicy {
@@ -202,6 +203,7 @@ impl<'t> Run<'t> {
             }
         }
         self.groups().await?;
+        self.report.weaker_policies = gc.weaker_policies(&takeover.copy)?;
         gc.remove_refused(&wanted, &copied).await?;
         // After the roots: a snapshot with a damaged pack would be refused, although most of it can be restored.
         self.examine_suspect_packs().await?;

@@ -5,6 +5,7 @@ use crate::{
     catalog::{
         CatalogView, Queries as _,
         model::{RootDamage, Source, segment_of},
+        split::Split,
     },
     error::Result,
 };
@@ -19,13 +20,18 @@ pub(super) fn damage(view: &CatalogView, source: &Source, concerns: &mut Vec<Con
         .damaged_roots(name)?
         .into_iter()
         .partition(|damage| damage.is_page);
+    let split = Split::read(view)?;
     let concern = |kind: &str, damage: &RootDamage, text: String, remedy: String| {
         let object = ObjectName::root(&damage.vault, &damage.id);
+        let remedy = match &split {
+            Some(split) => format!("a former member may have it; {}", split.remedy()),
+            None => format!(
+                "{remedy}. If you have a copy of {object}, put it back and run `holdfastctl verify` instead"
+            ),
+        };
         Concern {
             since: damage.noted_at,
-            ..Concern::new(format!("{kind} {name}"), name.to_string(), text).helps(format!(
-                "{remedy}. If you have a copy of {object}, put it back and run `holdfastctl verify` instead"
-            ))
+            ..Concern::new(format!("{kind} {name}"), name.to_string(), text).helps(remedy)
         }
     };
     if let Some(newest) = snapshots.last() {

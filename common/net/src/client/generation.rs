@@ -16,6 +16,8 @@ use std::{
     },
 };
 
+/// Part of the error for a controller of an earlier generation.
+pub const GENERATION_REPLACED: &str = "which a forced failover has replaced";
 /// Name of the file in an agent's state directory or an operator's context.
 const FILE: &str = "generation";
 /// Longest file that is read.
@@ -55,7 +57,7 @@ impl NewestGeneration {
         let before = self.seen.fetch_max(generation, Ordering::Relaxed);
         if generation < before {
             let text = format!(
-                "it belongs to generation {generation}, which a forced failover has replaced with generation {before}"
+                "it belongs to generation {generation}, {GENERATION_REPLACED} with generation {before}"
             );
             return Err(NetError::Unavailable(text)
                 .with_hint("stop that controller, then see `holdfastctl site failback --help`"));

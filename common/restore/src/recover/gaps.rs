@@ -39,6 +39,12 @@ impl Recovery {
             .filter(|at| *at > 0)
     }
 
+    /// The cluster's generation in the newest copy of the catalog.
+    #[must_use]
+    pub fn catalog_generation(&self) -> Option<u64> {
+        Some(self.inventory.as_ref()?.meta.as_ref()?.generation)
+    }
+
     /// The roots that are missing. Reads nothing.
     #[must_use]
     pub fn missing_roots(&self) -> Gaps {

@@ -16,6 +16,8 @@ use std::collections::HashSet;
 pub(super) struct Inventory {
     #[serde(default)]
     pub written_at: UnixMillis,
+    #[serde(default)]
+    pub meta: Option<MetaRecord>,
     vaults: Vec<VaultRecord>,
     pub snapshots: Vec<SnapshotRecord>,
     #[serde(default)]
@@ -23,6 +25,12 @@ pub(super) struct Inventory {
     /// Pages that hold the archived WAL of each source.
     #[serde(default)]
     pub pages: Vec<(SourceRef, Vec<SnapshotId>)>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct MetaRecord {
+    #[serde(default)]
+    pub generation: u64,
 }
 
 #[derive(Deserialize)]

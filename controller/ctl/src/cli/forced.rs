@@ -15,6 +15,9 @@ pub(crate) struct ForceArgs {
     /// Address of the surviving controller, in addition to those in the context.
     #[arg(long, value_name = "HOST:PORT", requires = "force")]
     pub(crate) address: Option<String>,
+    /// Replace this generation, which an earlier forced failover started and whose controllers are lost.
+    #[arg(long, value_name = "N", requires = "force")]
+    pub(crate) after_generation: Option<u64>,
     /// Do not ask for confirmation.
     #[arg(long, requires = "force")]
     pub(crate) yes: bool,
@@ -28,6 +31,12 @@ pub(crate) struct FormerMemberArgs {
     /// The recovery kit, which opens the imported stores. It is not sent anywhere.
     #[arg(long, requires = "import")]
     pub(crate) kit: Option<PathBuf>,
+    /// Also import members that were already imported or declared lost.
+    #[arg(long, requires = "import")]
+    pub(crate) again: bool,
+    /// Resume retention although the current policies retain less than those of the imported members.
+    #[arg(long, requires = "import")]
+    pub(crate) accept_policies: bool,
     /// After a forced failover: give up whatever only these former members have.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub(crate) lost: Vec<Name>,

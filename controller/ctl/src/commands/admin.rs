@@ -104,6 +104,9 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
         (None, Some(context)) => context.tls.identity().name.clone(),
         (None, None) => only_admin(known)?,
     };
+    if before.is_none() {
+        check_name(&name)?;
+    }
     let of_name = known.iter().find(|admin| admin.name == name.as_str());
     let old = before.as_ref().map(|context| context.tls.identity());
     let old = old
@@ -155,6 +158,15 @@ pub(super) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
          Return the recovery kit to offline storage.",
         output::short_time(issuing)
     );
+    Ok(())
+}
+
+/// Controllers take a certificate with the kit's name as proof that the caller holds the kit.
+pub(super) fn check_name(name: &Name) -> Result<()> {
+    if name.as_str() == KIT {
+        return Err(invalid(format!("the administrator name {KIT} is reserved"))
+            .with_hint("choose another with --admin NAME"));
+    }
     Ok(())
 }
 

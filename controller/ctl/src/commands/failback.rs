@@ -51,7 +51,8 @@ pub(super) enum Resolved {
 /// Fails if there are former members and the arguments name none of them.
 pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMemberArgs) -> Result<Resolved> {
     let before = list(cluster).await?;
-    let is_former = |name: &Name| before.members.iter().any(|member| member.name == name.as_str());
+    let is_unresolved = |name: &Name| before.members.iter().any(|member| member.name == name.as_str());
+    let is_former = |name: &Name| is_unresolved(name) || (args.again && !args.lost.contains(name));
     let named: Vec<&Name> = args
         .import
         .iter()
@@ -62,9 +63,14 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
         return Err(invalid("a member is named more than once"));
     }
     for name in named.iter().filter(|name| !is_former(name)) {
-        message!("note: skipping {name}, which is not an unresolved former member");
+        let advice = if args.lost.contains(name) {
+            ""
+        } else {
+            "; to import it anyway, add --again"
+        };
+        message!("note: skipping {name}, which is not an unresolved former member{advice}");
     }
-    if before.members.is_empty() {
+    if before.members.is_empty() && !args.again {
         return Ok(Resolved::Nothing);
     }
     if !named.iter().any(|name| is_former(name)) {
@@ -79,7 +85,7 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
         .collect();
     if !lost.is_empty() {
         message!(
-            "Backups and WAL that exist only on {} cannot be imported after this.",
+            "Backups and WAL that exist only on {} are given up, and the data that they need may be deleted.",
             lost.join(", ")
         );
         forced::confirm(args.yes, "Declare them lost?").await?;
@@ -90,15 +96,25 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
         // All uploads come first, because a member that lagged may lack packs that another one has.
         let mut uploaded = Vec::new();
         for (name, path) in stores {
-            uploaded.push(upload(cluster, &kit, name, path).await?);
+            let store = open(&kit, name, path, before.generation).await?;
+            if !is_unresolved(name) {
+                resolve(cluster, name.as_str(), store.id().as_bytes(), true).await?;
+            }
+            uploaded.push(upload(cluster, store, name, path).await?);
         }
+        let mut weaker = BTreeSet::new();
         for store in uploaded {
-            merge(cluster, &kit, &store).await?;
-            resolve(cluster, store.name.as_str(), store.store.id().as_bytes()).await?;
+            let found = merge(cluster, &kit, &store).await?;
+            if found.is_empty() || args.accept_policies {
+                resolve(cluster, store.name.as_str(), store.store.id().as_bytes(), false).await?;
+            } else {
+                weaker.extend(found);
+            }
         }
+        check_policies(&weaker)?;
     }
     for name in lost {
-        resolve(cluster, name, &[]).await?;
+        resolve(cluster, name, &[], false).await?;
     }
     let after = list(cluster).await?.members;
     if !after.is_empty() {
@@ -122,10 +138,11 @@ async fn list(cluster: &Cluster) -> Result<v1::ListFormerMembersResponse> {
     Ok(listed.await?.into_inner())
 }
 
-async fn resolve(cluster: &Cluster, name: &str, store: &[u8]) -> Result<()> {
+async fn resolve(cluster: &Cluster, name: &str, store: &[u8], reopen: bool) -> Result<()> {
     let request = v1::ResolveFormerMemberRequest {
         name: name.into(),
         store: bytes_of(store),
+        reopen,
     };
     client(cluster).resolve_former_member(request).await?;
     Ok(())
@@ -139,15 +156,38 @@ fn unresolved(members: &[v1::FormerMember]) -> String {
     )
 }
 
+/// Retention must not resume unnoticed under policies that the former members had replaced.
+fn check_policies(weaker: &BTreeSet<String>) -> Result<()> {
+    if weaker.is_empty() {
+        return Ok(());
+    }
+    for difference in weaker {
+        message!("warning: {difference}");
+    }
+    let text = "the backups were imported, but retention stays paused, because the current policies retain less than those of the former members";
+    Err(fault(ErrorKind::Findings, text)
+        .with_hint("apply the former settings and repeat this command, or repeat it with --accept-policies"))
+}
+
 /// A former member that still runs could acknowledge more after its import.
 async fn check_stopped(cluster: &Cluster, former: &v1::ListFormerMembersResponse) -> Result<()> {
     let tls = ClientTls::new(&cluster.context.tls, &cluster.context.root).map_err(lift)?;
     let tls = &tls;
     let probes = former.members.iter().map(|member| async move {
         let address = Addresses::new(std::slice::from_ref(&member.address)).ok()?;
-        connect(&address, tls, &ConnectOptions::default()).await.ok()?;
-        // A new member may have taken over the address.
-        (u64::from(address.generation().get()) < former.generation).then_some(member.name.clone())
+        let connection = connect(&address, tls, &ConnectOptions::default()).await.ok()?;
+        // A new member may have taken over the address. It then has our generation and the same former members.
+        if u64::from(address.generation().get()) == former.generation {
+            let mut client = FailoverServiceClient::new(connection);
+            let theirs = client
+                .list_former_members(v1::ListFormerMembersRequest {})
+                .await
+                .ok()?;
+            if theirs.get_ref() == former {
+                return None;
+            }
+        }
+        Some(member.name.clone())
     });
     let running: Vec<String> = join_all(probes).await.into_iter().flatten().collect();
     if running.is_empty() {
@@ -160,18 +200,34 @@ async fn check_stopped(cluster: &Cluster, former: &v1::ListFormerMembersResponse
     .with_hint("stop them (systemctl disable --now holdfast-controller), then repeat the command"))
 }
 
-async fn upload<'a>(
-    cluster: &Cluster,
-    kit: &RecoveryKit,
-    name: &'a Name,
-    path: &'a str,
-) -> Result<Uploaded<'a>> {
-    let store = recover::open_directory(path)?;
+/// Opens a former member's store. A rebuilt member often has its store at the same path.
+async fn open(kit: &RecoveryKit, name: &Name, path: &str, generation: u64) -> Result<Arc<dyn Store>> {
+    let option = format!("--import {name}=STORE");
+    let store = recover::open_directory(path).map_err(|fault| Fault {
+        message: fault.message.replace("--from", &option),
+        hint: fault
+            .hint
+            .map(|hint| hint.replace("as --from", &format!("as {option}"))),
+        ..fault
+    })?;
     let keys = Recovery::open_keys(Arc::clone(&store), kit).await.map_err(lift)?;
     if keys.catalog_time().is_none() {
         let text = format!("{path} contains no catalog copy that this kit opens");
         return Err(fault(ErrorKind::NotFound, text).with_hint(format!("specify the store of {name}")));
     }
+    if keys.catalog_generation() == Some(generation) {
+        let text = format!("{path} is or was in use by the cluster after the failover");
+        return Err(invalid(text).with_hint(format!("specify the store that {name} had before the failover")));
+    }
+    Ok(store)
+}
+
+async fn upload<'a>(
+    cluster: &Cluster,
+    store: Arc<dyn Store>,
+    name: &'a Name,
+    path: &'a str,
+) -> Result<Uploaded<'a>> {
     let (mut roots, mut sent) = (BTreeSet::new(), 0);
     for area in [Area::Packs, Area::Roots] {
         let mut after = None;
@@ -234,8 +290,9 @@ async fn send(cluster: &Cluster, store: &dyn Store, name: &ObjectName) -> Result
     }
 }
 
-/// Adds the uploaded roots to the catalog. Fails unless all of them are there afterwards.
-async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Result<()> {
+/// Adds the uploaded roots to the catalog. Fails unless all of them are there afterwards. Returns the sources whose
+/// policies retain less than the former member's.
+async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Result<Vec<String>> {
     let Uploaded { name, path, .. } = from;
     let recovery = Recovery::open(Arc::clone(&from.store), kit).await.map_err(lift)?;
     let refused = recovery.refused();
@@ -259,10 +316,14 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Res
         );
     }
     message!(
-        "{name}: imported {} and {} of archived WAL",
+        "{name}: imported {} and {} of archived WAL, and repaired {}",
         count_of(taken.snapshots.saturating_sub(taken.known_snapshots), "snapshot"),
-        count_of(taken.pages.saturating_sub(taken.known_pages), "page")
+        count_of(taken.pages.saturating_sub(taken.known_pages), "page"),
+        count_of(taken.repaired, "damaged object")
     );
+    for snapshot in &taken.holds {
+        message!("note: snapshot {snapshot} is now held, as it was on {name}");
+    }
     for source in &taken.bare_sources {
         message!("warning: apply source {source} again, because the store has no copy of its document");
     }
@@ -274,7 +335,7 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Res
     }
     let left = (from.roots.len() as u64).saturating_sub(taken.snapshots + taken.pages);
     if left == 0 {
-        return Ok(());
+        return Ok(taken.weaker_policies);
     }
     for reason in refused
         .iter()

@@ -11,7 +11,7 @@ use crate::{
 use futures::future::join_all;
 use holdfast_core::{ErrorKind, Name, message};
 use holdfast_net::{
-    client::{Addresses, ClientTls, ConnectOptions, Connection, connect, with_port},
+    client::{Addresses, ClientTls, ConnectOptions, Connection, GENERATION_REPLACED, connect, with_port},
     kit::{KIT_ADMIN, RecoveryKit},
 };
 use holdfast_proto::v1::{self, failover_service_client::FailoverServiceClient};
@@ -28,6 +28,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Time for a controller to answer one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(180);
 
+const RETURN_HINT: &str = "see \"Returning to an abandoned generation\" in the runbook for a lost site";
+
 type Preview = v1::PreviewForcedFailoverResponse;
 
 /// Returns a connection to the new generation once it serves.
@@ -43,11 +45,26 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
         known.insert(0, address);
     }
     let addresses = Addresses::new(&known).map_err(lift)?;
-    addresses.generation().keep_in(&context.dir, context.cluster);
+    // Separate from `addresses`, so that --after-generation reaches the controllers that this context refuses.
+    let recorded = Addresses::new(&known).map_err(lift)?;
+    let newest_seen = || {
+        recorded.generation().load(&context.dir, context.cluster);
+        u64::from(recorded.generation().get())
+    };
+    if args.after_generation.is_none() {
+        addresses.generation().keep_in(&context.dir, context.cluster);
+    }
 
     let previews = join_all(known.iter().map(|address| preview(&addresses, address, &tls))).await;
     let (address, survivor) = choose(site, known.iter().zip(previews).collect())?;
-    if survivor.is_forced {
+    let replaced = newest_seen().max(args.after_generation.unwrap_or(0));
+    if survivor.is_forced && survivor.generation < replaced {
+        let text = format!(
+            "{} already serves generation {}, which is older than generation {replaced}",
+            survivor.member, survivor.generation
+        );
+        return Err(fault(ErrorKind::Conflict, text).with_hint(RETURN_HINT));
+    } else if survivor.is_forced {
         message!("The failover to site {site} was already forced.");
     } else {
         message!("{}", consequences(&survivor));
@@ -56,6 +73,7 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
             member: survivor.member.clone(),
             generation: survivor
                 .generation
+                .max(replaced)
                 .max(addresses.generation().get().into())
                 .saturating_add(1),
         };
@@ -70,8 +88,9 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
     }
     let cluster = wait_until_serving(&dir, address).await?;
     message!(
-        "Site {site} is serving. Retention and garbage collection are paused until you import the former members, or \
-         declare them lost, with `holdfastctl site failback`."
+        "Site {site} is serving generation {}. Retention and garbage collection are paused until you import the former members, or \
+         declare them lost, with `holdfastctl site failback`.",
+        newest_seen()
     );
     Ok(cluster)
 }
@@ -165,6 +184,12 @@ fn choose<'a>(site: &Name, previews: Vec<(&'a String, Result<Preview>)>) -> Resu
         .into_iter()
         .max_by_key(|(_, preview)| (preview.last_index, std::cmp::Reverse(preview.missing_bytes)));
     best.ok_or_else(|| {
+        if others.iter().any(|reason| reason.contains(GENERATION_REPLACED)) {
+            let text = format!("no controller of the newest generation answers at site {site}: {}", others.join("; "));
+            return fault(ErrorKind::Unavailable, text).with_hint(
+                "start the controllers of the newest generation. If they are lost, add --after-generation with its number",
+            );
+        }
         fault(
             ErrorKind::Unavailable,
             format!("no controller at site {site} answers: {}", others.join("; ")),

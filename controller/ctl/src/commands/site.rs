@@ -66,7 +66,15 @@ pub(super) async fn run(config_dir: Option<PathBuf>, command: SiteCommand) -> Re
                     "Next, join controllers with empty directories at the original site, add them with `holdfastctl cluster \
                      add NAME... --site SITE --kit FILE --wait`, and run `holdfastctl site failback` again."
                 ),
-                _ => planned(&cluster, None).await?,
+                // The import has succeeded, even if the rebuilt site is not ready.
+                failback::Resolved::All => match planned(&cluster, None).await {
+                    Err(error) if error.kind == ErrorKind::Conflict => message!(
+                        "note: leadership has not returned: {}\nRun `holdfastctl site failback` again when the site is ready.",
+                        error.message
+                    ),
+                    outcome => outcome?,
+                },
+                failback::Resolved::Nothing => planned(&cluster, None).await?,
             }
             print(&cluster, args.output.output).await
         }

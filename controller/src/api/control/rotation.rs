@@ -33,13 +33,15 @@ impl Control {
     ) -> Result<v1::RotateKeyResponse> {
         let vault = id(&request.vault)?;
         let view = self.catalog.read().await?;
-        // A former member may have given the same epoch another key.
-        Split::refuse_while_open(&view, "key rotation")?;
         let name = vault_name(&view, vault)?;
         vaults::check(&view, vault, &name, &request.key_object)?;
         let epoch = sealed::epoch(&request.key_object);
         if epoch <= request.previous_epoch {
             return Err(invalid("the key object does not contain a new epoch"));
+        }
+        // A former member may have given a new epoch another key. An epoch that an agent already uses is only restored.
+        if Split::read(&view)?.is_some() && !is_in_use(&view, vault, epoch)? {
+            Split::refuse_while_open(&view, "key rotation")?;
         }
         // The stores are read before the catalog, so that a concurrent rotation is not mistaken for a lost one.
         let stored = self.health.sites.stored_keys(vault).await?;
@@ -116,6 +118,25 @@ impl Control {
                 self.maintenance.store_key_objects(vault).await
             }
             _ => Ok(()),
+        }
+    }
+}
+
+/// Whether an agent of the vault has reported that epoch or a later one.
+fn is_in_use(view: &CatalogView, vault: VaultId, epoch: u32) -> Result<bool> {
+    let mut after = None;
+    loop {
+        let page = view.agents(after.as_deref(), limits::LIST_PAGE)?;
+        if page
+            .items
+            .iter()
+            .any(|agent| agent.vault == vault && agent.rotation.epoch >= epoch)
+        {
+            return Ok(true);
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(false);
         }
     }
 }

@@ -22,6 +22,7 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &SplitChange)
         }
         SplitChange::Imported { name, store } => resolve(cx, name, Some(*store))?,
         SplitChange::Lost { name } => resolve(cx, name, None)?,
+        SplitChange::Reopen { name, store } => reopen(cx, name, *store)?,
     }
     Ok(Reply::Done)
 }
@@ -110,6 +111,26 @@ fn resolve<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, store: Option<Stor
     Ok(())
 }
 
+fn reopen<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, store: StoreId) -> Outcome<()> {
+    let was_forced = cx.txn.meta()?.is_some_and(|meta| meta.generation > 1);
+    let Some(roster) = cx.txn.roster()?.filter(|_| was_forced) else {
+        return refuse(ErrorKind::Conflict, "no failover was forced in this cluster");
+    };
+    let mut split = Split::read(&*cx.txn)?.unwrap_or(Split {
+        forced_at: cx.now,
+        ..Split::default()
+    });
+    split.imported.retain(|known| *known != store);
+    if split.former.iter().all(|member| member.name != *name) {
+        split.former.push(FormerMember {
+            name: name.clone(),
+            site: roster.home_site,
+            address: String::new(),
+        });
+    }
+    Ok(cx.txn.put(vec![keys::SPLIT], &split)?)
+}
+
 /// Action and object for the audit log.
 pub(super) fn describe(change: &SplitChange) -> (&'static str, String) {
     match change {
@@ -119,6 +140,7 @@ pub(super) fn describe(change: &SplitChange) -> (&'static str, String) {
         ),
         SplitChange::LiftTombstones { packs } => ("store.undelete", format!("{} packs", packs.len())),
         SplitChange::Imported { name, store } => ("member.import", format!("{name} ({store})")),
+        SplitChange::Reopen { name, store } => ("member.reopen", format!("{name} ({store})")),
         SplitChange::Lost { name } => ("member.declare-lost", name.to_string()),
     }
 }

@@ -18,6 +18,7 @@ const HIDDEN_HOST: &str = "127.0.0.2";
 /// The context of an operator who has not seen the new generation.
 const OLD_CONTEXT: &str = "old-admin";
 const PAUSED: &str = "paused after a forced failover";
+const SHORT_POLICY: &str = "kind: Policy\nname: short\nkeep: {last: 1, at_least: 1, manual: true}\n";
 
 /// A file source, and every snapshot that was acknowledged.
 struct Files {
@@ -55,6 +56,14 @@ impl Files {
         self.snapshots
             .push((format!("{}@{id}", self.source), tree::read(&self.root)));
         id
+    }
+
+    fn use_short_policy(&self, cluster: &Cluster) {
+        cluster.apply(&format!(
+            "{SHORT_POLICY}---\nkind: Source\nname: {}\npolicy: short\nfiles:\n  roots: [{}]\n",
+            self.source,
+            self.root.display()
+        ));
     }
 
     fn assert_all_restore(&self, cluster: &Cluster) {
@@ -110,6 +119,23 @@ fn is_paused(cluster: &Cluster) -> bool {
     retried(cluster, &["status"]).contains(PAUSED)
 }
 
+/// Copies the context, for an operator who will not see the next generation.
+fn copy_context(cluster: &Cluster) {
+    let mut copy = Command::new("cp");
+    copy.arg("-a")
+        .arg(cluster.config_dir())
+        .arg(cluster.dir().join(OLD_CONTEXT));
+    let _ = Output::of(copy).ok();
+}
+
+fn kill_standby(cluster: &Cluster, members: &Members) {
+    members.process(STANDBY).kill();
+    cluster.wait_for_members("led without the standby", |rows| {
+        rows.iter()
+            .any(|row| row["name"] == STANDBY && row["state"] == "unreachable")
+    });
+}
+
 /// Kills the standby, and starts it with a changed configuration.
 fn restart_standby(cluster: &Cluster, members: &mut Members, from: &str, to: &str) {
     members.process(STANDBY).kill();
@@ -141,6 +167,9 @@ fn wait_for_leader_at_primary(cluster: &Cluster) {
 fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     let mut cluster = Cluster::start_with(Options::with_test_clock());
     let mut files = Files::add(&mut cluster, "web1");
+    // In another vault, because damage also pauses retention.
+    let mut expiring = Files::add(&mut cluster, "web2");
+    expiring.use_short_policy(&cluster);
     let mut members = two_sites(&mut cluster);
     let cluster = &cluster;
     let mut garbage = vec![0; 4 << 20];
@@ -189,6 +218,9 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     assert_refused(&cluster.ctl(["site", "failback"]), "ctl1, ctl2 must be imported");
     let status = retried(cluster, &["status"]);
     assert!(status.contains("damaged or missing pack"), "{status}");
+    assert!(!status.contains("snapshot delete"), "{status}");
+    expiring.back_up(cluster);
+    let kept = expiring.back_up(cluster);
     // This needs the pack that the catalog had deleted.
     files.assert_all_restore(cluster);
     assert_ne!(
@@ -210,8 +242,15 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     files.back_up(cluster);
 
     rebuild_primary(cluster, &mut members);
-    assert_refused(&cluster.ctl(["site", "failback", "--lost", "ctl1,ctl2"]), "--yes");
+    wait_for_refusal(cluster, &["site", "failback", "--lost", "ctl1,ctl2"], "--yes");
+    // Retention has had the restart and the rebuild to delete the older one.
+    expiring.assert_all_restore(cluster);
+    assert!(cluster.snapshots(&expiring.source).len() >= 2);
     retried(cluster, &["site", "failback", "--lost", "ctl1,ctl2", "--yes"]);
+    wait::until("retention to resume", || {
+        (cluster.snapshots(&expiring.source) == [kept.as_str()]).then_some(())
+    });
+    retried(cluster, &["site", "failback"]);
     wait_for_leader_at_primary(cluster);
     assert!(!is_paused(cluster));
     files.back_up(cluster);
@@ -253,11 +292,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     world.cluster.wait_equal_catalogs();
 
     // The primary site keeps its quorum, and goes on without the standby.
-    members.process(STANDBY).kill();
-    world.cluster.wait_for_members("led without the standby", |rows| {
-        rows.iter()
-            .any(|row| row["name"] == STANDBY && row["state"] == "unreachable")
-    });
+    kill_standby(&world.cluster, &members);
     let mut late_files = Files::add(&mut world.cluster, "web2");
     let cluster = &world.cluster;
     retried(cluster, &["snapshot", "hold", &shared, "--reason", "audit"]);
@@ -265,11 +300,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
         files.back_up(cluster);
         write(&world);
     }
-    let mut copy = Command::new("cp");
-    copy.arg("-a")
-        .arg(cluster.config_dir())
-        .arg(cluster.dir().join(OLD_CONTEXT));
-    let _ = Output::of(copy).ok();
+    copy_context(cluster);
     PRIMARY.iter().for_each(|name| members.process(name).kill());
     world.cluster.kill_agent("web2");
     let cluster = &world.cluster;
@@ -392,8 +423,12 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     );
     assert_refused(&import("ctl2", "ctl1"), "already imported");
     assert!(is_paused(cluster));
-    let _ = import("ctl2", "ctl2").ok();
+    let prune = ["store", "prune", "copy", "--yes"];
+    wait_for_refusal(cluster, &prune, PAUSED);
+    let imported = imported + &import("ctl2", "ctl2").ok().stderr;
+    assert!(imported.contains(&format!("{shared} is now held")), "{imported}");
     assert!(!is_paused(cluster));
+    assert!(!cluster.ctl(prune).stderr.contains(PAUSED));
 
     rebuild_primary(cluster, &mut members);
     retried(cluster, &["site", "failback"]);
@@ -416,4 +451,100 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     }
     let (copy, _) = world.started_copy("copy", &["restore", archiving::SOURCE]);
     assert_eq!(copy.number("SELECT count(*) FROM t"), 5000);
+}
+
+/// The standby misses a key rotation and a policy change, two operators force a failover, and one names the wrong store.
+#[test]
+fn missed_changes_and_operator_mistakes_lose_no_backup() {
+    let mut cluster = Cluster::start_with(Options::default());
+    let mut files = Files::add(&mut cluster, "web1");
+    files.use_short_policy(&cluster);
+    let mut members = two_sites(&mut cluster);
+    let cluster = &cluster;
+    let renew = [
+        "--config-dir",
+        "new",
+        "admin",
+        "renew",
+        "--kit",
+        "kit.txt",
+        "--admin",
+        "recovery-kit",
+    ];
+    wait_for_refusal(
+        cluster,
+        &[&renew[..], &["--address", cluster.address()]].concat(),
+        "is reserved",
+    );
+    cluster.wait_equal_catalogs();
+    kill_standby(cluster, &members);
+    cluster.apply(&SHORT_POLICY.replace("last: 1", "last: 50"));
+    retried(cluster, &["key", "rotate", "web1"]);
+    let missed = files.back_up(cluster);
+    // This brings the leader's catalog copy up to date.
+    let _ = cluster.ctl(["doctor"]);
+    for name in PRIMARY {
+        let store = members.all[name].store_dir.to_str().unwrap();
+        wait::until("the store to be complete", || {
+            let listed = cluster.ctl(["recover", "--from", store, "--kit", "kit.txt", "--list"]);
+            (listed.code == 0 && listed.text().contains(&missed)).then_some(())
+        });
+    }
+    copy_context(cluster);
+    PRIMARY.iter().for_each(|name| members.process(name).kill());
+
+    // The two survivors do not know of each other, and still start different generations.
+    members.start(cluster, "ctl2");
+    let args = [
+        "--config-dir",
+        OLD_CONTEXT,
+        "site",
+        "failover",
+        "primary",
+        "--force",
+        "--kit",
+        "kit.txt",
+        "--yes",
+    ];
+    let first = cluster.ctl(args).ok().stderr;
+    assert!(first.contains("serving generation 2."), "{first}");
+    members.process("ctl2").kill();
+    members.start(cluster, STANDBY);
+    let second = force(cluster).ok().stderr;
+    assert!(second.contains("serving generation 3."), "{second}");
+
+    retried(cluster, &["key", "distribute", "web1"]);
+    assert_refused(&cluster.ctl(["key", "rotate", "web1"]), PAUSED);
+    files.back_up(cluster);
+
+    let store = |name: &str, of: &str| format!("{name}={}", members.all[of].store_dir.display());
+    let (ctl1, ctl2) = (store("ctl1", "ctl1"), store("ctl2", "ctl2"));
+    retried(cluster, &["site", "failback", "--lost", "ctl1,ctl2", "--yes"]);
+    members.all.remove("ctl1");
+    let rebuilt = members.grow_at(cluster, "primary");
+    let wrong = format!("ctl1={}", members.all[&rebuilt].store_dir.display());
+    let again = ["site", "failback", "--kit", "kit.txt", "--again", "--import"];
+    wait_for_refusal(
+        cluster,
+        &[&again[..], &[wrong.as_str()]].concat(),
+        "in use by the cluster",
+    );
+    assert!(!is_paused(cluster));
+
+    let import = [&again[..], &[ctl1.as_str(), "--import", ctl2.as_str()]].concat();
+    wait::until("the import to report the policy", || {
+        let output = cluster.ctl(&import);
+        assert_ne!(output.code, 0, "{}", output.stderr);
+        println!("{}", output.stderr);
+        output
+            .stderr
+            .contains("web1/files has policy short here")
+            .then_some(())
+    });
+    assert!(is_paused(cluster));
+    cluster.apply(&SHORT_POLICY.replace("last: 1", "last: 50"));
+    retried(cluster, &import);
+    assert!(!is_paused(cluster));
+    files.back_up(cluster);
+    files.assert_all_restore(cluster);
 }
