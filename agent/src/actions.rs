@@ -3,6 +3,7 @@
 mod check;
 mod command;
 pub mod config;
+mod contents;
 mod ledger;
 mod monitor;
 mod preflight;

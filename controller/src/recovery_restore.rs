@@ -4,14 +4,18 @@
 //! target, as it does for `holdfastctl restore --agent`.
 
 mod postgres;
+mod reach;
+mod shrinkage;
 #[cfg(test)]
 mod tests;
 mod work;
 
+pub(crate) use reach::{Reach, reach};
+
 use crate::{
     catalog::{
         Queries,
-        groups::GroupQueries as _,
+        groups::{Condition, GroupQueries as _},
         model::{Job, JobWork, RecoveryPoint, Replay, RestoreStep, Snapshot, Source},
     },
     error::{Error, Result},
@@ -111,8 +115,11 @@ pub fn resolve_known(
             None if kind == Kind::Postgres && replay == Replay::Latest => {
                 postgres::select(view, &source, bounds, warnings)?
             }
-            None => select(view, &source, bounds, warnings)?,
+            None => select(view, &source, settings, bounds, warnings)?,
         };
+        if group.is_some() {
+            shrinkage::warn(view, &snapshot, kind, warnings)?;
+        }
         require_keys(view, agent, &snapshot)?;
         if kind == Kind::Redis && settings.into.is_some() && !settings.replace {
             warnings.push(format!(
@@ -221,6 +228,19 @@ fn group_snapshots(
             bounds.describe()
         )));
     };
+    let newer = view.find_group_run(group, |found| {
+        !matches!(found.condition, Condition::Running | Condition::Expired)
+            && found.run.finished_at <= bounds.finished_by()
+    })?;
+    if let Some(newer) = newer.filter(|newer| !newer.condition.is_restorable()) {
+        warnings.push(format!(
+            "skipping newer run {} of group {group} ({}: {}), so run {} is restored",
+            newer.run.number,
+            newer.condition.as_str(),
+            newer.reason,
+            run.number
+        ));
+    }
     let doubt = view.inspect_group_run(run)?.reason;
     if !doubt.is_empty() {
         warnings.push(format!(
@@ -277,13 +297,17 @@ fn candidates(
 fn select(
     view: &impl Queries,
     source: &Source,
+    step: &RestoreStep,
     bounds: Bounds,
     warnings: &mut Vec<String>,
 ) -> Result<Snapshot> {
-    let name = &source.source;
-    let limit = if source.files.is_some() { COMPARED_MAX } else { 1 };
+    let (name, kind) = (&source.source, Kind::of(source)?);
+    let limit = if kind == Kind::Postgres { 1 } else { COMPARED_MAX };
     let mut found = candidates(view, name, bounds, limit, warnings)?;
-    let emptied = crate::plans::lost(&found, None);
+    if kind != Kind::Files {
+        return Ok(shrinkage::select(found, kind, step.accept_loss, warnings));
+    }
+    let emptied = crate::plans::lost(&found, view.source_plan(name)?.and_then(|plan| plan.meant));
     let index = (found.iter().position(|snapshot| !emptied.contains(&snapshot.id))).unwrap_or(0);
     if index > 0 {
         warnings.push(format!(

@@ -1,6 +1,6 @@
 //! Finds what the steps of a plan lack on this host. It changes nothing and runs no command of `agent.toml`.
 
-use super::{check, command, config, promote, standby};
+use super::{check, command, config, contents, promote, standby};
 use crate::{
     error::{AgentError, Result},
     jobs::JobContext,
@@ -26,6 +26,8 @@ use std::{
 
 /// The catalog keeps this many findings of a job.
 const FINDINGS_MAX: usize = 16;
+/// Precedes the step's name in a finding that does not block the plan.
+const WARNING_PREFIX: &str = "warning: ";
 
 /// Returns one finding for each step that could not run. `steps` are in the plan's order.
 pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Result<JobResult> {
@@ -34,8 +36,9 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
         follows_command: false,
         built: BTreeSet::new(),
         reserved: BTreeMap::new(),
+        warnings: Vec::new(),
     };
-    let mut findings = Vec::new();
+    let (mut findings, mut warnings) = (Vec::new(), Vec::new());
     for step in steps {
         if context.is_cancelled() {
             return Err(AgentError::Interrupted("the job was cancelled".into()));
@@ -54,7 +57,14 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
                 });
             }
         }
+        warnings.extend(preflight.warnings.drain(..).map(|why| CheckFinding {
+            what: format!("{WARNING_PREFIX}{}", step.step),
+            why,
+            fix: String::new(),
+        }));
     }
+    warnings.truncate(FINDINGS_MAX.saturating_sub(findings.len()));
+    findings.extend(warnings);
     if findings.len() > FINDINGS_MAX {
         let omitted = findings.split_off(FINDINGS_MAX - 1).len();
         findings.push(CheckFinding {
@@ -79,6 +89,8 @@ struct Preflight<'c> {
     built: BTreeSet<String>,
     /// The bytes that are written to each file system.
     reserved: BTreeMap<u64, u64>,
+    /// What may keep the current step from succeeding.
+    warnings: Vec<String>,
 }
 
 impl Preflight<'_> {
@@ -97,7 +109,8 @@ impl Preflight<'_> {
                     step.bytes
                 };
                 self.target(Path::new(&spec.target), spec.in_place, bytes)?;
-                self.open(&spec.snapshot).await.map(drop)
+                let opened = self.open(&spec.snapshot).await?;
+                contents::paths(self.context, &opened.snapshot, spec).await
             }
             Some(Work::ClusterRestore(spec)) => self.cluster(spec, step.bytes).await,
             Some(Work::SourceRestore(spec)) => self.source(spec, step.bytes).await,
@@ -163,7 +176,7 @@ impl Preflight<'_> {
             self.target(Path::new(&spec.target), spec.in_place, bytes)?;
         }
         let snapshot = self.open(&spec.snapshot).await?.snapshot;
-        sources::restorer(context, &snapshot, server, &spec.options)?;
+        let restorer = sources::restorer(context, &snapshot, server, &spec.options)?;
         if server.is_some() {
             let scratch = context.config.scratch.as_deref().ok_or_else(|| {
                 AgentError::NotAllowed(
@@ -174,6 +187,9 @@ impl Preflight<'_> {
             self.reserve(scratch, bytes)?;
         }
         let kind = snapshot.root().sealed.source_kind().map_or("", Name::as_str);
+        if let Some(restorer) = restorer.filter(|_| kind == holdfast_dump::KIND && server.is_some()) {
+            self.warnings = contents::dump(context, &snapshot, restorer).await;
+        }
         source_programs(context, kind, server, &spec.options)
     }
 

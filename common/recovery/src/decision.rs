@@ -124,8 +124,8 @@ impl Run {
             let name = &step.task.name;
             if step.needs_decision {
                 return Err(format!(
-                    "step {name} started but did not succeed, and may have changed its host. Check the host, then \
-                     run `holdfastctl plan resume {plan}` with `--retry {name}` or `--skip {name}`"
+                    "step {name} started but did not succeed, so it is not repeated automatically. Read its error \
+                     to see whether it changed anything, then run `holdfastctl plan resume {plan}` with `--retry {name}` or `--skip {name}`"
                 ));
             }
             step.state = StepState::Pending;

@@ -166,6 +166,17 @@ pub async fn restore(snapshot: &Snapshot, target: &Path, options: RestoreOptions
     outcome
 }
 
+/// Checks that the snapshot has the paths that `options` select.
+///
+/// # Errors
+/// `NotFound` or `Invalid`, as [`restore`] would return them.
+pub async fn check_selection(snapshot: &Snapshot, options: RestoreOptions) -> Result<()> {
+    let (reader, snapshot) = (snapshot.reader(), snapshot.clone());
+    reader
+        .blocking(move |opener| choose(opener, &snapshot, &options).map(drop))
+        .await
+}
+
 /// [`restore`], on a thread that may wait.
 pub(crate) fn run(
     opener: &mut BlobOpener,

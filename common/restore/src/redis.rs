@@ -45,18 +45,20 @@ pub struct RedisRestorer {
 impl RedisRestorer {
     fn run(&self, job: &mut RestoreJob<'_>, dry_run: bool) -> Result<Report> {
         let backup = Backup::read(job)?;
+        let mut report = self.restore(job, &backup, dry_run)?;
+        if backup.keys() == 0 {
+            let note = "the server had no keys when it was backed up; an older snapshot may have them";
+            report.notes.push(note.into());
+        }
+        Ok(report)
+    }
+
+    fn restore(&self, job: &mut RestoreJob<'_>, backup: &Backup, dry_run: bool) -> Result<Report> {
         if let Some(instance) = &self.into {
-            return keys::restore(
-                job,
-                &backup,
-                instance,
-                &self.programs,
-                &self.options.keys,
-                dry_run,
-            );
+            return keys::restore(job, backup, instance, &self.programs, &self.options.keys, dry_run);
         }
         let start = self.options.start.then_some(&self.server_arguments[..]);
-        let restore = DirectoryRestore::plan(job, &backup, &self.programs, start)?;
+        let restore = DirectoryRestore::plan(job, backup, &self.programs, start)?;
         if dry_run {
             Ok(restore.report(job, "would restore"))
         } else {

@@ -32,8 +32,8 @@ pub(super) fn concerns(surroundings: &Surroundings<'_>) -> Result<Vec<Concern>> 
         };
         let text = match &problems[..] {
             [] => continue,
-            [only] => format!("it could not run ({only})"),
-            [first, others @ ..] => format!("it could not run ({first}; and {} more)", others.len()),
+            [only] => format!("it is not ready to run ({only})"),
+            [first, others @ ..] => format!("it is not ready to run ({first}; and {} more)", others.len()),
         };
         concerns.push(concern("readiness", text).helps(format!("see holdfastctl plan check {name}")));
     }

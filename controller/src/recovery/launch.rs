@@ -1,5 +1,6 @@
 //! Turns a step into the jobs that agents execute.
 
+use super::outlook;
 use crate::{
     catalog::{
         CatalogView, Queries as _,
@@ -60,6 +61,11 @@ pub(super) fn start(view: &CatalogView, run: &mut Run, index: usize, now: UnixMi
             points,
             warnings,
         } = work(view, run, &step.task, now)?;
+        let mut expected = Vec::new();
+        for (order, point) in orders.iter().zip(&points) {
+            let job = (&order.work, point);
+            expected.extend(outlook::findings(view, run, (&step.task, false), job, now)?);
+        }
         jobs.extend(
             orders
                 .into_iter()
@@ -70,6 +76,9 @@ pub(super) fn start(view: &CatalogView, run: &mut Run, index: usize, now: UnixMi
         let subject = format!("step {}", step.task.name);
         for warning in warnings {
             run.add_finding(holdfast_recovery::Finding::new(&subject, &warning, "", false));
+        }
+        for finding in expected {
+            run.add_finding(finding);
         }
         run.steps[index].points = points;
     }

@@ -6,6 +6,7 @@
 use super::{
     launch,
     notify::{self, ChannelMap},
+    outlook,
 };
 use crate::{
     catalog::{CatalogView, Queries as _, recovery::RecoveryQueries as _},
@@ -138,6 +139,10 @@ impl Surroundings<'_> {
             match launch::work(self.view, run, task, self.now) {
                 Ok(work) => {
                     warnings.extend(work.warnings);
+                    for (order, point) in work.orders.iter().zip(&work.points) {
+                        let (step, job) = ((task, is_required), (&order.work, point));
+                        findings.extend(outlook::findings(self.view, run, step, job, self.now)?);
+                    }
                     points.insert(task.name.clone(), work.points);
                 }
                 Err(Error::Refused(refusal)) => {

@@ -4,7 +4,7 @@ use super::launch;
 use crate::{
     catalog::{
         CatalogView,
-        model::{Job, JobOutcome, JobState},
+        model::{Job, JobOutcome, JobState, JobWork},
     },
     error::Result,
     recovery_restore,
@@ -12,6 +12,26 @@ use crate::{
 use holdfast_core::{count_of, format_size};
 use holdfast_policy::words;
 use holdfast_recovery::{Finding, Operation, Run, StepOutcome, StepRun};
+
+/// Precedes the step's name in a preflight finding that does not block the plan.
+const WARNING_PREFIX: &str = "warning: ";
+/// Options of `holdfastctl restore` that messages of agents mention, and their equivalents in a plan.
+const PLAN_KEYS: [(&str, &str); 10] = [
+    ("use --database with --as", "set `database` and `rename`"),
+    ("--no-owner", "`no_owner: true`"),
+    ("--replace", "`replace: true`"),
+    ("use --as", "set `rename`"),
+    ("--tablespace NAME=DIR", "`tablespaces`"),
+    ("(--to,", "(`to`,"),
+    ("with --server-program or with", "with"),
+    ("--accept-loss", "`accept_loss: true`"),
+    ("--strip-prefix", "`strip_prefix`"),
+    ("--path specifies", "`paths` specifies"),
+];
+
+fn in_plan_terms(text: &str) -> String {
+    (PLAN_KEYS.iter()).fold(text.to_owned(), |text, (option, key)| text.replace(option, key))
+}
 
 /// Ends a step whose jobs are all over.
 pub(super) fn finish(view: &CatalogView, run: &mut Run, index: usize, jobs: &[Job]) -> Result<()> {
@@ -32,6 +52,10 @@ fn unsuccessful(run: &Run, step: &StepRun, jobs: &[Job]) -> Option<StepOutcome> 
     let job = bad().find(is_lost).or_else(|| bad().next())?;
     let (agent, timeout) = (&job.agent, words(step.task.timeout_ms));
     let error = job.outcome.as_ref().map_or("", |outcome| outcome.error.as_str());
+    let error = match step.task.operation {
+        Operation::Restore(_) => in_plan_terms(error),
+        _ => error.to_owned(),
+    };
     let why = match (job.state, &run.stop) {
         (JobState::Cancelled, _) if step.timed_out && job.started_at == 0 => {
             format!("agent {agent} did not accept the job within {timeout}; check that it is connected")
@@ -61,7 +85,24 @@ fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
         let subject = format!("step {}, {}", run.steps[index].task.name, job.source);
         let notes = job.outcome.iter().flat_map(|outcome| &outcome.findings);
         for note in notes.filter(|note| note.what != "result") {
-            run.add_finding(Finding::new(&subject, &note.why, &note.fix, false));
+            // The lists of restored paths are ordinary output, not warnings.
+            if note.what != "plan" || note.why.starts_with("the target refused") {
+                run.add_finding(Finding::new(
+                    &subject,
+                    &note.why,
+                    &in_plan_terms(&note.fix),
+                    false,
+                ));
+            }
+        }
+        if matches!(job.work, JobWork::RestoreCluster(_)) {
+            run.add_finding(Finding::new(
+                &subject,
+                "archiving and subscriptions are disabled in the restored cluster, so its new commits are not protected",
+                "if it replaces the original, run ALTER SYSTEM SET archive_mode = on and ALTER SYSTEM RESET \
+                 max_logical_replication_workers, restart it and take a backup",
+                false,
+            ));
         }
     }
 }
@@ -103,12 +144,15 @@ fn record_success(view: &CatalogView, run: &mut Run, index: usize, jobs: &[Job])
         }
         (Operation::Preflight { .. }, Some(job)) => {
             for found in outcomes().flat_map(|outcome| &outcome.findings) {
-                let task = launch::examined(run).find(|(task, _)| task.name == found.what);
-                let is_blocking = task.is_none_or(|(_, is_required)| is_required);
-                let subject = format!("step {} on {}", found.what, job.agent);
+                let warned = found.what.strip_prefix(WARNING_PREFIX);
+                let name = warned.unwrap_or(&found.what);
+                let task = launch::examined(run).find(|(task, _)| task.name == name);
+                let is_blocking = warned.is_none() && task.is_none_or(|(_, is_required)| is_required);
+                let subject = format!("step {name} on {}", job.agent);
+                let (why, fix) = (in_plan_terms(&found.why), in_plan_terms(&found.fix));
                 run.add_finding(Finding {
                     reported_by: Some(job.agent.clone()),
-                    ..Finding::new(&subject, &found.why, &found.fix, is_blocking)
+                    ..Finding::new(&subject, &why, &fix, is_blocking)
                 });
             }
         }

@@ -9,7 +9,9 @@ use crate::{
     error::{Error, Result},
 };
 use holdfast_core::{ErrorKind, UnixMillis, limits};
-use holdfast_postgres::{ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, recoverable};
+use holdfast_postgres::{
+    ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, recoverable,
+};
 
 /// The most backups that are tried as the base of a recovery.
 const TRIED_MAX: usize = 16;
@@ -135,11 +137,21 @@ fn check_spools(source: &Source, step: &RestoreStep, warnings: &mut Vec<String>)
 }
 
 fn is_dead_end(view: &impl Queries, snapshot: &Snapshot, bounds: Bounds) -> Result<bool> {
-    let Some(wal) = snapshot.wal.clone() else {
-        return Ok(false);
-    };
     // Forks and gaps after the target do not matter.
-    let segments = segments(view, snapshot, bounds.finished_by())?;
+    let found = followed(view, snapshot, bounds.finished_by())?;
+    Ok(found.is_some_and(|found| matches!(found.limit, Limit::Forked(_) | Limit::Gap(_))))
+}
+
+/// Follows the WAL that had arrived by `until`.
+pub(super) fn followed(
+    view: &impl Queries,
+    snapshot: &Snapshot,
+    until: UnixMillis,
+) -> Result<Option<Recoverable>> {
+    let Some(wal) = snapshot.wal.clone() else {
+        return Ok(None);
+    };
+    let segments = segments(view, snapshot, until)?;
     let archive = ArchiveState {
         last_at: segments.iter().map(|file| file.at).max(),
         files: (segments.into_iter())
@@ -158,12 +170,15 @@ fn is_dead_end(view: &impl Queries, snapshot: &Snapshot, bounds: Bounds) -> Resu
         stop: Lsn(wal.stop_lsn),
         finished_at: snapshot.finished_at,
     };
-    let found = recoverable(&backup, &archive, snapshot.finished_at);
-    Ok(found.is_some_and(|found| matches!(found.limit, Limit::Forked(_) | Limit::Gap(_))))
+    Ok(recoverable(&backup, &archive, snapshot.finished_at))
 }
 
 /// The segments from the backup's first one onwards, including later timelines, that had arrived by `until`.
-fn segments(view: &impl Queries, snapshot: &Snapshot, until: UnixMillis) -> Result<Vec<JournalFile>> {
+pub(super) fn segments(
+    view: &impl Queries,
+    snapshot: &Snapshot,
+    until: UnixMillis,
+) -> Result<Vec<JournalFile>> {
     let (source, generation) = (&snapshot.source, Generation::of_snapshot(snapshot.sequence));
     let first = snapshot.wal.as_ref().map(|wal| wal.first.as_str());
     let mut files = Vec::new();
@@ -184,7 +199,7 @@ fn segments(view: &impl Queries, snapshot: &Snapshot, until: UnixMillis) -> Resu
 }
 
 /// When the server last wrote to the file, by its own clock. Older agents do not report that.
-fn written_at(file: &JournalFile) -> UnixMillis {
+pub(super) fn written_at(file: &JournalFile) -> UnixMillis {
     if file.written_at == 0 {
         file.at
     } else {

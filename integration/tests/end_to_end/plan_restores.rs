@@ -1,11 +1,20 @@
 //! The restore step of a recovery plan restores each source kind, and its recovery point precedes every lost write.
 
-use holdfast_integration::harness::{Archiving, Cluster, Server, archiving, git, redis};
+use holdfast_integration::{
+    harness::{Archiving, Cluster, Server, archiving, git, redis},
+    wait,
+};
 use serde_json::{Value, json};
 use std::fs;
 
 /// Applies and runs a plan that consists of these restores, and returns the report.
 fn run(cluster: &Cluster, restores: &[Value], options: &[&str]) -> Value {
+    apply(cluster, restores);
+    let report = cluster.ctl([&["plan", "run", "test", "-o", "json"], options].concat());
+    report.ok().json()
+}
+
+fn apply(cluster: &Cluster, restores: &[Value]) {
     let steps: Vec<Value> = (restores.iter().enumerate())
         .map(|(index, restore)| json!({"name": format!("restore-{index}"), "restore": restore}))
         .collect();
@@ -13,8 +22,6 @@ fn run(cluster: &Cluster, restores: &[Value], options: &[&str]) -> Value {
         "kind: RecoveryPlan\nname: test\nsteps: {}\n",
         json!(steps)
     ));
-    let report = cluster.ctl([&["plan", "run", "test", "-o", "json"], options].concat());
-    report.ok().json()
 }
 
 #[test]
@@ -63,6 +70,10 @@ fn postgres_replays_to_the_target_and_reports_its_last_commit() {
         });
         let report = run(cluster, &[step], options);
         assert_eq!(restored.number("SELECT max(i) FROM rows"), rows, "{report}");
+        assert!(
+            report["findings"].to_string().contains("archive_mode = on"),
+            "{report}"
+        );
         report["recovery_point"].as_str().unwrap().to_owned()
     };
     let backup = restore("snapshot", &[], 1);
@@ -73,6 +84,33 @@ fn postgres_replays_to_the_target_and_reports_its_last_commit() {
          AND '{target}'::timestamptz < '{latest}' AND '{latest}'::timestamptz <= '{after_third}'"
     );
     assert_eq!(server.query(&order), "t", "{order}");
+
+    // The check reports a gap in the archive, and the command that it suggests works.
+    world.archive_all();
+    commit(5);
+    world.archive_all();
+    let missing = server.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
+    commit(6);
+    let archive_with = |command: &str| {
+        let quoted = command.replace('\'', "''");
+        server.execute(&format!("ALTER SYSTEM SET archive_command = '{quoted}'"));
+        server.execute("SELECT pg_reload_conf()");
+        wait::until("the reload", || {
+            (server.query("SHOW archive_command") == command).then_some(())
+        });
+    };
+    let original = server.query("SHOW archive_command");
+    archive_with("true");
+    world.archive_all();
+    archive_with(&original);
+    commit(7);
+    world.archive_all();
+    let step = json!({"source": archiving::SOURCE, "agent": archiving::AGENT, "to": targets.join("gap")});
+    apply(cluster, &[step]);
+    let checked = cluster.ctl(["plan", "check", "test"]).expect_code(4).text();
+    assert!(checked.contains(&missing), "{checked}");
+    let (_, rest) = checked.split_once("plan run test --at ").unwrap();
+    restore("latest", &["--at", rest.split('`').next().unwrap()], 4);
 }
 
 #[test]
@@ -84,6 +122,9 @@ fn git_commands_dumps_and_redis_keys_are_restored() {
     postgres.execute("CREATE TABLE rows AS SELECT 7 AS i");
     let cache = redis::Server::start(&dir.join("redis"), "");
     cache.run("SET cart full");
+    // Distinct keys, because an RDB file compresses long values.
+    let pairs: Vec<String> = (0..5000).map(|key| format!("filler:{key} value")).collect();
+    cache.run(&format!("MSET {}", pairs.join(" ")));
     git::commit(&dir.join("git/app"), "README", "text");
     fs::create_dir(dir.join("restores")).unwrap();
     cluster.add_git_agent(&format!(
@@ -131,8 +172,12 @@ fn git_commands_dumps_and_redis_keys_are_restored() {
         (step["source"], step["agent"]) = (json!(source), json!(git::AGENT));
         steps.push(step);
     }
+    // The server loses its data and is backed up again.
+    cache.run("FLUSHALL");
+    let _ = cluster.backup(&format!("{}/cache", git::AGENT)).ok();
     cache.run("SET cart empty");
-    run(&cluster, &steps, &[]);
+    let findings = run(&cluster, &steps, &[])["findings"].to_string();
+    assert!(findings.contains("the older snapshot is restored"), "{findings}");
     assert_eq!(
         git::checked_refs(&dir.join("restores/git/app/.git")),
         git::checked_refs(&dir.join("git/app/.git"))
@@ -140,4 +185,19 @@ fn git_commands_dumps_and_redis_keys_are_restored() {
     assert_eq!(fs::read_to_string(dir.join("imported")).unwrap(), "exported\n");
     assert_eq!(postgres.query_in("copy", "SELECT i FROM rows"), "7");
     assert_eq!(cache.query::<String>("GET cart"), "full");
+
+    // The check finds a role that only the dump has.
+    postgres.execute("CREATE ROLE app");
+    let _ = cluster.backup(&format!("{}/main", git::AGENT)).ok();
+    postgres.execute("DROP ROLE app");
+    (steps[2]["rename"], steps[3]["accept_loss"]) = (json!("other"), json!(true));
+    apply(&cluster, &steps[2..]);
+    let checked = cluster.ctl(["plan", "check", "test"]).ok().text();
+    for expected in [
+        "roles of the source (app)",
+        "`no_owner: true`",
+        "the smaller snapshot is restored",
+    ] {
+        assert!(checked.contains(expected), "{checked}");
+    }
 }

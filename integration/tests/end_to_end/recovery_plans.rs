@@ -113,7 +113,27 @@ fn a_plan_is_checked_run_and_undone() {
     app.cluster
         .apply(&plan(&format!("- {{name: files, restore: {restore}}}\n")).replace("rpo: 1h", "rpo: 1s"));
     wait::pause_for(std::time::Duration::from_secs(1));
-    assert!(app.ctl("plan run shop").expect_code(4).text().contains("MISSED"));
+    let checked = app.ctl("plan check shop").ok().text();
+    assert!(
+        checked.contains("would lose") && checked.contains("more frequent backups"),
+        "{checked}"
+    );
+    let late = app.ctl("plan run shop").expect_code(4).text();
+    assert!(late.contains("MISSED") && !late.contains("Warning"), "{late}");
+    let unmeasured = app.ctl("plan run shop --skip files").expect_code(4);
+    assert!(
+        unmeasured.stderr.contains("could not be measured"),
+        "{}",
+        unmeasured.stderr
+    );
+    let renamed = app
+        .restore()
+        .replace("/data\"", "/data/renamed\"")
+        .replace("/files\"", "/other\"");
+    app.cluster
+        .apply(&plan(&format!("- {{name: files, restore: {renamed}}}\n")));
+    let checked = app.ctl("plan check shop").expect_code(4).text();
+    assert!(checked.contains("renamed is not in this snapshot"), "{checked}");
     let _ = app.ctl("delete plan shop").ok();
     assert!(app.ctl("plan runs --all -o json").ok().rows().is_empty());
 }

@@ -41,6 +41,15 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
                 listed(&not_applied)
             ));
         }
+    } else if job.options.dry_run && has_definitions && !options.no_owner {
+        let missing = Vec::from_iter(roles::missing(&client, &manifest.roles)?);
+        if !missing.is_empty() {
+            notes.push(format!(
+                "the target lacks roles of the source ({}), and the restore fails if the database refers to one; \
+                 create them, or use --no-owner",
+                listed(&missing)
+            ));
+        }
     }
     let mut report = Report {
         summary: format!(

@@ -5,8 +5,8 @@ use crate::{
     output::{self, Format},
     recovery::{RunReport, duration},
 };
-use holdfast_core::{ErrorKind, escape};
-use holdfast_recovery::{RunKind, RunState, StepState};
+use holdfast_core::{ErrorKind, count_of, escape};
+use holdfast_recovery::{Phase, RunKind, RunState, StepState};
 
 pub(super) fn print(report: &RunReport, format: Format) -> Result<()> {
     let text = match format {
@@ -31,12 +31,17 @@ pub(super) fn outcome(report: &RunReport) -> Result<()> {
             ErrorKind::Findings,
             format!("plan {plan} succeeded, but missed a target"),
         )),
+        RunState::Succeeded if is_rpo_unknown(report) => Err(fault(
+            ErrorKind::Findings,
+            format!("plan {plan} succeeded, but its RPO could not be measured, so the target may be missed"),
+        )),
         RunState::Succeeded | RunState::Undone | RunState::Running | RunState::Waiting => Ok(()),
         RunState::Failed if !report.is_executed() => Err(fault(
             ErrorKind::Findings,
-            format!("plan {plan} could not run: {reason}"),
+            format!("plan {plan} is not ready to run: {reason}"),
         )),
         RunState::Stopped => {
+            let reason = short_reason(report);
             Err(fault(ErrorKind::Io, format!("run {id} is stopped: {reason}")).with_hint(next_step(report)))
         }
         RunState::Failed => Err(fault(ErrorKind::Io, format!("run {id} failed: {reason}"))),
@@ -44,12 +49,31 @@ pub(super) fn outcome(report: &RunReport) -> Result<()> {
     }
 }
 
+/// Whether the plan has an RPO target and recovers data, but the run cannot show that it met the target.
+fn is_rpo_unknown(report: &RunReport) -> bool {
+    let mut steps = report.steps.iter();
+    report.is_executed()
+        && report.rpo_target_ms.is_some()
+        && report.rpo_ms.is_none()
+        && steps.any(|step| step.phase == Phase::Main && matches!(step.kind, "restore" | "promote"))
+}
+
+/// Why the run stopped, without the step's error, which the table of steps shows.
+fn short_reason(report: &RunReport) -> &str {
+    let mut steps = report.steps.iter().filter(|_| report.is_executed());
+    let short = steps.find_map(|step| report.reason.strip_suffix(&step.message)?.strip_suffix(": "));
+    short.unwrap_or(&report.reason)
+}
+
 fn lines(report: &RunReport) -> String {
     let mut lines = Vec::new();
     if report.kind != RunKind::Check {
         for used in report.steps.iter().flat_map(|step| &step.snapshots) {
             let time = used.recovery_point.as_deref().unwrap_or("-");
-            lines.push(format!("Snapshot: {}@{}, {time}", used.source, used.snapshot));
+            lines.push(format!(
+                "Snapshot: {}@{} (recovery point {time})",
+                used.source, used.snapshot
+            ));
         }
     }
     for finding in &report.findings {
@@ -58,14 +82,20 @@ fn lines(report: &RunReport) -> String {
             if finding.is_blocking { "Problem" } else { "Warning" }
         ));
     }
-    let RunReport { id, plan, reason, .. } = report;
+    let (RunReport { id, plan, .. }, reason) = (report, short_reason(report));
     let reason = if reason.is_empty() {
         String::new()
     } else {
         format!(" ({reason})")
     };
     lines.push(match report.state {
-        RunState::Succeeded if !report.is_executed() => format!("Plan {plan} is ready to run."),
+        RunState::Succeeded if !report.is_executed() => match report.findings.len() {
+            0 => format!("Plan {plan} is ready to run."),
+            count => format!(
+                "Plan {plan} is ready to run, with {}.",
+                count_of(count, "warning")
+            ),
+        },
         RunState::Failed if !report.is_executed() => format!("Plan {plan} is not ready{reason}."),
         state => format!("Run {id} of plan {plan}: {}{reason}", state.as_str()),
     });

@@ -1,0 +1,145 @@
+//! Predicts from the catalog whether a restore can reach its target and meet the plan's RPO.
+
+use crate::{
+    catalog::{
+        CatalogView, Queries as _,
+        groups::GroupQueries as _,
+        model::{JobWork, RecoveryPoint},
+    },
+    error::Result,
+    plans::Policies,
+    recovery_restore::{self, Reach},
+};
+use holdfast_core::{SourceRef, UnixMillis};
+use holdfast_policy::{Progress, words};
+use holdfast_recovery::{Finding, Operation, Run, RunKind, Task};
+
+/// The scheduled backups that are examined for the longest interval. They cover a week of hourly backups.
+const SCHEDULED_MAX: usize = 200;
+
+/// The findings for one job of a restore step.
+pub(super) fn findings(
+    view: &CatalogView,
+    run: &Run,
+    (task, is_required): (&Task, bool),
+    (work, point): (&JobWork, &RecoveryPoint),
+    now: UnixMillis,
+) -> Result<Vec<Finding>> {
+    let (subject, source) = (format!("step {}", task.name), &point.source);
+    let recovery = match work {
+        JobWork::RestoreCluster(spec) => spec.recovery.as_ref(),
+        JobWork::DrillRestore(spec) => spec.recovery.as_ref(),
+        _ => None,
+    };
+    let reach = match recovery {
+        Some(to) if to.target != "immediate" => recovery_restore::reach(view, point.snapshot)?,
+        _ => None,
+    };
+    let is_prediction = matches!(run.kind, RunKind::Check | RunKind::DryRun);
+    let mut findings = Vec::new();
+    if let Some(Reach {
+        until,
+        gap: Some(gap),
+    }) = &reach
+        && run.at.is_none_or(|at| at >= *until)
+    {
+        let problem = format!(
+            "WAL segment {} of {source} is missing from the archive, so replay cannot continue after {}",
+            gap.segment,
+            time(*until)
+        );
+        let remedy = format!(
+            "take a backup (`holdfastctl backup run {source}`) or, if the server is lost, recover to a time before \
+             the gap: `holdfastctl plan run {} --at {}`",
+            run.plan.name,
+            time(gap.safe_target)
+        );
+        // Only the agent can read the timeline histories, so a real run is not refused here.
+        findings.push(Finding::new(
+            &subject,
+            &problem,
+            &remedy,
+            is_required && is_prediction,
+        ));
+    }
+    let Some(rpo) = run.plan.rpo_ms().filter(|_| run.kind != RunKind::Real) else {
+        return Ok(findings);
+    };
+    let mut warn = |problem: String, remedy: &str| {
+        let problem = format!("{problem}, which exceeds the RPO target of {}", words(rpo));
+        findings.push(Finding::new(&subject, &problem, remedy, false));
+    };
+    let newest = reach.as_ref().map_or(point.at, |reach| reach.until.max(point.at));
+    let age = point.measured_from.saturating_sub(newest);
+    if is_prediction && age > rpo {
+        warn(format!("a restore of {source} would lose {}", words(age)), "");
+    }
+    // With WAL replay, the schedule does not determine the loss.
+    if reach.is_none() && run.at.is_none() {
+        let remedy = "schedule more frequent backups, or raise `rpo`";
+        match interval(view, task, source, now)? {
+            Interval::Longest(longest) if longest > rpo => {
+                warn(
+                    format!("scheduled backups of {source} are up to {} apart", words(longest)),
+                    remedy,
+                );
+            }
+            Interval::Unlimited => {
+                warn(
+                    format!("{source} has no backup schedule and can lose any amount of data"),
+                    remedy,
+                );
+            }
+            _ => {}
+        }
+    }
+    Ok(findings)
+}
+
+/// The time between two backups.
+enum Interval {
+    Longest(u64),
+    Unlimited,
+    /// The backups follow those of another source or changes of files, or the policy is invalid.
+    Unknown,
+}
+
+fn interval(view: &CatalogView, task: &Task, source: &SourceRef, now: UnixMillis) -> Result<Interval> {
+    let of_group = view.group_of(source)?.and_then(|group| group.spec.policy);
+    let mut names = Vec::from_iter(of_group);
+    // A step that restores a group cannot use a member's own backups.
+    if !matches!(&task.operation, Operation::Restore(step) if step.group.is_some()) {
+        let files = view.source(source)?.and_then(|source| source.files);
+        if files.is_some_and(|files| !files.on_change.is_empty()) {
+            return Ok(Interval::Unknown);
+        }
+        names.extend(view.source_plan(source)?.map(|plan| plan.policy));
+    }
+    let (policies, label) = (Policies::read(view)?, source.to_string());
+    let progress = Progress {
+        planned: now,
+        ..Progress::default()
+    };
+    let mut intervals = Vec::new();
+    for name in &names {
+        let Some(policy) = policies
+            .get(name)
+            .filter(|policy| policy.policy.run_after.is_none())
+        else {
+            return Ok(Interval::Unknown);
+        };
+        if let Some(next) = policy.timetable.next(&label, &progress, now) {
+            let mut times = vec![next.begins];
+            times.extend(policy.timetable.following(&label, &next, SCHEDULED_MAX));
+            intervals.extend(times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max());
+        }
+    }
+    Ok(intervals
+        .into_iter()
+        .min()
+        .map_or(Interval::Unlimited, Interval::Longest))
+}
+
+fn time(millis: UnixMillis) -> jiff::Timestamp {
+    jiff::Timestamp::from_millisecond(millis.cast_signed()).unwrap_or(jiff::Timestamp::MAX)
+}
