@@ -258,6 +258,15 @@ impl Connection {
         })
     }
 
+    /// Waits until the background save that is running now has ended. A later save may have started.
+    pub(crate) fn wait_for_current_save(&mut self) -> Result<()> {
+        let saves = self.info()?.number("rdb_saves");
+        self.wait_for("finish saving", SAVE_TIMEOUT, |info| {
+            info.number("rdb_bgsave_in_progress") == 0 || info.number("rdb_saves") != saves
+        })
+        .map(drop)
+    }
+
     /// Runs `BGSAVE` and waits until it has succeeded.
     ///
     /// # Errors

@@ -21,6 +21,8 @@ const ADVICE: &str = "if the server does not permit replication, set `method: sc
 /// # Errors
 /// If the server rejects the request or the connection fails.
 pub fn fetch(mut connection: Connection, server: ServerVersion) -> Result<impl Read> {
+    // PSYNC may join a save that began before this backup, and would then miss the writes since its fork.
+    connection.wait_for_current_save()?;
     negotiate(&mut connection, server).map_err(advise)?;
     connection.send(&cmd("PSYNC").arg("?").arg(-1).get_packed_command())?;
     let input = BufReader::with_capacity(BUFFER_LEN, connection.into_stream());
