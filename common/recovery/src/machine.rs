@@ -113,6 +113,24 @@ impl Run {
         }
     }
 
+    /// After a forced failover: the other site may have continued this run, so only a person may start a step that changes
+    /// a host. `in_progress` lists the steps that an agent is known to execute; their outcomes will tell.
+    pub fn mark_diverged(&mut self, in_progress: &[usize], now: UnixMillis) {
+        for index in 0..self.steps.len() {
+            let step = &mut self.steps[index];
+            let is_open = matches!(step.state, StepState::Pending | StepState::Running | StepState::Failed);
+            let is_safe = step.task.operation.is_repeatable() || step.needs_decision || in_progress.contains(&index);
+            if step.phase != self.phase || !is_open || is_safe {
+                continue;
+            }
+            if step.state == StepState::Pending {
+                step.started_at = now;
+            }
+            let why = "a failover was forced, and the other site may have run this step";
+            self.finish_step(index, StepOutcome::Interrupted(why.into()), now);
+        }
+    }
+
     /// Whether a stop request cancels a job of this step.
     #[must_use]
     pub fn cancels(&self, step: &StepRun, has_started: bool) -> bool {

@@ -45,6 +45,22 @@ fn resume(run: &mut Run, retry: &[&str], skip: &[&str]) -> Result<(), String> {
 }
 
 #[test]
+fn no_command_starts_without_a_decision_after_a_forced_failover() {
+    let mut run = start(&json!([command("a"), command("b"), command("c")]));
+    start_due(&mut run);
+    succeed(&mut run, 0);
+    assert_eq!(start_due(&mut run), ["b"]);
+    run.mark_diverged(&[], 2000);
+    assert!(start_due(&mut run).is_empty());
+    assert_eq!(run.state, RunState::Stopped);
+    assert!(run.steps.iter().all(|step| step.has_run));
+    assert!(resume(&mut run.clone(), &[], &[]).is_err());
+    assert!(resume(&mut run.clone(), &[], &["b"]).is_err());
+    resume(&mut run, &["c"], &["b"]).unwrap();
+    assert_eq!(start_due(&mut run), ["c"]);
+}
+
+#[test]
 fn mistakes_are_explained() {
     let many: Vec<Value> = (0..101).map(|number| command(&format!("s{number}"))).collect();
     for (steps, expected) in [

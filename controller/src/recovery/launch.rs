@@ -43,7 +43,7 @@ pub(super) fn start(view: &CatalogView, run: &mut Run, index: usize, now: UnixMi
         agent,
     };
     let (mut ids, mut jobs) = (Vec::<JobId>::new(), Vec::<NewJob>::new());
-    if step.has_run && matches!(step.task.operation, Operation::Restore(_)) {
+    if step.has_run && !step.jobs.is_empty() && matches!(step.task.operation, Operation::Restore(_)) {
         for (number, id) in step.jobs.iter().enumerate() {
             let job = repeated(view, step, *id)?.map(|order| new_job(number, order));
             ids.push(job.as_ref().map_or(*id, |job| job.id));

@@ -267,6 +267,35 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run, create: &[NewJob], ca
     })
 }
 
+/// Keeps unfinished real runs from repeating what the other side of a forced failover may have done.
+pub(super) fn mark_diverged<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+    for plan in cx.txn.recovery_plans()? {
+        for head in cx.txn.recovery_runs(&plan.name)? {
+            if head.kind != RunKind::Real || head.state.is_over() {
+                continue;
+            }
+            let (mut run, mut in_progress) = (find(cx, head.id)?, Vec::new());
+            for (index, step) in run.steps.iter().enumerate() {
+                if step.state != StepState::Running || step.task.operation.is_repeatable() {
+                    continue;
+                }
+                let mut has_started = false;
+                for id in &step.jobs {
+                    has_started |= cx.txn.job(*id)?.is_some_and(|job| job.started_at != 0);
+                }
+                if has_started {
+                    in_progress.push(index);
+                } else {
+                    cancel_jobs(cx, &step.jobs)?;
+                }
+            }
+            run.mark_diverged(&in_progress, cx.now);
+            save(cx, run)?;
+        }
+    }
+    Ok(())
+}
+
 /// A job that has finished in the meantime keeps its outcome.
 fn cancel_jobs<R: Read>(cx: &mut Context<'_, '_, R>, ids: &[JobId]) -> Outcome<()> {
     for id in ids {

@@ -76,6 +76,7 @@ fn force<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, generation: u64) -> Outc
     }];
     cx.txn.put(vec![keys::ROSTER], &roster)?;
 
+    super::recovery::mark_diverged(cx)?;
     // The former members may have committed these sessions under their sequence numbers.
     for session in cx.txn.open_sessions()? {
         sessions::end(cx, session, SessionState::Closed, "a failover was forced")?;

@@ -158,8 +158,14 @@ fn next_step(report: &RunReport) -> String {
             } else {
                 ""
             };
+            let undecided = report.steps.iter().filter(|step| step.phase == report.phase && step.needs_decision);
+            let others = if undecided.count() > 1 {
+                "; do the same for the other interrupted or failed steps in that command"
+            } else {
+                ""
+            };
             format!(
-                "check {agent}, then run holdfastctl plan resume {plan} with --retry {name}{in_place} or --skip {name}"
+                "find out what step {name} did on agent {agent}, then run: holdfastctl plan resume {plan} with --retry {name}{in_place} or --skip {name}{others}"
             )
         }
     }
