@@ -79,6 +79,17 @@ pub(crate) fn open(work: Work) -> Result<Box<dyn SourceKind>> {
     })
 }
 
+/// Fails if the restore of a Redis snapshot needs a server program and this host has no compatible one.
+pub(crate) async fn check_redis_programs(
+    context: &JobContext,
+    snapshot: &Snapshot,
+    loads: bool,
+) -> Result<()> {
+    holdfast_restore::redis::check_programs(snapshot, redis::programs(&context.config), loads)
+        .await
+        .map_err(crate::restore_job::lift)
+}
+
 /// The restorer for a snapshot's recorded kind, or `None` if it needs none.
 ///
 /// `server` names a running server in `agent.toml` to restore into. `options` is the kind's JSON.

@@ -12,6 +12,7 @@ pub(crate) mod drill;
 pub(crate) mod drill_dir;
 mod files;
 mod findings;
+mod isolation;
 mod made_elsewhere;
 mod queries;
 mod scratch;

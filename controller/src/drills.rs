@@ -12,4 +12,5 @@ mod standing;
 pub(crate) use duty::Drills;
 pub(crate) use html::html;
 pub(crate) use jobs::{new_run, resolve};
+pub(crate) use report::must_start;
 pub(crate) use standing::{Standing, standings};

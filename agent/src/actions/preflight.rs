@@ -6,7 +6,7 @@ use crate::{
     jobs::JobContext,
     restore_job::{self, Opened, allowed, check_target, explained},
     sources,
-    test_restore::blocking,
+    test_restore::{blocking, drill::describe_missing},
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, format_size};
 use holdfast_proto::v1::{
@@ -14,20 +14,23 @@ use holdfast_proto::v1::{
     action_work::Action, step_requirement::Work,
 };
 use holdfast_restore::{
+    Snapshot,
     dump::bin_dirs,
-    postgres::{Backup, RunAs},
+    postgres::{self, Backup, RunAs},
 };
 use rustix::fs::Access;
 use std::{
     collections::{BTreeMap, BTreeSet},
     os::unix::fs::MetadataExt as _,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 /// The catalog keeps this many findings of a job.
 const FINDINGS_MAX: usize = 16;
 /// Precedes the step's name in a finding that does not block the plan.
 const WARNING_PREFIX: &str = "warning: ";
+/// Words in a standby's `options` that may override which files its server needs.
+const OVERRIDING_OPTIONS: [&str; 3] = ["ssl", "librar", "config"];
 
 /// Returns one finding for each step that could not run. `steps` are in the plan's order.
 pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Result<JobResult> {
@@ -37,6 +40,7 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
         built: BTreeSet::new(),
         reserved: BTreeMap::new(),
         warnings: Vec::new(),
+        targets: Vec::new(),
     };
     let (mut findings, mut warnings) = (Vec::new(), Vec::new());
     for step in steps {
@@ -91,6 +95,8 @@ struct Preflight<'c> {
     reserved: BTreeMap<u64, u64>,
     /// What may keep the current step from succeeding.
     warnings: Vec<String>,
+    /// The directories that are restored.
+    targets: Vec<PathBuf>,
 }
 
 impl Preflight<'_> {
@@ -133,10 +139,19 @@ impl Preflight<'_> {
             Some(Action::BuildStandby(build)) => {
                 self.built.insert(build.name.clone());
                 let section = config::standby(&context.config, &build.name, drill)?;
-                let (_, backup) = standby::open(context, section, &build.snapshot).await?;
+                let (opened, backup) = standby::open(context, section, &build.snapshot).await?;
                 server_programs(&backup).await?;
                 match standby::exists_already(section).await {
-                    Ok(false) => self.target(&section.data_dir, standby::is_unfinished(section), bytes),
+                    Ok(false) => {
+                        let in_place = standby::is_unfinished(section);
+                        self.target(&section.data_dir, in_place, bytes)?;
+                        self.tablespaces(&backup, &[], in_place)?;
+                        let options = section.options.as_deref().unwrap_or_default();
+                        if OVERRIDING_OPTIONS.iter().any(|name| options.contains(name)) {
+                            return Ok(());
+                        }
+                        self.server_files(&opened.snapshot, &backup).await
+                    }
                     Err(error) if !self.follows_command => Err(error),
                     _ => Ok(()),
                 }
@@ -156,17 +171,38 @@ impl Preflight<'_> {
     async fn cluster(&mut self, spec: &ClusterRestoreSpec, bytes: u64) -> Result<()> {
         let bytes = if spec.no_space_check { 0 } else { bytes };
         self.target(Path::new(&spec.target), spec.in_place, bytes)?;
-        for (_, dir) in spec.tablespaces.iter().filter_map(|text| text.split_once('=')) {
-            self.target(Path::new(dir), spec.in_place, 0)?;
-        }
         let opened = self.open(&spec.snapshot).await?;
-        match Backup::find(&opened.snapshot).await.map_err(explained)? {
-            Some(backup) if spec.start => server_programs(&backup).await,
-            Some(_) => Ok(()),
-            None => Err(AgentError::Invalid(
-                "the snapshot is not a PostgreSQL backup".into(),
-            )),
+        let backup = Backup::find(&opened.snapshot).await.map_err(explained)?;
+        let backup =
+            backup.ok_or_else(|| AgentError::Invalid("the snapshot is not a PostgreSQL backup".into()))?;
+        self.tablespaces(&backup, &spec.tablespaces, spec.in_place)?;
+        if spec.start {
+            server_programs(&backup).await?;
+            self.server_files(&opened.snapshot, &backup).await?;
         }
+        Ok(())
+    }
+
+    fn tablespaces(&mut self, backup: &Backup, moved: &[String], in_place: bool) -> Result<()> {
+        for tablespace in postgres::tablespace_targets(backup, moved).map_err(explained)? {
+            self.target(&tablespace.dir, in_place, 0)
+                .map_err(|error| AgentError::Invalid(format!("tablespace {}: {error}", tablespace.name)))?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the server's settings name a file that is missing and that no earlier restore provides. After a command,
+    /// which may install it, this is a warning.
+    async fn server_files(&mut self, snapshot: &Snapshot, backup: &Backup) -> Result<()> {
+        let mut missing = postgres::missing_files(snapshot, backup)
+            .await
+            .map_err(explained)?;
+        missing.retain(|file| !self.targets.iter().any(|dir| file.path.starts_with(dir)));
+        match describe_missing(&missing) {
+            Some(text) if !self.follows_command => return Err(AgentError::Invalid(text)),
+            text => self.warnings.extend(text),
+        }
+        Ok(())
     }
 
     async fn source(&mut self, spec: &SourceRestoreSpec, bytes: u64) -> Result<()> {
@@ -190,7 +226,12 @@ impl Preflight<'_> {
         if let Some(restorer) = restorer.filter(|_| kind == holdfast_dump::KIND && server.is_some()) {
             self.warnings = contents::dump(context, &snapshot, restorer).await;
         }
-        source_programs(context, kind, server, &spec.options)
+        if kind == holdfast_redis::KIND {
+            let options: serde_json::Value = serde_json::from_str(&spec.options).unwrap_or_default();
+            let loads = server.is_some() || options["start"] == true;
+            sources::check_redis_programs(context, &snapshot, loads).await?;
+        }
+        source_programs(context, kind, server)
     }
 
     /// Fails if the agent cannot read the snapshot or lacks its keys.
@@ -201,6 +242,7 @@ impl Preflight<'_> {
 
     fn target(&mut self, dir: &Path, in_place: bool, bytes: u64) -> Result<()> {
         check_target(dir, &allowed(self.context))?;
+        self.targets.push(dir.to_owned());
         let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
         let is_occupied = entries.any(|entry| entry.file_name() != "lost+found");
         if is_occupied && !in_place && !self.follows_command {
@@ -250,10 +292,9 @@ async fn server_programs(backup: &Backup) -> Result<()> {
 }
 
 /// Fails if a program is missing that the restore of this kind of source runs.
-fn source_programs(context: &JobContext, kind: &str, server: Option<&str>, options: &str) -> Result<()> {
+fn source_programs(context: &JobContext, kind: &str, server: Option<&str>) -> Result<()> {
     let config = &context.config;
     let is_installed = |name: &str| bin_dirs().iter().any(|dir| dir.join(name).is_file());
-    let options: serde_json::Value = serde_json::from_str(options).unwrap_or_default();
     let missing = match kind {
         holdfast_restore::git::KIND if !is_installed("git") => "git",
         holdfast_dump::KIND => {
@@ -265,19 +306,6 @@ fn source_programs(context: &JobContext, kind: &str, server: Option<&str>, optio
                 return Ok(());
             }
             "pg_restore"
-        }
-        holdfast_redis::KIND if server.is_some() || options["start"] == true => {
-            let mut configured = config
-                .redis
-                .values()
-                .filter_map(|section| section.server_program.as_ref());
-            if is_installed("redis-server")
-                || is_installed("valkey-server")
-                || configured.any(|path| path.is_file())
-            {
-                return Ok(());
-            }
-            "redis-server or valkey-server"
         }
         holdfast_restore::command::KIND => {
             for (name, section) in &config.command {

@@ -96,7 +96,7 @@ pub(super) fn restorer(config: &Config, server: Option<&str>, options: Options) 
     })
 }
 
-fn programs(config: &Config) -> Vec<PathBuf> {
+pub(super) fn programs(config: &Config) -> Vec<PathBuf> {
     let configured = config
         .redis
         .values()

@@ -1,5 +1,5 @@
 //! The restore of a recovery drill. It writes only below the drill's scratch directory, and leaves the result there for
-//! the drill's checks. A PostgreSQL server is isolated as in a test restore, so it cannot archive WAL or reach production.
+//! the drill's checks. A PostgreSQL server does not archive WAL, and is isolated as `isolation` describes.
 
 use super::{
     blocking, drill_dir,
@@ -14,12 +14,14 @@ use crate::{
     restore_job::{self, OneStore, aim, counts, explained, gaps},
     sources,
 };
-use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, count_of};
-use holdfast_net::Fault;
+use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, count_of};
+use holdfast_net::{Fault, drill_report::CANNOT_START};
 use holdfast_postgres::TargetAction;
-use holdfast_proto::v1::{DrillRestoreWork, JobResult, RunStats};
+use holdfast_proto::v1::{CheckFinding, DrillRestoreWork, JobResult, RunStats};
 use holdfast_restore::{
-    AllowedTargets, Layout, Owners, Progress, RestoreOptions, Snapshot, postgres::Backup, restore, restorer,
+    AllowedTargets, Layout, Owners, Progress, RestoreOptions, Snapshot,
+    postgres::{self, Backup, MissingFile, Tablespace},
+    restore, restorer,
 };
 use std::sync::Arc;
 
@@ -140,7 +142,62 @@ async fn restore_into(
     result
         .findings
         .extend(sources::findings("result", Vec::from_iter(summary)));
+    if result.state == "succeeded" {
+        let missing = postgres::missing_files(&opened.snapshot, &backup).await;
+        let obstacle = describe_missing(&missing.map_err(explained)?);
+        let mut notes = result
+            .test
+            .as_ref()
+            .map(|test| test.notes.clone())
+            .unwrap_or_default();
+        notes.extend(overrides(&backup));
+        result
+            .findings
+            .extend(sources::findings(CANNOT_START, Vec::from_iter(obstacle)));
+        result.findings.extend(sources::findings("note", notes));
+    }
     Ok(result)
+}
+
+/// Why PostgreSQL would not start, and what to do; `None` if no file is missing.
+pub(crate) fn describe_missing(files: &[MissingFile]) -> Option<String> {
+    let names: Vec<String> = files.iter().map(ToString::to_string).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "PostgreSQL would not start with the backed-up settings, because its user cannot read {} on this host; \
+             install what is missing",
+            names.join(", ")
+        )
+    })
+}
+
+/// How the drill's server differs from that of a real recovery.
+fn overrides(backup: &Backup) -> Vec<String> {
+    let mut notes = vec![
+        "the drill replaced the backed-up settings and pg_hba.conf, so TLS, authentication, preloaded libraries, \
+         memory settings, archiving and replication were not tested"
+            .to_owned(),
+    ];
+    if backup.manifest.tablespaces.iter().any(Tablespace::is_outside) {
+        notes.push(
+            "tablespaces were restored into scratch space, so their real paths were not tested; `plan check` examines them"
+                .into(),
+        );
+    }
+    notes
+}
+
+/// A drill does not start Redis, but reports whether this host could.
+async fn redis_findings(context: &JobContext, snapshot: &Snapshot) -> Result<Vec<CheckFinding>> {
+    let (label, text) = match sources::check_redis_programs(context, snapshot, true).await {
+        Ok(()) => (
+            "note",
+            "a compatible Redis server is installed, but it was not started, so the RTO excludes loading the data".into(),
+        ),
+        Err(error) if error.kind() == ErrorKind::Unsupported => (CANNOT_START, error.to_string()),
+        Err(error) => return Err(error),
+    };
+    Ok(sources::findings(label, vec![text]).collect())
 }
 
 async fn restore_files(
@@ -197,10 +254,14 @@ async fn restore_files(
         restored = restoring => restored?,
         never = restore_job::follow(context, &progress) => match never {},
     };
+    let mut findings: Vec<_> = sources::findings("result", vec![summary]).collect();
+    if kind.is_some_and(|kind| kind.as_str() == holdfast_redis::KIND) {
+        findings.extend(redis_findings(context, snapshot).await?);
+    }
     Ok(JobResult {
         state: "succeeded".into(),
         stats: Some(stats),
-        findings: sources::findings("result", vec![summary]).collect(),
+        findings,
         ..JobResult::default()
     })
 }

@@ -4,7 +4,7 @@ use super::{
     amcheck, blocking,
     collations::Elsewhere,
     findings::Findings,
-    made_elsewhere,
+    isolation, made_elsewhere,
     queries::{Known, Server},
     scratch::{self, Scratch},
     settings, stopped, verdict,
@@ -228,7 +228,8 @@ impl Trial<'_> {
         self.write_settings(&data)?;
         made_elsewhere::refuse(&restored.made_elsewhere)?;
         let network = match run_as.try_without_network() {
-            Ok(()) => Network::None,
+            Ok(()) if self.checks_data => Network::None,
+            Ok(()) => Network::Isolated,
             Err(why) => {
                 report.notes.push(format!(
                     "the server ran without network isolation (it did not listen on any address): {why}"
@@ -275,9 +276,21 @@ impl Trial<'_> {
         tracing::debug!(target: "holdfast::phase", phase = "test-check");
         let began = Instant::now();
         self.look(run_as, &mut report, findings).await?;
+        if !self.checks_data {
+            report.notes.extend(self.isolation(network).await?);
+        }
         report.check_ms = millis(began.elapsed());
         verdict::check_tried(&report, findings)?;
         Ok(verdict::looked_at(report, std::mem::take(findings)))
+    }
+
+    async fn isolation(&self, network: Network) -> Result<Option<String>> {
+        let server = Server {
+            socket: &self.socket(),
+            port: settings::PORT,
+            cancel: &self.context.cancel,
+        };
+        isolation::examine(&server, &self.roles(), network).await
     }
 
     /// Files of settings that are ours, and a directory for the socket that only the server's user and root enter.

@@ -3,6 +3,9 @@
 use holdfast_core::ClusterId;
 use serde::{Deserialize, Serialize};
 
+/// The label of an agent's finding that a real recovery could not start the restored server on its host.
+pub const CANNOT_START: &str = "cannot-start";
+
 /// The result of a drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

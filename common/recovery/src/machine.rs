@@ -118,8 +118,12 @@ impl Run {
     pub fn mark_diverged(&mut self, in_progress: &[usize], now: UnixMillis) {
         for index in 0..self.steps.len() {
             let step = &mut self.steps[index];
-            let is_open = matches!(step.state, StepState::Pending | StepState::Running | StepState::Failed);
-            let is_safe = step.task.operation.is_repeatable() || step.needs_decision || in_progress.contains(&index);
+            let is_open = matches!(
+                step.state,
+                StepState::Pending | StepState::Running | StepState::Failed
+            );
+            let is_safe =
+                step.task.operation.is_repeatable() || step.needs_decision || in_progress.contains(&index);
             if step.phase != self.phase || !is_open || is_safe {
                 continue;
             }

@@ -31,6 +31,7 @@ mod own_files;
 mod owner;
 mod owner_view;
 mod plan;
+mod prerequisites;
 mod process;
 mod recovery;
 mod replay_end;
@@ -57,6 +58,7 @@ pub use data_dir::DataDir;
 pub use error::PostgresError;
 pub use manifest::{DamagedBlock, Manifest, Tablespace};
 pub use plan::{Begin, Plan, TablespaceTarget};
+pub use prerequisites::{MissingFile, missing_files};
 pub use recovery::{NO_ARCHIVE, RecoverTo, SegmentSet, Way, way};
 pub use run_as::{Network, RunAs};
 pub use saved_config::{ConfigPaths, SavedConfig};
@@ -107,6 +109,15 @@ pub struct Request {
     pub checks_space: bool,
     /// Where the cluster may lie, its tablespaces and those that replay makes included; none: wherever it is sent.
     pub allowed: Option<AllowedTargets>,
+}
+
+/// Where a restore would put the tablespaces that lie outside the data directory. `moved` is as in [`Request::tablespaces`].
+///
+/// # Errors
+/// `Invalid` for a mapping that matches no tablespace or several.
+pub fn tablespace_targets(backup: &Backup, moved: &[String]) -> Result<Vec<TablespaceTarget>> {
+    let moved: Vec<OsString> = moved.iter().map(Into::into).collect();
+    Ok(plan::targets_of(&backup.manifest, &moved)?)
 }
 
 /// Makes a data directory of a snapshot. Of `options`, what says where and what is not used: the whole cluster goes

@@ -11,12 +11,12 @@ pub use keys::KeySelection;
 pub use program::{Program, installed_programs};
 
 use crate::{
-    Result,
+    Result, Snapshot,
     restorer::{Report, RestoreJob, Restorer},
 };
 use backup::Backup;
 use data_dir::DirectoryRestore;
-use holdfast_redis::InstanceConfig;
+use holdfast_redis::{InstanceConfig, manifest};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -40,6 +40,27 @@ pub struct RedisRestorer {
     pub programs: Vec<PathBuf>,
     /// Additional arguments for a server that is started with `options.start`.
     pub server_arguments: Vec<String>,
+}
+
+/// Checks that one of `programs` can load the snapshot, if the restore runs a server. `loads` says that the caller starts one
+/// or restores into one; a snapshot with an AOF always needs one.
+///
+/// # Errors
+/// `Unsupported` if none can; those of reading the snapshot.
+pub async fn check_programs(snapshot: &Snapshot, programs: Vec<PathBuf>, loads: bool) -> Result<()> {
+    let this = snapshot.clone();
+    snapshot
+        .reader()
+        .blocking(move |opener| {
+            let bytes = this.read_small(opener, manifest::PATH.as_bytes(), manifest::LEN_MAX)?;
+            let shards = manifest::Manifest::parse(&bytes.unwrap_or_default())?.shards;
+            if loads || shards.iter().any(|shard| shard.aof_parts > 0) {
+                let servers: Vec<_> = shards.iter().map(|shard| shard.server).collect();
+                Program::select(&programs, &servers, &[])?;
+            }
+            Ok(())
+        })
+        .await
 }
 
 impl RedisRestorer {

@@ -25,6 +25,8 @@ pub(super) fn build(
     };
     let (rto, rpo) = (measure(run.rto()), measure(run.rpo()));
     let mut findings = Vec::from_iter((!is_recovered).then(|| run.reason.clone()));
+    let (problems, warnings): (Vec<_>, Vec<_>) = run.findings.iter().partition(|finding| finding.is_blocking);
+    findings.extend(problems.iter().map(ToString::to_string));
     for job in cleanup.iter().filter(|job| job.state != JobState::Succeeded) {
         findings.push(format!(
             "scratch data may remain on agent {}: {}",
@@ -37,16 +39,18 @@ pub(super) fn build(
             findings.push(format!("the {name} was {}", measure.text()));
         }
     }
-    findings.extend(run.findings.iter().map(ToString::to_string));
+    findings.extend(warnings.iter().map(ToString::to_string));
     let mut steps = Vec::new();
     for task in run.plan.tasks() {
         let executed = run.steps.iter().find(|step| step.task.name == task.name);
         findings.extend(limitation(&task, executed));
+        findings.extend(executed.and_then(|step| other_agents(&task, step)));
         steps.push(executed.map_or_else(|| skipped_step(&task), executed_step));
     }
     steps.extend(cleanup.iter().map(cleanup_step));
     let verdict = match run.state {
         _ if cleanup.iter().any(|job| job.state != JobState::Succeeded) => Verdict::Failed,
+        RunState::Succeeded if !problems.is_empty() => Verdict::Failed,
         RunState::Succeeded if rto.is_missed() || rpo.is_missed() => Verdict::MissedTarget,
         RunState::Succeeded => Verdict::Passed,
         RunState::Abandoned => Verdict::Stopped,
@@ -88,11 +92,55 @@ fn limitation(task: &Task, executed: Option<&StepRun>) -> Option<String> {
         )),
         Operation::Restore(step) if step.targets().iter().any(|target| target.into.is_some()) => {
             Some(format!(
-                "step {name} restored files instead of loading a server, so the RTO excludes the time to load them"
+                "step {name} restored files but did not load them into a server, so loading was not tested and the RTO excludes it"
             ))
         }
+        Operation::Promote(_) => Some(format!(
+            "step {name} restored a backup instead of promoting the standby, so the standby and its lag were not tested"
+        )),
+        Operation::Standby(_) if restores => Some(format!(
+            "step {name} restored the backup but did not connect to the primary, so replication was not tested"
+        )),
         _ => None,
     }
+}
+
+/// Names the agents that restore in a real recovery but not in the drill.
+fn other_agents(task: &Task, executed: &StepRun) -> Option<String> {
+    let used = executed.task.operation.agents();
+    let planned = task.operation.agents();
+    let unused = planned.iter().filter(|agent| !used.contains(agent));
+    let names: Vec<String> = unused.map(ToString::to_string).collect();
+    (executed.task.operation.recovers_data() && !names.is_empty()).then(|| {
+        format!(
+            "step {} ran on another agent, so {} was not tested",
+            task.name,
+            names.join(", ")
+        )
+    })
+}
+
+/// Whether a real recovery would start a server for this job's source on the same agent, in the state that the drill found.
+/// An earlier command or restore on that agent may install what the server needs.
+pub(crate) fn must_start(run: &Run, index: usize, job: &Job) -> bool {
+    let tasks = run.plan.tasks();
+    let Some(task) = tasks.iter().find(|task| task.name == run.steps[index].task.name) else {
+        return false;
+    };
+    let Operation::Restore(step) = &task.operation else {
+        return false;
+    };
+    let may_be_prepared = tasks.iter().any(|earlier| {
+        earlier.stage < task.stage
+            && matches!(earlier.operation, Operation::Command(_) | Operation::Restore(_))
+            && earlier.operation.agents().contains(&job.agent)
+    });
+    !may_be_prepared
+        && step.targets().iter().any(|target| {
+            (target.start || target.into.is_some())
+                && target.agent.as_ref() == Some(&job.agent)
+                && target.source.as_ref() == Some(&job.source)
+        })
 }
 
 fn executed_step(step: &StepRun) -> Step {

@@ -6,10 +6,12 @@ use crate::{
         CatalogView,
         model::{Job, JobOutcome, JobState, JobWork},
     },
+    drills,
     error::Result,
     recovery_restore,
 };
 use holdfast_core::{count_of, format_size};
+use holdfast_net::drill_report::CANNOT_START;
 use holdfast_policy::words;
 use holdfast_recovery::{Finding, Operation, Run, StepOutcome, StepRun};
 
@@ -87,11 +89,12 @@ fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
         for note in notes.filter(|note| note.what != "result") {
             // The lists of restored paths are ordinary output, not warnings.
             if note.what != "plan" || note.why.starts_with("the target refused") {
+                let is_blocking = note.what == CANNOT_START && drills::must_start(run, index, job);
                 run.add_finding(Finding::new(
                     &subject,
                     &note.why,
                     &in_plan_terms(&note.fix),
-                    false,
+                    is_blocking,
                 ));
             }
         }

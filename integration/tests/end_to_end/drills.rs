@@ -3,7 +3,7 @@
 use crate::metrics::get;
 use holdfast_integration::{
     harness::{
-        Archiving, Cluster, Options, Output, Receiver,
+        Archiving, Cluster, Options, Output, Receiver, Server,
         archiving::{AGENT, SOURCE},
         entries, free_port, restored_root,
     },
@@ -114,7 +114,9 @@ impl Shop {
              [check.live]\npostgres = '{connection}'\n\
              [action.serve]\nrun = 'grep paid {} && (sleep 1000 &)'\ndrill = true\n\
              [check.orders]\npostgres = 'host={{drill_dir}}/db/s user=postgres dbname=postgres'\n\
-             query = 'SELECT count(*) FROM orders'\nequals = '3'\ndrill = true\n",
+             query = 'SELECT count(*) FROM orders'\nequals = '3'\ndrill = true\n\
+             [check.audit]\npostgres = 'host={{drill_dir}}/db/s user=postgres dbname=postgres'\n\
+             query = 'SELECT audit()'\ndrill = true\n",
             uploads.display(),
             invoice.display()
         );
@@ -122,6 +124,10 @@ impl Shop {
             let mut config: toml::Table = (text + &sections).parse().unwrap();
             config.insert("scratch".into(), scratch.to_str().unwrap().into());
             config.insert("allow".into(), vec![base.to_str().unwrap()].into());
+            config.insert(
+                "restore_targets".into(),
+                vec![base.join("real").to_str().unwrap()].into(),
+            );
             toml::to_string(&config).unwrap()
         });
         let cluster = &world.cluster;
@@ -228,6 +234,72 @@ fn a_drill_proves_the_backups_and_leaves_production_unchanged() {
     assert_eq!(world.kept(), archive);
     assert_eq!(world.server.query("SELECT pg_postmaster_start_time()"), started);
     assert_eq!(world.server.number("SELECT count(*) FROM orders"), 3);
+}
+
+#[test]
+fn a_drill_cannot_reach_production_and_reports_what_a_real_start_lacks() {
+    let shop = Shop::start();
+    let (world, cluster) = (&shop.world, &shop.world.cluster);
+    let (server, certificate, tablespace) = (&world.server, world.path("absent.crt"), world.path("ts"));
+    Server::make_dir(&tablespace);
+    // The running server does not read these settings.
+    for statement in [
+        format!(
+            "CREATE EXTENSION dblink; CREATE FUNCTION audit() RETURNS text LANGUAGE plpgsql AS $$ BEGIN \
+             RETURN dblink_exec('{}', 'INSERT INTO orders VALUES (9)'); \
+             EXCEPTION WHEN OTHERS THEN RETURN 'refused'; END $$",
+            server.connection()
+        ),
+        format!("CREATE TABLESPACE ts LOCATION '{}'", tablespace.display()),
+        format!("ALTER SYSTEM SET ssl_cert_file = '{}'", certificate.display()),
+        "ALTER SYSTEM SET ssl = on".into(),
+        "ALTER SYSTEM SET shared_preload_libraries = plpgsql, absent_library".into(),
+    ] {
+        server.execute(&statement);
+    }
+    assert_eq!(server.query("SELECT audit()"), "INSERT 0 1");
+    let _ = cluster.backup(SOURCE).ok();
+    world.archive_all();
+    let real = world.path("real");
+    let apply = |options: &str| {
+        cluster.apply(&format!(
+            "kind: RecoveryPlan\nname: shop\nsteps:\n\
+             - {{name: db, restore: {{source: db1/main, agent: db1, to: {}/data, start: true{options}}}}}\n\
+             - {{name: audit, check: {{agent: db1, name: live}}, drill: {{check: {{agent: db1, name: audit}}}}}}\n",
+            real.display()
+        ));
+    };
+    let check = || cluster.ctl(["plan", "check", "shop"]).expect_code(4).text();
+    let missing = [
+        "absent.crt (ssl_cert_file)",
+        "server.key (ssl_key_file)",
+        "absent_library",
+    ];
+    apply("");
+    let text = check();
+    assert!(text.contains("tablespace ts"), "{text}");
+    apply(&format!(", tablespaces: ['ts={}/ts']", real.display()));
+    let text = check();
+    assert!(
+        missing.iter().all(|name| text.contains(name)) && !text.contains("plpgsql"),
+        "{text}"
+    );
+
+    let report = drill(cluster, "shop").expect_code(1).json();
+    assert_eq!(server.number("SELECT count(*) FROM orders"), 2);
+    let findings = report["findings"].to_string();
+    assert!(findings.contains("the cluster uses dblink"), "{report:#}");
+    // A host without network namespaces refuses this cluster instead.
+    if !findings.contains("cannot create a network namespace") {
+        assert_eq!(states(&report), "db=succeeded audit=succeeded cleanup=succeeded");
+        for text in missing
+            .into_iter()
+            .chain(["replaced the backed-up settings", "tablespaces"])
+        {
+            assert!(findings.contains(text), "{report:#}");
+        }
+    }
+    assert_clean(&shop.scratch);
 }
 
 fn altered_reports_fail_verification(cluster: &Cluster) {

@@ -3,7 +3,7 @@
 use super::{Manifest, PostgresError, Request, Tablespace, manifest::LOCATION_MAX};
 use holdfast_postgres::SystemId;
 use std::{
-    ffi::OsStr,
+    ffi::{OsStr, OsString},
     os::unix::ffi::OsStrExt as _,
     path::{Component, Path, PathBuf},
 };
@@ -96,9 +96,17 @@ pub(super) fn targets(
     manifest: &Manifest,
     request: &Request,
 ) -> Result<Vec<TablespaceTarget>, PostgresError> {
+    targets_of(manifest, &request.tablespaces)
+}
+
+/// As [`targets`], given only the request's mappings.
+pub(super) fn targets_of(
+    manifest: &Manifest,
+    mappings: &[OsString],
+) -> Result<Vec<TablespaceTarget>, PostgresError> {
     let outside: Vec<&Tablespace> = manifest.tablespaces.iter().filter(|t| t.is_outside()).collect();
     let mut moved: Vec<Option<PathBuf>> = vec![None; outside.len()];
-    for text in &request.tablespaces {
+    for text in mappings {
         let (at, dir) = mapping(&outside, text)?;
         if let Some(other) = moved[at].replace(dir.clone())
             && other != dir

@@ -9,6 +9,8 @@ use std::{
 
 /// Of util-linux: sets supplementary groups, which the standard library cannot.
 const SETPRIV: &str = "/usr/bin/setpriv";
+/// libpq uses a Unix socket only if the server runs as this user. No user name contains a colon.
+const NO_PEER: &str = "nobody: this is a Holdfast drill";
 
 /// Whom a directory belongs to: servers run as nobody else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +28,8 @@ pub enum Network {
     Shared,
     /// Nothing: it runs in a network namespace of its own. Sockets in the file system work.
     None,
+    /// As `None`, and libpq also refuses Unix sockets, so `postgres_fdw` and `dblink` cannot reach a server on this host.
+    Isolated,
 }
 
 impl RunAs {
@@ -53,7 +57,7 @@ impl RunAs {
                 }
                 command
             }
-            Network::None => {
+            Network::None | Network::Isolated => {
                 let mut command = Command::new("unshare");
                 command.args(self.unshare_arguments(is_root)).arg(program);
                 command
@@ -61,6 +65,9 @@ impl RunAs {
         };
         for name in holdfast_core::OWN_ENVIRONMENT {
             command.env_remove(name);
+        }
+        if network == Network::Isolated {
+            command.env("PGREQUIREPEER", NO_PEER);
         }
         command.stdin(Stdio::null());
         command

@@ -161,7 +161,7 @@ impl<'r> DirectoryRestore<'r> {
             report.notes.push(format!("start each shard with `redis-server --dir {} --cluster-enabled yes`, then join them with CLUSTER MEET", dir.display()));
         } else {
             report.notes.push(format!(
-                "start the server with: redis-server --dir {}",
+                "no server was started; start it with: redis-server --dir {}",
                 dir.display()
             ));
         }

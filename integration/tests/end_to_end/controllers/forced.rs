@@ -181,6 +181,16 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     files.snapshots.remove(0);
     wait_for_refusal(cluster, &FORCE, "a forced failover is refused");
 
+    // The standby cannot know whether the primary site continues this run.
+    cluster.apply(
+        "kind: RecoveryPlan\nname: move\nsteps:\n- {name: ask, approval: {}}\n\
+         - {name: switch, command: {agent: web1, name: switch}}\n",
+    );
+    wait::until("the run to start", || {
+        let output = cluster.ctl(["plan", "run", "move", "--detach"]);
+        (output.code == 0 || output.stderr.contains("unfinished run")).then_some(())
+    });
+
     // The standby's store is full. It misses a snapshot and a rewritten pack, while its catalog keeps up.
     cluster.wait_in_sync();
     restart_standby(cluster, &mut members, "\"1MiB\"", "\"100000GiB\"");
@@ -214,6 +224,7 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     let _ = force(cluster).ok();
     assert!(force(cluster).ok().stderr.contains("already forced"));
     assert!(is_paused(cluster));
+    wait_for_refusal(cluster, &["plan", "resume", "move"], "--retry switch");
     assert_refused(&cluster.ctl(["gc"]), PAUSED);
     assert_refused(&cluster.ctl(["site", "failback"]), "ctl1, ctl2 must be imported");
     let status = retried(cluster, &["status"]);

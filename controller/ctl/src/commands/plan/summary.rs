@@ -158,7 +158,10 @@ fn next_step(report: &RunReport) -> String {
             } else {
                 ""
             };
-            let undecided = report.steps.iter().filter(|step| step.phase == report.phase && step.needs_decision);
+            let undecided = report
+                .steps
+                .iter()
+                .filter(|step| step.phase == report.phase && step.needs_decision);
             let others = if undecided.count() > 1 {
                 "; do the same for the other interrupted or failed steps in that command"
             } else {

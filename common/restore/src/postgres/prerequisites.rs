@@ -1,0 +1,195 @@
+//! What the backed-up settings require of the host that starts the server: TLS files and preloaded libraries.
+
+use super::{
+    Backup, DATA, PostgresError, SavedConfig, owner,
+    owner_view::OwnerView,
+    programs,
+    saved_config::{FILES, MAIN},
+};
+use crate::{BlobOpener, RestoreError, RestoreOptions, Result, Snapshot};
+use holdfast_core::limits::PG_SETTINGS_MAX;
+use holdfast_postgres::{ConfigFiles, ConfigSyntax, FlatConfig, SettingsFile};
+use std::{
+    cell::RefCell,
+    ffi::OsString,
+    fmt, io,
+    os::unix::ffi::{OsStrExt as _, OsStringExt as _},
+    path::{Path, PathBuf},
+};
+
+const AUTO: &str = "postgresql.auto.conf";
+const PRELOAD: &str = "shared_preload_libraries";
+/// Most libraries that are examined.
+const LIBRARIES_MAX: usize = 64;
+/// Where installations keep their libraries, relative to the parent of `bin`.
+const LIBRARY_DIRS: [&str; 5] = ["lib", "lib/postgresql", "lib/pgsql", "lib64", "lib64/pgsql"];
+
+/// A file without which the server does not start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MissingFile {
+    /// The setting that names it.
+    pub setting: &'static str,
+    /// Its path or name, as in the setting.
+    pub path: PathBuf,
+}
+
+impl fmt::Display for MissingFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let path = crate::shown(self.path.as_os_str().as_bytes());
+        write!(f, "{path} ({})", self.setting)
+    }
+}
+
+/// The files that the backed-up settings name, but that neither the snapshot nor this host provides.
+///
+/// # Errors
+/// If the snapshot cannot be read, or its owner has no account on this host.
+pub async fn missing_files(snapshot: &Snapshot, backup: &Backup) -> Result<Vec<MissingFile>> {
+    let (this, major) = (snapshot.clone(), backup.manifest.version);
+    snapshot
+        .reader()
+        .blocking(move |opener| find(opener, &this, major))
+        .await
+}
+
+fn find(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) -> Result<Vec<MissingFile>> {
+    let saved = SavedConfig::read(opener, snapshot)?
+        .map(|saved| saved.contents)
+        .unwrap_or_default();
+    let auto = snapshot.read_small(opener, format!("{DATA}/{AUTO}").as_bytes(), PG_SETTINGS_MAX)?;
+    let main = saved.get(MAIN).cloned().unwrap_or_else(|| {
+        let files = SnapshotFiles(snapshot, RefCell::new(&mut *opener));
+        FlatConfig::read(&Path::new(DATA).join(MAIN), ConfigSyntax::Settings, &files).text
+    });
+    let parse = |text: &[u8]| {
+        SettingsFile::parse(text).map_err(|source| PostgresError::File {
+            what: "its settings".into(),
+            source,
+        })
+    };
+    let (auto, main) = (parse(&auto.unwrap_or_default())?, parse(&main)?);
+    let value = |name: &str| auto.get(name).or_else(|| main.get(name));
+    let owner = owner::of(snapshot, RestoreOptions::default().owners)?.0.run_as();
+
+    let mut missing = Vec::new();
+    let uses_tls = value("ssl").is_some_and(|text| is_on(&text));
+    for (setting, name, syntax) in FILES {
+        if !uses_tls || syntax.is_some() || saved.contains_key(name) {
+            continue;
+        }
+        let path = PathBuf::from(value(setting).unwrap_or_else(|| default_file(setting).into()));
+        let is_present = if path.is_absolute() {
+            OwnerView::of(owner).open(&path).is_ok()
+        } else if path.as_os_str().is_empty() || path.starts_with("..") {
+            // Unused, or relative to a target that is not known here.
+            true
+        } else {
+            match snapshot.lookup_blocking(opener, &normalized(&Path::new(DATA).join(&path))) {
+                Err(RestoreError::NoSuchPath(_)) => false,
+                found => found.map(|_| true)?,
+            }
+        };
+        if !is_present {
+            missing.push(MissingFile { setting, path });
+        }
+    }
+    if let Some(names) = value(PRELOAD).filter(|names| !names.is_empty())
+        && let Some(libdir) = programs(major, owner).and_then(|bin| library_dir(&bin))
+    {
+        let search = value("dynamic_library_path").unwrap_or_else(|| "$libdir".into());
+        missing.extend(missing_libraries(&names, &search, &libdir));
+    }
+    Ok(missing)
+}
+
+fn default_file(setting: &str) -> &'static str {
+    match setting {
+        "ssl_cert_file" => "server.crt",
+        "ssl_key_file" => "server.key",
+        _ => "",
+    }
+}
+
+/// PostgreSQL accepts any unambiguous prefix of a Boolean value.
+fn is_on(text: &str) -> bool {
+    let text = text.to_ascii_lowercase();
+    text == "on" || text == "1" || text.starts_with(['t', 'y'])
+}
+
+/// The server's `$libdir`, which always contains PL/pgSQL. `None` for an unknown layout.
+fn library_dir(bin: &Path) -> Option<PathBuf> {
+    let program = bin.join("postgres").canonicalize().ok()?;
+    let prefix = program.parent()?.parent()?;
+    let mut dirs = LIBRARY_DIRS.iter().map(|dir| prefix.join(dir));
+    dirs.find(|dir| dir.join("plpgsql.so").is_file())
+}
+
+fn missing_libraries(names: &str, search: &str, libdir: &Path) -> Vec<MissingFile> {
+    let is_installed = |path: &str| {
+        let path = path.replacen("$libdir", &libdir.to_string_lossy(), 1);
+        // A relative path is in the data directory, which is not examined.
+        !path.starts_with('/') || Path::new(&path).is_file() || Path::new(&format!("{path}.so")).is_file()
+    };
+    let is_found = |name: &str| {
+        if name.contains('/') {
+            is_installed(name)
+        } else {
+            search
+                .split(':')
+                .any(|dir| is_installed(&format!("{dir}/{name}")))
+        }
+    };
+    names
+        .split(',')
+        .take(LIBRARIES_MAX)
+        .map(|name| name.trim().trim_matches('"'))
+        .filter(|name| !name.is_empty() && !is_found(name))
+        .map(|name| MissingFile {
+            setting: PRELOAD,
+            path: name.into(),
+        })
+        .collect()
+}
+
+/// The path without `.` components.
+fn normalized(path: &Path) -> Vec<u8> {
+    path.components().collect::<PathBuf>().into_os_string().into_vec()
+}
+
+/// The configuration files in a snapshot.
+struct SnapshotFiles<'s>(&'s Snapshot, RefCell<&'s mut BlobOpener>);
+
+impl ConfigFiles for SnapshotFiles<'_> {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        self.0
+            .read_small(&mut self.1.borrow_mut(), &normalized(path), PG_SETTINGS_MAX)
+            .map_err(|error| io::Error::other(error.to_string()))?
+            .ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<OsString>> {
+        let entries = self
+            .0
+            .list_blocking(&mut self.1.borrow_mut(), &normalized(dir))
+            .map_err(|error| io::Error::other(error.to_string()))?;
+        Ok(entries
+            .into_iter()
+            .map(|found| OsString::from_vec(found.entry.name))
+            .collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn libraries_are_found_as_the_server_finds_them() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("here.so"), "").unwrap();
+        let names = r#"here, "here.so",$libdir/here, absent, $libdir/gone"#;
+        let missing = missing_libraries(names, "/nonexistent:$libdir", dir.path());
+        let paths: Vec<&Path> = missing.iter().map(|file| file.path.as_path()).collect();
+        assert_eq!(paths, [Path::new("absent"), Path::new("$libdir/gone")]);
+    }
+}
