@@ -46,7 +46,7 @@ pub(super) fn findings(
         let problem = format!(
             "WAL segment {} of {source} is missing from the archive, so replay cannot continue after {}",
             gap.segment,
-            time(*until)
+            time(gap.safe_target.max(*until))
         );
         let remedy = format!(
             "take a backup (`holdfastctl backup run {source}`) or, if the server is lost, recover to a time before \

@@ -168,7 +168,7 @@ fn next_step(report: &RunReport) -> String {
                 ""
             };
             format!(
-                "find out what step {name} did on agent {agent}, then run: holdfastctl plan resume {plan} with --retry {name}{in_place} or --skip {name}{others}"
+                "find out what step {name} did on agent {agent}, then run: holdfastctl plan resume {plan} with --retry {name}{in_place} to repeat it, or --skip {name} if you completed it by hand{others}"
             )
         }
     }
