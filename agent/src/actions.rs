@@ -6,6 +6,7 @@ pub mod config;
 mod contents;
 mod ledger;
 mod monitor;
+mod obstacles;
 mod preflight;
 mod promote;
 mod replica;
@@ -40,7 +41,7 @@ pub(crate) async fn run(context: &JobContext, work: &ActionWork) -> Result<JobRe
         }
         Some(Action::BuildStandby(build)) => {
             let section = config::standby(config, &build.name, drill)?;
-            return standby::build(context, section, &build.snapshot).await;
+            return standby::build(context, section, build).await;
         }
         Some(Action::Promote(promote)) => {
             let section = config::standby(config, &promote.name, drill)?;

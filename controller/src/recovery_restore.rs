@@ -112,6 +112,10 @@ pub fn resolve_known(
                          group up, or restore it in a separate step"
                 ))
             })?,
+            None if settings.timeline.is_some() => {
+                let timeline = settings.timeline.map_or(0, u32::from);
+                postgres::select_on_timeline(view, name, timeline, bounds, warnings)?
+            }
             None if kind == Kind::Postgres && replay == Replay::Latest => {
                 postgres::select(view, &source, bounds, warnings)?
             }
@@ -179,6 +183,14 @@ pub fn measure(view: &impl Queries, point: &RecoveryPoint, job: &Job) -> Result<
         at: at.min(point.measured_from),
         ..point.clone()
     })
+}
+
+/// Whether the recovery point of a finished restore is unknown. An older agent does not report how far PostgreSQL recovers,
+/// and a backup of a standby may lack commits that preceded its start.
+#[must_use]
+pub fn is_unmeasured(job: &Job) -> bool {
+    let report = job.outcome.as_ref().and_then(|outcome| outcome.cluster.as_ref());
+    matches!(job.work, JobWork::RestoreCluster(_)) && report.is_none_or(|report| report.replayed.is_none())
 }
 
 /// Lets a restore continue in the directory that an interrupted attempt left behind. Git restores cannot.

@@ -80,7 +80,9 @@ fn with_lag(replica: &Replica) -> StandbyStatus {
     let age = replica.last_commit_at.map(|at| replica.now.saturating_sub(at));
     let is_current = replica.is_streaming && replica.lag_bytes == 0;
     StandbyStatus {
-        state: if replica.is_streaming {
+        state: if replica.is_paused {
+            "paused"
+        } else if replica.is_streaming {
             "streaming"
         } else {
             "disconnected"

@@ -140,6 +140,7 @@ impl Preflight<'_> {
                 self.built.insert(build.name.clone());
                 let section = config::standby(&context.config, &build.name, drill)?;
                 let (opened, backup) = standby::open(context, section, &build.snapshot).await?;
+                standby::check_way(context, section, build.timeline, &opened, &backup).await?;
                 server_programs(&backup).await?;
                 match standby::exists_already(section).await {
                     Ok(false) => {
@@ -161,7 +162,8 @@ impl Preflight<'_> {
                 if self.built.contains(&promote.name) {
                     return Ok(());
                 }
-                promote::preflight(section).await
+                self.warnings = promote::preflight(context, section, promote.force).await?;
+                Ok(())
             }
             Some(Action::Preflight(_)) => Ok(()),
             None => Err(unsupported()),
@@ -172,6 +174,7 @@ impl Preflight<'_> {
         let bytes = if spec.no_space_check { 0 } else { bytes };
         self.target(Path::new(&spec.target), spec.in_place, bytes)?;
         let opened = self.open(&spec.snapshot).await?;
+        restore_job::cluster::check_way(self.context, spec, &opened).await?;
         let backup = Backup::find(&opened.snapshot).await.map_err(explained)?;
         let backup =
             backup.ok_or_else(|| AgentError::Invalid("the snapshot is not a PostgreSQL backup".into()))?;

@@ -1,6 +1,6 @@
-//! Promotes a standby, unless its old primary may still accept writes.
+//! Promotes a standby, unless its old primary may still accept writes or it has other [`Obstacles`].
 
-use super::{config::StandbyConfig, replica::Replica};
+use super::{config::StandbyConfig, obstacles::Obstacles, replica::Replica};
 use crate::{
     error::{AgentError, Result},
     jobs::{JobContext, Phase},
@@ -27,6 +27,8 @@ const CONNECT_TIMEOUT_SECONDS: &str = "5";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The exit status of `pg_isready` if the server does not respond.
 const NO_RESPONSE: i32 = 2;
+/// The exit status of `pg_isready` if the connection string is invalid.
+const NO_ATTEMPT: i32 = 3;
 /// The longest `PG_VERSION` file.
 const VERSION_MAX: usize = 16;
 
@@ -38,7 +40,10 @@ pub(super) async fn run(
     timeout: Option<Duration>,
 ) -> Result<JobResult> {
     context.set_phase(Phase::Recover);
-    let promotion = tokio::time::timeout(timeout.unwrap_or(DEFAULT_TIMEOUT), promote(section, force));
+    let promotion = tokio::time::timeout(
+        timeout.unwrap_or(DEFAULT_TIMEOUT),
+        promote(context, section, force),
+    );
     tokio::select! {
         biased;
         () = context.cancelled() => Err(AgentError::Interrupted(
@@ -51,27 +56,49 @@ pub(super) async fn run(
     }
 }
 
-/// Fails if the standby could not be promoted. The old primary is not examined.
-pub(super) async fn preflight(section: &StandbyConfig) -> Result<()> {
-    Programs::find(section).await?;
-    Replica::query(section).await.map(drop)
+/// Fails if the promotion would be refused even after the old primary has stopped. Returns warnings.
+pub(super) async fn preflight(
+    context: &JobContext,
+    section: &StandbyConfig,
+    force: bool,
+) -> Result<Vec<String>> {
+    let programs = Programs::find(section).await?;
+    let replica = Replica::query(section).await?;
+    let obstacles = Obstacles::find(context, section, &replica).await?;
+    let mut warnings = Vec::new();
+    match obstacles.describe() {
+        Some(reason) if !force => return Err(Fault::new(ErrorKind::Conflict, reason).into()),
+        overridden => warnings.extend(overridden),
+    }
+    warnings.extend(obstacles.unchecked.map(|finding| finding.why));
+    if !force {
+        // This fails if the connection string is invalid.
+        programs.is_silent(&section.primary).await?;
+    }
+    if !replica.is_streaming {
+        warnings.push("the standby is not streaming, so it may lack recent commits".into());
+    }
+    Ok(warnings)
 }
 
-async fn promote(section: &StandbyConfig, force: bool) -> Result<JobResult> {
+async fn promote(context: &JobContext, section: &StandbyConfig, force: bool) -> Result<JobResult> {
     let programs = Programs::find(section).await?;
-    if !force {
+    if !force && Replica::query(section).await?.is_standby {
         refuse_live_primary(section, &programs).await?;
     }
     let before = Replica::query(section).await?;
-    let mut after = before.clone();
-    if before.is_standby {
-        let pgdata = format!("--pgdata={}", section.data_dir.display());
-        let output = programs.run("pg_ctl", &["promote", "--no-wait", &pgdata]).await?;
-        if !output.status.success() {
-            let reason = holdfast_core::escape(String::from_utf8_lossy(&output.stderr).trim());
-            return Err(Fault::new(ErrorKind::Io, format!("cannot promote the standby: {reason}")).into());
-        }
+    let obstacles = Obstacles::find(context, section, &before).await?;
+    if let Some(reason) = obstacles.describe().filter(|_| !force) {
+        let message = format!("the standby was not promoted: {reason}. To promote it anyway, use --force");
+        return Err(Fault::new(ErrorKind::Conflict, message).into());
     }
+    let pgdata = format!("--pgdata={}", section.data_dir.display());
+    let output = programs.run("pg_ctl", &["promote", "--no-wait", &pgdata]).await?;
+    if !output.status.success() {
+        let reason = holdfast_core::escape(String::from_utf8_lossy(&output.stderr).trim());
+        return Err(Fault::new(ErrorKind::Io, format!("cannot promote the standby: {reason}")).into());
+    }
+    let mut after = before.clone();
     // The transaction that first sees the end of recovery may have begun as read-only, so it is queried once more.
     let mut has_ended = false;
     while !after.accepts_writes {
@@ -81,30 +108,33 @@ async fn promote(section: &StandbyConfig, force: bool) -> Result<JobResult> {
         }
         has_ended = !after.is_standby;
         tokio::time::sleep(POLL_INTERVAL).await;
-        after = Replica::query(section).await?;
+        after = Replica::query(section).await.map_err(|error| {
+            let message = format!(
+                "the server stopped responding during the promotion and may have shut down; see its log, which is \
+                 holdfast-start.log in {} if a plan started it ({error})",
+                section.data_dir.display()
+            );
+            Fault::new(ErrorKind::Io, message)
+        })?;
     }
-    Ok(report(section, &before, after))
+    Ok(report(section, &before, after, obstacles))
 }
 
-fn report(section: &StandbyConfig, before: &Replica, after: Replica) -> JobResult {
+fn report(section: &StandbyConfig, before: &Replica, after: Replica, obstacles: Obstacles) -> JobResult {
     let dir = section.data_dir.display().to_string();
-    let mut summary = if before.is_standby {
-        format!("promoted the standby in {dir}")
-    } else {
-        format!("the server in {dir} was already promoted")
-    };
-    if after.is_synchronous {
-        summary += "; synchronous_standby_names is set, so commits wait until a standby connects";
-    }
-    let checkpoint_at = before.is_standby.then_some(before.checkpoint_at);
+    let summary = format!("promoted the standby in {dir}");
+    let replayed_until = after.last_commit_at.unwrap_or_default().max(before.checkpoint_at);
     let recovered = Recovered {
         lsn: after.replayed.unwrap_or_default(),
-        last_commit_at: after.last_commit_at.max(checkpoint_at).unwrap_or_default(),
+        last_commit_at: replayed_until.saturating_sub(obstacles.clock_lead),
         ..Recovered::default()
     };
     JobResult {
         state: "succeeded".into(),
-        findings: sources::findings("result", vec![summary]).collect(),
+        findings: sources::findings("result", vec![summary])
+            .chain(obstacles.found)
+            .chain(obstacles.unchecked)
+            .collect(),
         cluster: Some(ClusterReport {
             dir,
             complete: true,
@@ -119,7 +149,7 @@ fn report(section: &StandbyConfig, before: &Replica, after: Replica) -> JobResul
     }
 }
 
-/// Succeeds only if the old primary does not respond at all, or reports that it is a standby.
+/// Succeeds only if the old primary does not respond at all, or reports that it is a standby that follows no server.
 async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Result<()> {
     let login = format!("--dbname={} replication=true", section.primary);
     let started = Instant::now();
@@ -139,7 +169,13 @@ async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Re
         } else {
             let arguments = ["-XAtw", "--command=SHOW in_hot_standby", &login];
             match programs.run("psql", &arguments).await?.stdout.trim_ascii() {
-                b"on" => return Ok(()),
+                b"on" => match programs.receivers(&section.primary).await?.trim_ascii() {
+                    b"0" => return Ok(()),
+                    b"1" => {
+                        "`primary` in agent.toml is a standby of a running server, which may accept writes"
+                    }
+                    _ => "`primary` in agent.toml is a standby, and its own primary may accept writes",
+                },
                 b"off" => break "the old primary still accepts writes",
                 _ => "the old primary responds and may accept writes",
             }
@@ -185,10 +221,28 @@ impl Programs {
     /// Whether no server responds. A rejected login is a response.
     async fn is_silent(&self, connection: &str) -> Result<bool> {
         // Without TLS, so that a certificate error cannot pass for silence, and therefore without a password.
-        let server = format!("--dbname={connection} sslmode=disable sslrootcert='' passfile=/nonexistent");
+        let mut server =
+            format!("--dbname={connection} sslmode=disable sslrootcert='' passfile=/nonexistent");
+        // Direct negotiation requires TLS, and libpq before version 17 rejects the keyword.
+        if connection.contains("sslnegotiation") {
+            server += " sslnegotiation=postgres";
+        }
         let timeout = format!("--timeout={CONNECT_TIMEOUT_SECONDS}");
         let output = self.run("pg_isready", &[&timeout, &server]).await?;
+        if output.status.code() == Some(NO_ATTEMPT) {
+            return Err(AgentError::Invalid(
+                "pg_isready rejects the connection string of the primary; correct `primary` in agent.toml"
+                    .into(),
+            ));
+        }
         Ok(output.status.code() == Some(NO_RESPONSE))
+    }
+
+    /// The number of a standby's connected WAL receivers, as text; empty if it cannot be queried.
+    async fn receivers(&self, connection: &str) -> Result<Vec<u8>> {
+        let login = format!("--dbname=dbname=postgres {connection} replication=false");
+        let query = "--command=SELECT count(*) FROM pg_catalog.pg_stat_wal_receiver";
+        Ok(self.run("psql", &["-XAtw", query, &login]).await?.stdout)
     }
 
     async fn run(&self, name: &str, arguments: &[&str]) -> Result<Output> {

@@ -6,6 +6,7 @@ use crate::{
     postgres::{Session, column},
 };
 use holdfast_core::{ErrorKind, UnixMillis};
+use holdfast_postgres::{Lsn, SegmentSize};
 use std::{path::Path, sync::Arc, time::Duration};
 
 /// The limit for the connection and the query.
@@ -18,17 +19,26 @@ const QUERY: &str = "SELECT current_setting('data_directory'), pg_is_in_recovery
     pg_last_wal_receive_lsn()::text, pg_last_wal_replay_lsn()::text, \
     floor(extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::int8, \
     floor(extract(epoch FROM c.checkpoint_time) * 1000)::int8, floor(extract(epoch FROM now()) * 1000)::int8, \
-    'host=' || quote_literal(r.sender_host) || ' port=' || r.sender_port \
+    'host=' || quote_literal(r.sender_host) || ' port=' || r.sender_port, \
+    CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END, \
+    (greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0'::pg_lsn)::int8, \
+    (SELECT bytes_per_wal_segment::int8 FROM pg_control_init()) \
     FROM pg_control_checkpoint() c LEFT JOIN pg_stat_wal_receiver r ON true";
 
 /// A server that is or was a standby.
 #[derive(Debug, Clone)]
+#[allow(clippy::struct_excessive_bools, reason = "independent columns of one query")]
 pub(super) struct Replica {
     pub is_standby: bool,
     pub accepts_writes: bool,
     /// Once it is a primary, its commits wait for a synchronous standby.
     pub is_synchronous: bool,
     pub is_streaming: bool,
+    /// Replay was paused by a user, or by the server because the primary raised a limit such as `max_connections`.
+    pub is_paused: bool,
+    /// The end of the WAL that it has, whether streamed or restored.
+    pub wal_end: Option<Lsn>,
+    pub segment_size: Option<SegmentSize>,
     /// The WAL that the primary has announced and that is not replayed yet.
     pub lag_bytes: u64,
     /// The host and port that it streams from, as a connection string.
@@ -76,6 +86,9 @@ impl Replica {
             accepts_writes: column(&row, 2)?,
             is_synchronous: column(&row, 3)?,
             is_streaming: column(&row, 4)?,
+            is_paused: column(&row, 12)?,
+            wal_end: number(13)?.map(Lsn),
+            segment_size: number(14)?.and_then(|bytes| SegmentSize::new(bytes).ok()),
             lag_bytes: number(5)?.unwrap_or_default(),
             sender: column(&row, 11)?,
             received: column(&row, 6)?,

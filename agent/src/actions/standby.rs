@@ -13,10 +13,10 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, SnapshotId};
 use holdfast_net::Fault;
-use holdfast_proto::v1::JobResult;
+use holdfast_proto::v1::{BuildStandbyAction, JobResult};
 use holdfast_restore::postgres::{
     self, Backup, NO_ARCHIVE, Network, RecoverTo, Recovery, RecoveryMode, RecoveryTarget, Request, Start,
-    TargetAction, TargetTimeline, Until,
+    TargetAction, TargetTimeline, TimelineId, Until,
 };
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) async fn build(
     context: &JobContext,
     section: &StandbyConfig,
-    snapshot: &[u8],
+    action: &BuildStandbyAction,
 ) -> Result<JobResult> {
     context.set_phase(Phase::Restore);
     let dir = section.data_dir.display();
@@ -42,8 +42,8 @@ pub(super) async fn build(
     let summary = if exists_already(section).await? {
         format!("the standby in {dir} was already running and streams from its primary")
     } else {
-        let (opened, backup) = open(context, section, snapshot).await?;
-        let request = request(context, section, &opened).await?;
+        let (opened, backup) = open(context, section, &action.snapshot).await?;
+        let request = request(context, section, action.timeline, &opened).await?;
         let restored = cluster::restore(context, &opened, &backup, request).await?;
         if let Some(missing) = cluster::missing(&restored, &backup) {
             let message = format!("the standby was not started: {missing}");
@@ -104,7 +104,29 @@ pub(super) async fn open(
     Ok((opened, backup))
 }
 
-async fn request(context: &JobContext, section: &StandbyConfig, opened: &Opened) -> Result<Request> {
+/// Fails if the archived WAL cannot be followed from the backup. An existing standby does not need it.
+pub(super) async fn check_way(
+    context: &JobContext,
+    section: &StandbyConfig,
+    timeline: u32,
+    opened: &Opened,
+    backup: &Backup,
+) -> Result<()> {
+    if is_built(section) && exists_already(section).await.is_ok() {
+        return Ok(());
+    }
+    if let Some(to) = request(context, section, timeline, opened).await?.recover_to {
+        postgres::way(&to, backup).await.map_err(explained)?;
+    }
+    Ok(())
+}
+
+async fn request(
+    context: &JobContext,
+    section: &StandbyConfig,
+    timeline: u32,
+    opened: &Opened,
+) -> Result<Request> {
     let recovery = Recovery {
         mode: RecoveryMode::Standby,
         primary: Some(section.primary.clone()),
@@ -112,7 +134,7 @@ async fn request(context: &JobContext, section: &StandbyConfig, opened: &Opened)
         target: RecoveryTarget::Latest,
         inclusive: true,
         action: TargetAction::Promote,
-        timeline: TargetTimeline::Latest,
+        timeline: TimelineId::new(timeline).map_or(TargetTimeline::Latest, TargetTimeline::Is),
         keeps_archiving: true,
     };
     Ok(Request {

@@ -85,6 +85,27 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
     })
 }
 
+/// Fails if the archived WAL does not lead from the backup to the recovery target. Nothing is written.
+pub(crate) async fn check_way(
+    context: &JobContext,
+    spec: &ClusterRestoreSpec,
+    opened: &Opened,
+) -> Result<()> {
+    let source = &opened.snapshot.root().clear.source;
+    let request = request(context, source, spec, PathBuf::from(&spec.target), opened).await?;
+    let backup = Backup::find(&opened.snapshot).await.map_err(explained)?;
+    let (Some(to), Some(backup)) = (&request.recover_to, &backup) else {
+        return Ok(());
+    };
+    // In place, the replaced cluster may supply WAL that the archive lacks.
+    let found = if spec.in_place {
+        postgres::followed(to, backup).await.map(drop)
+    } else {
+        postgres::way(to, backup).await.map(drop)
+    };
+    found.map_err(explained)
+}
+
 async fn request(
     context: &JobContext,
     source: &SourceRef,

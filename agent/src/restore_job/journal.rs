@@ -1,8 +1,9 @@
 //! The journal of a source, as the controllers list it to an agent of its vault.
 
-use super::Opened;
+use super::{OneStore, Opened, explained};
 use crate::{
     error::{AgentError, Result},
+    jobs::JobContext,
     remote::data_client,
 };
 use async_trait::async_trait;
@@ -11,7 +12,9 @@ use holdfast_net::{client::Connection, retry::across_failover};
 use holdfast_postgres::Generation;
 use holdfast_proto::v1::{self, BrowseJournalRequest};
 use holdfast_repo::{Root, VaultKeys};
-use holdfast_restore::{GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, open_root};
+use holdfast_restore::{
+    ChunkReader, GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, open_root,
+};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Most files of a journal: 32 TiB of WAL in segments of the usual size, and what this process can hold.
@@ -27,6 +30,35 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
         connections,
         store,
     } = opened;
+    let generation = Generation::of_snapshot(snapshot.root().clear.sequence);
+    let reader = snapshot.reader().clone();
+    list(
+        source,
+        Some(generation),
+        connections,
+        store.as_ref(),
+        reader,
+        keys,
+    )
+    .await
+}
+
+/// The journal to which the source archives now.
+pub(crate) async fn current(context: &JobContext, source: &SourceRef) -> Result<Journal> {
+    let (connections, keys) = (context.connect_data().await?, &context.state.keys);
+    let blobs = GrpcSource::new(connections.clone(), context.state.membership.vault).map_err(explained)?;
+    let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(keys));
+    list(source, None, &connections, None, reader, keys).await
+}
+
+async fn list(
+    source: &SourceRef,
+    generation: Option<Generation>,
+    connections: &[Connection],
+    store: Option<&OneStore>,
+    reader: ChunkReader,
+    keys: &Arc<VaultKeys>,
+) -> Result<Journal> {
     let connection = connections
         .first()
         .ok_or_else(|| AgentError::Internal("not connected".into()))?;
@@ -39,7 +71,7 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
                 source: source.source.to_string(),
             }),
             after: after.clone(),
-            generation: Some(Generation::of_snapshot(snapshot.root().clear.sequence).0),
+            generation: generation.map(|generation| generation.0),
         };
         let page = across_failover(|| async {
             data_client(connection.clone())
@@ -56,7 +88,7 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
             ));
         }
         for file in page.files {
-            if store.as_ref().is_some_and(|store| file.kept_at >= store.before) {
+            if store.is_some_and(|store| file.kept_at >= store.before) {
                 continue;
             }
             let id = SnapshotId::try_from(&file.page[..])
@@ -81,11 +113,8 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
     let roots = Pages {
         connection: connection.clone(),
         keys: Arc::clone(keys),
-        store: store
-            .as_ref()
-            .map_or_else(String::new, |store| store.name.clone()),
+        store: store.map_or_else(String::new, |store| store.name.clone()),
     };
-    let reader = snapshot.reader().clone();
     Ok(Journal::new(source.clone(), files, Arc::new(roots), reader))
 }
 

@@ -4,6 +4,7 @@ use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    num::NonZeroU32,
     ops::Not,
     path::{Component, Path},
 };
@@ -46,6 +47,9 @@ pub struct RestoreStep {
     /// How much WAL PostgreSQL replays. The default is `latest` for a source and `snapshot` in a group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay: Option<Replay>,
+    /// The PostgreSQL timeline to recover, if the archive has forked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<NonZeroU32>,
     /// Recover PostgreSQL although some WAL may not be archived.
     #[serde(skip_serializing_if = "Not::not")]
     pub accept_loss: bool,

@@ -4,6 +4,7 @@ use crate::task::{NamedStep, Operation, Task};
 use holdfast_core::{Name, SourceRef, UnixMillis};
 use holdfast_policy::{RestoreStep, Schedule, millis};
 use serde::{Deserialize, Serialize};
+use std::num::NonZeroU32;
 
 const GRACE_DEFAULT_MS: u64 = 24 * 3_600_000;
 
@@ -51,6 +52,9 @@ pub struct ScratchRestore {
     pub agent: Name,
     /// The source.
     pub source: SourceRef,
+    /// The PostgreSQL timeline to recover, if the archive has forked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<NonZeroU32>,
 }
 
 impl DrillSettings {
@@ -97,7 +101,7 @@ impl Replacement {
         match (&self.command, &self.check, &self.restore) {
             (Some(command), None, None) => Ok(Operation::Command(command.clone())),
             (None, Some(check), None) => Ok(Operation::Check(check.clone())),
-            (None, None, Some(restore)) => Ok(restore_of(&restore.source, &restore.agent)),
+            (None, None, Some(restore)) => Ok(restore_of(&restore.source, &restore.agent, restore.timeline)),
             _ => Err("`drill` requires exactly one of `command`, `check` and `restore`".into()),
         }
     }
@@ -122,7 +126,7 @@ pub(crate) fn rewrite(
     let mut operation = match (replacement, &task.operation) {
         (Some(replacement), _) => replacement.operation().ok()?,
         (None, Operation::Restore(_)) => task.operation.clone(),
-        (None, Operation::Standby(standby)) => restore_of(&standby.source, &standby.agent),
+        (None, Operation::Standby(standby)) => restore_of(&standby.source, &standby.agent, standby.timeline),
         (None, _) => return None,
     };
     if let Operation::Restore(step) = &mut operation {
@@ -138,6 +142,7 @@ pub(crate) fn rewrite(
                 agent: agent.or(target.agent.as_ref()).cloned(),
                 to: Some(format!("/SCRATCH/drill-{plan}/{directory}")),
                 replay: target.replay,
+                timeline: target.timeline,
                 accept_loss: target.accept_loss,
                 paths: target.paths.clone(),
                 strip_prefix: target.strip_prefix.clone(),
@@ -153,10 +158,11 @@ pub(crate) fn rewrite(
     Some(rewritten)
 }
 
-fn restore_of(source: &SourceRef, agent: &Name) -> Operation {
+fn restore_of(source: &SourceRef, agent: &Name, timeline: Option<NonZeroU32>) -> Operation {
     Operation::Restore(Box::new(RestoreStep {
         source: Some(source.clone()),
         agent: Some(agent.clone()),
+        timeline,
         accept_loss: true,
         ..RestoreStep::default()
     }))

@@ -3,7 +3,7 @@
 use holdfast_core::{Name, SourceRef};
 use holdfast_policy::RestoreStep;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeSet, ops::Not};
+use std::{collections::BTreeSet, num::NonZeroU32, ops::Not};
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -27,6 +27,9 @@ pub struct StandbyStep {
     pub name: Name,
     /// The source whose backup is used.
     pub source: SourceRef,
+    /// The timeline to follow, if the archive has forked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<NonZeroU32>,
 }
 
 /// Promotes a PostgreSQL standby.
@@ -37,7 +40,7 @@ pub struct PromoteStep {
     pub agent: Name,
     /// The section `[standby.NAME]`.
     pub name: Name,
-    /// Promote even if the old primary accepts writes.
+    /// Promote even if the old primary accepts writes, or archived commits are lost.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub force: bool,
 }

@@ -110,6 +110,21 @@ impl Journal {
         Ok(both.map(|(tree, file)| tree.entry.mtime.unix_millis().min(file.kept_at)))
     }
 
+    /// By how many milliseconds a file's modification time is later than its arrival. Blocks the thread.
+    pub(crate) fn clock_lead(&self, name: &str) -> Result<u64> {
+        let (page, path) = (self.page(name)?, format!("/{name}"));
+        let tree = page
+            .root()
+            .sealed
+            .trees
+            .iter()
+            .find(|tree| tree.path == path.as_bytes());
+        let both = tree.zip(self.files.get(name));
+        Ok(both.map_or(0, |(tree, file)| {
+            tree.entry.mtime.unix_millis().saturating_sub(file.kept_at)
+        }))
+    }
+
     /// Fails unless the page that lists a file can be decrypted. No content is read. Blocks the thread.
     pub(crate) fn check_page(&self, name: &str) -> Result<()> {
         self.page(name).map(drop)

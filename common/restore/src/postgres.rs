@@ -44,6 +44,7 @@ mod settings;
 mod shared_links;
 mod site;
 mod space;
+mod standby_gap;
 mod start_log;
 mod target;
 mod timelines;
@@ -66,6 +67,7 @@ pub(crate) use scratch::{SUPERUSER as SCRATCH_SUPERUSER, ScratchServer};
 pub(crate) use server::packaged;
 pub use server::{ServerState, Start, Started, Until, programs, start};
 pub use space::Lack;
+pub use standby_gap::{StandbyGap, StandbyPosition, standby_gap};
 pub use timelines::followed;
 
 pub use holdfast_postgres::{

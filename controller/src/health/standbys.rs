@@ -12,7 +12,14 @@ use holdfast_proto::v1::StandbyStatus;
 
 /// The most standbys in one report.
 const STANDBYS_MAX: usize = 1000;
-const STATES: [&str; 5] = ["streaming", "disconnected", "promoted", "down", "not-built"];
+const STATES: [&str; 6] = [
+    "streaming",
+    "paused",
+    "disconnected",
+    "promoted",
+    "down",
+    "not-built",
+];
 
 pub(super) fn add(view: &CatalogView, fleet: &dyn Fleet, scope: &Scope, report: &mut Report) -> Result<()> {
     let agents: Vec<Agent> = view.all(&[keys::AGENT])?;
@@ -29,6 +36,7 @@ pub(super) fn add(view: &CatalogView, fleet: &dyn Fleet, scope: &Scope, report: 
             }
             let problem = match standby.state.as_str() {
                 "disconnected" => Some("it is not streaming from its primary"),
+                "paused" => Some("its WAL replay is paused, so it cannot be promoted"),
                 "down" => Some("its server does not respond to the agent"),
                 _ => None,
             };

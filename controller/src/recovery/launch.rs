@@ -140,7 +140,14 @@ pub(crate) fn work(view: &CatalogView, run: &Run, task: &Task, now: UnixMillis) 
             let (name, snapshot) = (step.name.clone(), base_backup(view, step, now)?.snapshot);
             Order {
                 source: step.source.clone(),
-                ..action(&step.agent, Action::BuildStandby { name, snapshot })
+                ..action(
+                    &step.agent,
+                    Action::BuildStandby {
+                        name,
+                        snapshot,
+                        timeline: step.timeline,
+                    },
+                )
             }
         }
         Operation::Preflight { agent } => action(
@@ -203,6 +210,7 @@ fn base_backup(view: &CatalogView, step: &StandbyStep, now: UnixMillis) -> Resul
         source: Some(step.source.clone()),
         agent: Some(step.agent.clone()),
         to: Some("/standby".into()),
+        timeline: step.timeline,
         accept_loss: true,
         ..RestoreStep::default()
     };

@@ -84,7 +84,11 @@ fn unsuccessful(run: &Run, step: &StepRun, jobs: &[Job]) -> Option<StepOutcome> 
 /// Keeps what the agents noted about their restores, such as WAL that could not be replayed or owners that do not exist.
 fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
     for job in jobs {
-        let subject = format!("step {}, {}", run.steps[index].task.name, job.source);
+        let task = &run.steps[index].task;
+        let subject = match task.operation {
+            Operation::Promote(_) => format!("step {}", task.name),
+            _ => format!("step {}, {}", task.name, job.source),
+        };
         let notes = job.outcome.iter().flat_map(|outcome| &outcome.findings);
         for note in notes.filter(|note| note.what != "result") {
             // The lists of restored paths are ordinary output, not warnings.
@@ -117,7 +121,7 @@ fn record_success(view: &CatalogView, run: &mut Run, index: usize, jobs: &[Job])
         .find_map(JobOutcome::summary)
         .unwrap_or_default()
         .to_owned();
-    if !run.steps[index].points.is_empty() {
+    if run.steps[index].task.operation.recovers_data() {
         record_notes(run, index, jobs);
     }
     let step = &mut run.steps[index];
@@ -131,6 +135,9 @@ fn record_success(view: &CatalogView, run: &mut Run, index: usize, jobs: &[Job])
             .iter()
             .map(holdfast_policy::RecoveryPoint::loss_ms)
             .max();
+        if jobs.iter().any(recovery_restore::is_unmeasured) {
+            (step.recovery_point, step.loss_ms) = (None, None);
+        }
         let bytes = outcomes().fold(0_u64, |sum, outcome| sum.saturating_add(outcome.stats.bytes));
         return Ok(format!(
             "restored {} from {}",

@@ -8,7 +8,7 @@ use crate::{
     },
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, UnixMillis, limits};
+use holdfast_core::{ErrorKind, SourceRef, UnixMillis, limits};
 use holdfast_postgres::{
     ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, recoverable,
 };
@@ -43,6 +43,29 @@ pub(super) fn select(
         ));
     }
     Ok(found.swap_remove(index))
+}
+
+/// The newest backup of a timeline, or of an earlier one before that timeline began. The agent verifies the ancestry.
+pub(super) fn select_on_timeline(
+    view: &impl Queries,
+    source: &SourceRef,
+    timeline: u32,
+    bounds: Bounds,
+    warnings: &mut Vec<String>,
+) -> Result<Snapshot> {
+    let prefix = format!("{timeline:08X}");
+    let history = format!("{prefix}.history");
+    for snapshot in candidates(view, source, bounds, super::COMPARED_MAX, warnings)? {
+        let Some(wal) = &snapshot.wal else { continue };
+        let began = view.journal_file(source, Generation::of_snapshot(snapshot.sequence), &history)?;
+        let precedes = wal.last < prefix && began.is_some_and(|file| snapshot.finished_at <= file.at);
+        if precedes || wal.last.starts_with(&prefix) {
+            return Ok(snapshot);
+        }
+    }
+    Err(super::not_found(format!(
+        "no backup of {source} leads to timeline {timeline}; correct `timeline` in the step"
+    )))
 }
 
 /// Where replay ends. `None` if there is no archive, so that the restore ends with the backup.

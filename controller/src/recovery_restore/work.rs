@@ -54,7 +54,14 @@ impl Kind {
             }
             (Self::Postgres, false) => (
                 "a PostgreSQL cluster",
-                &["in_place", "start", "replay", "accept_loss", "tablespaces"],
+                &[
+                    "in_place",
+                    "start",
+                    "replay",
+                    "timeline",
+                    "accept_loss",
+                    "tablespaces",
+                ],
             ),
             (Self::Redis, false) => ("a Redis data directory", &["in_place", "start"]),
             (Self::Git, false) => ("Git repositories", &["repository"]),
@@ -71,6 +78,7 @@ impl Kind {
             ("in_place", step.in_place),
             ("start", step.start),
             ("replay", step.replay.is_some()),
+            ("timeline", step.timeline.is_some()),
             ("tablespaces", !step.tablespaces.is_empty()),
             ("paths", !step.paths.is_empty()),
             ("strip_prefix", step.strip_prefix.is_some()),
@@ -103,7 +111,13 @@ pub(super) fn cluster(step: &RestoreStep, snapshot: SnapshotId, recovery: Option
         target: step.to.clone().unwrap_or_default(),
         in_place: step.in_place,
         tablespaces: step.tablespaces.clone(),
-        recovery,
+        recovery: recovery.map(|spec| match step.timeline {
+            Some(timeline) if spec.target != "immediate" => RecoverySpec {
+                timeline: timeline.to_string(),
+                ..spec
+            },
+            _ => spec,
+        }),
         exclusive: false,
         action: "promote".into(),
         accept_loss: step.accept_loss,

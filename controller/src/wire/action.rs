@@ -18,12 +18,15 @@ pub fn wire_action(view: &CatalogView, spec: &ActionSpec) -> Result<v1::ActionWo
     let action = match &spec.action {
         Action::Command { name } => action_work::Action::Command(name.to_string()),
         Action::Check { name } => action_work::Action::Check(name.to_string()),
-        Action::BuildStandby { name, snapshot } => {
-            action_work::Action::BuildStandby(v1::BuildStandbyAction {
-                name: name.to_string(),
-                snapshot: snapshot.as_bytes().to_vec().into(),
-            })
-        }
+        Action::BuildStandby {
+            name,
+            snapshot,
+            timeline,
+        } => action_work::Action::BuildStandby(v1::BuildStandbyAction {
+            name: name.to_string(),
+            snapshot: snapshot.as_bytes().to_vec().into(),
+            timeline: timeline.map_or(0, u32::from),
+        }),
         Action::Promote { name, force } => action_work::Action::Promote(v1::PromoteAction {
             name: name.to_string(),
             force: *force,

@@ -387,7 +387,8 @@ impl PostgresError {
             }
             Self::SideBySide { .. } => {
                 "select the production timeline with --timeline NUMBER (the lower one if a standby was promoted \
-                 for a test, the higher one if the old primary kept running after a failover)"
+                 for a test, the higher one if the old primary kept running after a failover), or with `timeline` in \
+                 a plan's step"
             }
             Self::NoAccount { .. } => {
                 "create that account (PostgreSQL packages do so), and run the same command again"

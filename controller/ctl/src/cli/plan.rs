@@ -100,7 +100,7 @@ pub(crate) struct RunPlanArgs {
     /// Omit this step. May be repeated.
     #[arg(long, value_name = "STEP")]
     pub(crate) skip: Vec<String>,
-    /// Promote standbys even if their primaries still accept writes.
+    /// Promote standbys even if their primaries still accept writes, or archived commits are lost.
     #[arg(long)]
     pub(crate) force: bool,
     /// Do not ask for confirmation at a terminal.
@@ -123,7 +123,7 @@ pub(crate) struct ResumeArgs {
     /// Let the retried restores replace files in their target directories, such as those of the first attempt.
     #[arg(long, requires = "retry")]
     pub(crate) in_place: bool,
-    /// Promote standbys even if their primaries still accept writes.
+    /// Promote standbys even if their primaries still accept writes, or archived commits are lost.
     #[arg(long)]
     pub(crate) force: bool,
     #[command(flatten)]

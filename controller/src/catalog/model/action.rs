@@ -3,6 +3,7 @@
 use super::{JobOutcome, JobWork};
 use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis};
 use serde::{Deserialize, Serialize};
+use std::num::NonZeroU32;
 
 /// The source name of jobs that have no source.
 const PLACEHOLDER_SOURCE: &str = "recovery-plan";
@@ -37,6 +38,9 @@ pub enum Action {
         name: Name,
         /// A snapshot of the job's source.
         snapshot: SnapshotId,
+        /// The timeline to follow instead of the latest.
+        #[serde(default)]
+        timeline: Option<NonZeroU32>,
     },
     /// Promotes a standby.
     Promote {

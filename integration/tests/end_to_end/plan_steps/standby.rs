@@ -9,7 +9,10 @@ use holdfast_integration::{
     wait,
 };
 use serde_json::Value;
-use std::fs;
+use std::{
+    fs,
+    os::unix::fs::{MetadataExt as _, chown},
+};
 
 const HOST: &str = "db2";
 const COUNT: &str = "SELECT count(*) FROM orders";
@@ -30,7 +33,7 @@ fn a_standby_is_built_monitored_and_promoted() {
     world.server.execute("INSERT INTO orders VALUES (2)");
     world.archive_all();
     join(&mut world, &[("standby", &standby), ("forced", &forced)]);
-    let (cluster, primary) = (&world.cluster, &mut world.server);
+    let (cluster, primary) = (&world.cluster, &world.server);
     let build =
         |name: &str| format!("{{name: {name}, standby: {{agent: db2, name: {name}, source: db1/main}}}}");
     apply(
@@ -64,8 +67,11 @@ fn a_standby_is_built_monitored_and_promoted() {
     });
     primary.execute("INSERT INTO orders VALUES (3)");
     wait_for_status(cluster, |row| {
-        row["state"] == "streaming" && row["lag_bytes"].as_u64() > Some(0) && row["lag_ms"].as_u64() > Some(0)
+        row["state"] == "paused" && row["lag_bytes"].as_u64() > Some(0) && row["lag_ms"].as_u64() > Some(0)
     });
+    let warnings = cluster.ctl(["status", "-o", "json"]).ok().json()["warnings"].to_string();
+    assert!(warnings.contains("replay is paused"), "{warnings}");
+    assert_findings(&plan(cluster, &["check", "promote"]), &["replay is paused"]);
     standby.execute("SELECT pg_wal_replay_resume()");
     wait_for_status(cluster, |row| row["lag_bytes"] == 0 && row["lag_ms"] == 0);
     let text = cluster.ctl(["status"]).ok().text();
@@ -80,29 +86,21 @@ fn a_standby_is_built_monitored_and_promoted() {
     apply(
         cluster,
         "mistyped",
-        "{name: promote, promote: {agent: db2, name: mistyped}}",
+        "{parallel: [{name: a, promote: {agent: db2, name: mistyped}}, {name: b, promote: {agent: db2, name: cascaded}}]}",
     );
-    assert_step(
-        &plan(cluster, &["run", "mistyped"]),
-        "promote",
-        "failed",
-        "still streams",
-    );
+    let run = plan(cluster, &["run", "mistyped"]);
+    assert_step(&run, "a", "failed", "still streams");
+    assert_step(&run, "b", "failed", "a standby of a running server");
     assert_eq!(standby.query("SELECT pg_is_in_recovery()"), "t");
-    assert_step(
-        &plan(cluster, &["run", "force"]),
-        "promote",
-        "succeeded",
-        "promoted",
-    );
-    forced.execute("INSERT INTO orders VALUES (0)");
+    promote_stale(&world, &forced);
+    fork_archive(&world, &forced, &standby);
 
     let before = primary.query("SELECT date_trunc('second', clock_timestamp())");
     primary.execute("INSERT INTO orders VALUES (4)");
     wait::until("the last row to arrive", || {
         (standby.number(COUNT) == 4).then_some(())
     });
-    primary.stop();
+    world.server.stop();
     let stopped = standby.query("SELECT clock_timestamp()");
     wait_for_status(cluster, |row| {
         row["state"] == "disconnected" && row["lag_bytes"].is_null()
@@ -137,6 +135,104 @@ fn a_standby_is_built_monitored_and_promoted() {
     assert_eq!(standby.number(COUNT), 5);
 }
 
+/// A standby that lacks archived commits, or whose commits would hang, is promoted only by force, and only once.
+fn promote_stale(world: &Archiving, stale: &Server) {
+    let cluster = &world.cluster;
+    stale.execute("ALTER SYSTEM SET primary_conninfo = ''");
+    stale.execute("ALTER SYSTEM SET synchronous_standby_names = 'absent'");
+    stale.execute("SELECT pg_reload_conf()");
+    wait::until("streaming to stop", || {
+        (world.server.number("SELECT count(*) FROM pg_stat_replication") == 1).then_some(())
+    });
+    world.server.execute("UPDATE orders SET id = id");
+    world.archive_all();
+    let obstacles = [
+        "commits that the standby lacks",
+        "synchronous_standby_names is set",
+    ];
+    apply(
+        cluster,
+        "stale",
+        "{name: promote, promote: {agent: db2, name: orphaned}}",
+    );
+    assert_findings(&plan(cluster, &["check", "stale"]), &obstacles);
+    assert_step(
+        &plan(cluster, &["run", "stale"]),
+        "promote",
+        "failed",
+        obstacles[0],
+    );
+    assert_eq!(stale.query("SELECT pg_is_in_recovery()"), "t");
+
+    let run = plan(cluster, &["run", "force"]);
+    assert_step(&run, "promote", "succeeded", "promoted");
+    assert_findings(&run, &obstacles);
+    stale.execute("SET synchronous_commit = local; INSERT INTO orders VALUES (0)");
+    assert_findings(&plan(cluster, &["check", "force"]), &["already a primary"]);
+    assert_step(
+        &plan(cluster, &["run", "force"]),
+        "promote",
+        "failed",
+        "already a primary",
+    );
+}
+
+/// Archives the timeline of `promoted` while the primary continues, which affects restores and the remaining standby.
+fn fork_archive(world: &Archiving, promoted: &Server, standby: &Server) {
+    const HISTORY: &str = "00000002.history";
+    let cluster = &world.cluster;
+    let copy = |name: &str, to: &Server| {
+        let [from, to] = [promoted, to].map(|server| server.data().join("pg_wal").join(name));
+        let owner = fs::metadata(&from).unwrap();
+        fs::copy(from, &to).unwrap();
+        chown(to, Some(owner.uid()), Some(owner.gid())).unwrap();
+    };
+    promoted.execute("ALTER SYSTEM SET wal_keep_size = '1GB'");
+    promoted.execute("SELECT pg_reload_conf()");
+    let segment = promoted.query("SELECT pg_walfile_name(pg_switch_wal())");
+    for name in [HISTORY, &segment] {
+        copy(name, &world.server);
+        fs::write(
+            world
+                .server
+                .data()
+                .join(format!("pg_wal/archive_status/{name}.ready")),
+            "",
+        )
+        .unwrap();
+    }
+    world.archive_all();
+    world.wait_archived(&segment);
+    world.server.execute("UPDATE orders SET id = id");
+    world.archive_all();
+
+    let restore = |name: &str, options: &str| {
+        let to = world.path("restores/forked");
+        let step = format!("{{name: db, restore: {{source: db1/main, agent: db2, to: {to:?}{options}}}}}");
+        apply(cluster, name, &step);
+    };
+    restore("ambiguous", "");
+    assert_findings(
+        &plan(cluster, &["check", "ambiguous"]),
+        &["two timelines", "`timeline`"],
+    );
+    restore("selected", ", timeline: 1");
+    assert_step(
+        &plan(cluster, &["run", "selected"]),
+        "db",
+        "succeeded",
+        "restored",
+    );
+    assert!(!world.path("restores/forked/pg_wal").join(&segment).exists());
+
+    assert_findings(
+        &plan(cluster, &["check", "promote"]),
+        &["has archived timeline 2"],
+    );
+    // A standby that is built after the fork has this file, and takes the next number.
+    copy(HISTORY, standby);
+}
+
 /// Starts an agent in the source's vault with a section for each standby.
 fn join(world: &mut Archiving, standbys: &[(&str, &Server)]) {
     let token = world.cluster.dir().join("db2.token");
@@ -162,13 +258,19 @@ fn join(world: &mut Archiving, standbys: &[(&str, &Server)]) {
             format!("{} -c archive_mode=off", server.options()),
         );
     }
-    let (_, first) = standbys[0];
-    text += &format!(
-        "[standby.mistyped]\nsource = {SOURCE:?}\ndata_dir = {:?}\nprimary = 'host={}'\nconnection = {:?}\n",
-        first.data(),
-        world.path("nowhere").display(),
-        first.connection(),
-    );
+    let (first, second) = (standbys[0].1, standbys[1].1);
+    let nowhere = format!("host={}", world.path("nowhere").display());
+    for (name, server, primary) in [
+        ("mistyped", first, &nowhere),
+        ("orphaned", second, &nowhere),
+        ("cascaded", second, &first.connection()),
+    ] {
+        text += &format!(
+            "[standby.{name}]\nsource = {SOURCE:?}\ndata_dir = {:?}\nprimary = {primary:?}\nconnection = {:?}\n",
+            server.data(),
+            server.connection(),
+        );
+    }
     fs::write(path, text).unwrap();
     world.cluster.start_agent(HOST, None);
     world.cluster.wait_connected(HOST);

@@ -1,0 +1,130 @@
+//! Finds the reasons, apart from the old primary, why a standby should not be promoted.
+
+use super::{config::StandbyConfig, replica::Replica};
+use crate::{
+    error::{AgentError, Result},
+    jobs::JobContext,
+    restore_job::{explained, journal},
+};
+use holdfast_core::ErrorKind;
+use holdfast_net::Fault;
+use holdfast_proto::v1::CheckFinding;
+use holdfast_restore::postgres::{self, StandbyGap, StandbyPosition};
+use std::time::Duration;
+
+/// A store that was lost with the primary must not delay the promotion for longer.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The result of examining a standby.
+pub(super) struct Obstacles {
+    /// Reasons to refuse the promotion unless it is forced.
+    pub found: Vec<CheckFinding>,
+    /// Set if the archive could not be compared with the standby.
+    pub unchecked: Option<CheckFinding>,
+    /// By how many milliseconds the primary's clock is known to be ahead.
+    pub clock_lead: u64,
+}
+
+impl Obstacles {
+    /// Fails if even a forced promotion must be refused.
+    pub async fn find(context: &JobContext, section: &StandbyConfig, replica: &Replica) -> Result<Self> {
+        refuse_unpromotable(section, replica)?;
+        let compared = tokio::time::timeout(ARCHIVE_TIMEOUT, compare(context, section)).await;
+        let compared = compared.unwrap_or_else(|_| Err(Fault::new(ErrorKind::Timeout, "timed out").into()));
+        let unchecked = compared.as_ref().err().map(|error| {
+            finding(
+                format!(
+                    "the standby was not compared with the archive, which may have newer commits: {error}"
+                ),
+                String::new(),
+            )
+        });
+        let (gap, source) = (compared.unwrap_or_default(), &section.source);
+        let mut found = Vec::new();
+        if let Some(until) = gap.missing_until {
+            let time = i64::try_from(until).ok();
+            let time = time.and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
+            found.push(finding(
+                format!(
+                    "the archive of {source} has commits that the standby lacks, up to {}",
+                    time.unwrap_or_default()
+                ),
+                "to recover them, restore the source instead".into(),
+            ));
+        }
+        if let Some(timeline) = gap.taken_timeline {
+            found.push(finding(
+                format!(
+                    "another promoted server has archived timeline {timeline}, so this standby's WAL is rejected \
+                     after its promotion"
+                ),
+                format!("rebuild the standby first, or run `holdfastctl journal reset {source}` afterwards"),
+            ));
+        }
+        if replica.is_synchronous {
+            found.push(finding(
+                "synchronous_standby_names is set, so commits after the promotion wait until a standby connects"
+                    .into(),
+                "clear the setting on this server and reload it".into(),
+            ));
+        }
+        Ok(Self {
+            found,
+            unchecked,
+            clock_lead: gap.clock_lead,
+        })
+    }
+
+    /// All obstacles in one message; `None` if there are none.
+    pub fn describe(&self) -> Option<String> {
+        let texts = self
+            .found
+            .iter()
+            .map(|found| format!("{}; {}", found.why, found.fix));
+        texts.reduce(|all, next| format!("{all}. Also, {next}"))
+    }
+}
+
+fn refuse_unpromotable(section: &StandbyConfig, replica: &Replica) -> Result<()> {
+    let message = if !replica.is_standby {
+        format!(
+            "the server in {} is already a primary, so its data may be of any age; rebuild the standby or, if this \
+             failover promoted it, skip the step",
+            section.data_dir.display()
+        )
+    } else if replica.is_paused {
+        "WAL replay is paused on the standby, so a promotion may shut it down; if its log reports insufficient \
+         parameter settings, raise them and restart it, otherwise run SELECT pg_wal_replay_resume()"
+            .into()
+    } else {
+        return Ok(());
+    };
+    Err(Fault::new(ErrorKind::Conflict, message).into())
+}
+
+async fn compare(context: &JobContext, section: &StandbyConfig) -> Result<StandbyGap> {
+    let journal = journal::current(context, &section.source).await?;
+    // Queried after the listing, so that WAL that was streamed and archived in between does not count as missing.
+    let replica = Replica::query(section).await?;
+    let (Some(segment_size), Some(received)) = (replica.segment_size, replica.wal_end) else {
+        return Err(AgentError::Invalid("the standby reported no WAL position".into()));
+    };
+    let position = StandbyPosition {
+        dir: section.data_dir.clone(),
+        segment_size,
+        received,
+        replayed_until: replica
+            .last_commit_at
+            .unwrap_or_default()
+            .max(replica.checkpoint_at),
+    };
+    postgres::standby_gap(journal, position).await.map_err(explained)
+}
+
+fn finding(why: String, fix: String) -> CheckFinding {
+    CheckFinding {
+        what: "promotion".into(),
+        why,
+        fix,
+    }
+}
