@@ -190,16 +190,13 @@ fn fork_archive(world: &Archiving, promoted: &Server, standby: &Server) {
     promoted.execute("ALTER SYSTEM SET wal_keep_size = '1GB'");
     promoted.execute("SELECT pg_reload_conf()");
     let segment = promoted.query("SELECT pg_walfile_name(pg_switch_wal())");
+    let status = world.server.data().join("pg_wal/archive_status");
     for name in [HISTORY, &segment] {
         copy(name, &world.server);
-        fs::write(
-            world
-                .server
-                .data()
-                .join(format!("pg_wal/archive_status/{name}.ready")),
-            "",
-        )
-        .unwrap();
+        world.server.execute(&format!(
+            "COPY (SELECT WHERE false) TO '{}/{name}.ready'",
+            status.display()
+        ));
     }
     world.archive_all();
     world.wait_archived(&segment);
