@@ -120,7 +120,7 @@ pub fn group_retention(
         } else {
             vec!["manual backup".into()]
         };
-        // The rules pass over a run that lacks files, although `restore` may select it.
+        // The rules skip a run that lacks files, although `restore` may select it.
         if reasons.is_empty() && restorable == Some(found.run.id()) {
             reasons.push("newest".into());
         }

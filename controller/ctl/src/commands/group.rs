@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// Interval at which a run is polled between its jobs.
 const POLL: Duration = Duration::from_millis(250);
 /// How long the controllers may be unavailable during `--wait`.
-const PATIENCE: Duration = Duration::from_secs(180);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The number of newest runs among which `--wait` looks for its own.
 const RECENT: u32 = 16;
 
@@ -193,7 +193,7 @@ async fn recent_runs(cluster: &Cluster, name: &Name) -> Result<Vec<GroupRunRow>>
                     .map(GroupRunRow::try_from)
                     .collect();
             }
-            Err(fault) if fault.kind.is_transient() && began.elapsed() < PATIENCE => {
+            Err(fault) if fault.kind.is_transient() && began.elapsed() < RETRY_TIMEOUT => {
                 tokio::time::sleep(POLL).await
             }
             Err(fault) => return Err(fault),
