@@ -246,7 +246,10 @@ fn weeks_without_anybody() {
             (left() == wanted(&made)).then_some(())
         });
     }
-    assert_eq!(alone.json(&["status"])["broken"], 0);
+    // By the test's clock, a WAL file that was waiting during the agent's last report is weeks old.
+    wait::until("a status without problems", || {
+        (alone.json(&["status"])["broken"] == 0).then_some(())
+    });
 
     // Each one that is left has its day.
     let first = made[0].0;
