@@ -320,6 +320,7 @@ fn receive(
         Some(Body::Addresses(told)) => state.learn_addresses(&told.addresses),
         Some(Body::AskQueues(asked)) => tell_queues(jobs, archives, asked.question, outbox),
         Some(Body::Watch(sources)) => jobs.watches.configure(sources, &jobs.settings()),
+        Some(Body::Follow(_)) => {}
         Some(Body::Keys(grant)) => {
             // If the outbox is full, the controllers repeat the grant.
             let _ = outbox.try_send(AgentMessage {

@@ -134,6 +134,7 @@ impl Archives {
             question,
             queues: queues.collect(),
             standbys: Vec::new(),
+            followers: Vec::new(),
         }
     }
 

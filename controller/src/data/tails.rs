@@ -149,6 +149,7 @@ mod tests {
         let report = QueueReport {
             question: 0,
             standbys: Vec::new(),
+            followers: Vec::new(),
             queues: [("main", 1), ("db1/main", 2)]
                 .map(|(source, spool_files)| Queue {
                     source: source.into(),
