@@ -14,7 +14,7 @@ use holdfast_core::{ChunkId, ErrorKind, HasKind as _, Name, SnapshotId, SourceRe
 use holdfast_net::{Fault, client::Connection, retry::Backoff};
 use holdfast_proto::v1::{
     CheckWork, CloseSessionRequest, CommitRequest, JobResult, OpenSessionRequest, OpenSessionResponse,
-    RunStats,
+    RunStats, StreamPosition,
 };
 use holdfast_repo::{Links, RepoError, Root, RootClear, RootSealed};
 use holdfast_restore::command::CommandError;
@@ -209,7 +209,8 @@ impl Run<'_> {
             tracing::debug!(target: "holdfast::phase", phase = "commit", source = %self.source);
             let partial = stats.unreadable.load(Ordering::Relaxed) > 0;
             let root = self.root(parent.as_ref(), outcome, partial, started)?;
-            match self.commit(root, outcome, partial).await? {
+            let position = capture.position();
+            match self.commit(root, outcome, partial, position).await? {
                 Ok(snapshot) => {
                     self.context
                         .state
@@ -320,6 +321,7 @@ impl Run<'_> {
         root: Vec<u8>,
         outcome: &Outcome,
         partial: bool,
+        position: Option<StreamPosition>,
     ) -> Result<std::result::Result<SnapshotId, Vec<ChunkId>>> {
         let request = CommitRequest {
             session: self.opened.session.clone(),
@@ -331,6 +333,7 @@ impl Run<'_> {
             unused_excludes: outcome.unused_excludes.clone(),
             partial,
             wal: outcome.wal.clone(),
+            position,
         };
         let mut backoff = Backoff::within(limits::INTERRUPTION_MAX).at_most(RETRY_PAUSE);
         let answer = loop {

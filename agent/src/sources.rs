@@ -155,6 +155,7 @@ mod tests {
                 kind: kind.into(),
                 settings: settings.into(),
                 members: Vec::new(),
+                journal: String::new(),
             }))
             .is_ok()
         };

@@ -17,6 +17,7 @@ pub mod kv;
 pub mod model;
 mod new_objects;
 pub mod query;
+pub mod ranges;
 pub mod recovery;
 pub mod split;
 pub mod store;

@@ -7,6 +7,7 @@ mod drill;
 mod opaque;
 mod peer;
 mod restore;
+mod stream;
 mod test_restore;
 
 pub use action::wire_action;
@@ -15,6 +16,7 @@ pub use drill::wire_drill_restore;
 pub use opaque::{opaque_spec, source_restore_spec, wire_opaque_spec, wire_source_restore};
 pub use peer::{peer, wire_peer};
 pub use restore::{restore_spec, wire_restore};
+pub use stream::{stream_position, wire_expired, wire_position};
 pub use test_restore::{
     test_report, test_restore_spec, wire_test_report, wire_test_restore, wire_test_summary,
 };
@@ -22,7 +24,7 @@ pub use test_restore::{
 use crate::{
     catalog::model::{
         Agent, Audit, CheckFinding, FilesSpec, Job, JobOutcome, JobState, JobWork, LimitsInForce,
-        PostgresSpec, Problem, RunStats, Snapshot, SnapshotState, Source,
+        PostgresSpec, Problem, RunStats, Snapshot, SnapshotState, Source, Streaming,
     },
     data::journal::journal_to_wire,
     error::{Error, Result},
@@ -101,6 +103,7 @@ fn postgres_spec(wire: v1::PostgresSpec) -> Result<PostgresSpec> {
         cluster,
         fast_checkpoint,
         members,
+        streaming,
     } = wire;
     let parsed = |member: &String| {
         member
@@ -113,6 +116,7 @@ fn postgres_spec(wire: v1::PostgresSpec) -> Result<PostgresSpec> {
             .map_err(|error: NameError| invalid(format!("spec.postgres.cluster: {error}")))?,
         fast_checkpoint,
         members: members.iter().map(parsed).collect::<Result<_>>()?,
+        streaming: stream::streaming(&streaming)?,
     })
 }
 
@@ -173,11 +177,13 @@ pub fn wire_postgres(spec: &PostgresSpec) -> v1::PostgresSpec {
         cluster,
         fast_checkpoint,
         members,
+        streaming,
     } = spec;
     v1::PostgresSpec {
         cluster: cluster.to_string(),
         fast_checkpoint: *fast_checkpoint,
         members: members.iter().map(ToString::to_string).collect(),
+        streaming: streaming.map_or("", Streaming::as_str).into(),
     }
 }
 
@@ -258,6 +264,7 @@ pub fn wire_snapshot(snapshot: &Snapshot) -> v1::Snapshot {
         left_out: problems(&snapshot.left_out),
         unused_excludes: snapshot.unused_excludes.clone(),
         last_test: snapshot.last_test.as_ref().map(wire_test_summary),
+        position: snapshot.position.map(wire_position),
     }
 }
 

@@ -4,7 +4,7 @@ use super::writer::SnapshotWriter;
 use crate::{engine::Outcome, error::Result, jobs::JobContext};
 use async_trait::async_trait;
 use holdfast_core::SourceRef;
-use holdfast_proto::v1::CheckFinding;
+use holdfast_proto::v1::{CheckFinding, StreamPosition};
 
 /// A source kind together with the settings of one source.
 #[async_trait]
@@ -29,6 +29,11 @@ pub trait Capture: Send {
 
     /// Reads and stores the data. It is called again if the commit finds chunks missing.
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome>;
+
+    /// Where the source's stream continues from the data that was read last. Controllers use it for retention and health.
+    fn position(&self) -> Option<StreamPosition> {
+        None
+    }
 
     /// Limitations of the data that was read last. Controllers can see them.
     fn notes(&self) -> Vec<String> {

@@ -183,6 +183,7 @@ impl SourceDocument {
                 kind: command::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
+                journal: String::new(),
             }),
             Protected::Files(files) => {
                 let Files {
@@ -203,21 +204,25 @@ impl SourceDocument {
                 kind: holdfast_dump::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
+                journal: String::new(),
             }),
             Protected::Kubernetes(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_kubernetes::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
+                journal: String::new(),
             }),
             Protected::Redis(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_redis::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
+                journal: String::new(),
             }),
             Protected::Git(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_restore::git::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
+                journal: String::new(),
             }),
         })
     }

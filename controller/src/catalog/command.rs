@@ -4,8 +4,8 @@ use super::access::{AccessChange, User};
 use super::model::{
     Admin, AdminKey, Agent, Deadline, FileCount, FilesSpec, Findings, GroupChange, Job, JobOutcome, JobWork,
     JournalOutcome, KeyChange, Meta, Peer, PolicyChange, PostgresSpec, Problem, RecoverySpec, ReplicaChange,
-    Replication, RosterChange, RunStats, Scrub, Session, Snapshot, Source, SourceSpec, Token, TokenRole,
-    Told, WalRange, is_zero,
+    Replication, RosterChange, RunStats, Scrub, Session, Snapshot, Source, SourceSpec, StreamPosition, Token,
+    TokenRole, Told, WalRange, is_zero,
 };
 use holdfast_core::{
     ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
@@ -90,6 +90,9 @@ pub struct NewSnapshot {
     /// Of a PostgreSQL source: the WAL that makes it consistent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal: Option<WalRange>,
+    /// Where the source's stream continues from this snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub position: Option<StreamPosition>,
 }
 
 /// A page of a journal as its session hands it in.

@@ -16,6 +16,7 @@ mod rotation;
 mod shortfall;
 mod snapshot;
 mod source_spec;
+mod stream;
 mod test_restore;
 
 pub use action::{Action, ActionSpec, Requirement};
@@ -42,7 +43,8 @@ pub use roster::{
 pub use rotation::{AgentGrant, KeyChange, Rotation};
 pub use shortfall::{Deadline, FileCount, Findings, Loss, NewRoots, Shortfall};
 pub use snapshot::{Now, RootDamage, Snapshot, SnapshotState, WalRange};
-pub use source_spec::{SourceRestoreSpec, SourceSpec};
+pub use source_spec::{FilesSpec, PostgresSpec, SourceRestoreSpec, SourceSpec};
+pub use stream::{ExpiredRanges, JournalMode, StreamPosition, Streaming};
 pub use test_restore::{
     Recovered, RecoverySpec, TableRows, TestCheck, TestReport, TestRestoreSpec, TestSummary, Verdict,
 };
@@ -202,32 +204,6 @@ impl std::fmt::Debug for Token {
     }
 }
 
-/// A file source's settings.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FilesSpec {
-    /// Absolute directories or files.
-    pub roots: Vec<String>,
-    /// gitignore patterns, relative to each root.
-    pub exclude: Vec<String>,
-    /// Whether other file systems below a root are taken too.
-    pub cross_mounts: bool,
-    /// The delay of a backup after a change, as written; empty if changes start no backup.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub on_change: String,
-}
-
-/// A PostgreSQL source's settings. How to reach the server stands in agent.toml on its host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PostgresSpec {
-    /// The section `[postgres.NAME]` of agent.toml.
-    pub cluster: Name,
-    /// Begin at once, with the I/O that takes; otherwise after the next spread checkpoint.
-    pub fast_checkpoint: bool,
-    /// Agents beside the source's own whose servers are of the same cluster: primary and standbys share one archive.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub members: Vec<Name>,
-}
-
 /// One thing to protect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
@@ -313,7 +289,31 @@ impl Source {
     /// Whether its kind archives changes between snapshots.
     #[must_use]
     pub fn has_journal(&self) -> bool {
-        self.postgres.is_some()
+        self.postgres.is_some() || self.journal_mode().is_some()
+    }
+
+    /// How its WAL is streamed, if it is a PostgreSQL source with streaming.
+    #[must_use]
+    pub fn streaming(&self) -> Option<Streaming> {
+        self.postgres.as_ref()?.streaming
+    }
+
+    /// The journal of a source that is not PostgreSQL.
+    #[must_use]
+    pub fn journal_mode(&self) -> Option<JournalMode> {
+        self.spec.as_ref()?.journal
+    }
+
+    /// Whether its agents run a follower that writes a stream.
+    #[must_use]
+    pub fn is_followed(&self) -> bool {
+        self.streaming().is_some() || self.journal_mode().is_some()
+    }
+
+    /// Whether it has a journal and no snapshots.
+    #[must_use]
+    pub fn is_journal_only(&self) -> bool {
+        self.journal_mode() == Some(JournalMode::Only)
     }
 
     /// The generation of its journal, and of the snapshots that are taken now.

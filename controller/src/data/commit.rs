@@ -12,7 +12,7 @@ use crate::{
     },
     error::{Error, Result},
     sites::Pending,
-    wire::run_stats,
+    wire::{run_stats, stream_position},
 };
 use bytes::Bytes;
 use holdfast_core::{SessionId, limits};
@@ -42,6 +42,7 @@ impl Data {
             file_counts,
             unused_excludes,
             wal,
+            position,
         } = request;
         let session = self.shown_session(peer, session.as_ref()).await?;
         let alone = Committing::begin(&self.commits, session.id)?;
@@ -56,6 +57,7 @@ impl Data {
             file_counts: wire::file_counts(file_counts),
             unused_excludes: wire::texts(unused_excludes, limits::LISTED_LEFT_OUT_MAX),
             wal: wal.map(wire::wal_range).transpose()?,
+            position: position.map(stream_position),
         };
         if let Some(done) = self.committed_before(&session, snapshot.root_hash).await? {
             drop(alone);

@@ -352,6 +352,7 @@ impl World {
                 cluster: name("main"),
                 fast_checkpoint: true,
                 members: Vec::new(),
+                streaming: None,
             }),
             limits: holdfast_core::HostLimits::default(),
             policy: crate::catalog::model::PolicyChange::Keep,

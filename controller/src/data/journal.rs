@@ -9,11 +9,12 @@ use crate::{
     catalog::{
         CatalogView, Command, NewFile, NewPage, Queries, Reply, keys,
         model::{Journal, JournalFile, JournalOutcome, Session, Source},
+        ranges::RangeQueries as _,
     },
     error::{Error, Result},
     root_damage,
     sites::Pending,
-    wire::wire_postgres,
+    wire::{wire_expired, wire_postgres},
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, limits};
@@ -284,7 +285,12 @@ impl Data {
         let generation = generation.map_or(record.generation(), Generation);
         let after = (!after.is_empty()).then(|| keys::journal_file(&source, generation, &after));
         let page = view.journal_files(&source, generation, after.as_deref(), limits::LIST_PAGE)?;
+        // Read after the files, so that a range that is missing from them is reported as expired.
+        let expired = view
+            .journal_of(&source, generation)?
+            .and_then(|journal| journal.expired);
         Ok(pb::BrowseJournalResponse {
+            expired: expired.map(wire_expired),
             more: page.next.is_some(),
             files: page.items.into_iter().map(file_to_wire).collect(),
         })
@@ -368,7 +374,7 @@ pub(crate) fn file_to_wire(file: JournalFile) -> pb::JournalFile {
         page,
         at,
         divergent,
-        written_at: _,
+        written_at,
     } = file;
     pb::JournalFile {
         name,
@@ -376,6 +382,7 @@ pub(crate) fn file_to_wire(file: JournalFile) -> pb::JournalFile {
         content: Bytes::copy_from_slice(&content),
         page: Bytes::copy_from_slice(page.as_bytes()),
         kept_at: at,
+        written_at,
         divergent: divergent
             .iter()
             .map(|other| Bytes::copy_from_slice(&other.content))
@@ -399,6 +406,7 @@ pub(crate) fn journal_to_wire(journal: &Journal) -> pb::Journal {
         more_sessions,
         pruned: _,
         refused: _,
+        expired: _,
     } = journal.clone();
     pb::Journal {
         system_id,

@@ -308,6 +308,7 @@ impl Gc {
             left_out: Vec::new(),
             unused_excludes: Vec::new(),
             wal: None,
+            position: None,
             last_test: None,
         })
     }

@@ -499,6 +499,7 @@ fn bare_source(name: &SourceRef, history: &History<'_>, now: u64) -> Source {
                 kind: kind.clone(),
                 settings: "{}".into(),
                 members: Vec::new(),
+                journal: None,
             })
         }
         Some((_, newest)) if !newest.is_postgres => {
@@ -512,6 +513,7 @@ fn bare_source(name: &SourceRef, history: &History<'_>, now: u64) -> Source {
                 cluster: name.source.clone(),
                 fast_checkpoint: false,
                 members: Vec::new(),
+                streaming: None,
             })
         }
     }

@@ -29,6 +29,7 @@ impl Fixture {
                     cluster: "main".parse().unwrap(),
                     fast_checkpoint: true,
                     members: Vec::new(),
+                    streaming: None,
                 });
             }
             kind => {
@@ -36,6 +37,7 @@ impl Fixture {
                     kind: kind.parse().unwrap(),
                     settings: "{}".into(),
                     members: Vec::new(),
+                    journal: None,
                 });
             }
         }

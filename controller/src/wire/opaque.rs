@@ -1,8 +1,8 @@
 //! Wire conversions for sources and restores with opaque settings. Only size and syntax are checked.
 
-use super::{id, invalid};
+use super::{id, invalid, stream::journal_mode};
 use crate::{
-    catalog::model::{SourceRestoreSpec, SourceSpec},
+    catalog::model::{JournalMode, SourceRestoreSpec, SourceSpec},
     error::Result,
 };
 use holdfast_proto::v1;
@@ -19,6 +19,7 @@ pub fn opaque_spec(wire: v1::SourceSpec) -> Result<SourceSpec> {
         kind,
         settings,
         members,
+        journal,
     } = wire;
     if matches!(kind.as_str(), "files" | "postgres") {
         return Err(invalid(format!("a {kind} source must use the `{kind}` field")));
@@ -30,6 +31,7 @@ pub fn opaque_spec(wire: v1::SourceSpec) -> Result<SourceSpec> {
             .iter()
             .map(|member| member.parse().map_err(invalid))
             .collect::<Result<_>>()?,
+        journal: journal_mode(&journal)?,
     })
 }
 
@@ -40,6 +42,7 @@ pub fn wire_opaque_spec(spec: &SourceSpec) -> v1::SourceSpec {
         kind: spec.kind.to_string(),
         settings: spec.settings.clone(),
         members: spec.members.iter().map(ToString::to_string).collect(),
+        journal: spec.journal.map_or("", JournalMode::as_str).into(),
     }
 }
 
@@ -111,6 +114,7 @@ mod tests {
             kind: kind.into(),
             settings: settings.into(),
             members: vec!["web2".into()],
+            journal: "only".into(),
         };
         let future = spec("future", r#"{"any": [1]}"#);
         assert_eq!(wire_opaque_spec(&opaque_spec(future.clone()).unwrap()), future);

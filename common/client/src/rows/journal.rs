@@ -19,6 +19,9 @@ pub struct JournalFileRow {
     pub divergent: usize,
     #[serde(skip)]
     pub kept_millis: u64,
+    /// When it was last written; for a range entry, the time of its last record. 0 if unknown.
+    #[serde(skip)]
+    pub written_millis: u64,
 }
 
 impl TryFrom<v1::JournalFile> for JournalFileRow {
@@ -31,6 +34,7 @@ impl TryFrom<v1::JournalFile> for JournalFileRow {
             page,
             kept_at,
             divergent,
+            written_at,
         } = wire;
         Ok(Self {
             name,
@@ -39,6 +43,7 @@ impl TryFrom<v1::JournalFile> for JournalFileRow {
             page: id(&page)?,
             divergent: divergent.len(),
             kept_millis: kept_at,
+            written_millis: written_at,
         })
     }
 }

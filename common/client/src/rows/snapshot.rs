@@ -123,6 +123,9 @@ pub struct SnapshotRow {
     pub last_test: Option<TestSummaryRow>,
     #[serde(skip)]
     pub finished_millis: u64,
+    /// Where the source's stream continues from this snapshot.
+    #[serde(skip)]
+    pub position: Option<v1::StreamPosition>,
 }
 
 impl TryFrom<v1::Snapshot> for SnapshotRow {
@@ -150,6 +153,7 @@ impl TryFrom<v1::Snapshot> for SnapshotRow {
             last_test,
             hold_until,
             policy,
+            position,
         } = wire;
         Ok(Self {
             id: id(&raw_id)?,
@@ -174,6 +178,7 @@ impl TryFrom<v1::Snapshot> for SnapshotRow {
             unused_excludes,
             last_test: last_test.map(TestSummaryRow::try_from).transpose()?,
             finished_millis: finished_at,
+            position,
         })
     }
 }

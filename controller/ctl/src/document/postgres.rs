@@ -17,6 +17,17 @@ pub(super) struct Postgres {
     /// Agents beside the source's own whose servers are of the same cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     members: Vec<Name>,
+    /// Stream WAL through a replication slot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    streaming: Option<Streaming>,
+}
+
+/// Whether commits wait until their WAL is durable on the controllers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Streaming {
+    Async,
+    Sync,
 }
 
 impl Postgres {
@@ -26,6 +37,12 @@ impl Postgres {
             cluster: self.cluster.as_ref().unwrap_or(&source.source).to_string(),
             fast_checkpoint: self.fast_checkpoint,
             members: self.others(source).map(ToString::to_string).collect(),
+            streaming: match self.streaming {
+                None => "",
+                Some(Streaming::Async) => "async",
+                Some(Streaming::Sync) => "sync",
+            }
+            .into(),
         }
     }
 
@@ -40,6 +57,7 @@ impl Postgres {
             cluster: Some(self.cluster.clone().unwrap_or_else(|| source.source.clone())),
             fast_checkpoint: self.fast_checkpoint,
             members: self.others(source).cloned().collect(),
+            streaming: self.streaming,
         }
     }
 }
@@ -96,6 +114,17 @@ mod tests {
         assert_eq!(members("[]"), members("[db1]"));
         assert!(!members("[db1]").1.contains("members"));
         assert!(parse(&GOOD.replace("cluster: main", "members: ['a/b']")).is_err());
+    }
+
+    #[test]
+    fn streaming_is_optional_and_has_two_modes() {
+        let with = |mode: &str| parse(&GOOD.replace("cluster: main", &format!("streaming: {mode}")));
+        for mode in ["async", "sync"] {
+            let document = with(mode).unwrap().remove(0).normal().unwrap();
+            assert!(matches!(document.spec().unwrap(), SourceSpec::Postgres(spec) if spec.streaming == mode));
+        }
+        assert!(with("true").is_err());
+        assert!(!parse(GOOD).unwrap()[0].to_json().unwrap().contains("streaming"));
     }
 
     #[test]

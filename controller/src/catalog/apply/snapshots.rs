@@ -42,6 +42,7 @@ pub(super) fn commit<R: Read>(
                 .collect(),
             left_out: listed(&new.left_out),
             unused_excludes: listed(&new.unused_excludes),
+            position: new.position,
             ..snapshot
         };
         shortfalls::count_files(cx, &session, &new.file_counts)?;
@@ -115,6 +116,7 @@ pub(super) fn commit<R: Read>(
         left_out: listed(&new.left_out),
         unused_excludes: listed(&new.unused_excludes),
         wal: new.wal.clone(),
+        position: new.position,
         last_test: None,
     };
     shortfalls::count_files(cx, &session, &new.file_counts)?;

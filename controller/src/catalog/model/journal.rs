@@ -1,6 +1,6 @@
 //! Records of journals: what changed after a source's snapshots.
 
-use super::{WalRange, is_zero};
+use super::{ExpiredRanges, WalRange, is_zero};
 use holdfast_core::{Name, SessionId, SnapshotId, SourceRef, UnixMillis, VaultId};
 use holdfast_postgres::Generation;
 use serde::{Deserialize, Serialize};
@@ -51,6 +51,9 @@ pub struct Journal {
     /// The file with which the last series of refusals began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<RefusedFile>,
+    /// The range entries that retention has deleted. WAL is recorded in `pruned` instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expired: Option<ExpiredRanges>,
 }
 
 /// A file whose name had another content already.
@@ -89,6 +92,7 @@ impl Journal {
             more_sessions: Vec::new(),
             pruned: Vec::new(),
             refused: None,
+            expired: None,
         }
     }
 

@@ -1,6 +1,6 @@
 //! Snapshots, and when one may go.
 
-use super::{Problem, RunStats, TestSummary, is_zero};
+use super::{Problem, RunStats, StreamPosition, TestSummary, is_zero};
 use holdfast_core::{JobId, Name, SnapshotId, SourceRef, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
 
@@ -108,6 +108,9 @@ pub struct Snapshot {
     /// Of a PostgreSQL source: the WAL that makes it consistent. None of older agents' snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal: Option<WalRange>,
+    /// Where the source's stream continues from this snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub position: Option<StreamPosition>,
     /// Its last test restore that came to a verdict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_test: Option<TestSummary>,

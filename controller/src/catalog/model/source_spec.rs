@@ -1,7 +1,37 @@
-//! Sources and restores whose settings only agents and `holdfastctl` interpret.
+//! The settings of sources, and restores whose settings only agents and `holdfastctl` interpret.
 
+use super::{JournalMode, Streaming};
 use holdfast_core::{Name, SnapshotId};
 use serde::{Deserialize, Serialize};
+
+/// A file source's settings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilesSpec {
+    /// Absolute directories or files.
+    pub roots: Vec<String>,
+    /// gitignore patterns, relative to each root.
+    pub exclude: Vec<String>,
+    /// Whether other file systems below a root are taken too.
+    pub cross_mounts: bool,
+    /// The delay of a backup after a change, as written; empty if changes start no backup.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub on_change: String,
+}
+
+/// A PostgreSQL source's settings. How to reach the server stands in agent.toml on its host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PostgresSpec {
+    /// The section `[postgres.NAME]` of agent.toml.
+    pub cluster: Name,
+    /// Begin at once, with the I/O that takes; otherwise after the next spread checkpoint.
+    pub fast_checkpoint: bool,
+    /// Agents beside the source's own whose servers are of the same cluster: primary and standbys share one archive.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<Name>,
+    /// Whether and how its WAL is streamed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub streaming: Option<Streaming>,
+}
 
 /// A source of any kind other than files and PostgreSQL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,6 +43,9 @@ pub struct SourceSpec {
     /// Other agents that may back the source up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Name>,
+    /// Whether an agent follows the source into a journal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub journal: Option<JournalMode>,
 }
 
 /// A restore that is specific to the snapshot's source kind.

@@ -42,6 +42,7 @@ fn snapshot(day: u64, timeline: u32, first: u32, last: u32) -> Snapshot {
             last: name(last),
             stop_lsn: 0,
         }),
+        position: None,
         last_test: None,
     }
 }

@@ -14,6 +14,7 @@ fn put(text: &str) -> Command {
             cluster: name("main"),
             fast_checkpoint: true,
             members: Vec::new(),
+            streaming: None,
         }),
         limits: HostLimits::default(),
         policy: crate::catalog::model::PolicyChange::Keep,

@@ -60,6 +60,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     cluster,
                     fast_checkpoint,
                     members: Vec::new(),
+                    streaming: None,
                 }),
                 limits: HostLimits::default(),
                 policy: crate::catalog::model::PolicyChange::Keep,

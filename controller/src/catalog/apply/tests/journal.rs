@@ -21,6 +21,7 @@ fn world() -> World {
             cluster: name("main"),
             fast_checkpoint: true,
             members: Vec::new(),
+            streaming: None,
         }),
         limits: HostLimits::default(),
         policy: crate::catalog::model::PolicyChange::Keep,

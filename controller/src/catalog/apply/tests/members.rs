@@ -22,6 +22,7 @@ fn put(members: &[&str]) -> Command {
             cluster: name("main"),
             fast_checkpoint: true,
             members: members.iter().copied().map(name).collect(),
+            streaming: None,
         }),
         limits: HostLimits::default(),
         policy: crate::catalog::model::PolicyChange::Keep,

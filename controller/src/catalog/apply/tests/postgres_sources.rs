@@ -16,6 +16,7 @@ fn postgres(fast_checkpoint: bool) -> PostgresSpec {
         cluster: name("main"),
         fast_checkpoint,
         members: Vec::new(),
+        streaming: None,
     }
 }
 
@@ -116,6 +117,7 @@ fn an_unknown_kind_is_stored_and_its_members_are_checked() {
         kind: name("future"),
         settings: "{}".into(),
         members,
+        journal: None,
     };
     let put_spec = |members| Command::PutSourceSpec {
         source: source(),

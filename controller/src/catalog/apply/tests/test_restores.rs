@@ -63,6 +63,7 @@ pub(super) fn world() -> (World, SnapshotId) {
             cluster: name("main"),
             fast_checkpoint: true,
             members: Vec::new(),
+            streaming: None,
         }),
         limits: HostLimits::default(),
         policy: crate::catalog::model::PolicyChange::Keep,

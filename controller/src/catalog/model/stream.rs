@@ -1,0 +1,80 @@
+//! The settings and positions of journals that contain streams. Storing any of them requires cluster level 2.
+
+use holdfast_core::UnixMillis;
+use serde::{Deserialize, Serialize};
+
+/// How the WAL of a PostgreSQL source is streamed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Streaming {
+    /// Commits do not wait for the controllers.
+    Async,
+    /// The agent confirms a position only when it is durable on the controllers.
+    Sync,
+}
+
+impl Streaming {
+    /// The name on the wire and in documents.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Async => "async",
+            Self::Sync => "sync",
+        }
+    }
+
+    /// The mode with that name.
+    #[must_use]
+    pub fn from_wire(name: &str) -> Option<Self> {
+        [Self::Async, Self::Sync]
+            .into_iter()
+            .find(|mode| mode.as_str() == name)
+    }
+}
+
+/// The journal of a source that is not PostgreSQL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum JournalMode {
+    /// A stream that is replayed on top of the source's snapshots.
+    Continuous,
+    /// A stream and no snapshots.
+    Only,
+}
+
+impl JournalMode {
+    /// The name on the wire.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Continuous => "continuous",
+            Self::Only => "only",
+        }
+    }
+
+    /// The mode with that name.
+    #[must_use]
+    pub fn from_wire(name: &str) -> Option<Self> {
+        [Self::Continuous, Self::Only]
+            .into_iter()
+            .find(|mode| mode.as_str() == name)
+    }
+}
+
+/// A position in a journal's streams. Positions sort by stream, then by offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StreamPosition {
+    /// The stream's ID.
+    pub stream: u64,
+    /// The offset of the next byte.
+    pub offset: u64,
+}
+
+/// The part of a journal's streams that retention has deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpiredRanges {
+    /// The end of the last deleted range entry.
+    pub before: StreamPosition,
+    /// The time of the last deleted record.
+    pub until: UnixMillis,
+}

@@ -1,0 +1,45 @@
+//! Wire conversions for the settings and positions of streams.
+
+use super::invalid;
+use crate::{
+    catalog::model::{ExpiredRanges, JournalMode, StreamPosition, Streaming},
+    error::Result,
+};
+use holdfast_proto::v1;
+
+/// A position from a request.
+#[must_use]
+pub fn stream_position(wire: v1::StreamPosition) -> StreamPosition {
+    let v1::StreamPosition { stream, offset } = wire;
+    StreamPosition { stream, offset }
+}
+
+/// A position for the wire.
+#[must_use]
+pub fn wire_position(position: StreamPosition) -> v1::StreamPosition {
+    let StreamPosition { stream, offset } = position;
+    v1::StreamPosition { stream, offset }
+}
+
+/// The expired part of a journal for the wire.
+#[must_use]
+pub fn wire_expired(expired: ExpiredRanges) -> v1::ExpiredRanges {
+    v1::ExpiredRanges {
+        before: Some(wire_position(expired.before)),
+        until: expired.until,
+    }
+}
+
+pub(super) fn streaming(name: &str) -> Result<Option<Streaming>> {
+    match Streaming::from_wire(name) {
+        None if !name.is_empty() => Err(invalid("spec.postgres.streaming must be async or sync")),
+        mode => Ok(mode),
+    }
+}
+
+pub(super) fn journal_mode(name: &str) -> Result<Option<JournalMode>> {
+    match JournalMode::from_wire(name) {
+        None if !name.is_empty() => Err(invalid("spec.journal must be continuous or only")),
+        mode => Ok(mode),
+    }
+}
