@@ -26,6 +26,7 @@ mod names;
 mod path_link;
 mod plural;
 mod size;
+mod stream;
 mod suggest;
 pub mod text;
 
@@ -45,4 +46,8 @@ pub use names::Names;
 pub use path_link::PathLink;
 pub use plural::count_of;
 pub use size::{Size, format_size, parse_rate};
+pub use stream::{
+    RANGE_ENTRY_PREFIX, StreamGap, StreamId, StreamPosition, StreamRange, coalesce_ranges, is_range_entry,
+    stream_gaps,
+};
 pub use suggest::{nearest, nearest_in};

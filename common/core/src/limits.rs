@@ -70,6 +70,25 @@ pub const ROOT_MAX: usize = 256 * KIB;
 /// Largest key object or grant.
 pub const KEY_OBJECT_MAX: usize = 64 * KIB;
 
+// --- Streams ----------------------------------------------------------------
+
+/// Longest record of a stream. Writers split longer data.
+pub const STREAM_RECORD_MAX: usize = MIB;
+/// Longest cursor, which is enough for the positions of about a thousand log files.
+pub const STREAM_CURSOR_MAX: usize = 256 * KIB;
+/// Writers close a frame at this length.
+pub const STREAM_FRAME_TARGET: usize = MIB;
+/// Longest sealed frame. The target, one more record and a cursor fit into it.
+pub const STREAM_FRAME_MAX: usize = 3 * MIB;
+/// Writers close a range entry at this length.
+pub const STREAM_ENTRY_TARGET: usize = 8 * MIB;
+/// Longest range entry. A reader holds one entry in memory.
+pub const STREAM_ENTRY_MAX: usize = 16 * MIB;
+/// Longest tail file, including preallocated space. A reader holds its frames in memory.
+pub const STREAM_TAIL_MAX: usize = 64 * MIB;
+/// Latest time of a record, in the year 2527. An entry name has 11 hexadecimal digits for it.
+pub const STREAM_TIME_MAX: u64 = (1 << 44) - 1;
+
 // --- Wire -------------------------------------------------------------------
 
 /// Largest gRPC message: a batch of blobs holds at least one largest blob with its header.

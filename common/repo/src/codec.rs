@@ -1,6 +1,7 @@
 //! Bounded reading and writing of the few primitive forms that the format uses.
 
 use crate::error::{RepoError, malformed};
+use holdfast_core::{StreamId, StreamRange};
 
 /// Appends an unsigned LEB128 number.
 pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
@@ -20,6 +21,13 @@ pub(crate) fn put_signed(out: &mut Vec<u8>, value: i64) {
 pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
+}
+
+/// Appends a stream's ID, the start and end offsets, and the last time.
+pub(crate) fn put_range(out: &mut Vec<u8>, range: &StreamRange) {
+    for field in [range.stream.0, range.start, range.end, range.last_time] {
+        out.extend_from_slice(&field.to_le_bytes());
+    }
 }
 
 /// Reads from a byte string; every read is checked and names what was being read.
@@ -73,6 +81,15 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn u64(&mut self) -> Result<u64, RepoError> {
         Ok(u64::from_le_bytes(self.array()?))
+    }
+
+    pub(crate) fn range(&mut self) -> Result<StreamRange, RepoError> {
+        Ok(StreamRange {
+            stream: StreamId(self.u64()?),
+            start: self.u64()?,
+            end: self.u64()?,
+            last_time: self.u64()?,
+        })
     }
 
     /// A LEB128 number in its shortest form; any other form is refused, so that one value has one

@@ -346,6 +346,11 @@ impl VaultKeys {
         self.subkey(epoch, b"root", snapshot)
     }
 
+    /// The key of one stream frame, from its random salt.
+    pub(crate) fn frame_key(&self, epoch: u32, salt: &[u8; 24]) -> Result<Zeroizing<[u8; 32]>, RepoError> {
+        self.subkey(epoch, b"frame", salt)
+    }
+
     fn subkey(&self, epoch: u32, label: &[u8], id: &[u8]) -> Result<Zeroizing<[u8; 32]>, RepoError> {
         let epochs = self.epochs.read();
         let key = epochs

@@ -32,6 +32,8 @@ pub mod pack;
 pub mod root;
 mod seal;
 mod segment;
+pub mod stream;
+pub mod tail;
 mod tree_attributes;
 
 pub use attributes::{Attributes, HardLink, Xattrs};

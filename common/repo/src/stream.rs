@@ -1,0 +1,7 @@
+//! The content of journal streams: batches of records, stored as range entries or sealed into frames.
+
+mod batch;
+mod frame;
+
+pub use batch::{Batch, Record, Records};
+pub use frame::{Frame, FrameCodec};

@@ -1,0 +1,232 @@
+//! Frames: batches that are compressed, encrypted and bound to their journal and position.
+
+use super::batch::Batch;
+use crate::{
+    blob::TAG_LEN,
+    codec::{Reader, put_bytes, put_range},
+    error::{RepoError, malformed},
+    keys::VaultKeys,
+    seal::cipher,
+};
+use aws_lc_rs::{
+    aead::{Aad, Nonce},
+    rand,
+};
+use holdfast_core::{SourceRef, StreamRange, limits::STREAM_FRAME_MAX};
+use std::{fmt, sync::Arc};
+use zstd::bulk::{Compressor, Decompressor};
+
+const WHAT: &str = "a stream frame";
+const VERSION: u8 = 1;
+const RAW: u8 = 0;
+const ZSTD: u8 = 1;
+const SALT_LEN: usize = 24;
+const HEADER_LEN: usize = 12 + SALT_LEN;
+/// The longest plaintext, which fits a frame even if it does not compress.
+const BODY_MAX: usize = STREAM_FRAME_MAX - HEADER_LEN - TAG_LEN;
+/// Smaller frames are sealed uncompressed: a synchronous commit waits for them, and they still fill only one disk block.
+const COMPRESS_MIN: usize = 4096;
+/// Frames are short-lived, so speed matters more than size.
+const LEVEL: i32 = 1;
+/// Compression must save at least one byte in this many.
+const WORTH_ONE_IN: usize = 32;
+/// Each key encrypts one frame, so the nonce is constant.
+const NONCE: [u8; 12] = [0; 12];
+
+/// A sealed batch. The range is readable without keys, and is authenticated when the frame is opened.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Frame {
+    /// Its offsets and last time.
+    pub range: StreamRange,
+    /// Header, ciphertext and tag.
+    pub sealed: Vec<u8>,
+}
+
+impl Frame {
+    /// Checks the range and the length, which needs no keys.
+    ///
+    /// # Errors
+    /// `Malformed` if no writer can have produced the frame.
+    pub fn check(&self) -> Result<(), RepoError> {
+        if !self.range.is_valid() || self.range.len() > BODY_MAX as u64 {
+            return Err(malformed(WHAT, "its offsets or time are out of range"));
+        }
+        if !(HEADER_LEN + TAG_LEN..=STREAM_FRAME_MAX).contains(&self.sealed.len()) {
+            return Err(malformed(WHAT, "its length is out of range"));
+        }
+        Ok(())
+    }
+
+    /// The key epoch in its header, or `None` if the header is invalid.
+    #[must_use]
+    pub fn epoch(&self) -> Option<u32> {
+        Header::decode(&self.sealed).ok().map(|header| header.epoch)
+    }
+}
+
+/// Seals and opens the frames of one generation of a source's journal.
+pub struct FrameCodec {
+    keys: Arc<VaultKeys>,
+    /// The vault, source and generation, as they appear in the associated data.
+    journal: Vec<u8>,
+    compressor: Compressor<'static>,
+    decompressor: Decompressor<'static>,
+}
+
+impl FrameCodec {
+    /// A codec for this journal. It follows key rotations that `keys` adopts.
+    ///
+    /// # Errors
+    /// `Primitive` if zstd cannot create a context.
+    pub fn new(keys: Arc<VaultKeys>, source: &SourceRef, generation: u64) -> Result<Self, RepoError> {
+        let mut journal = keys.vault().as_bytes().to_vec();
+        put_bytes(&mut journal, source.agent.as_str().as_bytes());
+        put_bytes(&mut journal, source.source.as_str().as_bytes());
+        journal.extend_from_slice(&generation.to_le_bytes());
+        Ok(Self {
+            keys,
+            journal,
+            compressor: Compressor::new(LEVEL).map_err(|_| RepoError::Primitive("the compressor"))?,
+            decompressor: Decompressor::new().map_err(|_| RepoError::Primitive("the decompressor"))?,
+        })
+    }
+
+    /// Seals a batch with the current key epoch.
+    ///
+    /// # Errors
+    /// If the batch is empty or too large for a frame, or a primitive fails.
+    pub fn seal(&mut self, batch: &Batch) -> Result<Frame, RepoError> {
+        let mut body = Vec::with_capacity(batch.encoded_len());
+        batch.encode_body(&mut body)?;
+        if body.len() > BODY_MAX {
+            return Err(RepoError::TooLarge {
+                what: WHAT,
+                limit: STREAM_FRAME_MAX,
+            });
+        }
+        let mut header = Header {
+            codec: RAW,
+            epoch: self.keys.current_epoch(),
+            raw_len: body.len() as u32,
+            salt: [0; SALT_LEN],
+        };
+        rand::fill(&mut header.salt).map_err(|_| RepoError::Primitive("the random number generator"))?;
+        if body.len() >= COMPRESS_MIN {
+            let compressed = self.compressor.compress(&body);
+            let compressed = compressed.map_err(|_| RepoError::Primitive("the compressor"))?;
+            if compressed.len() + body.len() / WORTH_ONE_IN < body.len() {
+                (header.codec, body) = (ZSTD, compressed);
+            }
+        }
+        let range = batch.range();
+        let mut sealed = Vec::with_capacity(HEADER_LEN + body.len() + TAG_LEN);
+        header.encode(&mut sealed);
+        let associated = self.associated_data(&sealed, &range);
+        let key = self.keys.frame_key(header.epoch, &header.salt)?;
+        let tag = cipher(&key)?
+            .seal_in_place_separate_tag(
+                Nonce::assume_unique_for_key(NONCE),
+                Aad::from(&associated),
+                &mut body,
+            )
+            .map_err(|_| RepoError::Primitive("the cipher"))?;
+        sealed.extend_from_slice(&body);
+        sealed.extend_from_slice(tag.as_ref());
+        Ok(Frame { range, sealed })
+    }
+
+    /// Authenticates and decodes a frame.
+    ///
+    /// # Errors
+    /// `Malformed` if it is corrupt or belongs to another journal or position; `UnknownKey`; `TooNew`.
+    pub fn open(&mut self, frame: &Frame) -> Result<Batch, RepoError> {
+        frame.check()?;
+        let header = Header::decode(&frame.sealed)?;
+        let (head, ciphertext) = frame.sealed.split_at(HEADER_LEN);
+        let associated = self.associated_data(head, &frame.range);
+        let key = self.keys.frame_key(header.epoch, &header.salt)?;
+        let mut buffer = ciphertext.to_vec();
+        let coded: &[u8] = cipher(&key)?
+            .open_in_place(
+                Nonce::assume_unique_for_key(NONCE),
+                Aad::from(&associated),
+                &mut buffer,
+            )
+            .map_err(|_| {
+                malformed(
+                    WHAT,
+                    "it cannot be decrypted, or belongs to another journal or position",
+                )
+            })?;
+        let mut decompressed = Vec::new();
+        let body = if header.codec == ZSTD {
+            decompressed.reserve_exact(header.raw_len as usize);
+            self.decompressor
+                .decompress_to_buffer(coded, &mut decompressed)
+                .map_err(|_| malformed(WHAT, "its content cannot be decompressed"))?;
+            decompressed.as_slice()
+        } else {
+            coded
+        };
+        if body.len() != header.raw_len as usize {
+            return Err(malformed(WHAT, "its content does not have the recorded length"));
+        }
+        Batch::decode_body(&frame.range, body)
+    }
+
+    fn associated_data(&self, header: &[u8], range: &StreamRange) -> Vec<u8> {
+        let mut data = [header, self.journal.as_slice()].concat();
+        put_range(&mut data, range);
+        data
+    }
+}
+
+struct Header {
+    codec: u8,
+    epoch: u32,
+    raw_len: u32,
+    salt: [u8; SALT_LEN],
+}
+
+impl Header {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&[VERSION, self.codec, 0, 0]);
+        out.extend_from_slice(&self.epoch.to_le_bytes());
+        out.extend_from_slice(&self.raw_len.to_le_bytes());
+        out.extend_from_slice(&self.salt);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, RepoError> {
+        let mut reader = Reader::new(WHAT, bytes);
+        let (version, codec, flags) = (reader.u8()?, reader.u8()?, reader.u16()?);
+        if (version, flags) != (VERSION, 0) {
+            return Err(RepoError::TooNew {
+                what: WHAT,
+                version: version.into(),
+                flags,
+            });
+        }
+        let header = Self {
+            codec,
+            epoch: reader.u32()?,
+            raw_len: reader.u32()?,
+            salt: reader.array()?,
+        };
+        if codec > ZSTD || header.raw_len as usize > BODY_MAX {
+            return Err(reader.bad("its codec or length is invalid"));
+        }
+        Ok(header)
+    }
+}
+
+impl fmt::Debug for Frame {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Frame({:?}, {} sealed bytes)", self.range, self.sealed.len())
+    }
+}
+
+impl fmt::Debug for FrameCodec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("FrameCodec")
+    }
+}
