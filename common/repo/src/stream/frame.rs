@@ -57,6 +57,29 @@ impl Frame {
         Ok(())
     }
 
+    /// The frame as it is sent: its range, then the sealed part.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(size_of::<StreamRange>() + self.sealed.len());
+        put_range(&mut out, &self.range);
+        out.extend_from_slice(&self.sealed);
+        out
+    }
+
+    /// Reverses [`Self::to_bytes`], which needs no keys.
+    ///
+    /// # Errors
+    /// As [`Self::check`].
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, RepoError> {
+        let mut reader = Reader::new(WHAT, bytes);
+        let frame = Self {
+            range: reader.range()?,
+            sealed: reader.take(reader.remaining())?.to_vec(),
+        };
+        frame.check()?;
+        Ok(frame)
+    }
+
     /// The key epoch in its header, or `None` if the header is invalid.
     #[must_use]
     pub fn epoch(&self) -> Option<u32> {

@@ -20,6 +20,9 @@ use std::{
     },
 };
 
+/// The directory of a controller's stream tails, which are not objects. `holdfast_repo::tail` defines its content.
+const TAILS: &str = "tails";
+
 /// Packs kept open for reading: restores come back to the same ones again and again.
 const DESCRIPTORS_KEPT: usize = 128;
 /// Beginning of the names of temporary files.
@@ -263,7 +266,10 @@ impl Paths {
                 let known_file = [MARKER, LOCK, crate::owner::OWNER].contains(&&*path)
                     || path.parse::<ObjectName>().is_ok();
                 let leaf = path.rsplit('/').next().unwrap_or_default();
-                if path == TMP || path == SUSPECTS || is_foreign(leaf.as_ref()) || (!is_dir && known_file) {
+                if [TMP, SUSPECTS, TAILS].contains(&&*path)
+                    || is_foreign(leaf.as_ref())
+                    || (!is_dir && known_file)
+                {
                     continue;
                 }
                 if is_dir && is_layout_dir(&path) {
