@@ -38,10 +38,13 @@ mod page;
 mod recoverable;
 mod recovery;
 mod relation_file;
+mod replication;
 mod restored_settings;
 mod segment;
 mod settings;
 mod standby_limits;
+mod standby_names;
+mod stream_start;
 mod tablespace_map;
 mod unlogged;
 mod version;
@@ -77,10 +80,13 @@ pub use recovery::{
     is_recovery_setting, recovery_settings_in,
 };
 pub use relation_file::{Fork, RelationFile};
+pub use replication::{Authentication, ServerIdentity, ServerMessage, standby_status};
 pub use restored_settings::{Adjustments, adjust_settings};
 pub use segment::{Segment, SegmentSize, Segments};
 pub use settings::{SettingsFile, quote_setting};
 pub use standby_limits::LimitTooLow;
+pub use standby_names::StandbyNames;
+pub use stream_start::{StreamStart, streamed_leg};
 pub use tablespace_map::{MappedTablespace, TablespaceMap};
 pub use unlogged::UnloggedRelations;
 pub use version::PgVersion;
