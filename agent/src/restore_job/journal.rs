@@ -13,7 +13,8 @@ use holdfast_postgres::Generation;
 use holdfast_proto::v1::{self, BrowseJournalRequest};
 use holdfast_repo::{Root, VaultKeys};
 use holdfast_restore::{
-    ChunkReader, GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, open_root,
+    ChunkReader, ExpiredRanges, GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, StreamTail,
+    open_root, read_tail,
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -62,7 +63,14 @@ async fn list(
     let connection = connections
         .first()
         .ok_or_else(|| AgentError::Internal("not connected".into()))?;
-    let mut files = BTreeMap::new();
+    // The tail is read first, because its frames may move into a page during the listing. A secondary store has none.
+    let tail = match store {
+        None => read_tail(connection.clone(), source, generation)
+            .await
+            .map_err(explained)?,
+        Some(_) => StreamTail::default(),
+    };
+    let (mut files, mut expired) = (BTreeMap::new(), None);
     let mut after = String::new();
     loop {
         let request = BrowseJournalRequest {
@@ -79,6 +87,7 @@ async fn list(
                 .await
         })
         .await?;
+        expired = ExpiredRanges::from_wire(page.expired).or(expired);
         let Some(last) = page.files.last().map(|file| file.name.clone()) else {
             break;
         };
@@ -115,7 +124,7 @@ async fn list(
         keys: Arc::clone(keys),
         store: store.map_or_else(String::new, |store| store.name.clone()),
     };
-    Ok(Journal::new(source.clone(), files, Arc::new(roots), reader))
+    Ok(Journal::new(source.clone(), files, Arc::new(roots), reader).with_tail(Arc::new(tail), expired))
 }
 
 /// Pages from the controllers.

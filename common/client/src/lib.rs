@@ -27,5 +27,7 @@ mod origins;
 pub mod restore;
 pub mod rows;
 pub mod search;
+mod streams;
 
 pub use notice::{Notice, Notices};
+pub use streams::{open_journal, open_streams};

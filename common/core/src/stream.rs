@@ -12,6 +12,14 @@ pub const RANGE_ENTRY_PREFIX: &str = "s.";
 #[serde(transparent)]
 pub struct StreamId(pub u64);
 
+impl StreamId {
+    /// Whether this is a PostgreSQL timeline. Timelines have 32 bits, and every time after February 1970 needs more.
+    #[must_use]
+    pub fn is_timeline(self) -> bool {
+        u32::try_from(self.0).is_ok()
+    }
+}
+
 impl fmt::Display for StreamId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)

@@ -76,6 +76,8 @@ pub enum TailEnd {
 pub struct TailFile {
     /// The journal to which it belongs.
     pub id: TailId,
+    /// The controller's own record of this copy. See [`encode_stamped_tail`].
+    pub stamp: [u64; 4],
     /// The frames before the first invalid one.
     pub frames: Vec<Frame>,
     /// The file offset after the last of these frames.
@@ -96,9 +98,9 @@ impl TailFile {
         let (header, mut rest) = bytes
             .split_at_checked(TAIL_HEADER_LEN)
             .ok_or(malformed(WHAT, "its header is truncated"))?;
-        let (id, initial_len) = decode_header(header)?;
+        let (id, stamp, initial_len) = decode_header(header)?;
         let mut frames = Vec::new();
-        while let Some((frame, after)) = decode_frame(rest) {
+        while let Some((frame, after)) = decode_tail_frame(rest) {
             frames.push(frame);
             rest = after;
         }
@@ -108,17 +110,42 @@ impl TailFile {
         } else {
             classify(rest, len)
         };
-        Ok(Self { id, frames, len, end })
+        Ok(Self {
+            id,
+            stamp,
+            frames,
+            len,
+            end,
+        })
+    }
+
+    /// Whether the controller recorded that frames were lost before it wrote this file.
+    #[must_use]
+    pub fn has_lost_frames(&self) -> bool {
+        self.stamp[3] != 0
     }
 }
 
 /// Encodes a complete file. It must be synced before it receives its name, and may be extended with zeros.
 #[must_use]
 pub fn encode_tail<'a>(id: &TailId, frames: impl IntoIterator<Item = &'a Frame>) -> Vec<u8> {
+    encode_stamped_tail(id, [0; 4], frames)
+}
+
+/// As [`encode_tail`], with a stamp. Readers interpret only its last word, which is nonzero if frames were lost.
+#[must_use]
+pub fn encode_stamped_tail<'a>(
+    id: &TailId,
+    stamp: [u64; 4],
+    frames: impl IntoIterator<Item = &'a Frame>,
+) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.extend_from_slice(&VERSION.to_le_bytes());
     // The must-understand bits, and the initial length, which is set below.
     out.extend_from_slice(&[0; 10]);
+    for word in stamp {
+        out.extend_from_slice(&word.to_le_bytes());
+    }
     out.extend_from_slice(id.vault.as_bytes());
     out.extend_from_slice(&id.generation.to_le_bytes());
     put_bytes(&mut out, id.source.agent.as_str().as_bytes());
@@ -156,7 +183,7 @@ fn checked(bytes: &[u8]) -> Option<&[u8]> {
     (crc32c::crc32c(content) == u32::from_le_bytes(*crc)).then_some(content)
 }
 
-fn decode_header(header: &[u8]) -> Result<(TailId, u64), RepoError> {
+fn decode_header(header: &[u8]) -> Result<(TailId, [u64; 4], u64), RepoError> {
     let content = checked(header).ok_or(malformed(WHAT, "the checksum of its header is wrong"))?;
     let mut reader = Reader::new(WHAT, content);
     if reader.take(MAGIC.len())? != MAGIC {
@@ -171,6 +198,7 @@ fn decode_header(header: &[u8]) -> Result<(TailId, u64), RepoError> {
         });
     }
     let initial_len = reader.u64()?;
+    let stamp = [reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?];
     let id = TailId {
         vault: VaultId(reader.array()?),
         generation: reader.u64()?,
@@ -182,7 +210,7 @@ fn decode_header(header: &[u8]) -> Result<(TailId, u64), RepoError> {
     if reader.take(reader.remaining())?.iter().any(|byte| *byte != 0) {
         return Err(reader.bad("its reserved bytes are not zero"));
     }
-    Ok((id, initial_len))
+    Ok((id, stamp, initial_len))
 }
 
 fn decode_name(reader: &mut Reader<'_>) -> Result<Name, RepoError> {
@@ -216,8 +244,9 @@ impl FrameHeader {
     }
 }
 
-/// The frame at the start of `bytes`, and the bytes after it.
-fn decode_frame(bytes: &[u8]) -> Option<(Frame, &[u8])> {
+/// The frame at the start of `bytes` and the bytes after it, or `None` if it is incomplete or invalid.
+#[must_use]
+pub fn decode_tail_frame(bytes: &[u8]) -> Option<(Frame, &[u8])> {
     let header = FrameHeader::decode(bytes)?;
     let (sealed, rest) = bytes[TAIL_FRAME_OVERHEAD..].split_at_checked(header.sealed_len)?;
     if crc32c::crc32c(sealed) != header.sealed_crc {

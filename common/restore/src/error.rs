@@ -117,6 +117,9 @@ pub enum RestoreError {
     /// A Redis snapshot cannot be restored.
     #[error(transparent)]
     Redis(#[from] holdfast_redis::RedisError),
+    /// Part of a journal's stream cannot be read.
+    #[error(transparent)]
+    Stream(#[from] crate::StreamError),
     /// A Git snapshot cannot be restored, or the `git` program failed.
     #[error("{message}")]
     Git {
@@ -245,6 +248,7 @@ impl HasKind for RestoreError {
             Self::Kubernetes(error) => error.kind(),
             Self::Postgres(error) => error.kind(),
             Self::Redis(error) => error.kind(),
+            Self::Stream(error) => error.kind(),
             Self::At { source, .. } => source.kind(),
             Self::NoSuchPath(_) | Self::NoMatch(_) | Self::NoSuchSnapshot(_) => ErrorKind::NotFound,
             Self::WrongKind { .. } | Self::Invalid(_) => ErrorKind::Invalid,
@@ -261,6 +265,7 @@ impl HasKind for RestoreError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::At { source, .. } => source.hint(),
+            Self::Stream(error) => error.hint(),
             Self::Fetch(fault) => fault.hint.clone(),
 Self::Store(error) if error.is_denied() => Some(crate::Cause::Unreadable.hint().into()),
             Self::Postgres(error) => error.hint().map(str::to_owned),

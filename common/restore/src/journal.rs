@@ -1,8 +1,10 @@
 //! A source's journal, as restores read it: files by name, each in a page whose root object lists it.
 
-use crate::{BlobOpener, ChunkReader, RestoreError, Result, Snapshot};
+use crate::{
+    BlobOpener, ChunkReader, ExpiredRanges, RestoreError, Result, Snapshot, StreamReader, StreamTail,
+};
 use async_trait::async_trait;
-use holdfast_core::{ChunkId, SnapshotId, SourceRef, UnixMillis};
+use holdfast_core::{ChunkId, SnapshotId, SourceRef, UnixMillis, is_range_entry};
 use holdfast_repo::{Root, VaultKeys};
 use std::{collections::BTreeMap, io::Write, sync::Arc};
 
@@ -43,6 +45,9 @@ pub struct JournalFile {
 pub struct Journal {
     source: SourceRef,
     files: Arc<BTreeMap<String, JournalFile>>,
+    range_entries: Arc<BTreeMap<String, JournalFile>>,
+    tail: Arc<StreamTail>,
+    expired: Option<ExpiredRanges>,
     roots: Arc<dyn JournalRoots>,
     reader: ChunkReader,
     opened: Arc<parking_lot::Mutex<BTreeMap<SnapshotId, Snapshot>>>,
@@ -63,13 +68,46 @@ impl Journal {
         roots: Arc<dyn JournalRoots>,
         reader: ChunkReader,
     ) -> Self {
+        let (range_entries, files) = files.into_iter().partition(|(name, _)| is_range_entry(name));
         Self {
             source,
             files: Arc::new(files),
+            range_entries: Arc::new(range_entries),
+            tail: Arc::default(),
+            expired: None,
             roots,
             reader,
             opened: Arc::default(),
         }
+    }
+
+    /// Adds the tail, which must have been read before the files were listed, and what the policy has deleted.
+    #[must_use]
+    pub fn with_tail(mut self, tail: Arc<StreamTail>, expired: Option<ExpiredRanges>) -> Self {
+        (self.tail, self.expired) = (tail, expired);
+        self
+    }
+
+    /// A reader for its streams. Creating one sorts the range entries and frames, so keep it for several reads.
+    #[must_use]
+    pub fn streams(&self) -> StreamReader {
+        StreamReader::new(self.clone())
+    }
+
+    pub(crate) fn source(&self) -> &SourceRef {
+        &self.source
+    }
+
+    pub(crate) fn range_entries(&self) -> &BTreeMap<String, JournalFile> {
+        &self.range_entries
+    }
+
+    pub(crate) fn tail(&self) -> &StreamTail {
+        &self.tail
+    }
+
+    pub(crate) fn expired(&self) -> Option<ExpiredRanges> {
+        self.expired
     }
 
     /// How its chunks are read.
@@ -77,7 +115,7 @@ impl Journal {
         &self.reader
     }
 
-    /// Its files by name.
+    /// Its files by name, without the range entries.
     #[must_use]
     pub fn files(&self) -> &BTreeMap<String, JournalFile> {
         &self.files
@@ -134,6 +172,7 @@ impl Journal {
         let file = self
             .files
             .get(name)
+            .or_else(|| self.range_entries.get(name))
             .ok_or_else(|| RestoreError::NoSuchPath(name.as_bytes().to_vec()))?;
         if let Some(page) = self.opened.lock().get(&file.page) {
             return Ok(page.clone());

@@ -43,6 +43,7 @@ mod report;
 pub mod restorer;
 pub mod scratch_processes;
 mod source;
+mod stream;
 mod target_dir;
 #[cfg(test)]
 mod testing;
@@ -65,6 +66,7 @@ pub use read_back::read_back;
 pub use recover::{Cause, Gaps, RecoveredSnapshot, RecoveredVault, Recovery, Refused};
 pub use report::{OwnerInDoubt, Problem, Problems, RestoreReport};
 pub use source::{BlobSource, Fetched, GrpcSource, StoreSource};
+pub use stream::{ExpiredRanges, StreamError, StreamReader, StreamRecords, StreamTail, TailState, read_tail};
 pub use tree::{Change, Difference, DirPage, Snapshot, TreeEntry, compare, open_root};
 pub use verify::{Verifier, VerifyReport};
 

@@ -7,13 +7,14 @@ mod gaps;
 mod inventory;
 mod refused;
 mod search;
+mod streams;
 mod takeover;
 
 pub use gaps::Gaps;
 pub use refused::{Cause, Refused};
 
 use crate::{
-    Journal, JournalFile, JournalRoots, RestoreError, Result, Snapshot, StoreSource,
+    Journal, JournalRoots, RestoreError, Result, Snapshot, StoreSource, StreamTail,
     bounds::SMALL_READS_IN_FLIGHT,
 };
 use async_trait::async_trait;
@@ -23,15 +24,14 @@ use futures::{
     stream::{self, BoxStream},
 };
 use holdfast_core::{
-    Name, SnapshotId, SourceRef, UnixMillis, VaultId,
+    Name, SnapshotId, SourceRef, UnixMillis, VaultId, is_range_entry,
     limits::{KEY_OBJECT_MAX, LIST_PAGE, ROOT_MAX},
 };
 use holdfast_net::{
     kit::RecoveryKit,
     sealed::{self, SealedKind},
 };
-use holdfast_postgres::Generation;
-use holdfast_repo::{EntryKind, Root, VaultKeys};
+use holdfast_repo::{EntryKind, Root, VaultKeys, tail::TailId};
 use holdfast_store::{Area, Listed, ObjectKind, ObjectName, Store};
 use inventory::Inventory;
 use std::{
@@ -93,6 +93,8 @@ pub struct Recovery {
     roots: BTreeMap<SnapshotId, Root>,
     /// Pages of journals.
     pages: BTreeMap<SnapshotId, Root>,
+    /// The tail that was read last.
+    tail: Option<(TailId, Arc<StreamTail>)>,
     refused: Vec<Refused>,
 }
 
@@ -108,7 +110,7 @@ impl Recovery {
         Ok(this)
     }
 
-    /// Reads the keys and the root of one snapshot. Its journal is empty until [`Self::read_journal`] is called.
+    /// Reads the keys, the root of one snapshot and its journal's tail. The journal has no files until [`Self::read_journal`] is called.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -121,6 +123,11 @@ impl Recovery {
             .as_ref()
             .is_some_and(|inventory| inventory.written_at == 0);
         this.read_roots(|_, id| needs_all || id == snapshot).await?;
+        if let Some(journal) = this.roots.get(&snapshot).map(streams::journal_of)
+            && this.read_tail(journal).await?
+        {
+            this.list_roots().await?;
+        }
         Ok(this)
     }
 
@@ -138,6 +145,7 @@ impl Recovery {
             hashes: HashMap::new(),
             roots: BTreeMap::new(),
             pages: BTreeMap::new(),
+            tail: None,
             refused: Vec::new(),
         };
         this.inventory = this.newest_inventory(kit).await?;
@@ -164,8 +172,18 @@ impl Recovery {
     }
 
     async fn list_roots(&mut self) -> Result<()> {
-        for listed in self.list(Area::Roots).await? {
-            if let Some(ObjectKind::Root(vault, id)) = listed.name.kind() {
+        let all = self.list(Area::Roots).await?;
+        // Roots that were read or refused after an earlier listing are not read again.
+        let refused: HashSet<&str> = self
+            .refused
+            .iter()
+            .map(|refused| refused.object.as_str())
+            .collect();
+        for listed in all {
+            if let Some(ObjectKind::Root(vault, id)) = listed.name.kind()
+                && !self.hashes.contains_key(&id)
+                && !refused.contains(listed.name.as_str())
+            {
                 self.unread.insert((vault, id), listed.len);
             }
         }
@@ -272,52 +290,24 @@ impl Recovery {
     /// first content counts, as in the catalog.
     #[must_use]
     pub fn journal(&self, snapshot: &Snapshot) -> Journal {
-        let (source, reader) = (&snapshot.root().clear.source, snapshot.reader().clone());
-        let pages = self.pages_of(snapshot);
-        let mut files = BTreeMap::new();
-        for page in &pages {
-            for tree in &page.sealed.trees {
-                let name = tree
-                    .path
-                    .strip_prefix(b"/")
-                    .and_then(|name| std::str::from_utf8(name).ok());
-                if let Some(name) = name {
-                    files.entry(name.to_owned()).or_insert(JournalFile {
-                        len: tree.entry.size(),
-                        page: page.clear.snapshot,
-                        kept_at: page.clear.finished_at,
-                    });
-                }
-            }
-        }
-        let roots = pages.into_iter().map(|page| (page.clear.snapshot, page.clone()));
-        Journal::new(source.clone(), files, Arc::new(Stored(roots.collect())), reader)
+        self.journal_with(&streams::journal_of(snapshot.root()), snapshot.reader().clone())
     }
 
     /// When that journal first refused a file because its name had another content.
     #[must_use]
     pub fn wal_refused_at(&self, snapshot: &Snapshot) -> Option<UnixMillis> {
         let mut kept = HashMap::new();
-        let refused = self.pages_of(snapshot).into_iter().find(|&page| {
-            let mut trees = page.sealed.trees.iter();
-            trees.any(|tree| *kept.entry(&tree.path).or_insert(&tree.entry.kind) != &tree.entry.kind)
-        });
+        let refused = self
+            .pages_in(&streams::journal_of(snapshot.root()))
+            .into_iter()
+            .find(|&page| {
+                let trees = page.sealed.trees.iter();
+                let mut trees = trees.filter(|tree| {
+                    !is_range_entry(String::from_utf8_lossy(&tree.path).trim_start_matches('/'))
+                });
+                trees.any(|tree| *kept.entry(&tree.path).or_insert(&tree.entry.kind) != &tree.entry.kind)
+            });
         refused.map(|page| page.clear.finished_at)
-    }
-
-    /// The pages of that journal, in order.
-    fn pages_of(&self, snapshot: &Snapshot) -> Vec<&Root> {
-        let source = &snapshot.root().clear.source;
-        let generation = Generation::of_snapshot(snapshot.root().clear.sequence);
-        let mut pages: Vec<&Root> = self
-            .pages
-            .values()
-            .filter(|page| {
-                page.clear.source == *source && Generation::of_page(page.clear.sequence) == generation
-            })
-            .collect();
-        pages.sort_by_key(|page| page.clear.sequence);
-        pages
     }
 
     async fn list(&self, area: Area) -> Result<Vec<Listed>> {

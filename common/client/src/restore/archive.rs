@@ -3,20 +3,24 @@
 use crate::{
     address::{Address, At},
     cluster::Cluster,
-    error::Result,
+    error::{Result, lift},
     format::short_time,
     journal::{self, Journal},
     rows::SnapshotRow,
 };
-use holdfast_core::UnixMillis;
-use holdfast_restore::postgres::{Generation, RecoveryTarget};
+use holdfast_core::{StreamRange, UnixMillis};
+use holdfast_restore::{
+    StreamTail,
+    postgres::{Generation, RecoveryTarget},
+    read_tail,
+};
 
 /// The journal for an address and the target that options name. Only snapshots of its generation recover through it.
 pub(super) async fn journal(
     cluster: &Cluster,
     address: &Address,
     target: Option<&RecoveryTarget>,
-) -> Result<(Journal, Generation)> {
+) -> Result<(Journal, Generation, StreamTail)> {
     let source = &address.source;
     let summary = journal::journal_summary(cluster, source).await?;
     let current = Generation(summary.current_generation);
@@ -35,13 +39,21 @@ pub(super) async fn journal(
         }
     };
     let generation = base.map_or(current, |row| Generation::of_snapshot(row.sequence));
-    let journal = journal::journal(cluster, source, Some(generation)).await?;
+    // The tail is read first, because its frames may move into a page during the listing.
+    let tail = read_tail(cluster.connection.clone(), source, Some(generation)).await;
+    let mut tail = tail.map_err(lift)?;
+    let mut journal = journal::journal(cluster, source, Some(generation)).await?;
+    // The streams of other source kinds are not WAL.
+    tail.frames.retain(|frame| frame.range.stream.is_timeline());
+    journal.files.retain(|file| {
+        StreamRange::from_entry_name(&file.name).is_none_or(|range| range.stream.is_timeline())
+    });
     let ends_with_backup = match target {
         Some(target) => *target == RecoveryTarget::Immediate,
         None => matches!(address.at, At::Snapshot(_)),
     };
     if ends_with_backup {
-        return Ok((journal, generation));
+        return Ok((journal, generation, tail));
     }
     if generation != current {
         cluster.notices.warn(format!(
@@ -59,7 +71,7 @@ pub(super) async fn journal(
                 .warn(format!("WAL was refused from {since} until the reset at {until}"));
         }
     } else if let Some(found) = summary.recoverable {
-        if journal.files.is_empty() {
+        if journal.files.is_empty() && tail.frames.is_empty() {
             cluster.notices.warn(format!(
                 "no WAL of {source} is archived: the restore ends with the backup, and later commits are missing"
             ));
@@ -69,7 +81,7 @@ pub(super) async fn journal(
                 .warn(format!("according to its archive, {source} is {}", found.text));
         }
     }
-    Ok((journal, generation))
+    Ok((journal, generation, tail))
 }
 
 /// The time before which the snapshot must have ended.

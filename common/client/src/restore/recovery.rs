@@ -9,16 +9,14 @@ use crate::{
     error::{Result, fault, invalid, lift},
     format,
     rows::SnapshotRow,
+    streams::{Pages, journal_files},
 };
-use async_trait::async_trait;
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, UnixMillis};
-use holdfast_net::client::Connection;
-use holdfast_repo::{Root, VaultKeys};
+use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
 use holdfast_restore::{
-    GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, Snapshot, open_root,
+    Journal, Snapshot,
     postgres::{Backup, Generation, RecoverTo, Recovery, RecoveryTarget, TimelineHistory, followed, way},
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 /// Snapshots of other timelines that a warning names.
 const PASSED_OVER_NAMED: usize = 5;
@@ -50,17 +48,21 @@ pub async fn choose(
     } else {
         None
     };
-    let (journal, generation) = archive.unzip();
+    let (journal, generation, stream_tail) = match archive {
+        Some((journal, generation, tail)) => (Some(journal), Some(generation), Arc::new(tail)),
+        None => (None, None, Arc::default()),
+    };
     let open_tail = journal.as_ref().and_then(crate::journal::Journal::open_tail);
     let journal = journal.map(|journal| journal.files).unwrap_or_default();
+    let has_wal = !journal.is_empty() || !stream_tail.frames.is_empty();
     let target = match args.target()? {
         Some(target) => Some(target),
-        None => match meant(address, !journal.is_empty() || open_tail.is_some())? {
+        None => match meant(address, has_wal || open_tail.is_some())? {
             Some(target) => Some(target),
             // As a recovery it ends on a timeline of its own: on the old one, what the server archives would have names that are taken.
             None => args
                 .implied_target()
-                .or((!journal.is_empty()).then_some(RecoveryTarget::Immediate)),
+                .or(has_wal.then_some(RecoveryTarget::Immediate)),
         },
     };
     let Some(target) = target else {
@@ -74,7 +76,7 @@ pub async fn choose(
     if let Some(tail) = open_tail.as_ref().filter(|_| target != RecoveryTarget::Immediate) {
         check_tail(&cluster.notices, &address.source, tail, &target, args)?;
     }
-    if journal.is_empty() {
+    if !has_wal {
         return Err(fault(
             ErrorKind::NotFound,
             format!("no WAL of {} is archived, so nothing after a backup can be recovered", address.source),
@@ -86,15 +88,7 @@ pub async fn choose(
         )));
     }
     let recovery = args.recovery(target)?;
-    let files = journal.into_iter().map(|row| {
-        let file = JournalFile {
-            len: row.bytes,
-            page: row.page,
-            kept_at: row.kept_millis,
-        };
-        (row.name, file)
-    });
-    let files: BTreeMap<_, _> = files.collect();
+    let files = journal_files(journal);
     let journal_by = |snapshot: &Snapshot| {
         let roots = Pages {
             connection: cluster.connection.clone(),
@@ -102,6 +96,7 @@ pub async fn choose(
         };
         let reader = snapshot.reader().clone();
         Journal::new(address.source.clone(), files.clone(), Arc::new(roots), reader)
+            .with_tail(Arc::clone(&stream_tail), None)
     };
     let (snapshot, journal) =
         begin_with(cluster, &opener, address, &recovery, generation, journal_by).await?;
@@ -350,20 +345,6 @@ fn is_before(next: u64, xid: u64) -> bool {
         next <= xid
     } else {
         (xid as u32).wrapping_sub(next as u32) < 1 << 31
-    }
-}
-
-/// Pages from the controllers.
-struct Pages {
-    connection: Connection,
-    keys: Arc<VaultKeys>,
-}
-
-#[async_trait]
-impl JournalRoots for Pages {
-    async fn root(&self, page: SnapshotId) -> Result<Root, RestoreError> {
-        let (root, _) = GrpcSource::root(self.connection.clone(), page).await?;
-        open_root(&root, &self.keys)
     }
 }
 

@@ -1,6 +1,7 @@
 //! `verify`: what the stores hold, checked by the controllers without keys, and what snapshots need, checked here
 //! with keys.
 
+mod streams;
 pub(super) mod test_restore;
 
 use super::{apply, data::Opener, get};
@@ -11,11 +12,11 @@ use crate::{
     progress::Ticker,
     rows::{SnapshotRow, id},
 };
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, VaultId, message};
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef, VaultId, is_range_entry, message};
 use holdfast_net::Fault;
 use holdfast_proto::v1::{self, verify_stores_response::Body};
 use holdfast_repo::RepoError;
-use holdfast_restore::{Problem, Progress, Verifier, VerifyReport, shown};
+use holdfast_restore::{Problem, Progress, Verifier, VerifyReport, postgres::Generation, shown};
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -293,8 +294,12 @@ async fn journals(
         })?;
         let verifier = Verifier::new(read_data, Arc::clone(&progress), Arc::default());
         let mut files = get::journal(cluster, &row.name, None).await?.files;
-        for closed in get::journal_summary(cluster, &row.name).await?.closed {
-            let generation = holdfast_restore::postgres::Generation(closed.generation);
+        let closed = get::journal_summary(cluster, &row.name).await?.closed;
+        let closed: Vec<Generation> = closed
+            .iter()
+            .map(|closed| Generation(closed.generation))
+            .collect();
+        for &generation in &closed {
             files.extend(get::journal(cluster, &row.name, Some(generation)).await?.files);
         }
         let pages: BTreeSet<SnapshotId> = files.iter().map(|file| file.page).collect();
@@ -308,7 +313,14 @@ async fn journals(
                 _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "interrupted before verification was complete")),
             };
             report.pages += 1;
-            let object = |path: &str| format!("WAL of {} {path}", row.name);
+            let object = |path: &str| {
+                let kind = if is_range_entry(path.trim_start_matches('/')) {
+                    "journal"
+                } else {
+                    "WAL"
+                };
+                format!("{kind} of {} {path}", row.name)
+            };
             let found = match found {
                 Err(fault) if is_damage(&fault) => {
                     let names = files
@@ -331,6 +343,7 @@ async fn journals(
             };
             report.take(found, object, &[], format);
         }
+        streams::check(cluster, (&row.name, vault), &closed, read_data, format, report).await?;
     }
     Ok(())
 }

@@ -1,0 +1,128 @@
+//! Journals and their streams in a store, including the tail if it is a controller's store.
+
+use super::{Recovery, Stored, search};
+use crate::{
+    ChunkReader, Journal, JournalFile, RestoreError, Result, StoreSource, StreamReader, StreamTail, TailState,
+};
+use holdfast_postgres::Generation;
+use holdfast_repo::{
+    Root,
+    tail::{TAIL_DIR, TailId},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// Most directory entries that are examined in search of tails.
+const TAILS_LISTED_MAX: usize = 100_000;
+
+impl Recovery {
+    /// The journals that have a tail file or a page that was read, sorted by vault, source and generation.
+    #[must_use]
+    pub fn journals(&self) -> Vec<TailId> {
+        let mut ids: BTreeSet<TailId> = self.pages.values().map(journal_of).collect();
+        if let Some(Ok(entries)) = self.store.directory().map(|dir| dir.join(TAIL_DIR).read_dir()) {
+            let entries = entries.take(TAILS_LISTED_MAX).flatten();
+            let tails = entries.filter_map(|entry| TailId::from_file_name(entry.file_name().to_str()?));
+            ids.extend(tails.filter(|id| self.vaults.contains_key(&id.vault)));
+        }
+        ids.into_iter().collect()
+    }
+
+    /// The streams of a journal, which needs no snapshot. Pages that are missing at its end are reported only by
+    /// [`Self::refused`] and [`Self::missing_roots`].
+    ///
+    /// # Errors
+    /// If the kit does not open the vault; those of the store.
+    pub async fn streams(&mut self, id: &TailId) -> Result<StreamReader> {
+        let vault = self.vaults.get(&id.vault).map(|vault| Arc::clone(&vault.keys));
+        let keys = vault.ok_or(RestoreError::Invalid(
+            "the recovery kit does not open the journal's vault",
+        ))?;
+        self.read_tail(id.clone()).await?;
+        self.list_roots().await?;
+        self.read_roots(|vault, _| vault == id.vault).await?;
+        let packs = StoreSource::list(&*self.store).await?;
+        let contents = self
+            .inventory
+            .as_ref()
+            .map_or(&[][..], |inventory| &inventory.contents);
+        // The newest packs are searched first.
+        let packs = search::order(packs, contents, id.vault, (1, 1));
+        let source = StoreSource::lazy(Arc::clone(&self.store), id.vault, packs);
+        Ok(self
+            .journal_with(id, ChunkReader::new(Arc::new(source), keys))
+            .streams())
+    }
+
+    /// Reads a journal's tail, and returns whether the store has tails. If so, the roots must be listed again, because a running
+    /// controller may have moved frames into a page since the last listing.
+    pub(super) async fn read_tail(&mut self, id: TailId) -> Result<bool> {
+        let Some(dir) = self.store.directory().map(std::path::Path::to_path_buf) else {
+            return Ok(false);
+        };
+        let read = tokio::task::spawn_blocking(move || (StreamTail::from_store(&dir, &id), id));
+        let (tail, id) = read.await.map_err(|_| RestoreError::Worker)?;
+        let has_tails = tail.state != TailState::Absent;
+        self.tail = Some((id, Arc::new(tail)));
+        Ok(has_tails)
+    }
+
+    /// A journal from the pages and the tail that were read. If a name occurs twice, the first content counts.
+    pub(super) fn journal_with(&self, id: &TailId, reader: ChunkReader) -> Journal {
+        let pages = self.pages_in(id);
+        let mut files = BTreeMap::new();
+        for page in &pages {
+            for tree in &page.sealed.trees {
+                let name = tree
+                    .path
+                    .strip_prefix(b"/")
+                    .and_then(|name| std::str::from_utf8(name).ok());
+                if let Some(name) = name {
+                    files.entry(name.to_owned()).or_insert(JournalFile {
+                        len: tree.entry.size(),
+                        page: page.clear.snapshot,
+                        kept_at: page.clear.finished_at,
+                    });
+                }
+            }
+        }
+        let roots = pages.into_iter().map(|page| (page.clear.snapshot, page.clone()));
+        let tail = self.tail.as_ref().filter(|(owner, _)| owner == id);
+        let tail = tail.map(|(_, tail)| Arc::clone(tail)).unwrap_or_default();
+        Journal::new(
+            id.source.clone(),
+            files,
+            Arc::new(Stored(roots.collect())),
+            reader,
+        )
+        .with_tail(tail, None)
+    }
+
+    /// The pages of a journal, in order.
+    pub(super) fn pages_in(&self, id: &TailId) -> Vec<&Root> {
+        let mut pages: Vec<&Root> = self
+            .pages
+            .values()
+            .filter(|page| journal_of(page) == *id)
+            .collect();
+        pages.sort_by_key(|page| page.clear.sequence);
+        pages
+    }
+}
+
+/// The journal to which a page belongs, or through which a snapshot recovers.
+pub(super) fn journal_of(root: &Root) -> TailId {
+    let clear = &root.clear;
+    let generation = if clear.is_journal {
+        Generation::of_page(clear.sequence)
+    } else {
+        Generation::of_snapshot(clear.sequence)
+    };
+    TailId {
+        vault: clear.vault,
+        source: clear.source.clone(),
+        generation: generation.0,
+    }
+}

@@ -1,0 +1,157 @@
+//! Obtains a journal's tail from the controllers or from a store directory.
+
+use crate::{RestoreError, Result};
+use holdfast_core::{
+    ErrorKind, SourceRef,
+    limits::{MESSAGE_MAX, STREAM_TAIL_MAX},
+};
+use holdfast_net::{client::Connection, retry::across_failover};
+use holdfast_postgres::Generation;
+use holdfast_proto::v1::{self, stream_service_client::StreamServiceClient};
+use holdfast_repo::{
+    stream::Frame,
+    tail::{TAIL_DIR, TailEnd, TailFile, TailId},
+};
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::Path,
+};
+use tonic::{Response, Status};
+
+/// A file that a controller is appending to can look corrupt to a concurrent reader, so it is read up to this many times.
+const FILE_READS_MAX: usize = 3;
+
+/// Whether a reader has the tail.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum TailState {
+    /// The tail was read. It may be empty.
+    Read,
+    /// The store has no tails, as is normal for a secondary store.
+    #[default]
+    Absent,
+    /// Frames were lost for this reason. The remaining ones can be read.
+    Damaged(String),
+}
+
+/// The frames that were not in a page yet. Read it before listing the pages, so that no data is missed in between.
+#[derive(Debug, Clone, Default)]
+pub struct StreamTail {
+    /// The generation of the journal.
+    pub generation: u64,
+    /// The frames, still sealed.
+    pub frames: Vec<Frame>,
+    /// Whether they are complete.
+    pub state: TailState,
+    /// The file ended with an incomplete write.
+    pub is_torn: bool,
+}
+
+/// Reads a tail from the controllers. Without a generation, it is that of the current journal.
+///
+/// # Errors
+/// If no controller answers, or the request is refused.
+pub async fn read_tail(
+    connection: Connection,
+    source: &SourceRef,
+    generation: Option<Generation>,
+) -> Result<StreamTail> {
+    let request = v1::ReadStreamTailRequest {
+        source: Some(v1::SourceRef {
+            agent: source.agent.to_string(),
+            source: source.source.to_string(),
+        }),
+        generation: generation.map(|generation| generation.0),
+    };
+    let client = StreamServiceClient::new(connection).max_decoding_message_size(MESSAGE_MAX);
+    match across_failover(|| receive(client.clone(), request.clone())).await {
+        Ok(tail) => Ok(tail),
+        // Controllers of earlier versions have no tails.
+        Err(fault) if fault.kind == ErrorKind::Unsupported => Ok(StreamTail::default()),
+        Err(fault) => Err(RestoreError::Fetch(fault)),
+    }
+}
+
+async fn receive(
+    mut client: StreamServiceClient<Connection>,
+    request: v1::ReadStreamTailRequest,
+) -> std::result::Result<Response<StreamTail>, Status> {
+    let wanted = request.generation;
+    let mut responses = client.read_stream_tail(request).await?.into_inner();
+    let (mut tail, mut len) = (StreamTail::default(), 0);
+    while let Some(response) = responses.message().await? {
+        // Frames are bound to their generation, so a wrong claim by the controller makes them fail to open.
+        tail.generation = wanted.unwrap_or(response.generation);
+        if !response.problem.is_empty() {
+            tail.state = TailState::Damaged(response.problem);
+        } else if tail.state == TailState::Absent {
+            tail.state = TailState::Read;
+        }
+        for bytes in response.frames {
+            len += bytes.len();
+            if len > STREAM_TAIL_MAX {
+                return Err(Status::internal(
+                    "the controller sent a journal tail that is too long",
+                ));
+            }
+            match Frame::from_bytes(&bytes) {
+                Ok(frame) => tail.frames.push(frame),
+                Err(error) => tail.state = TailState::Damaged(error.to_string()),
+            }
+        }
+    }
+    if tail.state == TailState::Absent {
+        return Err(Status::unavailable(
+            "the controller did not send the journal tail",
+        ));
+    }
+    Ok(Response::new(tail))
+}
+
+impl StreamTail {
+    /// Reads a tail from a store directory. Blocks the thread. A failure is recorded in the state.
+    pub(crate) fn from_store(store: &Path, id: &TailId) -> Self {
+        let dir = store.join(TAIL_DIR);
+        let path = dir.join(id.file_name());
+        let mut tail = Self {
+            generation: id.generation,
+            ..Self::default()
+        };
+        let damaged =
+            |reason: &dyn std::fmt::Display| TailState::Damaged(format!("{}: {reason}", path.display()));
+        for _ in 0..FILE_READS_MAX {
+            tail.state = match read_file(&path).map(|bytes| TailFile::decode(&bytes)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound && dir.is_dir() => TailState::Read,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => TailState::Absent,
+                Err(error) => damaged(&error),
+                Ok(Err(error)) => damaged(&error),
+                Ok(Ok(file)) if file.id != *id => damaged(&"it belongs to another journal"),
+                Ok(Ok(file)) => {
+                    let has_lost_frames = file.has_lost_frames();
+                    (tail.frames, tail.is_torn) = (file.frames, file.end == TailEnd::Torn);
+                    match file.end {
+                        _ if has_lost_frames => damaged(&"the controller recorded that frames were lost"),
+                        TailEnd::Clean | TailEnd::Torn => TailState::Read,
+                        TailEnd::Corrupt => damaged(&format!("it is corrupt at byte {}", file.len)),
+                    }
+                }
+            };
+            if !matches!(tail.state, TailState::Damaged(_)) {
+                break;
+            }
+        }
+        tail
+    }
+}
+
+/// Reads at most one byte more than the limit, which the decoder then rejects.
+fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    if !path.symlink_metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let mut bytes = Vec::new();
+    File::open(path)?
+        .take(STREAM_TAIL_MAX as u64 + 1)
+        .read_to_end(&mut bytes)?;
+    Ok(bytes)
+}

@@ -1,0 +1,46 @@
+//! Verifies the streams of a journal: the frames of its tail, and the content of its range entries.
+
+use super::{Finding, Report};
+use crate::{
+    cluster::Cluster,
+    error::{Result, fault, lift},
+    output::Format,
+};
+use holdfast_core::{ErrorKind, SourceRef, VaultId};
+use holdfast_restore::postgres::Generation;
+
+/// Checks the current generation and these closed ones.
+pub(super) async fn check(
+    cluster: &Cluster,
+    (source, vault): (&SourceRef, VaultId),
+    closed: &[Generation],
+    read_data: bool,
+    format: Format,
+    report: &mut Report,
+) -> Result<()> {
+    let generations: Vec<Option<Generation>> = closed.iter().copied().map(Some).chain([None]).collect();
+    for generation in generations {
+        let found = async {
+            let streams = holdfast_client::open_streams(cluster, source, vault, generation).await?;
+            streams.verify(read_data).await.map_err(lift)
+        };
+        let found = tokio::select! {
+            found = found => found,
+            _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "interrupted before verification was complete")),
+        };
+        let problems: Vec<String> = match found {
+            Ok(errors) => errors.iter().map(ToString::to_string).collect(),
+            Err(error) if super::is_damage(&error) => vec![error.message],
+            Err(error) => return Err(error),
+        };
+        for problem in problems {
+            let finding = Finding {
+                object: format!("journal of {source}"),
+                problem,
+                snapshots: Vec::new(),
+            };
+            report.add(finding, format);
+        }
+    }
+    Ok(())
+}
