@@ -14,6 +14,7 @@ pub mod dump;
 pub mod groups;
 pub mod keys;
 pub mod kv;
+pub mod level;
 pub mod model;
 mod new_objects;
 pub mod query;

@@ -29,6 +29,7 @@ mod status;
 mod supervisor;
 mod tenure;
 mod transport;
+mod upgrade;
 mod watch;
 mod witness;
 

@@ -7,6 +7,7 @@ mod members;
 mod outlook;
 mod retention;
 pub mod retired;
+mod streams;
 mod wal;
 
 pub use group_outlook::{GroupOutlook, group_obstacle, group_outlook, next_group_run};
@@ -16,6 +17,7 @@ pub use outlook::{Outlook, outlook};
 pub(crate) use outlook::{newest_restorable, waits_for_window};
 use retention::why_nothing_goes;
 pub use retention::{Fate, RetentionPlan, lost, retention};
+pub use streams::expired_ranges;
 pub use wal::{WalPlan, wal};
 
 use crate::{

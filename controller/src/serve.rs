@@ -14,8 +14,8 @@ use crate::{
     data::{Data, DataParts},
     drills::Drills,
     duties::{
-        Channels, Collect, GroupExpiry, Groups, Retention, RootScrub, Schedules, Scrub, Tell, TestRestores,
-        Tick, log_clock_steps,
+        Channels, Collect, GroupExpiry, Groups, Retention, RootScrub, Schedules, Scrub, StreamRetention,
+        Tell, TestRestores, Tick, log_clock_steps,
     },
     duty::{Board, Duty, carry_out},
     error::{Error, Result},
@@ -213,6 +213,7 @@ async fn assemble(
         }),
         Box::new(Schedules::new(hub.clone())),
         Box::new(Retention::default()),
+        Box::new(StreamRetention::default()),
         Box::new(Groups::new(hub.clone())),
         Box::new(GroupExpiry::default()),
         Box::new(collect),

@@ -232,7 +232,11 @@ impl Control {
                 if changed {
                     self.tell_limits(&source)?;
                 }
-                Ok(v1::PutSourceResponse { created, changed })
+                Ok(v1::PutSourceResponse {
+                    created,
+                    changed,
+                    supports_streams: true,
+                })
             }
             other => Err(unexpected(&other)),
         }
@@ -295,10 +299,15 @@ impl Control {
         let command = Command::DeleteSource {
             source: self.source_for(&actor, r#ref.as_ref())?,
         };
-        self.catalog
+        let kept_until = match self
+            .catalog
             .propose(actor, request_id_of(&request_id)?, command)
-            .await?;
-        Ok(v1::DeleteSourceResponse {})
+            .await?
+        {
+            Reply::Deleted { undo_until } => undo_until,
+            _ => 0,
+        };
+        Ok(v1::DeleteSourceResponse { kept_until })
     }
 
     async fn delete_snapshot(
@@ -505,6 +514,7 @@ control_service! {
     add_member: AddMemberRequest -> AddMemberResponse;
     remove_member: RemoveMemberRequest -> RemoveMemberResponse;
     transfer_leader: TransferLeaderRequest -> TransferLeaderResponse;
+    upgrade_cluster: UpgradeClusterRequest -> UpgradeClusterResponse;
     list_sites: ListSitesRequest -> ListSitesResponse;
     configure_sites: ConfigureSitesRequest -> ConfigureSitesResponse;
     fail_over_site: FailOverSiteRequest -> FailOverSiteResponse;

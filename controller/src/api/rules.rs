@@ -114,6 +114,7 @@ const CONTROL: &[Rule] = &[
     ("TestChannels", Admins, AllVaults),
     ("TransferLeader", Admins, AllVaults),
     ("UndeleteSnapshot", Admins, OwnVaults),
+    ("UpgradeCluster", Admins, AllVaults),
     ("BeginRenewal", KitAdmins, AllVaults),
     ("DistributeKeys", KitAdmins, AllVaults),
     ("FinishRenewal", KitAdmins, AllVaults),

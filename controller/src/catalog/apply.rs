@@ -35,6 +35,7 @@ mod shortfalls;
 mod snapshots;
 mod sources;
 mod split;
+mod streams;
 mod tails;
 mod taken_back;
 mod takeover;
@@ -51,6 +52,7 @@ pub(crate) use rotation::CONCURRENT_ROTATION;
 use super::{
     command::{Actor, Command, Proposal, Refusal, Reply},
     kv::{Read, Txn},
+    level,
     model::{GroupChange, ReplicaChange, RosterChange},
     query::Queries,
 };
@@ -140,6 +142,9 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             ErrorKind::Unavailable,
             "the cluster is not initialised yet; try again shortly",
         );
+    }
+    if let Some(refusal) = level::check(&*cx.txn, proposal.command.field_level())? {
+        return Err(Stop::Refused(refusal));
     }
     match &proposal.command {
         Command::Init { meta } => identity::init(cx, meta),

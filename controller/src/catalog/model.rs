@@ -26,6 +26,7 @@ pub use cluster_restore::{
 };
 pub use drill::{DrillRestoreSpec, StoreContents};
 pub use group::{Group, GroupChange, GroupRun, GroupRunRef, GroupRunState, GroupSpec, RunMember};
+pub use holdfast_core::StreamPosition;
 pub use holdfast_net::audit::Record as Audit;
 pub use holdfast_policy::{RecoveryPoint, Replay, RestoreStep};
 pub use journal::{
@@ -44,7 +45,7 @@ pub use rotation::{AgentGrant, KeyChange, Rotation};
 pub use shortfall::{Deadline, FileCount, Findings, Loss, NewRoots, Shortfall};
 pub use snapshot::{Now, RootDamage, Snapshot, SnapshotState, WalRange};
 pub use source_spec::{FilesSpec, PostgresSpec, SourceRestoreSpec, SourceSpec};
-pub use stream::{ExpiredRanges, JournalMode, StreamPosition, Streaming};
+pub use stream::{ExpiredRanges, JournalMode, Streaming};
 pub use test_restore::{
     Recovered, RecoverySpec, TableRows, TestCheck, TestReport, TestRestoreSpec, TestSummary, Verdict,
 };
@@ -307,7 +308,21 @@ impl Source {
     /// Whether its agents run a follower that writes a stream.
     #[must_use]
     pub fn is_followed(&self) -> bool {
-        self.streaming().is_some() || self.journal_mode().is_some()
+        (self.streaming().is_some() || self.journal_mode().is_some()) && !self.is_deleted()
+    }
+
+    /// Whether it was deleted, and remains only until its stream has expired.
+    #[must_use]
+    pub fn is_deleted(&self) -> bool {
+        self.journal
+            .as_ref()
+            .is_some_and(|journal| journal.deleted.is_some())
+    }
+
+    /// Whether its journal holds only streams and no WAL. It may no longer be followed.
+    #[must_use]
+    pub fn has_stream_journal(&self) -> bool {
+        self.spec.is_some() && self.journal.is_some()
     }
 
     /// Whether it has a journal and no snapshots.

@@ -12,6 +12,7 @@ use crate::{
     catalog::{
         Actor, Command, Queries as _,
         apply::check_removal,
+        level::FIRST as FIRST_LEVEL,
         model::{CLUSTER_LEVEL, Peer, Roster, RosterChange},
     },
     check::lift,
@@ -71,7 +72,7 @@ impl LocalMember {
     }
 
     /// Calls a member or an applicant.
-    async fn ask<T: DeserializeOwned>(&self, name: &Name, request: Request) -> Result<T> {
+    pub(super) async fn ask<T: DeserializeOwned>(&self, name: &Name, request: Request) -> Result<T> {
         let view = self.catalog.view();
         let member = view
             .roster()?
@@ -172,9 +173,11 @@ impl LocalMember {
         }
         self.ask::<()>(&name, Request::ReachLeader(own.address.clone()))
             .await?;
+        if level > FIRST_LEVEL {
+            self.ask::<()>(&name, Request::RaiseLevel(level)).await?;
+        }
         if roster.is_none() {
-            let log = self.log.clone();
-            blocking(move || log.raise_level(level)).await?;
+            self.raise_level(level).await?;
             let form = RosterChange::Form {
                 name: self.name.clone(),
                 founder: own,

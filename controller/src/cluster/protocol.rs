@@ -27,6 +27,8 @@ pub(super) enum Request {
     InstallCa(CaGrant),
     /// Succeeds if the member can open a TCP connection to the leader at this address.
     ReachLeader(String),
+    /// Locks programs below this cluster level out of the member's state.
+    RaiseLevel(u8),
     /// Checks and repairs the member's store; answered with a [`ScanOutcome`].
     Verify {
         read_data: bool,

@@ -91,6 +91,7 @@ impl Service {
         let member = Arc::clone(&self.0);
         match request {
             Request::Report => encode(&member.report()),
+            Request::RaiseLevel(level) => encode(&member.raise_level(level).await?),
             Request::Append(append) => encode(
                 &member
                     .catalog

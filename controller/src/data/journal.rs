@@ -407,6 +407,7 @@ pub(crate) fn journal_to_wire(journal: &Journal) -> pb::Journal {
         pruned: _,
         refused: _,
         expired: _,
+        deleted: _,
     } = journal.clone();
     pb::Journal {
         system_id,

@@ -4,7 +4,7 @@ use crate::{
     catalog::{Command, Queries as _, Reply, apply::GC_BATCH, model::Source, split::Split},
     duty::{Duty, Leading, Next},
     error::{Error, Result},
-    plans::{Compiled, Policies, retention, wal},
+    plans::{Compiled, Policies, WalPlan, retention, wal},
 };
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, UnixMillis, count_of, limits};
 use std::{collections::HashMap, time::Duration};
@@ -118,11 +118,16 @@ impl Duty for Retention {
 /// Takes WAL out of a source's journal that its policy does not want any more; returns how many files that were, or none when it is to be
 /// looked at again.
 async fn prune(leading: &Leading, source: &Source, policy: &Compiled) -> Result<Option<u64>> {
+    if source.has_stream_journal() {
+        return Ok(Some(0));
+    }
     if source.journal.is_some() && source.open_session.is_some() {
         return Ok(None);
     }
     let now = leading.catalog().both_clocks()?;
-    let Some(plan) = wal(&leading.view(), source, policy, now)?.filter(|plan| !plan.files.is_empty()) else {
+    // A closed journal without files stands for a tail, and is removed by an empty plan.
+    let has_effect = |plan: &WalPlan| !plan.files.is_empty() || plan.generation != source.generation();
+    let Some(plan) = wal(&leading.view(), source, policy, now)?.filter(has_effect) else {
         return Ok(Some(0));
     };
     let command = Command::PruneJournal {

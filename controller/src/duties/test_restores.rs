@@ -73,7 +73,7 @@ impl Duty for TestRestores {
                     snapshot: snapshot.id,
                     planned: due.planned,
                     // Where no WAL is archived, the agent ends with the backup.
-                    recovery: source.has_journal().then(|| RecoverySpec {
+                    recovery: source.postgres.is_some().then(|| RecoverySpec {
                         target: "latest".into(),
                         value: String::new(),
                         timeline: "latest".into(),

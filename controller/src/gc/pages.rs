@@ -21,7 +21,11 @@ impl Gc {
             let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
             for source in page.items {
                 let current = source.generation();
-                if !current.is_first() || source.journal.is_some_and(|journal| !journal.pruned.is_empty()) {
+                let mut journal = source.journal.iter();
+                let has_expired =
+                    journal.any(|journal| !journal.pruned.is_empty() || journal.expired.is_some());
+                // Streamed WAL loses its range entries to finished segments, which leaves no record.
+                if !current.is_first() || has_expired || source.streaming().is_some() {
                     let mut pages = pages_with_files(view, &source.source, current)?;
                     for closed in view.closed_journals(&source.source)? {
                         pages.extend(pages_with_files(

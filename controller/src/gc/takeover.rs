@@ -10,7 +10,7 @@ use super::{Gc, take_back::Found, unknown::has_record};
 use crate::{
     catalog::{
         Actor, Command, NewFile, NewPage, Queries as _, Reply,
-        model::{Agent, FilesSpec, PostgresSpec, Snapshot, SnapshotState, Source, SourceSpec},
+        model::{Agent, FilesSpec, JournalMode, PostgresSpec, Snapshot, SnapshotState, Source, SourceSpec},
         recovery::{RecoveryChange, RecoveryQueries as _},
     },
     copies::{CatalogCopy, repair_keys},
@@ -499,7 +499,11 @@ fn bare_source(name: &SourceRef, history: &History<'_>, now: u64) -> Source {
                 kind: kind.clone(),
                 settings: "{}".into(),
                 members: Vec::new(),
-                journal: None,
+                // Pages without any snapshot must not look like a missed backup.
+                journal: history
+                    .iter()
+                    .all(|(found, _)| found.root.is_journal)
+                    .then_some(JournalMode::Only),
             })
         }
         Some((_, newest)) if !newest.is_postgres => {

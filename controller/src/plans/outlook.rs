@@ -63,7 +63,7 @@ impl Outlook<'_> {
     }
 }
 
-/// The outlook of a source; none if it has no usable policy or all its hosts were deleted.
+/// The outlook of a source; none if it takes no snapshots, has no usable policy, or all its hosts were deleted.
 ///
 /// # Errors
 /// When the catalog cannot be read.
@@ -80,7 +80,7 @@ pub fn outlook<'p>(
     let Some(policy) = policies.get(&plan.policy) else {
         return Ok(None);
     };
-    if view.is_retired(source)? {
+    if view.is_retired(source)? || source.is_journal_only() || source.is_deleted() {
         return Ok(None);
     }
     // A time in the future comes from a wrong clock and proves nothing.
@@ -214,6 +214,7 @@ impl<'p> Chain<'p> {
             match view.source(&name)? {
                 None => break "does not exist",
                 Some(first) if view.is_retired(&first)? => break "belongs to a deleted host",
+                Some(first) if first.is_journal_only() || first.is_deleted() => break "has no backups",
                 _ if chain.links.iter().any(|(link, _)| *link == name) => break "waits for itself",
                 _ if chain.links.len() > CHAIN_MAX => break "makes the chain too long",
                 _ => {}

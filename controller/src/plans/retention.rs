@@ -276,6 +276,12 @@ pub(super) fn retention_releasing(
     {
         let window = policy.policy.recovery().ok().flatten();
         let window = window.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
+        if source.has_stream_journal() {
+            if let Some(window) = window {
+                super::streams::keep_bases(view, &source, &mut fates, window)?;
+            }
+            return Ok(RetentionPlan { fates, history });
+        }
         if let Some(window) = window {
             super::wal::keep_bases(&mut fates, window);
         }

@@ -2,8 +2,9 @@
 
 use super::{storage::LogStore, time::CatalogTime, types::Raft};
 use crate::{
+    blocking::blocking,
     catalog::{
-        Actor, CatalogView, Command, Proposal, Queries as _, Reply,
+        Actor, CatalogView, Command, Proposal, Queries as _, Reply, level,
         model::{Now, PendingRoot, Replication},
         store::CatalogStore,
     },
@@ -203,6 +204,7 @@ impl Catalog {
         command: Command,
         mut replication: Replication,
     ) -> Result<(u64, Reply)> {
+        self.require_level(command.level()).await?;
         replication.tenure = self.tenure.as_ref().map_or(0, |(tenure, _)| *tenure);
         match &command {
             Command::RegisterPacks { .. } => tracing::debug!(target: "holdfast::phase", phase = "register"),
@@ -238,6 +240,18 @@ impl Catalog {
             Reply::Refused(refusal) => Err(Error::Refused(refusal)),
             reply => Ok((written.log_id.index, reply)),
         }
+    }
+
+    /// An older program would misread an entry of a higher level, so it must not reach the log unless that is ruled out.
+    async fn require_level(&self, needed: u8) -> Result<()> {
+        if needed == level::FIRST {
+            return Ok(());
+        }
+        if let Some(refusal) = level::check(&self.view, needed)? {
+            return Err(Error::Refused(refusal));
+        }
+        let log = self.log.clone();
+        blocking(move || log.require_level(needed)).await
     }
 
     /// Whether proposals wait for free space.

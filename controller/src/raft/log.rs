@@ -27,6 +27,8 @@ pub const SEGMENT_BYTES: usize = 8 << 20;
 /// The file with the last purged entry. The cluster level is added to its version byte. Every release reads this file
 /// before any other state and refuses an unknown version, so an older program cannot open, or change, a cluster member.
 const PURGED: &str = "purged";
+/// Added to the level of a single controller whose entries need that level.
+const SINGLE: u8 = 0x40;
 
 /// The log of one node. Its methods block; one thread at a time appends.
 pub struct Log {
@@ -36,7 +38,7 @@ pub struct Log {
     places: BTreeMap<u64, Place>,
     last: Option<LogId>,
     purged: Option<LogId>,
-    /// The cluster level; 0 on a single controller.
+    /// The cluster level. On a single controller it is 0, or includes [`SINGLE`].
     level: u8,
 }
 
@@ -309,7 +311,7 @@ impl Log {
     /// The cluster level; 0 on a single controller.
     #[must_use]
     pub fn level(&self) -> u8 {
-        self.level
+        if self.level & SINGLE == 0 { self.level } else { 0 }
     }
 
     /// Durably locks out programs that do not implement this cluster level.
@@ -317,7 +319,20 @@ impl Log {
     /// # Errors
     /// Those of the disk.
     pub fn raise_level(&mut self, level: u8) -> Result<()> {
-        if level > self.level {
+        self.set_level(level.max(self.level & !SINGLE))
+    }
+
+    /// The same, but a single controller remains one.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub fn require_level(&mut self, level: u8) -> Result<()> {
+        let single = if self.level() == 0 { SINGLE } else { 0 };
+        self.set_level(self.level.max(level | single))
+    }
+
+    fn set_level(&mut self, level: u8) -> Result<()> {
+        if level != self.level {
             self.write_purged(level, self.purged)?;
             self.level = level;
         }
@@ -508,7 +523,7 @@ fn read_purged(path: &Path) -> Result<(u8, Option<LogId>)> {
     };
     let mut level = 0;
     if let Some(version) = bytes.first_mut()
-        && (1..=1 + CLUSTER_LEVEL).contains(version)
+        && (1..=1 + CLUSTER_LEVEL).contains(&(*version & !SINGLE))
     {
         level = std::mem::replace(version, 1) - 1;
     }

@@ -161,6 +161,11 @@ impl LogStore {
         self.shared.log.lock().raise_level(level)
     }
 
+    /// See [`Log::require_level`]. Blocks on the disk.
+    pub(super) fn require_level(&self, level: u8) -> Result<()> {
+        self.shared.log.lock().require_level(level)
+    }
+
     /// Makes a cluster member that was the leader win a new election first. Its commit index is not synced, so it could
     /// otherwise serve stale reads.
     pub(super) fn demote(&mut self, id: u64) {

@@ -5,6 +5,7 @@ use crate::{
     catalog::{
         CatalogView, Queries as _, keys,
         model::{Source, Verdict},
+        ranges::RangeQueries as _,
     },
     error::Result,
 };
@@ -47,7 +48,8 @@ pub(crate) fn judge(
     is_primary_sound: bool,
     now: UnixMillis,
 ) -> Result<Vec<v1::RulePart>> {
-    let sources: Vec<Source> = view.all(&[keys::SOURCE])?;
+    let mut sources: Vec<Source> = view.all(&[keys::SOURCE])?;
+    sources.retain(|source| !source.is_deleted());
     if sources.is_empty() {
         return Ok(Vec::new());
     }
@@ -63,9 +65,11 @@ pub(crate) fn judge(
                 copies.push(store);
             }
         }
-        let is_tested = source.last_test.as_ref().is_some_and(|test| {
-            test.verdict == Verdict::Ok && now.saturating_sub(test.at) <= TEST_AGE_MAX_MS
-        });
+        // A source without snapshots has no test restore.
+        let is_tested = source.is_journal_only()
+            || source.last_test.as_ref().is_some_and(|test| {
+                test.verdict == Verdict::Ok && now.saturating_sub(test.at) <= TEST_AGE_MAX_MS
+            });
         // The data on its host is the first.
         let count = 1 + usize::from(is_primary_sound) + copies.len();
         let shortfalls = [
@@ -115,6 +119,16 @@ fn is_copy(
     };
     if store.shares_disk || !(store.is_listed || (store.is_away && store.document.removable)) {
         return Ok(false);
+    }
+    if source.is_journal_only() {
+        let page = view.first_range_page(source)?.map(|id| view.journal_page(id));
+        return Ok(page.transpose()?.flatten().is_some_and(|page| {
+            let lags = store.lags.get(&page.vault).zip(demand.vaults.get(&page.vault));
+            lags.is_some_and(|(lag, tolerated)| lag <= tolerated)
+                && !store
+                    .missing_roots
+                    .contains(&ObjectKind::Root(page.vault, page.id))
+        }));
     }
     for limit in [1, limits::LIST_PAGE] {
         for snapshot in view.snapshots_of(&source.source, None, limit)?.items {

@@ -5,20 +5,27 @@ use crate::{
     catalog::model::{ExpiredRanges, JournalMode, StreamPosition, Streaming},
     error::Result,
 };
+use holdfast_core::StreamId;
 use holdfast_proto::v1;
 
 /// A position from a request.
 #[must_use]
 pub fn stream_position(wire: v1::StreamPosition) -> StreamPosition {
     let v1::StreamPosition { stream, offset } = wire;
-    StreamPosition { stream, offset }
+    StreamPosition {
+        stream: StreamId(stream),
+        offset,
+    }
 }
 
 /// A position for the wire.
 #[must_use]
 pub fn wire_position(position: StreamPosition) -> v1::StreamPosition {
     let StreamPosition { stream, offset } = position;
-    v1::StreamPosition { stream, offset }
+    v1::StreamPosition {
+        stream: stream.0,
+        offset,
+    }
 }
 
 /// The expired part of a journal for the wire.

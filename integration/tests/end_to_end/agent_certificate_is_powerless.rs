@@ -93,6 +93,7 @@ async fn operators_calls(connection: Connection, codes: &[Code]) -> Vec<String> 
         add_member: AddMemberRequest,
         remove_member: RemoveMemberRequest,
         transfer_leader: TransferLeaderRequest,
+        upgrade_cluster: UpgradeClusterRequest,
         list_sites: ListSitesRequest,
         configure_sites: ConfigureSitesRequest,
         fail_over_site: FailOverSiteRequest,

@@ -33,6 +33,8 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Raise the cluster level after all controllers were upgraded. Older versions can then no longer run.
+    Upgrade(OutputArgs),
 }
 
 #[derive(Debug, Args)]

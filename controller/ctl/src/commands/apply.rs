@@ -147,6 +147,8 @@ pub(super) async fn put_source(cluster: &Cluster, document: &SourceDocument) -> 
         SourceSpec::Postgres(postgres) => (None, Some(postgres), None),
         SourceSpec::Other(spec) => (None, None, Some(spec)),
     };
+    let is_followed = postgres.as_ref().is_some_and(|spec| !spec.streaming.is_empty())
+        || spec.as_ref().is_some_and(|spec| !spec.journal.is_empty());
     let request = v1::PutSourceRequest {
         request_id: request_id(),
         r#ref: Some(wire_source(&document.name)),
@@ -163,6 +165,15 @@ pub(super) async fn put_source(cluster: &Cluster, document: &SourceDocument) -> 
     })
     .await?
     .into_inner();
+    if is_followed && !answer.supports_streams {
+        let text = format!(
+            "source {} was applied without continuous protection, which the controller does not support",
+            document.name
+        );
+        return Err(
+            fault(ErrorKind::Unsupported, text).with_hint("upgrade the controllers, then apply it again")
+        );
+    }
     Ok((answer.created, answer.changed))
 }
 
@@ -320,11 +331,13 @@ pub(super) async fn delete(
                 request_id: request_id(),
                 r#ref: Some(wire_source(&known)),
             };
-            retry(|| {
+            kept_until = retry(|| {
                 let (mut control, request) = (cluster.control(), request.clone());
                 async move { control.delete_source(request).await }
             })
-            .await?;
+            .await?
+            .into_inner()
+            .kept_until;
             source = Some(known);
         }
         DeleteKind::Agent => {
@@ -373,6 +386,11 @@ pub(super) async fn delete(
         outcome: "deleted",
     };
     output::report_as(&deleted, format, || match kind {
+        DeleteKind::Source if kept_until > 0 => format!(
+            "source {name}: deleted; it remains listed until its journal is removed, after {}\nTo undo the \
+             deletion before then, apply the source again\n",
+            output::short_time(kept_until)
+        ),
         DeleteKind::Source => format!("source {name}: deleted; its snapshots are retained\n"),
         DeleteKind::Agent if kept_until > 0 => format!(
             "agent {name}: deleted; its scheduled snapshots are retained until {}, and others until you delete \

@@ -34,7 +34,8 @@ async fn planned_run(cluster: &Cluster, source: &SourceRef) -> Result<Option<Job
     let jobs = cluster.control().list_jobs(request).await?.into_inner().jobs;
     let is_it = |job: &v1::Job| {
         job.state == "running"
-            && job.requested_by.starts_with("policy/")
+            && (job.requested_by.starts_with("policy/")
+                || (job.requested_by == "system" && job.kind == "backup"))
             && job.source.as_ref() == Some(&wire_source(source))
     };
     let found = jobs.iter().find(|job| is_it(job));
@@ -54,13 +55,18 @@ pub(super) async fn run(cluster: &Cluster, wanted: &Wanted, wait: bool, format: 
             async move { control.run_backup(request).await }
         })
     };
+    let mut has_retried = false;
     let answer = loop {
         match ask().await {
             Ok(answer) => break answer.into_inner(),
             // A planned run that has begun may have read files before they changed.
             Err(fault) if wait && fault.kind == ErrorKind::Conflict => {
                 let Some(running) = planned_run(cluster, source).await? else {
-                    return Err(fault);
+                    // The other backup may have finished since the refusal.
+                    if std::mem::replace(&mut has_retried, true) {
+                        return Err(fault);
+                    }
+                    continue;
                 };
                 message!(
                     "note: a scheduled backup of {source} is running; this backup starts when it finishes"

@@ -1,4 +1,4 @@
-//! `cluster members`, `add`, `remove` and `transfer-leader`. Each prints the resulting member list.
+//! `cluster members`, `add`, `remove`, `transfer-leader` and `upgrade`. All but the last print the resulting member list.
 
 use crate::{
     cli::{AddMembersArgs, ClusterCommand},
@@ -24,6 +24,7 @@ const VOTERS_MAX: usize = 5;
 pub(super) async fn run(cluster: &Cluster, command: ClusterCommand) -> Result<()> {
     let format = match command {
         ClusterCommand::Members(output) => output.output,
+        ClusterCommand::Upgrade(output) => return upgrade(cluster, output.output).await,
         ClusterCommand::Add(args) => {
             add(cluster, &args).await?;
             args.output.output
@@ -59,6 +60,27 @@ pub(super) async fn run(cluster: &Cluster, command: ClusterCommand) -> Result<()
     }
     let rows: Vec<MemberRow> = members.into_iter().map(MemberRow::from).collect();
     output::print(&output::rows(&rows, format)?)
+}
+
+async fn upgrade(cluster: &Cluster, format: output::Format) -> Result<()> {
+    let answer = retry(|| async {
+        cluster
+            .control()
+            .upgrade_cluster(v1::UpgradeClusterRequest {})
+            .await
+    });
+    let v1::UpgradeClusterResponse {
+        previous_level,
+        level,
+    } = answer.await?.into_inner();
+    let outcome = serde_json::json!({"previous_level": previous_level, "level": level});
+    output::report_as(&outcome, format, || {
+        if level == previous_level {
+            format!("the cluster is already at level {level}\n")
+        } else {
+            format!("raised the cluster from level {previous_level} to level {level}\n")
+        }
+    })
 }
 
 fn load_kit(cluster: &Cluster, path: &Path) -> Result<RecoveryKit> {

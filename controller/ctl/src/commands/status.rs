@@ -198,6 +198,7 @@ impl TryFrom<v1::StatusResponse> for Status {
             tested_at,
             scrubbed_at,
             recoverable,
+            streams: _,
             broken,
         } = wire;
         Ok(Self {

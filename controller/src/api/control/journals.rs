@@ -6,9 +6,10 @@ use super::{
     request_id_of,
 };
 use crate::{
-    catalog::{Actor, Command, Queries as _, Reply, model::ClosedJournal},
+    catalog::{Actor, Command, Queries as _, Reply, model::ClosedJournal, ranges::RangeQueries as _},
     data::{journal::file_to_wire, tails},
     error::{Error, Result},
+    wire::wire_expired,
 };
 use holdfast_core::ErrorKind;
 use holdfast_postgres::Generation;
@@ -42,6 +43,11 @@ impl Control {
             files: page.items.into_iter().map(file_to_wire).collect(),
             tails: if generation == current { tails } else { Vec::new() },
             current_generation: current.0,
+            // Read after the files, so that a range that is missing from them is reported as expired.
+            expired: view
+                .journal_of(&name, generation)?
+                .and_then(|journal| journal.expired)
+                .map(wire_expired),
             ..v1::ListJournalResponse::default()
         };
         if after.is_none() {

@@ -2,7 +2,7 @@
 
 use super::{Control, name_of};
 use crate::{
-    catalog::{Actor, Queries as _},
+    catalog::{Actor, Queries as _, level},
     error::{Error, Result},
     gc::TAKEOVER,
 };
@@ -153,6 +153,18 @@ impl Control {
             .await?;
         Ok(v1::TransferLeaderResponse {
             name: name.to_string(),
+        })
+    }
+
+    pub(super) async fn upgrade_cluster(
+        &self,
+        actor: Actor,
+        _: v1::UpgradeClusterRequest,
+    ) -> Result<v1::UpgradeClusterResponse> {
+        let previous = self.health.member.upgrade(&self.catalog, actor).await?;
+        Ok(v1::UpgradeClusterResponse {
+            previous_level: previous.into(),
+            level: level::in_force(&self.catalog.read().await?)?.into(),
         })
     }
 

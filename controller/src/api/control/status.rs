@@ -100,6 +100,7 @@ impl Control {
             tested_at: counts.tested_at,
             scrubbed_at: counts.scrubbed_at,
             recoverable,
+            streams: Vec::new(),
             broken: concerns.iter().filter(|concern| concern.is_broken).count() as u64,
         })
     }

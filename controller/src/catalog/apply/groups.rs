@@ -1,6 +1,6 @@
 //! The settings of groups, and the policies that their members inherit.
 
-use super::{Context, Outcome, group_runs, policies, refuse};
+use super::{Context, Outcome, group_runs, policies, refuse, streams};
 use crate::catalog::{
     command::Reply,
     groups::GroupQueries as _,
@@ -85,12 +85,13 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, spec: &GroupSpec) -> Outcome {
         );
     }
     for member in &spec.members {
-        if cx.txn.source(member)?.is_none() {
+        let Some(source) = cx.txn.source(member)? else {
             return refuse(
                 ErrorKind::NotFound,
                 format!("group {name}: there is no source {member}; apply it first or in the same file"),
             );
-        }
+        };
+        streams::check_backup(&source)?;
         if let Some(other) = cx.txn.group_of(member)?.filter(|other| other.spec.name != *name) {
             return refuse(
                 ErrorKind::Conflict,

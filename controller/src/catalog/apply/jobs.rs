@@ -1,11 +1,11 @@
 //! Jobs: one winner per attempt, and an end for every job.
 
 use super::{
-    Context, Outcome, cluster_restores, clusters, group_turns, policies, refuse, replicas, sessions,
+    Context, Outcome, cluster_restores, clusters, group_turns, policies, refuse, replicas, sessions, streams,
     test_restores,
 };
 use crate::catalog::{
-    command::Reply,
+    command::{Actor, Reply},
     keys,
     kv::Read,
     model::{Action, Job, JobOutcome, JobState, JobWork, RunStats, SessionState, SnapshotState},
@@ -50,8 +50,13 @@ pub(super) fn create<R: Read>(
                 return refuse(ErrorKind::NotFound, format!("there is no source {source_name}"));
             };
             sessions::check_serves(&source, agent)?;
+            streams::check_backup(&source)?;
             if let Some(job) = source.active_job {
-                let planned = cx.txn.job(job)?.filter(|job| policies::of_job(job).is_some());
+                let is_automatic = |job: &Job| {
+                    policies::of_job(job).is_some()
+                        || (source.is_followed() && job.requested_by == Actor::System.to_string())
+                };
+                let planned = cx.txn.job(job)?.filter(is_automatic);
                 if let Some(planned) = planned {
                     return ask_for(cx, planned);
                 }

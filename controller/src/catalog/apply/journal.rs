@@ -1,6 +1,9 @@
 //! Journals: files that are kept under their names. Appended page by page, each page by one entry.
 
-use super::{Context, Outcome, clusters, refuse, sessions};
+use super::{
+    Context, Outcome, clusters, refuse, sessions,
+    streams::{self, Contents},
+};
 use crate::catalog::{
     command::{NewFile, NewPage, Reply},
     keys,
@@ -33,7 +36,12 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
         );
     };
     sessions::check_serves(&source, new.agent)?;
-    if !source.has_journal() {
+    if source.is_deleted() {
+        return refuse(ErrorKind::NotFound, format!("source {} was deleted", new.source));
+    }
+    // An agent seals its last records after the source has stopped being followed.
+    let is_stream = new.system_id == 0 && (source.has_journal() || streams::has_stream_journal(cx, &source)?);
+    if source.postgres.is_none() && !is_stream {
         return refuse(
             ErrorKind::Invalid,
             format!(
@@ -42,13 +50,17 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
             ),
         );
     }
-    clusters::check_same(cx, &source, new.system_id, ErrorKind::Conflict)?;
-    let mut journal = source
-        .journal
-        .take()
-        .unwrap_or_else(|| Journal::new(new.system_id));
+    // An agent whose server is down can still seal the tail.
+    let system_id = match &source.journal {
+        Some(journal) if new.system_id == 0 && source.streaming().is_some() => {
+            clusters::of(&source).unwrap_or(journal.system_id)
+        }
+        _ => new.system_id,
+    };
+    clusters::check_same(cx, &source, system_id, ErrorKind::Conflict)?;
+    let mut journal = source.journal.take().unwrap_or_else(|| Journal::new(system_id));
     let may_rebind = journal.tails.is_empty();
-    bind(&mut journal, new.source, new.system_id, may_rebind)?;
+    bind(&mut journal, new.source, system_id, may_rebind)?;
     // Members append side by side: a page that does not follow the last one is refused, whoever hands it in.
     let others: Vec<SessionId> = journal.sessions().collect();
     for other in others {
@@ -169,6 +181,8 @@ pub(super) fn append<R: Read>(
             format!("source {} no longer exists", session.source),
         );
     };
+    let contents = Contents::of(cx, &source)?;
+    contents.check(new)?;
     let Some(mut journal) = source.journal.take() else {
         return refuse(
             ErrorKind::NotFound,
@@ -186,7 +200,7 @@ pub(super) fn append<R: Read>(
     }
     let mut outcomes = Vec::with_capacity(new.files.len());
     for file in &new.files {
-        outcomes.push(keep(cx, &session.source, &mut journal, new.id, file)?);
+        outcomes.push(keep(cx, &session.source, &mut journal, new.id, file, contents)?);
     }
     journal.next_page += 1;
     journal.last_root = new.root_hash;
@@ -274,14 +288,17 @@ fn keep<R: Read>(
     journal: &mut Journal,
     page: SnapshotId,
     new: &NewFile,
+    contents: Contents,
 ) -> Outcome<JournalOutcome> {
     let key = keys::journal_file(source, journal.generation(), &new.name);
     let Some(mut file) = cx.txn.journal_file(source, journal.generation(), &new.name)? else {
         // Also one that a policy took out: a machine that was set back writes other WAL under that name.
         journal.files += 1;
         journal.bytes = journal.bytes.saturating_add(new.len);
-        journal.last_file.clone_from(&new.name);
-        journal.last_at = cx.now;
+        if contents.is_progress(&new.name) {
+            journal.last_file.clone_from(&new.name);
+            journal.last_at = cx.now;
+        }
         let file = JournalFile {
             name: new.name.clone(),
             len: new.len,
@@ -297,11 +314,13 @@ fn keep<R: Read>(
     if file.len == new.len && file.content == new.content {
         return Ok(JournalOutcome::There);
     }
-    journal.divergent += 1;
-    if journal
-        .refused
-        .as_ref()
-        .is_none_or(|refused| refused.at < journal.last_at)
+    let is_conflict = !contents.is_range(&new.name);
+    journal.divergent += u64::from(is_conflict);
+    if is_conflict
+        && journal
+            .refused
+            .as_ref()
+            .is_none_or(|refused| refused.at < journal.last_at)
     {
         journal.refused = Some(RefusedFile {
             name: new.name.clone(),

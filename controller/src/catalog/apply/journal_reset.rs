@@ -15,6 +15,14 @@ pub(super) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> O
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
+    if source.journal_mode().is_some() {
+        return refuse(
+            ErrorKind::Invalid,
+            format!(
+                "only the journal of a PostgreSQL source can be reset; {name} starts a new stream when it needs one"
+            ),
+        );
+    }
     if !source.has_journal() {
         return refuse(
             ErrorKind::Invalid,
@@ -65,7 +73,8 @@ pub(super) fn advance<R: Read>(
         }
         // Spools go on into the new journal.
         new.tails = std::mem::take(&mut journal.tails);
-        if journal.files > 0 {
+        // The tail of a streamed source is retained as long as this record.
+        if journal.files > 0 || source.streaming().is_some() {
             let key = keys::journal_closed(&source.source, journal.generation());
             cx.txn.put(
                 key,

@@ -1,8 +1,8 @@
 //! Archived WAL that no policy wants any more: files go by their names, then pages of which nothing is left.
 
-use super::{Context, Outcome, gc, refuse};
+use super::{Context, Outcome, gc, refuse, streams::Contents};
 use crate::catalog::{command::Reply, keys, kv::Read, model::ClosedJournal, query::Queries};
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, VaultId};
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef, StreamRange, VaultId};
 use holdfast_postgres::Generation;
 
 /// Takes files out of a source's journal.
@@ -24,6 +24,7 @@ pub(super) fn files<R: Read>(
             format!("the snapshots of {name} changed after the plan was computed; it will be recomputed"),
         );
     }
+    let contents = Contents::of(cx, &source)?;
     let closed_key = keys::journal_closed(name, generation);
     let mut closed: Option<ClosedJournal> = cx.txn.record(&closed_key)?;
     let current = source
@@ -38,7 +39,10 @@ pub(super) fn files<R: Read>(
         let Some(record) = cx.txn.journal_file(name, generation, file)? else {
             continue;
         };
-        journal.prune(file);
+        match StreamRange::from_entry_name(file) {
+            Some(range) if contents == Contents::Ranges => journal.expire(&range),
+            _ => journal.prune(file),
+        }
         journal.files = journal.files.saturating_sub(1);
         journal.bytes = journal.bytes.saturating_sub(record.len);
         cx.txn.delete(keys::journal_file(name, generation, file));

@@ -179,6 +179,7 @@ fn learner(name: &Name, peer: &Peer, site: &Name, index: u64) -> Member {
 fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &RosterChange) -> Outcome<()> {
     match change {
         RosterChange::Form { .. } => {}
+        RosterChange::Upgrade { level } => roster.level = roster.level.max(*level),
         RosterChange::TransferLeader { .. } => roster.return_after = cx.now.saturating_add(TRANSFER_HOLD_MS),
         RosterChange::Sites(change) => member_sites::change(roster, change)?,
         RosterChange::Add {
@@ -320,6 +321,7 @@ pub(crate) fn check_removal<'r>(
 pub(super) fn describe(change: &RosterChange) -> (&'static str, String) {
     match change {
         RosterChange::Form { name, .. } => ("cluster.form", name.to_string()),
+        RosterChange::Upgrade { level } => ("cluster.upgrade", format!("level {level}")),
         RosterChange::Add { name, .. } => ("member.add", name.to_string()),
         RosterChange::Sites(change) => member_sites::describe(change),
         RosterChange::Remove { name, .. } => ("member.remove", name.to_string()),

@@ -1,6 +1,6 @@
 //! Sources: what is to be protected.
 
-use super::{Context, Outcome, deleted_agents, policies, refuse, sessions, shortfalls};
+use super::{Context, Outcome, deleted_agents, policies, refuse, sessions, shortfalls, streams};
 use crate::catalog::{
     command::Reply,
     groups::GroupQueries as _,
@@ -83,14 +83,10 @@ pub(super) fn put<R: Read>(
     if created {
         source.next_sequence += split::numbers_skipped(&*cx.txn)?;
     }
-    // Otherwise the journal would be neither monitored nor pruned, and restores would try to replay it.
-    if spec.is_some() && source.journal.is_some() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("source {name} has archived WAL, so its kind cannot change; use another name"),
-        );
-    }
+    streams::check_change(cx, &source, spec)?;
+    let was_deleted = source.journal.as_mut().and_then(|journal| journal.deleted.take());
     let changed = created
+        || was_deleted.is_some()
         || source.document != document
         || source.files != *files
         || source.postgres != *postgres
@@ -248,7 +244,13 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
             ),
         );
     }
-    if source.journal.is_some_and(|journal| journal.next_page > 1) {
+    let has_streams = streams::has_stream_journal(cx, &source)?;
+    if !has_streams
+        && source
+            .journal
+            .as_ref()
+            .is_some_and(|journal| journal.next_page > 1)
+    {
         return refuse(
             ErrorKind::Conflict,
             format!("source {name} cannot be deleted, because its journal would become inaccessible"),
@@ -266,6 +268,9 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
                  (see `holdfastctl get snapshots {name}`)"
             ),
         );
+    }
+    if has_streams && let Some(reply) = streams::delete(cx, &source)? {
+        return Ok(reply);
     }
     cx.txn.delete(keys::shortfall(name));
     cx.txn.delete(keys::source_plan(name));

@@ -38,7 +38,7 @@ pub(super) fn open<R: Read>(
         );
     };
     sessions::check_serves(&source, mark.agent)?;
-    if !source.has_journal() {
+    if source.postgres.is_none() {
         return refuse(
             ErrorKind::Invalid,
             format!("source {name} has no journal; only PostgreSQL sources have one"),

@@ -1,6 +1,9 @@
 //! Sources, hosts and archived WAL of an earlier controller, whose store this one has taken over.
 
-use super::{Context, Outcome, journal::is_name, journal_reset, policies, refuse, shortfalls, sources};
+use super::{
+    Context, Outcome, journal::is_name, journal_reset, policies, refuse, shortfalls, snapshots, sources,
+    streams::Contents,
+};
 use crate::catalog::{
     command::{NewPage, Reply},
     keys,
@@ -63,6 +66,9 @@ pub(super) fn source<R: Read>(
         if is_current {
             (journal.system_id, journal.pruned) = (old.system_id, old.pruned.clone());
             journal.refused.clone_from(&old.refused);
+            journal.expired = old.expired;
+            // The undo period restarts, as it does for snapshots.
+            journal.deleted = old.deleted.and(Some(snapshots::now(cx)?));
         }
     }
     let source = Source {
@@ -169,6 +175,7 @@ pub(super) fn page<R: Read>(
             format!("page {} of {name} contains data other than WAL", new.id),
         );
     }
+    let contents = Contents::of(cx, &source)?;
     let generation = Generation::of_page(new.number);
     journal_reset::advance(cx, &mut source, generation)?;
     let closed_key = keys::journal_closed(name, generation);
@@ -192,7 +199,7 @@ pub(super) fn page<R: Read>(
         let (record, outcome) = match cx.txn.journal_file(name, generation, &file.name)? {
             Some(known) if known.content == file.content => (known, JournalOutcome::There),
             Some(mut known) => {
-                journal.divergent += 1;
+                journal.divergent += u64::from(!contents.is_range(&file.name));
                 known.divergent.push(Divergent {
                     content: file.content,
                     page: new.id,
@@ -203,7 +210,11 @@ pub(super) fn page<R: Read>(
             None => {
                 journal.files += 1;
                 journal.bytes = journal.bytes.saturating_add(file.len);
-                if is_split {
+                if contents.is_range(&file.name) {
+                    if contents.is_progress(&file.name) && at >= journal.last_at {
+                        (journal.last_file, journal.last_at) = (file.name.clone(), at);
+                    }
+                } else if is_split {
                     if segment_of(&file.name) > segment_of(&journal.last_file) {
                         (journal.last_file, journal.last_at) = (file.name.clone(), at.max(journal.last_at));
                     }

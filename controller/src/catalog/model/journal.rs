@@ -1,7 +1,7 @@
 //! Records of journals: what changed after a source's snapshots.
 
-use super::{ExpiredRanges, WalRange, is_zero};
-use holdfast_core::{Name, SessionId, SnapshotId, SourceRef, UnixMillis, VaultId};
+use super::{ExpiredRanges, Now, WalRange, is_zero};
+use holdfast_core::{Name, SessionId, SnapshotId, SourceRef, StreamRange, UnixMillis, VaultId};
 use holdfast_postgres::Generation;
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +54,9 @@ pub struct Journal {
     /// The range entries that retention has deleted. WAL is recorded in `pruned` instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expired: Option<ExpiredRanges>,
+    /// When its source was deleted. Applying the source again during the undo period keeps the journal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deleted: Option<Now>,
 }
 
 /// A file whose name had another content already.
@@ -93,6 +96,7 @@ impl Journal {
             pruned: Vec::new(),
             refused: None,
             expired: None,
+            deleted: None,
         }
     }
 
@@ -142,6 +146,16 @@ impl Journal {
                 stop_lsn: 0,
             }),
         }
+    }
+
+    /// Records that retention has deleted a range entry, and therefore all earlier ones.
+    pub fn expire(&mut self, range: &StreamRange) {
+        let (before, until) = (range.end_position(), range.last_time);
+        let known = self.expired.unwrap_or(ExpiredRanges { before, until });
+        self.expired = Some(ExpiredRanges {
+            before: before.max(known.before),
+            until: until.max(known.until),
+        });
     }
 
     /// Sessions that may append, one of each agent.

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 /// The highest cluster level that this program implements. Members at one level apply every entry identically, so any
 /// change to what `apply` stores needs a new level.
-pub const CLUSTER_LEVEL: u8 = 1;
+pub const CLUSTER_LEVEL: u8 = 2;
 /// Most voters.
 pub const VOTERS_MAX: usize = 5;
 
@@ -282,6 +282,8 @@ pub enum RosterChange {
     TransferLeader { name: Name },
     /// Changes the sites.
     Sites(SiteChange),
+    /// Raises the level. Every member has already locked out older programs.
+    Upgrade { level: u8 },
 }
 
 /// An operator's change of the members' sites.

@@ -1,6 +1,6 @@
 //! The settings and positions of journals that contain streams. Storing any of them requires cluster level 2.
 
-use holdfast_core::UnixMillis;
+use holdfast_core::{StreamPosition, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 /// How the WAL of a PostgreSQL source is streamed.
@@ -59,15 +59,6 @@ impl JournalMode {
             .into_iter()
             .find(|mode| mode.as_str() == name)
     }
-}
-
-/// A position in a journal's streams. Positions sort by stream, then by offset.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct StreamPosition {
-    /// The stream's ID.
-    pub stream: u64,
-    /// The offset of the next byte.
-    pub offset: u64,
 }
 
 /// The part of a journal's streams that retention has deleted.

@@ -277,3 +277,19 @@ fn a_raised_level_survives_purges_and_locks_older_programs_out() {
     log.raise_level(CLUSTER_LEVEL + 1).unwrap();
     assert!(Log::open(dir.path()).is_err());
 }
+
+#[test]
+fn a_single_controller_locks_out_older_programs_without_becoming_a_member() {
+    let dir = tempfile::tempdir().unwrap();
+    Log::open(dir.path()).unwrap().require_level(2).unwrap();
+    // Programs of level 1 accept the version bytes 1 and 2.
+    let version = || std::fs::read(dir.path().join(PURGED)).unwrap()[0];
+    assert!(version() > 2);
+    let mut log = Log::open(dir.path()).unwrap();
+    assert_eq!(log.level(), 0);
+    log.purge(LogId::new(Default::default(), 1)).unwrap();
+    assert!(version() > 2);
+    log.raise_level(2).unwrap();
+    log.require_level(2).unwrap();
+    assert_eq!((Log::open(dir.path()).unwrap().level(), version()), (2, 3));
+}

@@ -1,0 +1,72 @@
+//! Cluster levels: which commands need which level, and which level is in force.
+
+use super::{
+    command::{Command, NewPage, Refusal},
+    model::{CLUSTER_LEVEL, Source},
+    query::Queries,
+};
+use crate::error::Result;
+use holdfast_core::{ErrorKind, is_range_entry};
+
+/// The level that every controller supports.
+pub const FIRST: u8 = 1;
+/// The level that adds followed sources, range entries and snapshot positions.
+pub const STREAMS: u8 = 2;
+
+/// The level at which entries are applied. A single controller always uses the level of its program.
+///
+/// # Errors
+/// When the catalog cannot be read.
+pub fn in_force(view: &impl Queries) -> Result<u8> {
+    Ok(view.roster()?.map_or(CLUSTER_LEVEL, |roster| roster.level))
+}
+
+/// Refuses a command that needs a higher level than the one in force.
+pub(crate) fn check(view: &impl Queries, needed: u8) -> Result<Option<Refusal>> {
+    if needed == FIRST {
+        return Ok(None);
+    }
+    let level = in_force(view)?;
+    Ok((level < needed).then(|| {
+        Refusal::new(
+            ErrorKind::Conflict,
+            format!(
+                "continuous protection needs cluster level {needed}, but this cluster is at level {level}; upgrade \
+                 all controllers, then run: holdfastctl cluster upgrade"
+            ),
+        )
+    }))
+}
+
+impl Command {
+    /// The level below which a leader must not propose this command, because other members would apply it differently.
+    #[must_use]
+    pub fn level(&self) -> u8 {
+        let has_ranges = |page: &NewPage| page.files.iter().any(|file| is_range_entry(&file.name));
+        match self {
+            Self::AppendJournal { page, .. } | Self::TakeOverPage { page, .. } if has_ranges(page) => STREAMS,
+            other => other.field_level(),
+        }
+    }
+
+    /// The level of the fields that the command sets. `apply` checks only this: an older leader cannot set these fields,
+    /// but it can propose any file name.
+    pub(super) fn field_level(&self) -> u8 {
+        let uses_streams = match self {
+            Self::PutSource { postgres, .. } => {
+                postgres.as_ref().is_some_and(|spec| spec.streaming.is_some())
+            }
+            Self::PutSourceSpec { spec, .. } => spec.journal.is_some(),
+            Self::CommitSnapshot { snapshot, .. } => snapshot.position.is_some(),
+            Self::TakeBackSnapshot { snapshot, .. } => snapshot.position.is_some(),
+            Self::TakeOverSource { source, .. } => has_stream_fields(source),
+            _ => false,
+        };
+        if uses_streams { STREAMS } else { FIRST }
+    }
+}
+
+fn has_stream_fields(source: &Source) -> bool {
+    let mut journal = source.journal.iter();
+    source.is_followed() || journal.any(|journal| journal.expired.is_some() || journal.deleted.is_some())
+}

@@ -1,0 +1,92 @@
+//! Deletes the expired range entries of journals that hold only streams, and finally the records of deleted sources.
+
+use crate::{
+    catalog::{
+        Command, Queries as _, Reply, apply::GC_BATCH, keys, model::Source, ranges::RangeQueries as _,
+        split::Split,
+    },
+    duty::{Duty, Leading, Next},
+    error::{Error, Result},
+    plans::{Policies, expired_ranges},
+};
+use holdfast_core::{ErrorKind, SourceRef, UnixMillis, count_of, limits};
+use std::{collections::HashMap, time::Duration};
+
+/// How often the duty checks whether a source is due.
+const LOOK: Duration = Duration::from_secs(2);
+/// How often each journal is examined. Every deletion adds an audit record.
+const INTERVAL_MS: u64 = 6 * 3600 * 1000;
+
+/// Applies retention to streams.
+#[derive(Default)]
+pub struct StreamRetention {
+    /// When each journal last had nothing more to delete.
+    finished_at: HashMap<SourceRef, UnixMillis>,
+}
+
+#[async_trait::async_trait]
+impl Duty for StreamRetention {
+    fn name(&self) -> &'static str {
+        "stream retention"
+    }
+
+    async fn step(&mut self, leading: &Leading) -> Result<Next> {
+        let (view, now) = (leading.view(), leading.now());
+        if view.retention_paused_at()?.is_some() || Split::read(&view)?.is_some() {
+            return Ok(Next::idle(LOOK));
+        }
+        self.finished_at.retain(|_, at| now.abs_diff(*at) < INTERVAL_MS);
+        let mut due: Vec<Source> = view.all(&[keys::SOURCE])?;
+        due.retain(|source| source.has_stream_journal() && !self.finished_at.contains_key(&source.source));
+        let mut deleted = Vec::new();
+        for source in due {
+            let name = &source.source;
+            match expire(leading, &source).await {
+                Ok(count) => {
+                    if count > 0 {
+                        deleted.push(format!("{} of {name}", count_of(count, "stream range")));
+                    }
+                    if count < GC_BATCH as u64 && source.open_session.is_none() {
+                        self.finished_at.insert(name.clone(), now);
+                    }
+                }
+                Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
+                    tracing::debug!(source = %name, %refusal, "stream retention will be checked again");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(if deleted.is_empty() {
+            Next::idle(LOOK)
+        } else {
+            Next::did(LOOK, format!("deleted {}", deleted.join(", ")))
+        })
+    }
+}
+
+/// Deletes one batch of a source's range entries, and returns their number.
+async fn expire(leading: &Leading, source: &Source) -> Result<u64> {
+    let (view, name, now) = (leading.view(), &source.source, leading.catalog().both_clocks()?);
+    let policies = Policies::read(&view)?;
+    let policy = view
+        .source_plan(name)?
+        .and_then(|plan| policies.get(&plan.policy));
+    let is_empty = source.journal.as_ref().is_some_and(|journal| {
+        let has_waited = |deleted| Duration::from_millis(now.since(deleted)) >= limits::UNDO_PERIOD;
+        journal.files == 0 && journal.deleted.is_some_and(has_waited)
+    });
+    let command = match expired_ranges(&view, source, policy, now)? {
+        Some(plan) => Command::PruneJournal {
+            source: name.clone(),
+            generation: plan.generation,
+            files: plan.files,
+            history: plan.history,
+        },
+        None if is_empty && !view.has_pages(name)? => Command::DeleteSource { source: name.clone() },
+        None => return Ok(0),
+    };
+    Ok(match leading.propose(command).await? {
+        Reply::Count(count) => count,
+        _ => 0,
+    })
+}
