@@ -91,6 +91,12 @@ impl StreamReader {
         }
     }
 
+    /// The journal that contains the streams.
+    #[must_use]
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
     /// The contiguous spans of all streams, sorted by stream and offset.
     #[must_use]
     pub fn spans(&self) -> &[StreamRange] {

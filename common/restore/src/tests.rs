@@ -16,5 +16,6 @@ mod postgres;
 mod privileges;
 mod reading;
 mod recovery;
+mod streams;
 
 mod wire;

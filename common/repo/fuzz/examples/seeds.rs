@@ -42,6 +42,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         let links = links.unwrap_or(payload[2]);
         write("node", name, &[&[kind, links, nodes], &payload[..]].concat())?;
     }
+    for name in ["entry", "frame-raw", "frame-zstd", "tail"] {
+        write("stream", name, &golden(&format!("stream-{name}.bin"))?)?;
+    }
     write("pack", "golden", &golden("pack.bin")?)?;
     for (name, file) in [("", "root.bin"), ("-above", "root-above.bin")] {
         let root = golden(file)?;

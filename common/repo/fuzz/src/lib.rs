@@ -7,8 +7,8 @@ use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey},
     signature::{Ed25519KeyPair, KeyPair as _},
 };
-use holdfast_core::{ChunkId, SnapshotId, SourceRef, VaultId};
-use holdfast_repo::{BlobHeader, Codec, Kind, Link, Links, SigningKey, VaultKeys};
+use holdfast_core::{ChunkId, SnapshotId, SourceRef, StreamRange, VaultId};
+use holdfast_repo::{BlobHeader, Codec, Kind, Link, Links, SigningKey, VaultKeys, stream::Frame};
 
 /// The vault of the golden files.
 pub const VAULT: VaultId = VaultId([0x11; 16]);
@@ -122,4 +122,18 @@ pub fn forged_signature(segment: &ChunkId, body: &[u8]) -> Vec<u8> {
     hasher.update(&segment.0);
     hasher.update(body);
     [body, hasher.finalize().as_bytes()].concat()
+}
+
+/// An authentic frame of generation 2 of `web1/logs` whose encoded plaintext is `coded`.
+#[must_use]
+pub fn forged_frame(range: StreamRange, codec: u8, raw_len: u32, coded: &[u8]) -> Frame {
+    let salt = [0x55; 24];
+    let header = [&[1, codec, 0, 0, 1, 0, 0, 0][..], &raw_len.to_le_bytes(), &salt].concat();
+    let mut associated = [&header[..], &VAULT.0, b"\x04web1\x04logs"].concat();
+    for word in [2, range.stream.0, range.start, range.end, range.last_time] {
+        associated.extend_from_slice(&word.to_le_bytes());
+    }
+    // Frames do not store their nonce.
+    let sealed = [&header[..], &seal(b"frame", &salt, &associated, coded)[12..]].concat();
+    Frame { range, sealed }
 }

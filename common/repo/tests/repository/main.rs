@@ -18,4 +18,5 @@ mod mutations;
 mod pipeline;
 mod random;
 mod samples;
+mod streams;
 mod trees;

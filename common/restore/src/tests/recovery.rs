@@ -13,13 +13,13 @@ use holdfast_repo::VaultKeys;
 use holdfast_store::{MemStore, ObjectName, Store};
 use std::sync::Arc;
 
-struct Cluster {
-    kit: RecoveryKit,
+pub(super) struct Cluster {
+    pub(super) kit: RecoveryKit,
     admin: SigningKey,
 }
 
 impl Cluster {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let (cluster, admin) = (ClusterId::generate(), SigningKey::generate().unwrap());
         let kit = RecoveryKit {
             cluster,
@@ -31,7 +31,7 @@ impl Cluster {
         Self { kit, admin }
     }
 
-    fn key_object(&self, keys: &VaultKeys, vault: VaultId, number: u32) -> Bytes {
+    pub(super) fn key_object(&self, keys: &VaultKeys, vault: VaultId, number: u32) -> Bytes {
         let header = SealedHeader {
             kind: SealedKind::VaultKeys,
             vault,

@@ -1,0 +1,281 @@
+//! Reading streams from a store directory: overlaps, gaps, limits, and a missing or damaged tail.
+
+use super::recovery::Cluster;
+use crate::{
+    ExpiredRanges, Journal, Recovery, RestoreError, StreamError, StreamReader, StreamRecords, StreamTail,
+    TailState,
+    testing::{Repo, VAULT, file, noise},
+};
+use holdfast_core::{SnapshotId, StoreId, StreamGap, StreamId, StreamPosition};
+use holdfast_repo::{
+    Root,
+    stream::{Batch, Frame, FrameCodec},
+    tail::{TAIL_DIR, TailId, encode_tail},
+};
+use holdfast_store::{DirStore, ObjectName, Store};
+use std::{ops::Range, path::PathBuf, sync::Arc};
+
+const STREAM: StreamId = StreamId(1);
+
+/// Record `n` has ten bytes `n` at offset `10 n` and time `100 + 2 n`. A heartbeat follows it one millisecond later.
+fn batch(records: Range<u8>) -> Batch {
+    let mut batch = Batch::new(STREAM, u64::from(records.start) * 10);
+    batch.set_cursor(&[records.end]).unwrap();
+    for n in records {
+        batch.push(time(n), &[n; 10]).unwrap();
+        batch.push(time(n) + 1, b"").unwrap();
+    }
+    batch
+}
+
+fn time(record: u8) -> u64 {
+    100 + 2 * u64::from(record)
+}
+
+fn content(records: Range<u8>) -> Vec<u8> {
+    records.flat_map(|n| [n; 10]).collect()
+}
+
+fn at(offset: u64) -> StreamPosition {
+    StreamPosition {
+        stream: STREAM,
+        offset,
+    }
+}
+
+fn id() -> TailId {
+    TailId {
+        vault: VAULT,
+        source: "web1/data".parse().unwrap(),
+        generation: 0,
+    }
+}
+
+struct Fixture {
+    cluster: Cluster,
+    repo: Repo,
+    store: DirStore,
+    pages: u8,
+    _dir: tempfile::TempDir,
+}
+
+impl Fixture {
+    async fn new(entries: Vec<Range<u8>>) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut this = Self {
+            cluster: Cluster::new(),
+            repo: Repo::new(),
+            store: DirStore::create(&dir.path().join("store"), StoreId([1; 16])).unwrap(),
+            pages: 0,
+            _dir: dir,
+        };
+        let key = this.cluster.key_object(&this.repo.keys, VAULT, 1);
+        this.store.put(&ObjectName::key(&VAULT, 1), key).await.unwrap();
+        for records in entries {
+            let batch = batch(records);
+            this.add_page(&batch.range().entry_name(), batch.encode_entry().unwrap())
+                .await;
+        }
+        this
+    }
+
+    async fn add_page(&mut self, name: &str, content: Vec<u8>) {
+        self.pages += 1;
+        let (page, path) = (SnapshotId([self.pages; 16]), format!("/{name}"));
+        let bytes = self.repo.root(page, &[(path.as_str(), file(content))]);
+        let mut root = Root::open(&bytes, &self.repo.keys).unwrap();
+        (root.clear.is_journal, root.clear.sequence) = (true, u64::from(self.pages));
+        let bytes = root.encode(&self.repo.keys, &self.repo.signer).unwrap();
+        self.repo.put_packs(&self.store).await;
+        self.repo.packs.clear();
+        self.store
+            .put(&ObjectName::root(&VAULT, &page), bytes.into())
+            .await
+            .unwrap();
+    }
+
+    /// One frame per record.
+    fn frames(&self, records: Range<u8>) -> Vec<Frame> {
+        let mut codec = FrameCodec::new(Arc::clone(&self.repo.keys), &id().source, 0).unwrap();
+        records.map(|n| codec.seal(&batch(n..n + 1)).unwrap()).collect()
+    }
+
+    fn write_tail(&self, frames: &[Frame]) -> PathBuf {
+        let dir = self.store.path().join(TAIL_DIR);
+        std::fs::create_dir_all(&dir).unwrap();
+        let path = dir.join(id().file_name());
+        std::fs::write(&path, encode_tail(&id(), frames)).unwrap();
+        path
+    }
+
+    async fn recovery(&self) -> Recovery {
+        Recovery::open(Arc::new(self.store.clone()), &self.cluster.kit)
+            .await
+            .unwrap()
+    }
+
+    async fn reader(&self) -> StreamReader {
+        self.recovery().await.streams(&id()).await.unwrap()
+    }
+}
+
+/// The bytes up to the end or the first error.
+async fn drain(records: &mut StreamRecords) -> (Vec<u8>, Option<StreamError>) {
+    let mut bytes = Vec::new();
+    loop {
+        match records.next().await {
+            Ok(Some(batch)) => bytes.extend(batch.records().flat_map(|record| record.bytes)),
+            Ok(None) => return (bytes, None),
+            Err(RestoreError::Stream(error)) => return (bytes, Some(error)),
+            Err(error) => panic!("{error}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn overlapping_entries_and_frames_yield_every_byte_once() {
+    let fixture = Fixture::new(vec![0..4, 2..6, 3..5, 6..9]).await;
+    fixture.write_tail(&[fixture.frames(7..12), fixture.frames(10..14)].concat());
+    assert!(fixture.store.strays(10).await.unwrap().is_empty());
+    let (reader, all) = (fixture.reader().await, content(0..14));
+    assert_eq!(reader.spans(), [batch(0..14).range()]);
+    assert_eq!(reader.first_time(&reader.spans()[0]).await.unwrap(), time(0));
+    assert_eq!(reader.last_cursor().await.unwrap(), Some(vec![14]));
+    assert_eq!(reader.tail_warning(), None);
+    assert!(reader.verify(true).await.unwrap().is_empty());
+
+    let (mut records, mut merged) = (reader.read(at(0)), Batch::new(STREAM, 0));
+    while let Some(next) = records.next().await.unwrap() {
+        merged.append(&next).unwrap();
+    }
+    assert_eq!(merged, batch(0..14));
+
+    for pair in noise(1, 200).chunks(2) {
+        let (low, high) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
+        let (start, end) = (usize::from(low) * 140 / 255, usize::from(high) * 140 / 255);
+        let mut records = reader.read(at(start as u64)).until_offset(end as u64);
+        assert_eq!(drain(&mut records).await, (all[start..end].to_vec(), None));
+        let (first, last) = (low / 19, high / 19);
+        let mut records = reader.read_times(STREAM, time(first), time(last));
+        assert_eq!(drain(&mut records).await, (content(first..last + 1), None));
+    }
+    let beyond = drain(&mut reader.read(at(141))).await;
+    assert_eq!(beyond.1, Some(StreamError::NotStored(at(141))));
+}
+
+#[tokio::test]
+async fn a_gap_is_an_error_only_where_it_matters() {
+    let fixture = Fixture::new(vec![0..3, 5..9]).await;
+    let reader = fixture.reader().await;
+    let gap = StreamGap {
+        stream: STREAM,
+        start: 30,
+        end: 50,
+        after: time(2) + 1,
+    };
+    assert_eq!(reader.gaps(), [gap]);
+    let mut records = reader.read(at(0));
+    assert_eq!(
+        drain(&mut records).await,
+        (content(0..3), Some(StreamError::Gap(gap)))
+    );
+    assert_eq!(drain(&mut records).await, (content(5..9), None));
+    assert_eq!(
+        drain(&mut reader.read(at(0)).until_offset(30)).await,
+        (content(0..3), None)
+    );
+    for (from, to, expected) in [
+        (0, 2, (content(0..3), None)),
+        (2, 3, (content(2..3), Some(StreamError::Gap(gap)))),
+        (4, 8, (Vec::new(), Some(StreamError::Gap(gap)))),
+        (6, 8, (content(6..9), None)),
+    ] {
+        let mut records = reader.read_times(STREAM, time(from), time(to));
+        assert_eq!(drain(&mut records).await, expected, "{from} to {to}");
+    }
+    assert_eq!(*reader.tail_state(), TailState::Absent);
+    assert!(reader.tail_warning().unwrap().contains("no journal tail"));
+}
+
+#[tokio::test]
+async fn a_damaged_tail_is_never_a_silent_end() {
+    let fixture = Fixture::new(vec![0..1, 1..2]).await;
+    let mut frames = fixture.frames(2..5);
+    let path = fixture.write_tail(&frames);
+    let mut bytes = std::fs::read(&path).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    let reader = fixture.reader().await;
+    let (read, error) = drain(&mut reader.read(at(0))).await;
+    assert_eq!(read, content(0..4));
+    assert!(matches!(error, Some(StreamError::TailDamaged(_))), "{error:?}");
+    assert_eq!(
+        drain(&mut reader.read(at(0)).until_time(time(3))).await,
+        (content(0..4), None)
+    );
+    assert_eq!(reader.verify(false).await.unwrap().len(), 1);
+
+    // The checksums are valid, but the frame is not authentic.
+    *frames[1].sealed.last_mut().unwrap() ^= 1;
+    fixture.write_tail(&frames);
+    let reader = fixture.reader().await;
+    let mut records = reader.read(at(0));
+    let (read, error) = drain(&mut records).await;
+    assert_eq!(read, content(0..3));
+    assert!(matches!(error, Some(StreamError::Damaged { .. })), "{error:?}");
+    assert_eq!(reader.verify(false).await.unwrap(), [error.unwrap()]);
+    records.skip_unreadable();
+    assert!(matches!(drain(&mut records).await.1, Some(StreamError::Gap(_))));
+    assert_eq!(drain(&mut records).await, (content(4..5), None));
+}
+
+#[tokio::test]
+async fn an_entry_under_another_name_is_rejected() {
+    let mut fixture = Fixture::new(Vec::new()).await;
+    fixture
+        .add_page(
+            &batch(0..2).range().entry_name(),
+            batch(2..4).encode_entry().unwrap(),
+        )
+        .await;
+    let reader = fixture.reader().await;
+    let (read, error) = drain(&mut reader.read(at(0))).await;
+    assert!(read.is_empty());
+    assert_eq!(reader.verify(true).await.unwrap(), [error.unwrap()]);
+}
+
+#[tokio::test]
+async fn frames_that_move_into_a_page_during_recovery_are_found() {
+    let mut fixture = Fixture::new(Vec::new()).await;
+    fixture.write_tail(&fixture.frames(0..3));
+    let mut recovery = fixture.recovery().await;
+    assert_eq!(recovery.journals(), [id()]);
+    fixture
+        .add_page(
+            &batch(0..3).range().entry_name(),
+            batch(0..3).encode_entry().unwrap(),
+        )
+        .await;
+    fixture.write_tail(&[]);
+    let reader = recovery.streams(&id()).await.unwrap();
+    assert_eq!(drain(&mut reader.read(at(0))).await, (content(0..3), None));
+}
+
+#[tokio::test]
+async fn expired_data_is_reported() {
+    let fixture = Fixture::new(vec![5..7, 7..9]).await;
+    let journal: Journal = fixture.reader().await.journal().clone();
+    assert!(journal.files().is_empty());
+    let expired = ExpiredRanges {
+        before: at(50),
+        until: time(4) + 1,
+    };
+    let reader = journal
+        .with_tail(Arc::new(StreamTail::default()), Some(expired))
+        .streams();
+    let error = Some(StreamError::Expired(expired.until));
+    assert_eq!(drain(&mut reader.read(at(49))).await.1, error);
+    let mut records = reader.read_times(STREAM, 0, time(8));
+    assert_eq!(drain(&mut records).await, (Vec::new(), error));
+    assert_eq!(drain(&mut records).await, (content(5..9), None));
+}
