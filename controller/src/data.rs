@@ -14,10 +14,12 @@ pub(crate) mod journal;
 pub mod links;
 mod one_store;
 mod roots;
+mod streams;
 pub(crate) mod tails;
 mod wire;
 
 pub(crate) use roots::{page_object, root_object};
+pub(crate) use streams::Streams;
 
 use crate::{
     catalog::{Actor, Command, Queries, Reply},

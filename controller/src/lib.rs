@@ -45,6 +45,7 @@ mod scope;
 pub mod serve;
 pub mod session;
 pub mod sites;
+pub mod stream_tail;
 pub mod upkeep;
 pub mod verify;
 pub mod wire;

@@ -11,7 +11,7 @@ use crate::{
     cluster::{self, Failover, LocalMember, Services},
     config::Config,
     copies::Copies,
-    data::{Data, DataParts},
+    data::{Data, DataParts, Streams},
     drills::Drills,
     duties::{
         Channels, Collect, GroupExpiry, Groups, Retention, RootScrub, Schedules, Scrub, StreamRetention,
@@ -233,7 +233,9 @@ async fn assemble(
         certificates,
         stop: stop.clone(),
     };
+    let streams = Streams::server(data.clone(), member.stream_mirror()?, stop.clone());
     let routes = Routes::new(data.into_server())
+        .add_service(streams)
         .add_service(Failover::server(Arc::clone(member), Some(catalog.clone())))
         .add_service(AgentServiceServer::new(agents).max_decoding_message_size(limits::MESSAGE_MAX))
         .add_service(ControlServiceServer::new(control).max_decoding_message_size(limits::MESSAGE_MAX));

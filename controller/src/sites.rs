@@ -25,6 +25,7 @@ mod scrub;
 mod transfer;
 
 pub(crate) use acknowledge::Pending;
+pub(crate) use members::stream_sites;
 pub(crate) use placement::{Demand, Placement};
 pub(crate) use report::ReplicaReport;
 

@@ -14,6 +14,7 @@ mod doctor;
 mod failback;
 mod find;
 mod forced;
+mod former_tails;
 mod gather;
 mod gc;
 pub(crate) mod get;

@@ -140,6 +140,11 @@ const DATA: &[Rule] = &[
     ("UploadPack", Agents, OwnVaults),
 ];
 
+const STREAM: &[Rule] = &[
+    ("ReadStreamTail", DataReaders, OwnVaults),
+    ("AppendStream", Agents, OwnVaults),
+];
+
 const AGENT: &[Rule] = &[
     // The token authenticates this call.
     ("Join", Anyone, OwnVaults),
@@ -150,6 +155,7 @@ const AGENT: &[Rule] = &[
 const FAILOVER: &[Rule] = &[
     ("ListFormerMembers", Admins, AllVaults),
     ("FindMissingObjects", KitAdmins, AllVaults),
+    ("FindMissingRanges", KitAdmins, AllVaults),
     ("ForceFailover", KitAdmins, AllVaults),
     ("ImportObject", KitAdmins, AllVaults),
     ("PreviewForcedFailover", KitAdmins, AllVaults),
@@ -169,6 +175,7 @@ const REFLECTION: &[Rule] = &[("ServerReflectionInfo", Anyone, OwnVaults)];
 const SERVICES: &[(&str, &[Rule])] = &[
     ("holdfast.v1.ControlService", CONTROL),
     ("holdfast.v1.DataService", DATA),
+    ("holdfast.v1.StreamService", STREAM),
     ("holdfast.v1.AgentService", AGENT),
     ("holdfast.v1.FailoverService", FAILOVER),
     ("holdfast.v1.PeerService", PEER),

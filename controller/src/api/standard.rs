@@ -5,7 +5,9 @@ use crate::{
     raft::Catalog,
 };
 use futures::{StreamExt as _, stream::BoxStream};
-use holdfast_proto::v1::{agent_service_server, control_service_server, data_service_server};
+use holdfast_proto::v1::{
+    agent_service_server, control_service_server, data_service_server, stream_service_server,
+};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, service::Routes};
@@ -16,9 +18,10 @@ use tonic_health::pb::{
 };
 
 /// The services on the client port. Those between members are not listed.
-const SERVICES: [&str; 4] = [
+const SERVICES: [&str; 5] = [
     control_service_server::SERVICE_NAME,
     data_service_server::SERVICE_NAME,
+    stream_service_server::SERVICE_NAME,
     agent_service_server::SERVICE_NAME,
     health_server::SERVICE_NAME,
 ];

@@ -92,15 +92,16 @@ impl LocalCopy {
         }
         self.lost.lock().clone_from(&still_lost);
         unrepaired.clone_from(&still_lost);
-        let mut state = self.state.lock();
-        (state.missing, state.lost) = (0, still_lost.len() as u64);
-        if is_follower {
-            state.filled = index;
+        let lost = still_lost.len() as u64;
+        {
+            let mut state = self.state.lock();
+            (state.missing, state.lost) = (0, lost);
         }
-        Ok(ScanOutcome {
-            repaired,
-            lost: state.lost,
-        })
+        // After the packs, because the active member's tails lack the frames that pages cover.
+        if is_follower && (was_in_sync || self.fill_tails(index).await?) {
+            self.state.lock().filled = index;
+        }
+        Ok(ScanOutcome { repaired, lost })
     }
 
     async fn find_missing(
@@ -209,6 +210,29 @@ async fn pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Compares an in-sync follower's stream tails with the active member's: once in each tenure, and while one is damaged.
+pub(super) async fn keep_tails_current(member: Arc<LocalMember>) {
+    const PROBLEM: &str = "cannot update its copy of the stream tails";
+    let (copy, mut compared_in) = (&member.copy, None);
+    loop {
+        sleep(RETRY_INTERVAL).await;
+        let roster = member
+            .roster()
+            .filter(|roster| roster.active != member.id() && roster.is_in_sync(member.id()));
+        let tenure = roster.map(|roster| roster.tenure);
+        let is_verified = copy.state.lock().is_verified;
+        let mut outcome = Ok(false);
+        if is_verified && tenure.is_some() && (tenure != compared_in || copy.tails.has_damage()) {
+            // Index 0 can never be reported as filled.
+            outcome = copy.fill_tails(0).await;
+        }
+        if matches!(outcome, Ok(true)) {
+            compared_in = tenure;
+        }
+        member.set_problem(PROBLEM, outcome.err());
+    }
 }
 
 /// Writes key objects and catalog copies to this member's store whenever no tenure does so.

@@ -1,6 +1,6 @@
 //! `FailoverService`: forced failover, which is also served without a quorum, and the import of former members' objects.
 
-use super::member::LocalMember;
+use super::{member::LocalMember, stream_copy::tail_id};
 use crate::{
     blocking::blocking,
     catalog::{
@@ -12,10 +12,11 @@ use crate::{
     object::{self, Object},
     raft::Catalog,
     scope::actor_of,
+    stream_tail::{RANGES_MAX, TailRange, missing_bytes},
     wire::{id, invalid},
 };
 use bytes::{Bytes, BytesMut};
-use holdfast_core::{ErrorKind, Name, StoreId, limits};
+use holdfast_core::{ErrorKind, Name, StoreId, StreamId, StreamRange, limits};
 use holdfast_net::{Role, kit::KIT_ADMIN, server::PeerIdentity, status::to_status};
 use holdfast_proto::v1::{
     self,
@@ -91,6 +92,29 @@ impl Failover {
             missing.extend(is_missing.then_some(name));
         }
         Ok(v1::FindMissingObjectsResponse { names: missing })
+    }
+
+    async fn missing_ranges(
+        &self,
+        request: v1::FindMissingRangesRequest,
+    ) -> Result<v1::FindMissingRangesResponse> {
+        let (view, id) = (self.importing().await?.view(), tail_id(&request.tail)?);
+        let spans = request.spans.iter().map(|span| StreamRange {
+            stream: StreamId(span.stream),
+            start: span.start,
+            end: span.end,
+            last_time: 0,
+        });
+        let wanted: Vec<StreamRange> = spans.collect();
+        if wanted.len() > RANGES_MAX || !wanted.iter().all(StreamRange::is_valid) {
+            return Err(invalid(format!(
+                "a request can contain at most {RANGES_MAX} valid spans"
+            )));
+        }
+        let own = self.member.copy.tails.get(&id).map(|tail| tail.state().ranges);
+        let own: Vec<StreamRange> = own.iter().flatten().map(TailRange::range).collect();
+        let missing_bytes = blocking(move || missing_bytes(&view, &id, &wanted, &own)).await?;
+        Ok(v1::FindMissingRangesResponse { missing_bytes })
     }
 
     async fn import(
@@ -212,6 +236,13 @@ impl FailoverService for Failover {
         request: Request<v1::FindMissingObjectsRequest>,
     ) -> Result<Response<v1::FindMissingObjectsResponse>, Status> {
         respond(self.find_missing(request.into_inner().names).await)
+    }
+
+    async fn find_missing_ranges(
+        &self,
+        request: Request<v1::FindMissingRangesRequest>,
+    ) -> Result<Response<v1::FindMissingRangesResponse>, Status> {
+        respond(self.missing_ranges(request.into_inner()).await)
     }
 
     async fn import_object(

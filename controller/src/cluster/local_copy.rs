@@ -8,6 +8,7 @@ use crate::{
     index::{ChunkIndex, sync},
     ingest::reserve_of,
     object::{self, Object},
+    stream_tail::StreamTails,
 };
 use bytes::Bytes;
 use holdfast_core::ErrorKind;
@@ -22,14 +23,15 @@ use std::{
 };
 
 /// A follower keeps this fraction of its reserve free. The leader stops earlier, so equal disks refuse at the leader first.
-const RESERVE_DIVISOR: u64 = 4;
+pub(super) const RESERVE_DIVISOR: u64 = 4;
 
 pub(super) struct LocalCopy {
     pub view: CatalogView,
     pub store: Arc<dyn Store>,
     pub index: Arc<ChunkIndex>,
     pub peers: Arc<Peers>,
-    reserve: Option<u64>,
+    pub tails: StreamTails,
+    pub reserve: Option<u64>,
     /// A tenure holds this exclusively until its last task has stopped. Its garbage collector may still be about to delete
     /// a pack that it saw unregistered, so nothing written before then can be relied on.
     pub gate: Arc<tokio::sync::RwLock<()>>,
@@ -52,6 +54,7 @@ impl LocalCopy {
         store: Arc<dyn Store>,
         index: Arc<ChunkIndex>,
         peers: Arc<Peers>,
+        tails: StreamTails,
         reserve: Option<u64>,
     ) -> Self {
         Self {
@@ -59,6 +62,7 @@ impl LocalCopy {
             store,
             index,
             peers,
+            tails,
             reserve,
             gate: Arc::default(),
             state: Mutex::default(),
@@ -161,7 +165,7 @@ impl LocalCopy {
         for peer in peers {
             match self
                 .peers
-                .while_reachable(peer.id, self.peers.pull(&peer, &name))
+                .while_reachable(peer.id, self.peers.pull(&peer, name.as_str()))
                 .await
             {
                 Ok(bytes) => {

@@ -8,6 +8,7 @@ use super::{
     local_copy::LocalCopy,
     peers::{POLL_INTERVAL, Peers},
     protocol::Report,
+    stream_mirror::StreamMirror,
 };
 use crate::{
     catalog::{
@@ -17,12 +18,14 @@ use crate::{
     },
     certificate::Certificates,
     config::Config,
-    error::Result,
+    error::{Error, Result},
     index::ChunkIndex,
     raft::{Catalog, machine::Machine, storage::LogStore},
+    stream_tail::TailSummary,
 };
-use holdfast_core::{Name, UnixMillis, unix_millis};
+use holdfast_core::{Name, SourceRef, UnixMillis, unix_millis};
 use holdfast_net::pki::{HostNames, ends_at};
+use holdfast_postgres::Generation;
 use holdfast_store::Store;
 use parking_lot::Mutex;
 use std::{
@@ -63,6 +66,8 @@ pub struct LocalMember {
     pub(super) leader_address: watch::Sender<Option<String>>,
     /// One membership change at a time.
     pub(super) reconfiguring: tokio::sync::Mutex<()>,
+    /// Of the current or last tenure.
+    pub(super) stream_mirror: Mutex<Option<Arc<StreamMirror>>>,
 }
 
 /// Held in memory, so that elections and reports work while the catalog is being replaced by a snapshot.
@@ -133,6 +138,18 @@ impl LocalMember {
 
     pub(crate) fn index(&self) -> Arc<ChunkIndex> {
         Arc::clone(&self.copy.index)
+    }
+
+    /// This member's copy of a journal's stream tail; none if it has none. Reads only memory.
+    #[must_use]
+    pub fn stream_tail(&self, source: &SourceRef, generation: Generation) -> Option<TailSummary> {
+        self.copy.tails.summary(source, generation.0)
+    }
+
+    /// The stream tails for the services of a tenure.
+    pub(crate) fn stream_mirror(&self) -> Result<Arc<StreamMirror>> {
+        let mirror = self.stream_mirror.lock().clone();
+        mirror.ok_or_else(|| Error::Unavailable("this controller is not active".into()))
     }
 
     pub(crate) fn certificates(&self) -> Result<Arc<Certificates>> {
@@ -357,6 +374,7 @@ impl LocalMember {
             ca_expires_at: state.ca_expires_at,
             channels: self.config.notify.keys().cloned().collect(),
             problems,
+            has_stream_tails: true,
         }
     }
 }

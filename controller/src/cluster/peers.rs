@@ -19,7 +19,6 @@ use holdfast_net::{
     status::from_status,
 };
 use holdfast_proto::v1::{PeerFrame, peer_service_client::PeerServiceClient};
-use holdfast_store::ObjectName;
 use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 use std::{
@@ -42,11 +41,12 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_millis(1500);
 /// A call or transfer that makes no progress for this long fails, although the member still answers polls.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Bulk data has its own connection, so that it does not delay heartbeats.
+/// Bulk data and stream frames have their own connections, so that they delay neither heartbeats nor each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lane {
     Control,
     Bulk,
+    Stream,
 }
 
 pub(super) struct Peers {
@@ -194,6 +194,20 @@ impl Peers {
         )
     }
 
+    /// Like [`Self::call`], on the connection for stream frames.
+    pub(super) async fn call_for_stream<T: DeserializeOwned>(
+        &self,
+        peer: &Peer,
+        request: &Request,
+    ) -> Result<T> {
+        let mut client = self.client(peer, Lane::Stream)?;
+        decode(
+            within(STALL_TIMEOUT, client.call(encode(request)?))
+                .await?
+                .get_ref(),
+        )
+    }
+
     /// Sends a header and its bytes. A read error ends the stream early, which the receiver refuses.
     pub(super) async fn push<T: DeserializeOwned>(
         &self,
@@ -231,10 +245,10 @@ impl Peers {
         }
     }
 
-    /// A member's copy of an object, unverified; empty if it has none.
-    pub(super) async fn pull(&self, peer: &Peer, name: &ObjectName) -> Result<Bytes> {
+    /// A member's copy of an object or a stream tail, unverified; empty if it has none.
+    pub(super) async fn pull(&self, peer: &Peer, name: &str) -> Result<Bytes> {
         let mut client = self.client(peer, Lane::Bulk)?;
-        let mut frames = within(STALL_TIMEOUT, client.pull(encode(&name.as_str())?))
+        let mut frames = within(STALL_TIMEOUT, client.pull(encode(&name)?))
             .await?
             .into_inner();
         let mut bytes = BytesMut::new();

@@ -5,9 +5,11 @@ use crate::{
     catalog::{kv, model::PendingRoot},
     error::Result,
     raft::types::{LogId, TypeConfig, Vote},
+    stream_tail::{TailState, Version},
 };
 use holdfast_core::{Name, PackId, StoreId, UnixMillis, limits};
 use holdfast_proto::v1::PeerFrame;
+use holdfast_repo::tail::TailId;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_bytes::ByteBuf;
@@ -33,6 +35,44 @@ pub(super) enum Request {
     Verify {
         read_data: bool,
     },
+    StreamTail(TailRequest),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum TailRequest {
+    /// Answered with the [`TailCopy`] of each intact tail.
+    List,
+    /// Answered with whether the member has this version or a later one.
+    Has(TailCopy),
+    /// Answered with false if the member's copy is not at the expected version.
+    Append {
+        tenure: u64,
+        name: String,
+        expected: Version,
+        frames: Vec<ByteBuf>,
+    },
+    /// Asks the active member to update this member's tails. Answered with false if that tenure is not running.
+    Fill { id: u64, tenure: u64, index: u64 },
+}
+
+/// One member's copy of a stream tail.
+#[derive(Serialize, Deserialize)]
+pub(super) struct TailCopy {
+    pub name: String,
+    pub claim: Option<UnixMillis>,
+    pub version: Version,
+    pub len: u64,
+}
+
+impl TailCopy {
+    pub(super) fn of(id: &TailId, state: &TailState) -> Self {
+        Self {
+            name: id.file_name(),
+            claim: state.claim,
+            version: state.version,
+            len: state.bytes,
+        }
+    }
 }
 
 /// The first frame of a push.
@@ -40,6 +80,7 @@ pub(super) enum Request {
 pub(super) enum PushHeader {
     Pack { id: PackId, len: u64 },
     Snapshot { vote: Vote },
+    StreamTail { tenure: u64, copy: TailCopy },
 }
 
 /// A signed issuing CA, and the rest of an identity directory for a member that has none yet.
@@ -90,6 +131,8 @@ pub(super) struct Report {
     /// Its notification channels.
     pub channels: Vec<Name>,
     pub problems: Vec<String>,
+    /// Its program answers a [`TailRequest`].
+    pub has_stream_tails: bool,
 }
 
 /// How a member's store compares with its catalog.

@@ -3,7 +3,7 @@
 use super::{
     member::LocalMember,
     peers::{STALL_TIMEOUT, within},
-    protocol::{FRAME_MAX, PushHeader, Report, Request, decode, encode},
+    protocol::{FRAME_MAX, PushHeader, Report, Request, TailRequest, decode, encode},
 };
 use crate::{
     blocking::blocking,
@@ -21,6 +21,7 @@ use holdfast_proto::v1::{
     PeerFrame,
     peer_service_server::{PeerService, PeerServiceServer},
 };
+use holdfast_repo::tail::TAIL_DIR;
 use holdfast_store::{ObjectKind, ObjectName};
 use serde_bytes::ByteBuf;
 use std::{path::Path, sync::Arc, time::Duration};
@@ -137,13 +138,36 @@ impl Service {
                 }
                 encode(&member.copy.scan(move |_| read_data).await?)
             }
+            Request::StreamTail(request) => self.answer_for_tail(request).await,
         }
     }
 
-    /// The local bytes of a registered object, intact or not.
+    async fn answer_for_tail(&self, request: TailRequest) -> Result<PeerFrame> {
+        let copy = &self.0.copy;
+        match request {
+            TailRequest::List => encode(&copy.list_tails()),
+            TailRequest::Has(wanted) => encode(&copy.has_tail(&wanted)?),
+            TailRequest::Append {
+                tenure,
+                name,
+                expected,
+                frames,
+            } => encode(&copy.append_to_tail(tenure, &name, expected, frames).await?),
+            TailRequest::Fill { id, tenure, index } => match self.0.stream_mirror() {
+                Ok(mirror) => encode(&mirror.fill(id, tenure, index).await?),
+                Err(_) => encode(&false),
+            },
+        }
+    }
+
+    /// The local bytes of a registered object, intact or not, or of an intact stream tail.
     async fn read(&self, request: &PeerFrame) -> Result<bytes::Bytes> {
         let copy = &self.0.copy;
-        let name: ObjectName = decode::<String>(request)?.parse()?;
+        let name: String = decode(request)?;
+        if let Some((TAIL_DIR, tail)) = name.split_once('/') {
+            return copy.export_tail(tail).await;
+        }
+        let name: ObjectName = name.parse()?;
         let Some(object) = name
             .kind()
             .map(|kind| Object::find(&copy.view, kind))
@@ -169,6 +193,9 @@ impl Service {
     async fn receive(self, mut frames: Streaming<PeerFrame>) -> Result<PeerFrame> {
         match decode(&within(STALL_TIMEOUT, frames.message()).await?.unwrap_or_default())? {
             PushHeader::Pack { id, len } => encode(&self.receive_pack(id, len, frames).await?),
+            PushHeader::StreamTail { tenure, copy } => {
+                encode(&self.0.copy.replace_tail(tenure, copy, frames).await?)
+            }
             PushHeader::Snapshot { vote } => {
                 let path = self.0.machine.incoming_path();
                 let installed = self.receive_snapshot(vote, &path, frames).await;

@@ -9,6 +9,7 @@ use super::{
     member::LocalMember,
     outage,
     peers::Peers,
+    stream_copy,
     supervisor::{Supervisor, check_not_retired},
     tenure::Services,
     transport::Transport,
@@ -23,6 +24,7 @@ use crate::{
     moved::refuse_if_moved,
     open_store::open_store,
     raft::{Node, NodeOptions, node::SNAPSHOT_LOG_BYTES},
+    stream_tail::StreamTails,
 };
 use holdfast_core::{Clock as _, ErrorKind, StoreId, SystemClock};
 use holdfast_net::{
@@ -114,6 +116,8 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         .first()
         .and_then(|store| store.reserve)
         .map(|size| size.0);
+    // A witness has no store, and never receives a tail.
+    let tails = StreamTails::load(store.directory().unwrap_or(&config.data_dir), &config.data_dir)?;
     let member = Arc::new(LocalMember {
         name: file.name,
         config: config.clone(),
@@ -124,6 +128,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
             store,
             index,
             Arc::clone(&peers),
+            tails,
             reserve,
         )),
         catalog,
@@ -134,6 +139,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         clients: Default::default(),
         leader_address: Default::default(),
         reconfiguring: Default::default(),
+        stream_mirror: Default::default(),
     });
     member.refresh()?;
     check_not_retired(&member)?;
@@ -208,6 +214,7 @@ pub(crate) async fn run(
     let mut tasks = JoinSet::new();
     tasks.spawn(listener::listen(Arc::clone(&member), listener));
     tasks.spawn(member_tasks(Arc::clone(&member)));
+    tasks.spawn(stream_copy::keep_trimmed(Arc::clone(&member.copy)));
     if member.is_clustered() {
         tracing::info!(name = %member.name, listen = %member.config.node.listen, "the cluster member has started");
         notify::ready();
@@ -258,6 +265,7 @@ async fn member_tasks(member: Arc<LocalMember>) -> Result<()> {
         tasks.spawn(watch::probe_store(Arc::clone(&member)));
         tasks.spawn(watch::check_secondary_stores(Arc::clone(&member)));
         tasks.spawn(catch_up::keep_complete(Arc::clone(&member)));
+        tasks.spawn(catch_up::keep_tails_current(Arc::clone(&member)));
         tasks.spawn(catch_up::keep_recoverable(Arc::clone(&member)));
     }
     tasks.spawn(outage::notify(member));

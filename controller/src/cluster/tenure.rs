@@ -7,6 +7,7 @@ use super::{
     membership,
     mirror::PeerMirror,
     sites,
+    stream_mirror::StreamMirror,
 };
 use crate::{
     catalog::{Actor, Command},
@@ -102,6 +103,8 @@ async fn serve(
 ) -> Result<()> {
     let mirror = PeerMirror::new(Arc::clone(&member.copy));
     let catalog = member.catalog.for_tenure(tenure, mirror.clone());
+    let streams = StreamMirror::start(Arc::clone(&member.copy), catalog.clone(), tenure);
+    *member.stream_mirror.lock() = Some(streams);
     let start = async {
         if member.is_clustered() {
             take_over_store(&member, &catalog).await?;

@@ -297,7 +297,11 @@ impl Data {
     }
 
     /// The catalog of this moment, if the source is there and the reader's to read.
-    async fn readable(&self, reader: &access::Reader, source: &SourceRef) -> Result<(CatalogView, Source)> {
+    pub(super) async fn readable(
+        &self,
+        reader: &access::Reader,
+        source: &SourceRef,
+    ) -> Result<(CatalogView, Source)> {
         let view = self.parts.catalog.read().await?;
         let unknown = || Error::refused(ErrorKind::NotFound, format!("there is no source {source}"));
         let agent = match view.agent(&source.agent)? {

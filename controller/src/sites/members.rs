@@ -1,11 +1,14 @@
 //! `after` for the sites of cluster members. Such a site counts only while one of its members is in sync.
 
-use super::{Sites, placement::policy_of};
+use super::{
+    Sites,
+    placement::{policy_of, primary_sites},
+};
 use crate::{
     catalog::{CatalogView, Queries as _, model::Session},
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, Name, SnapshotId};
+use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef};
 use holdfast_policy::Policy;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -46,6 +49,33 @@ impl Sites {
             sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// The member sites at which a stream's frames must be stored before they are acknowledged. Secondary stores receive only
+/// pages, so a synchronous writer is refused if its policy waits for one.
+pub(crate) fn stream_sites(
+    view: &CatalogView,
+    source: &SourceRef,
+    is_synchronous: bool,
+) -> Result<Vec<Name>> {
+    let Some(policy) = policy_of(view, source)? else {
+        return Ok(Vec::new());
+    };
+    let primary = primary_sites(view)?;
+    if let Some(site) = policy
+        .after
+        .iter()
+        .find(|site| is_synchronous && !primary.contains(*site))
+    {
+        let text = format!(
+            "{source} cannot be streamed synchronously: policy {} acknowledges only after site {site}, which has no controller. \
+             Add a controller there, remove the site from `after`, or stream asynchronously",
+            policy.name
+        );
+        return Err(Error::refused(ErrorKind::Invalid, text));
+    }
+    let required = |site: &&Name| policy.on_unavailable.is_wait() && primary.contains(*site);
+    Ok(policy.after.iter().filter(required).cloned().collect())
 }
 
 /// Refuses while a member site in the policy's `after` has no in-sync member.

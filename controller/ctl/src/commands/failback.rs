@@ -3,7 +3,7 @@
 //! An import uploads the packs and roots that the cluster lacks, then runs a takeover. It only reads the old store, and can
 //! be repeated.
 
-use super::{forced, recover, takeover};
+use super::{forced, former_tails, recover, takeover};
 use crate::{
     cli::FormerMemberArgs,
     cluster::{Cluster, bytes_of, pages, retry},
@@ -335,6 +335,7 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Res
     }
     let left = (from.roots.len() as u64).saturating_sub(taken.snapshots + taken.pages);
     if left == 0 {
+        former_tails::check(cluster, name, path, &*from.store).await?;
         return Ok(taken.weaker_policies);
     }
     for reason in refused

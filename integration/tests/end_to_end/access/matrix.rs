@@ -29,6 +29,8 @@ fn is_expected(role: &str, is_limited: bool, service: &str, method: &str) -> boo
         ("AgentService", _) => method == "Join" || role == "agent",
         ("DataService", "agent") => true,
         ("DataService", "kit-admin" | "admin" | "operator") => within(DATA_READS),
+        ("StreamService", "agent") => true,
+        ("StreamService", "kit-admin" | "admin" | "operator") => method == "ReadStreamTail",
         ("FailoverService", "kit-admin") => true,
         ("FailoverService", "admin") => !is_limited && method == "ListFormerMembers",
         ("ControlService", _) if is_limited && !within(LIMITED) => false,

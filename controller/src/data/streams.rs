@@ -1,0 +1,366 @@
+//! `StreamService`: appends frames to a journal's tail within a session, and reads tails.
+
+use super::{Data, access, answer, wire};
+use crate::{
+    catalog::{Queries as _, model::Session},
+    cluster::StreamMirror,
+    error::{Error, Result},
+    key_epoch, sites,
+    stream_tail::{StreamTails, Version, WriterSlot, encoded_len, trim_now},
+    wire::invalid,
+};
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, stream::BoxStream};
+use holdfast_core::{ErrorKind, Name, limits};
+use holdfast_net::status::to_status;
+use holdfast_proto::v1::{
+    self as pb,
+    stream_service_server::{StreamService, StreamServiceServer},
+};
+use holdfast_repo::{stream::Frame, tail::TailId};
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, MissedTickBehavior, sleep, timeout},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status, Streaming};
+
+/// Time for a writer to send its first request.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// A group commit takes no further request once it has this many bytes.
+const GROUP_BYTES: u64 = 1 << 20;
+/// Acknowledgements that wait for a writer that does not read them.
+const RESPONSES_QUEUED: usize = 16;
+/// How often an idle writer's session is checked.
+const IDLE_CHECK: Duration = Duration::from_secs(1);
+/// How long an append waits for a full tail to be trimmed, and how often it looks.
+const FULL_TIMEOUT: Duration = Duration::from_secs(60);
+const FULL_POLL: Duration = Duration::from_millis(100);
+/// A reader that takes nothing for this long loses its call, so that its memory is freed.
+const READER_TIMEOUT: Duration = Duration::from_secs(60);
+/// A response to a reader takes no further frame once it has this many bytes.
+const RESPONSE_BYTES: usize = 1 << 20;
+
+/// The stream service of a tenure.
+#[derive(Clone)]
+pub(crate) struct Streams {
+    data: Data,
+    mirror: Arc<StreamMirror>,
+    stop: CancellationToken,
+}
+
+/// One call of `AppendStream`.
+struct Appender {
+    service: Streams,
+    peer: access::Agent,
+    shown: pb::SessionRef,
+    is_synchronous: bool,
+    writer: WriterSlot,
+    version: Version,
+    /// The member sites that the source's policy requires.
+    sites: Vec<Name>,
+    /// The key epoch of the last frame.
+    epoch: Option<u32>,
+    /// Shows whether the catalog has changed since `sites` and `epoch` were checked.
+    applied: watch::Receiver<u64>,
+    acknowledged: u64,
+}
+
+impl Streams {
+    pub(crate) fn server(
+        data: Data,
+        mirror: Arc<StreamMirror>,
+        stop: CancellationToken,
+    ) -> StreamServiceServer<Self> {
+        StreamServiceServer::new(Self { data, mirror, stop })
+            .max_decoding_message_size(limits::MESSAGE_MAX)
+            .max_encoding_message_size(limits::MESSAGE_MAX)
+    }
+
+    async fn open(
+        &self,
+        peer: access::Agent,
+        requests: &mut Streaming<pb::AppendStreamRequest>,
+    ) -> Result<Appender> {
+        let first = timeout(OPEN_TIMEOUT, requests.message()).await;
+        let first =
+            first.map_err(|_| Error::refused(ErrorKind::Timeout, "the first request did not arrive"))?;
+        let first = first.map_err(interrupted)?.unwrap_or_default();
+        let Some(shown) = first.session.filter(|_| first.frames.is_empty()) else {
+            return Err(invalid(
+                "the first request must specify a session and contain no frames",
+            ));
+        };
+        let (catalog, tails) = (&self.data.parts.catalog, self.mirror.tails().await);
+        let (mut applied, view) = (catalog.subscribe(), catalog.view());
+        applied.mark_changed();
+        let session = self.data.open_session(&peer, Some(&shown)).await?;
+        let name = &session.source;
+        let source = view.source(name)?;
+        let source = source
+            .ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no source {name}")))?;
+        let id = TailId {
+            vault: session.vault,
+            source: name.clone(),
+            generation: source.generation().0,
+        };
+        // The tail of a source that is no longer followed can still be opened, to move its frames into a page.
+        if !session.is_journal || !(source.is_followed() || tails.get(&id).is_some_and(|tail| tail.exists()))
+        {
+            return Err(invalid(format!(
+                "this session cannot append to a stream of {name}"
+            )));
+        }
+        // Again, because a reset between the two reads has closed the session.
+        self.data.open_session(&peer, Some(&shown)).await?;
+        let sites = sites::stream_sites(&view, name, first.is_synchronous)?;
+        let writer = tails
+            .entry(&id)?
+            .take_writer(&peer.name, first.keeps_other_writer)?;
+        trim_now(tails, &writer.tail, &view).await;
+        let version = self.mirror.open(&writer, source.created_at, &sites).await?;
+        Ok(Appender {
+            service: self.clone(),
+            peer,
+            shown,
+            is_synchronous: first.is_synchronous,
+            writer,
+            version,
+            sites,
+            epoch: None,
+            applied,
+            acknowledged: 0,
+        })
+    }
+
+    async fn read(
+        &self,
+        reader: &access::Reader,
+        request: pb::ReadStreamTailRequest,
+    ) -> Result<BoxStream<'static, Result<pb::ReadStreamTailResponse, Status>>> {
+        let name = wire::source(request.source)?;
+        // This confirms with a quorum that no other leader can have acknowledged anything.
+        let (view, source) = self.data.readable(reader, &name).await?;
+        let agent = view.agent(&name.agent)?.or(view.deleted_agent(&name.agent)?);
+        let agent =
+            agent.ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no source {name}")))?;
+        let id = TailId {
+            vault: agent.vault,
+            source: name,
+            generation: request.generation.unwrap_or(source.generation().0),
+        };
+        let tails = self.mirror.tails().await;
+        // A deleted source of the same name may have left it.
+        let tail = tails
+            .get(&id)
+            .filter(|tail| tail.state().claim.is_none_or(|claim| claim >= source.created_at));
+        let memory = tails
+            .readers
+            .take(tail.as_ref().map_or(0, |tail| tail.bytes()))
+            .await?;
+        let (frames, problem) = match &tail {
+            Some(tail) => self.mirror.read(tail).await?,
+            None => (Vec::new(), None),
+        };
+        let empty = pb::ReadStreamTailResponse {
+            frames: Vec::new(),
+            generation: id.generation,
+            vault: Bytes::copy_from_slice(id.vault.as_bytes()),
+            problem: problem.unwrap_or_default(),
+        };
+        let (sender, receiver) = mpsc::channel(1);
+        let sending = tokio::spawn(async move {
+            let (_memory, mut frames) = (memory, frames.into_iter());
+            loop {
+                let (mut response, mut len) = (empty.clone(), 0);
+                while len < RESPONSE_BYTES
+                    && let Some(frame) = frames.next()
+                {
+                    len += frame.sealed.len();
+                    response.frames.push(frame.to_bytes().into());
+                }
+                let is_sent = sender.send_timeout(Ok(response), READER_TIMEOUT).await.is_ok();
+                if !is_sent || frames.as_slice().is_empty() {
+                    return is_sent;
+                }
+            }
+        });
+        // A call that was cut short must not end like a complete one.
+        let end = sending.into_stream().filter_map(|is_complete| async move {
+            let cut = Error::refused(
+                ErrorKind::Unavailable,
+                "the read of the stream tail was interrupted",
+            );
+            (!matches!(is_complete, Ok(true))).then(|| Err(to_status(&cut)))
+        });
+        Ok(ReceiverStream::new(receiver).chain(end).boxed())
+    }
+}
+
+impl Appender {
+    /// Returns when the writer has sent its last request, or has disconnected.
+    async fn run(
+        &mut self,
+        mut requests: Streaming<pb::AppendStreamRequest>,
+        responses: &mpsc::Sender<Result<pb::AppendStreamResponse, Status>>,
+    ) -> Result<()> {
+        let mut idle = tokio::time::interval(IDLE_CHECK);
+        idle.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while responses.send(Ok(self.response())).await.is_ok() {
+            let mut frames = Vec::new();
+            while frames.is_empty() {
+                tokio::select! {
+                    biased;
+                    request = requests.message() => match request.map_err(interrupted)? {
+                        Some(request) => {
+                            decode(&request, &mut frames)?;
+                        }
+                        None => return Ok(()),
+                    },
+                    _ = idle.tick() => {
+                        self.check().await?;
+                    }
+                }
+            }
+            // Group commit: whatever arrived during the last sync shares the next one.
+            let (mut len, mut ended) = (encoded_len(&frames), None);
+            while len < GROUP_BYTES && ended.is_none() {
+                match requests.message().now_or_never() {
+                    Some(Ok(Some(request))) => len += decode(&request, &mut frames)?.max(1),
+                    Some(Ok(None)) => ended = Some(Ok(())),
+                    Some(Err(status)) => ended = Some(Err(interrupted(status))),
+                    None => break,
+                }
+            }
+            self.append(frames).await?;
+            if let Some(ended) = ended {
+                let _ = responses.send(Ok(self.response())).await;
+                return ended;
+            }
+        }
+        Ok(())
+    }
+
+    async fn append(&mut self, frames: Vec<Frame>) -> Result<()> {
+        if !self.writer.tail.has_space_for(&frames) {
+            self.wait_for_space(self.service.mirror.tails().await, &frames)
+                .await?;
+        }
+        let session = self.check().await?;
+        for frame in &frames {
+            let epoch = frame
+                .epoch()
+                .ok_or_else(|| invalid("a frame has an invalid header"))?;
+            if self.epoch != Some(epoch) {
+                key_epoch::check(&self.service.data.parts.catalog.view(), &session, epoch)?;
+                self.epoch = Some(epoch);
+            }
+        }
+        let count = frames.len() as u64;
+        let appended = self
+            .service
+            .mirror
+            .append(&self.writer, self.version, frames, &self.sites);
+        self.version = appended.await?;
+        self.acknowledged += count;
+        Ok(())
+    }
+
+    /// Checks the session and its lease in the local catalog. The members refuse the writes of a leader whose catalog is outdated.
+    async fn check(&mut self) -> Result<Session> {
+        let has_changed = self.applied.borrow_and_update().has_changed();
+        let data = &self.service.data;
+        let session = data.open_session(&self.peer, Some(&self.shown)).await?;
+        if has_changed {
+            self.sites =
+                sites::stream_sites(&data.parts.catalog.view(), &session.source, self.is_synchronous)?;
+            self.epoch = None;
+        }
+        Ok(session)
+    }
+
+    async fn wait_for_space(&self, tails: &StreamTails, frames: &[Frame]) -> Result<()> {
+        let (tail, deadline) = (&self.writer.tail, Instant::now() + FULL_TIMEOUT);
+        while !tail.has_space_for(frames) {
+            if Instant::now() >= deadline {
+                let text = format!(
+                    "the stream tail of {} is full ({} MiB), because its frames are not being stored in journal pages; see the \
+                     agent's log",
+                    tail.id.source,
+                    tail.bytes() >> 20
+                );
+                return Err(Error::refused(ErrorKind::NoSpace, text));
+            }
+            tails.wake.notify_one();
+            sleep(FULL_POLL).await;
+        }
+        Ok(())
+    }
+
+    fn response(&self) -> pb::AppendStreamResponse {
+        pb::AppendStreamResponse {
+            acknowledged: self.acknowledged,
+            now: self.service.data.parts.catalog.now(),
+            generation: self.writer.tail.id.generation,
+            tail_bytes: self.writer.tail.bytes(),
+            tail_bytes_max: limits::STREAM_TAIL_MAX as u64,
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl StreamService for Streams {
+    type AppendStreamStream = BoxStream<'static, Result<pb::AppendStreamResponse, Status>>;
+    type ReadStreamTailStream = BoxStream<'static, Result<pb::ReadStreamTailResponse, Status>>;
+
+    async fn append_stream(
+        &self,
+        request: Request<Streaming<pb::AppendStreamRequest>>,
+    ) -> Result<Response<Self::AppendStreamStream>, Status> {
+        let (peer, mut requests) = (access::agent(&request)?, request.into_inner());
+        let mut appender = answer(self.open(peer, &mut requests).await)?.into_inner();
+        let ((responses, receiver), stop) = (mpsc::channel(RESPONSES_QUEUED), self.stop.clone());
+        let ended = || Error::refused(ErrorKind::Unavailable, "this controller is no longer active");
+        // In its own task, so that a writer that reads no responses holds no lock.
+        let appending = tokio::spawn(async move {
+            let fenced = appender.writer.fenced.clone();
+            let outcome = tokio::select! {
+                biased;
+                outcome = appender.run(requests, &responses) => Some(outcome),
+                () = fenced.cancelled() => None,
+                () = stop.cancelled() => Some(Err(ended())),
+            };
+            outcome.unwrap_or_else(|| Err(appender.writer.fenced_error()))
+        });
+        let end = appending.into_stream().filter_map(move |outcome| async move {
+            let error = outcome.unwrap_or_else(|_| Err(ended())).err()?;
+            tracing::debug!(%error, "ended a stream");
+            Some(Err(to_status(&error)))
+        });
+        Ok(Response::new(ReceiverStream::new(receiver).chain(end).boxed()))
+    }
+
+    async fn read_stream_tail(
+        &self,
+        request: Request<pb::ReadStreamTailRequest>,
+    ) -> Result<Response<Self::ReadStreamTailStream>, Status> {
+        let reader = access::reader(&request)?;
+        answer(self.read(&reader, request.into_inner()).await)
+    }
+}
+
+/// Adds the frames of a request, and returns the bytes that they take in a file.
+fn decode(request: &pb::AppendStreamRequest, frames: &mut Vec<Frame>) -> Result<u64> {
+    let first = frames.len();
+    for bytes in &request.frames {
+        frames.push(Frame::from_bytes(bytes).map_err(|error| invalid(error.to_string()))?);
+    }
+    Ok(encoded_len(&frames[first..]))
+}
+
+fn interrupted(status: Status) -> Error {
+    let text = format!("the stream was interrupted: {}", status.message());
+    Error::refused(ErrorKind::Unavailable, text)
+}

@@ -1,0 +1,165 @@
+//! Stream tails: for each journal, a file of the frames that are acknowledged but not yet covered by a page.
+//!
+//! This module keeps one controller's files. `cluster/stream_mirror.rs` keeps the members' copies equal, and
+//! `data/streams.rs` serves agents and readers.
+//!
+//! **Architecture invariants.** A frame is removed only when the catalog shows that a stored page covers it, or that it has
+//! expired. A file that this catalog has never known is not deleted. A damaged file is never presented as complete. See
+//! `docs/design/cluster.md`.
+
+mod cover;
+mod file;
+mod state;
+mod tail;
+mod trimming;
+
+pub(crate) use cover::missing_bytes;
+pub(crate) use file::Reserve;
+pub(crate) use state::{RANGES_MAX, TailState, Version, encoded_len};
+pub use state::{TailRange, TailSummary};
+pub(crate) use tail::{Tail, WriterSlot};
+pub(crate) use trimming::{keep_trimmed, trim_now};
+
+use crate::error::{Error, Result};
+use file::TailLog;
+use holdfast_core::{ErrorKind, SourceRef, VaultId, limits};
+use holdfast_repo::tail::{TAIL_DIR, TailId};
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+/// The directory, in the data directory, that records which tails belong to this catalog.
+const CLAIM_DIR: &str = "stream-tails";
+/// Most tails of one controller.
+const TAILS_MAX: usize = 4096;
+/// An operation on a whole file holds up to this many copies of it.
+const COPIES: u64 = 3;
+/// The memory of one [`Budget`], in MiB.
+const BUDGET_MIB: u64 = 4 * (limits::STREAM_TAIL_MAX as u64 >> 20);
+
+/// Sorts the tails of one journal together. It has several only if its agent has changed vaults.
+type Key = (SourceRef, u64, VaultId);
+
+/// The tails of this controller. They outlive tenures.
+pub(crate) struct StreamTails {
+    store: PathBuf,
+    claims: PathBuf,
+    tails: Mutex<BTreeMap<Key, Arc<Tail>>>,
+    /// For rewrites and copies between members.
+    pub internal: Budget,
+    /// For clients, so that a slow one does not delay the rest.
+    pub readers: Budget,
+    /// Starts trimming at once.
+    pub wake: Notify,
+}
+
+impl StreamTails {
+    /// Reads and checks every tail. Blocks on the disk.
+    pub(crate) fn load(store: &Path, data_dir: &Path) -> Result<Self> {
+        let tails = Self {
+            store: store.to_owned(),
+            claims: data_dir.join(CLAIM_DIR),
+            tails: Mutex::default(),
+            internal: Budget::new(),
+            readers: Budget::new(),
+            wake: Notify::new(),
+        };
+        let mut ids = list(&store.join(TAIL_DIR))?;
+        ids.extend(list(&tails.claims)?);
+        for id in ids {
+            let mut log = TailLog::new(id.clone(), store, &tails.claims);
+            log.load()?;
+            log.sync_found();
+            tails.tails.lock().insert(key(&id), Tail::new(id, log));
+        }
+        Ok(tails)
+    }
+
+    pub(crate) fn get(&self, id: &TailId) -> Option<Arc<Tail>> {
+        self.tails.lock().get(&key(id)).cloned()
+    }
+
+    /// The tail with that ID, which may have no file yet.
+    pub(crate) fn entry(&self, id: &TailId) -> Result<Arc<Tail>> {
+        let mut tails = self.tails.lock();
+        if let Some(tail) = tails.get(&key(id)) {
+            return Ok(Arc::clone(tail));
+        }
+        if tails.len() >= TAILS_MAX {
+            return Err(Error::refused(
+                ErrorKind::TooLarge,
+                format!(
+                    "the controllers support at most {TAILS_MAX} streamed journals; delete unused sources"
+                ),
+            ));
+        }
+        let tail = Tail::new(id.clone(), TailLog::new(id.clone(), &self.store, &self.claims));
+        tails.insert(key(id), Arc::clone(&tail));
+        Ok(tail)
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<Tail>> {
+        self.tails.lock().values().cloned().collect()
+    }
+
+    pub(crate) fn has_damage(&self) -> bool {
+        self.tails.lock().values().any(|tail| tail.is_damaged())
+    }
+
+    /// Reads only memory.
+    pub(crate) fn summary(&self, source: &SourceRef, generation: u64) -> Option<TailSummary> {
+        let bound = |byte| (source.clone(), generation, VaultId([byte; 16]));
+        let tails = self.tails.lock();
+        let summaries = tails
+            .range(bound(0)..=bound(u8::MAX))
+            .filter_map(|(_, tail)| tail.summary());
+        summaries.max_by_key(|summary| summary.last_time)
+    }
+
+    /// Forgets the tails that have no file and are not in use.
+    fn forget_unused(&self) {
+        self.tails
+            .lock()
+            .retain(|_, tail| Arc::strong_count(tail) > 1 || tail.exists());
+    }
+}
+
+/// Bounds the memory of operations on whole files.
+pub(crate) struct Budget(Arc<Semaphore>);
+
+impl Budget {
+    fn new() -> Self {
+        Self(Arc::new(Semaphore::new(BUDGET_MIB as usize)))
+    }
+
+    /// Waits until a file of that length may be held in memory. A task must not hold two permits.
+    pub(crate) async fn take(&self, len: u64) -> Result<OwnedSemaphorePermit> {
+        let mib = ((len.saturating_mul(COPIES) >> 20) + 1).min(BUDGET_MIB);
+        let permit = Arc::clone(&self.0).acquire_many_owned(mib as u32).await;
+        permit.map_err(|error| Error::Internal(error.to_string()))
+    }
+}
+
+fn key(id: &TailId) -> Key {
+    (id.source.clone(), id.generation, id.vault)
+}
+
+/// The tails that a directory names.
+fn list(dir: &Path) -> Result<BTreeSet<TailId>> {
+    let failed = |error| Error::io("list", dir, error);
+    let entries = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
+        entries => entries.map_err(failed)?,
+    };
+    let mut ids = BTreeSet::new();
+    for entry in entries {
+        let name = entry.map_err(failed)?.file_name();
+        ids.extend(name.to_str().and_then(TailId::from_file_name));
+    }
+    Ok(ids)
+}

@@ -1,0 +1,264 @@
+//! Which parts of a tail the journal's pages cover, according to the catalog.
+
+use crate::{
+    catalog::{
+        CatalogView, Queries as _, keys,
+        model::{ExpiredRanges, Journal, JournalFile},
+        ranges::RangeQueries as _,
+    },
+    error::Result,
+};
+use holdfast_core::{RANGE_ENTRY_PREFIX, StreamId, StreamRange, coalesce_ranges, limits};
+use holdfast_postgres::{Generation, Lsn, Segment, SegmentSize, TimelineId};
+use holdfast_repo::tail::TailId;
+
+/// Journal files read at a time.
+const FILES_PER_READ: usize = 64;
+/// Sorts after every hexadecimal digit.
+const AFTER_DIGITS: char = 'g';
+
+#[derive(Debug, Default)]
+pub(super) struct Cover {
+    /// Coalesced range entries.
+    entries: Vec<StreamRange>,
+    /// Coalesced WAL segments that are stored or have expired. They have no time.
+    segments: Vec<StreamRange>,
+    expired: Option<ExpiredRanges>,
+    /// Files whose root is only in the catalog. `recover` would not find them, so they cover nothing yet.
+    pending: Vec<StreamRange>,
+}
+
+impl Cover {
+    /// Reads the files that touch these ranges.
+    pub(super) fn read(
+        view: &CatalogView,
+        id: &TailId,
+        journal: &Journal,
+        ranges: &[StreamRange],
+    ) -> Result<Self> {
+        let mut cover = Self {
+            expired: journal.expired,
+            ..Self::default()
+        };
+        let size = segment_size(view, id)?;
+        for range in coalesce_ranges(ranges.iter().copied()) {
+            cover.add_entries(view, id, &range)?;
+            if let Some(size) = size {
+                cover.add_segments(view, id, &range, size)?;
+            }
+        }
+        for pruned in &journal.pruned {
+            let span = |name: &str| segment_range(name, size?);
+            if let (Some(first), Some(last)) = (span(&pruned.first), span(&pruned.last)) {
+                cover.segments.push(StreamRange {
+                    end: last.end,
+                    ..first
+                });
+            }
+        }
+        cover.entries = coalesce_ranges(std::mem::take(&mut cover.entries));
+        cover.segments = coalesce_ranges(std::mem::take(&mut cover.segments));
+        Ok(cover)
+    }
+
+    /// Whether a frame with this range adds nothing to the journal.
+    pub(super) fn contains(&self, frame: &StreamRange) -> bool {
+        // A heartbeat at the end of a segment is newer than that segment.
+        let in_segment = |span: &StreamRange| {
+            span.stream == frame.stream
+                && (span.start..span.end).contains(&frame.start)
+                && frame.end <= span.end
+        };
+        self.is_expired(frame)
+            || self.entries.iter().any(|span| span.covers(frame))
+            || self.segments.iter().any(in_segment)
+    }
+
+    /// Whether it may contain some frame of these ranges.
+    pub(super) fn may_contain_part_of(&self, ranges: &[StreamRange]) -> bool {
+        ranges.iter().any(|range| {
+            let mut spans = self.entries.iter().chain(&self.segments);
+            let start = StreamRange {
+                end: range.start,
+                last_time: 0,
+                ..*range
+            };
+            self.is_expired(&start) || spans.any(|span| touches(span, range))
+        })
+    }
+
+    /// Whether it will grow without a new page.
+    pub(super) fn is_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    fn is_expired(&self, range: &StreamRange) -> bool {
+        self.expired.is_some_and(|ExpiredRanges { before, until }| {
+            (range.stream.0, range.end) <= (before.stream, before.offset) && range.last_time <= until
+        })
+    }
+
+    fn add_entries(&mut self, view: &CatalogView, id: &TailId, range: &StreamRange) -> Result<()> {
+        let name = |offset: u64| format!("{RANGE_ENTRY_PREFIX}{:016x}.{offset:016x}.", range.stream.0);
+        let after = name(range.start.saturating_sub(limits::STREAM_ENTRY_MAX as u64));
+        let before = format!("{}{AFTER_DIGITS}", name(range.end));
+        visit_files(view, id, &after, &before, |file| {
+            if let Some(entry) =
+                StreamRange::from_entry_name(&file.name).filter(|entry| touches(entry, range))
+            {
+                match view.pending_root(file.page)? {
+                    Some(_) => self.pending.push(entry),
+                    None => self.entries.push(entry),
+                }
+            }
+            Ok(true)
+        })
+    }
+
+    fn add_segments(
+        &mut self,
+        view: &CatalogView,
+        id: &TailId,
+        range: &StreamRange,
+        size: SegmentSize,
+    ) -> Result<()> {
+        let Some(timeline) = u32::try_from(range.stream.0).ok().and_then(TimelineId::new) else {
+            return Ok(());
+        };
+        let name = |offset| size.segment_at(timeline, Lsn(offset)).to_string();
+        let (mut after, before) = (name(range.start), format!("{}{AFTER_DIGITS}", name(range.end)));
+        // A prefix of the first name sorts before it.
+        after.pop();
+        visit_files(view, id, &after, &before, |file| {
+            let segment = segment_range(&file.name, size).filter(|segment| segment.len() == file.len);
+            if let Some(segment) = segment.filter(|segment| touches(segment, range)) {
+                match view.pending_root(file.page)? {
+                    Some(_) => self.pending.push(segment),
+                    None => self.segments.push(segment),
+                }
+            }
+            Ok(true)
+        })
+    }
+}
+
+/// The bytes of `wanted` that are neither in the journal's files nor in `also`.
+pub(crate) fn missing_bytes(
+    view: &CatalogView,
+    id: &TailId,
+    wanted: &[StreamRange],
+    also: &[StreamRange],
+) -> Result<u64> {
+    let cover = match view.journal_of(&id.source, Generation(id.generation))? {
+        Some(journal) => Cover::read(view, id, &journal, wanted)?,
+        None => Cover::default(),
+    };
+    let known = [&cover.entries[..], &cover.segments[..], &cover.pending[..], also].concat();
+    let known = coalesce_ranges(known);
+    let mut missing = 0_u64;
+    for range in coalesce_ranges(wanted.iter().copied()) {
+        if !cover.is_expired(&range) {
+            let spans = known.iter().filter(|span| touches(span, &range));
+            let present: u64 = spans
+                .map(|span| span.end.min(range.end) - span.start.max(range.start))
+                .sum();
+            missing = missing.saturating_add(range.len() - present);
+        }
+    }
+    Ok(missing)
+}
+
+fn touches(one: &StreamRange, other: &StreamRange) -> bool {
+    one.stream == other.stream && one.start <= other.end && other.start <= one.end
+}
+
+fn segment_range(name: &str, size: SegmentSize) -> Option<StreamRange> {
+    let segment = Segment::parse(name, size).ok()?;
+    Some(StreamRange {
+        stream: StreamId(segment.timeline().get().into()),
+        start: segment.start().0,
+        end: segment.end()?.0,
+        last_time: 0,
+    })
+}
+
+/// The size of the journal's WAL segments; none if it has none.
+fn segment_size(view: &CatalogView, id: &TailId) -> Result<Option<SegmentSize>> {
+    let mut found = None;
+    visit_files(view, id, "", RANGE_ENTRY_PREFIX, |file| {
+        let size = SegmentSize::new(file.len).ok();
+        found = size.filter(|size| Segment::parse(&file.name, *size).is_ok());
+        Ok(found.is_none())
+    })?;
+    Ok(found)
+}
+
+/// Calls `each` for the files whose names are between the bounds, until it returns false.
+fn visit_files(
+    view: &CatalogView,
+    id: &TailId,
+    after: &str,
+    before: &str,
+    mut each: impl FnMut(&JournalFile) -> Result<bool>,
+) -> Result<()> {
+    let generation = Generation(id.generation);
+    let mut next = Some(keys::journal_file(&id.source, generation, after));
+    while let Some(after) = next {
+        let page = view.journal_files(&id.source, generation, Some(&after), FILES_PER_READ)?;
+        for file in &page.items {
+            if file.name.as_str() >= before || !each(file)? {
+                return Ok(());
+            }
+        }
+        next = page.next;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::model::StreamPosition;
+
+    fn range(stream: u64, start: u64, end: u64, last_time: u64) -> StreamRange {
+        StreamRange {
+            stream: StreamId(stream),
+            start,
+            end,
+            last_time,
+        }
+    }
+
+    #[test]
+    fn a_frame_is_covered_only_if_it_adds_neither_bytes_nor_time() {
+        let cover = Cover {
+            entries: vec![range(5, 100, 200, 50)],
+            segments: vec![range(6, 1000, 2000, 0)],
+            expired: Some(ExpiredRanges {
+                before: StreamPosition {
+                    stream: 2,
+                    offset: 10,
+                },
+                until: 20,
+            }),
+            pending: vec![range(7, 0, 100, 50)],
+        };
+        for (frame, expected) in [
+            (range(5, 150, 200, 50), true),
+            (range(5, 200, 200, 51), false),
+            (range(5, 150, 201, 50), false),
+            (range(4, 150, 200, 50), false),
+            (range(6, 1900, 2000, 99), true),
+            (range(6, 1900, 1900, 99), true),
+            (range(6, 2000, 2000, 99), false),
+            (range(6, 1900, 2001, 99), false),
+            (range(1, 500, 600, 20), true),
+            (range(2, 0, 10, 21), false),
+            (range(2, 5, 11, 20), false),
+            (range(7, 0, 100, 50), false),
+        ] {
+            assert_eq!(cover.contains(&frame), expected, "{frame:?}");
+            assert!(!expected || cover.may_contain_part_of(&[frame]), "{frame:?}");
+        }
+    }
+}

@@ -1,0 +1,463 @@
+//! One tail's file in the store, and its claim in the data directory. Everything here blocks on the disk.
+//!
+//! The claim shows that a missing file was lost, and that a file whose source is gone may be deleted.
+
+use super::state::{TailState, Version, encoded_len};
+use crate::{
+    error::{Error, Result},
+    ingest::reserve_of,
+    raft::files,
+};
+use holdfast_core::{ErrorKind, StreamRange, UnixMillis, limits};
+use holdfast_repo::{
+    RepoError,
+    stream::Frame,
+    tail::{TAIL_DIR, TailEnd, TailFile, TailId, encode_stamped_tail, encode_tail_frame},
+};
+use holdfast_store::MARKER;
+use rustix::io::Errno;
+use std::{
+    fs::{self, File},
+    io::{self, Read as _, Seek as _, SeekFrom, Write as _},
+    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+};
+
+/// The least and the most zeros by which a file grows. A sync of blocks that are already written needs no metadata update.
+const PREALLOCATION: (u64, u64) = (64 << 10, 1 << 20);
+/// After a write of this size, the zeros would cost more than they save.
+const LARGE_WRITE: u64 = 256 << 10;
+const TEMPORARY_SUFFIX: &str = ".tmp";
+/// A damaged file is kept under this suffix until its tail is deleted.
+const DAMAGED_SUFFIX: &str = ".damaged";
+/// As for the store's objects.
+const FILE_MODE: u32 = 0o640;
+
+/// The header's stamp: tenure, writer, trimmed frames, and whether frames were lost.
+type Stamp = [u64; 4];
+
+/// The part of the store's reserve that a tail must leave free.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Reserve {
+    pub configured: Option<u64>,
+    pub divisor: u64,
+}
+
+pub(crate) struct TailLog {
+    id: TailId,
+    store: PathBuf,
+    path: PathBuf,
+    claim_path: PathBuf,
+    state: TailState,
+    /// The stamp of the file, and the number of its frames.
+    written: (Stamp, usize),
+    /// The length of the file.
+    allocated: u64,
+    /// The file may have unsynced data, or the remains of a write after its last frame.
+    must_rewrite: bool,
+    /// A file below this version has lost frames.
+    required: Version,
+}
+
+impl TailLog {
+    /// A tail without a file.
+    pub(super) fn new(id: TailId, store: &Path, claims: &Path) -> Self {
+        let name = id.file_name();
+        Self {
+            id,
+            store: store.to_owned(),
+            path: store.join(TAIL_DIR).join(&name),
+            claim_path: claims.join(name),
+            state: TailState::default(),
+            written: Default::default(),
+            allocated: 0,
+            must_rewrite: true,
+            required: Version::default(),
+        }
+    }
+
+    pub(crate) fn state(&self) -> &TailState {
+        &self.state
+    }
+
+    /// Takes the state from the disk, and returns the frames before any damage.
+    pub(crate) fn load(&mut self) -> Result<Vec<Frame>> {
+        let claim = files::read(&self.claim_path)?;
+        let claim = claim.and_then(|bytes| String::from_utf8(bytes).ok()?.trim().parse().ok());
+        let (file, was_damaged) = (self.decode()?, self.state.is_damaged);
+        let is_intact = file.as_ref().is_some_and(|file| file.end != TailEnd::Corrupt);
+        let (stamp, frames, bytes) =
+            file.map_or_else(Default::default, |file| (file.stamp, file.frames, file.len));
+        let mut version = version_of(stamp, frames.len());
+        if claim.is_none() {
+            // The tenures of another catalog are not comparable with ours.
+            (version.tenure, version.writer) = (0, 0);
+            self.required = Version::default();
+        }
+        self.state = TailState {
+            exists: true,
+            claim,
+            version,
+            is_damaged: !is_intact || version < self.required,
+            is_incomplete: stamp[3] != 0,
+            bytes,
+            ranges: Vec::new(),
+        };
+        self.state.add_ranges(&frames);
+        (self.written, self.must_rewrite) = ((stamp, frames.len()), true);
+        if self.state.is_damaged && !was_damaged {
+            tracing::error!(source = %self.id.source, path = %self.path.display(), "a stream tail is missing or damaged");
+        }
+        Ok(frames)
+    }
+
+    /// Syncs what a killed process may have left in the page cache, because its frames now count as held.
+    pub(super) fn sync_found(&self) {
+        for path in self.path.ancestors().take(2) {
+            if let Err(error) = File::open(path).and_then(|file| file.sync_all()) {
+                tracing::debug!(path = %path.display(), %error, "cannot sync a stream tail");
+            }
+        }
+    }
+
+    /// Reads and checks the file. If it is damaged, the state says so, and only the frames before the damage are returned.
+    pub(crate) fn read(&mut self) -> Result<Vec<Frame>> {
+        if !self.state.exists {
+            return Ok(Vec::new());
+        }
+        let (stamp, count) = self.written;
+        if !self.state.is_damaged
+            && let Some(mut file) = self.decode()?
+            && file.stamp == stamp
+            && file.frames.len() >= count
+        {
+            file.frames.truncate(count);
+            return Ok(file.frames);
+        }
+        self.required = self.required.max(self.state.version);
+        self.load()
+    }
+
+    /// Appends frames with one write and one sync. Returns false, and appends nothing, unless the tail is intact at the
+    /// expected version and has space for them.
+    pub(crate) fn append(&mut self, expected: Version, frames: &[Frame], reserve: Reserve) -> Result<bool> {
+        let accepts = |state: &TailState| {
+            state.has(expected) && state.version == expected && state.has_space_for(frames)
+        };
+        if !accepts(&self.state) {
+            return Ok(false);
+        }
+        let file = match self.open_unchanged() {
+            Some(file) => file,
+            None => {
+                let stored = self.read()?;
+                if !accepts(&self.state) {
+                    return Ok(false);
+                }
+                // After a loss, a writer either supplies the data again or reports a gap.
+                self.write(&stored, expected, false)?;
+                let opened = File::options().write(true).open(&self.path);
+                opened.map_err(|error| Error::io("open", &self.path, error))?
+            }
+        };
+        let (start, len) = (self.state.bytes, encoded_len(frames));
+        let (end, mut padded) = (start + len, start + len);
+        if end > self.allocated {
+            if len < LARGE_WRITE {
+                padded =
+                    (end + end.clamp(PREALLOCATION.0, PREALLOCATION.1)).min(limits::STREAM_TAIL_MAX as u64);
+            }
+            self.check_space(padded - self.allocated, reserve)?;
+        }
+        let mut bytes = Vec::with_capacity((padded - start) as usize);
+        for frame in frames {
+            encode_tail_frame(&mut bytes, &frame.range, &frame.sealed, start);
+        }
+        bytes.resize((padded - start) as usize, 0);
+        // A sync that has failed must not be repeated on the same file.
+        self.must_rewrite = true;
+        file.write_all_at(&bytes, start)
+            .and_then(|()| file.sync_data())
+            .map_err(|error| Error::io("write", &self.path, error))?;
+        self.must_rewrite = false;
+        self.allocated = self.allocated.max(padded);
+        self.written.1 += frames.len();
+        self.state.bytes = end;
+        self.state.version.frames += frames.len() as u64;
+        self.state.add_ranges(frames);
+        Ok(true)
+    }
+
+    /// Creates or rewrites the file for a new writer of the source that was created at `claim`.
+    pub(crate) fn begin(&mut self, tenure: u64, writer: u64, claim: UnixMillis) -> Result<()> {
+        if self.state.claim.is_some_and(|own| own < claim) {
+            self.delete()?;
+        }
+        let frames = self.read_intact()?;
+        let version = Version {
+            tenure,
+            writer,
+            ..self.state.version
+        };
+        self.write(&frames, version, self.state.is_incomplete)?;
+        self.set_claim(claim)
+    }
+
+    /// Claims a file that was found in the store, now that the catalog has its source.
+    pub(super) fn adopt(&mut self, claim: UnixMillis) -> Result<()> {
+        if !self.state.exists || self.state.claim.is_some() {
+            return Ok(());
+        }
+        let frames = self.read_intact()?;
+        self.write(&frames, self.state.version, self.state.is_incomplete)?;
+        self.set_claim(claim)
+    }
+
+    /// Stops reporting a loss, for a source that no writer will continue.
+    pub(super) fn forget_loss(&mut self) -> Result<()> {
+        if !self.state.is_incomplete {
+            return Ok(());
+        }
+        let frames = self.read_intact()?;
+        self.write(&frames, self.state.version, false)
+    }
+
+    /// Checks the file, and removes the frames that are no longer needed.
+    pub(super) fn trim(&mut self, is_covered: impl Fn(&StreamRange) -> bool) -> Result<()> {
+        let mut frames = self.read_intact()?;
+        frames.retain(|frame| !is_covered(&frame.range));
+        if self.state.exists && frames.len() < self.written.1 {
+            self.write(&frames, self.state.version, self.state.is_incomplete)?;
+        }
+        Ok(())
+    }
+
+    /// Accepts that a damaged file has lost frames. Keeps those before the damage, or those of another member's outdated copy,
+    /// and marks the tail as incomplete. Changes nothing if the file is intact after all.
+    pub(crate) fn salvage(&mut self, tenure: u64, writer: u64, copy: Option<&[u8]>) -> Result<()> {
+        let mut frames = self.read()?;
+        if !self.state.is_damaged {
+            return Ok(());
+        }
+        let mut found = self.state.version;
+        if let Some(bytes) = copy {
+            let file = self.decode_copy(bytes)?;
+            (found, frames) = (version_of(file.stamp, file.frames.len()), file.frames);
+        }
+        let aside = with_suffix(&self.path, DAMAGED_SUFFIX);
+        files::remove(&aside)?;
+        if let Err(error) = fs::hard_link(&self.path, &aside) {
+            tracing::debug!(%error, "cannot keep a damaged stream tail");
+        }
+        self.write(
+            &frames,
+            Version {
+                tenure,
+                writer,
+                ..found
+            },
+            true,
+        )?;
+        tracing::error!(source = %self.id.source, "no controller has a complete stream tail; acknowledged data may be lost");
+        Ok(())
+    }
+
+    /// The content for [`Self::install`] on another member.
+    pub(crate) fn export(&mut self) -> Result<Vec<u8>> {
+        let frames = self.read_intact()?;
+        if !self.state.exists {
+            return Err(Error::refused(
+                ErrorKind::Unavailable,
+                "the stream tail was deleted",
+            ));
+        }
+        let stamp = stamp_of(self.state.version, frames.len(), self.state.is_incomplete);
+        Ok(encode_stamped_tail(&self.id, stamp, &frames))
+    }
+
+    /// Replaces the file with another member's, unless that is older. A delayed copy thus cannot remove frames.
+    pub(crate) fn install(
+        &mut self,
+        bytes: &[u8],
+        claim: Option<UnixMillis>,
+        reserve: Reserve,
+    ) -> Result<()> {
+        let file = self.decode_copy(bytes)?;
+        let version = version_of(file.stamp, file.frames.len());
+        if self.state.has(version) && self.state.claim >= claim {
+            return Ok(());
+        }
+        self.check_space(bytes.len() as u64, reserve)?;
+        self.write(&file.frames, version, file.stamp[3] != 0)?;
+        claim.map_or(Ok(()), |claim| self.set_claim(claim))
+    }
+
+    /// Deletes the file before the claim, so that an interrupted deletion is repeated.
+    pub(super) fn delete(&mut self) -> Result<()> {
+        self.check_mounted()?;
+        for path in [&self.path, &self.claim_path] {
+            for suffix in [TEMPORARY_SUFFIX, DAMAGED_SUFFIX, ""] {
+                files::remove(&with_suffix(path, suffix))?;
+            }
+            if let Some(dir) = path.parent().filter(|dir| dir.exists()) {
+                files::sync_dir(dir)?;
+            }
+        }
+        (self.state, self.written, self.required) = Default::default();
+        Ok(())
+    }
+
+    fn read_intact(&mut self) -> Result<Vec<Frame>> {
+        let frames = self.read()?;
+        if self.state.is_damaged {
+            let text = format!(
+                "the stream tail of {} is damaged and awaits repair",
+                self.id.source
+            );
+            return Err(Error::refused(ErrorKind::Unavailable, text));
+        }
+        Ok(frames)
+    }
+
+    fn decode_copy(&self, bytes: &[u8]) -> Result<TailFile> {
+        let file = TailFile::decode(bytes)?;
+        if file.id != self.id || file.end != TailEnd::Clean {
+            return Err(Error::corrupt("the copy of a stream tail", "it is incomplete"));
+        }
+        Ok(file)
+    }
+
+    /// None if the file is missing, unreadable, or not this tail's.
+    fn decode(&self) -> Result<Option<TailFile>> {
+        let read = File::open(&self.path).and_then(|file| {
+            let limit = limits::STREAM_TAIL_MAX as u64 + 1;
+            let mut bytes = Vec::with_capacity(file.metadata()?.len().min(limit) as usize);
+            file.take(limit).read_to_end(&mut bytes)?;
+            Ok(bytes)
+        });
+        match read {
+            Ok(bytes) => match TailFile::decode(&bytes) {
+                Err(error @ RepoError::TooNew { .. }) => Err(error.into()),
+                decoded => Ok(decoded.ok().filter(|file| file.id == self.id)),
+            },
+            Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOENT | Errno::IO)) => {
+                self.check_mounted().map(|()| None)
+            }
+            Err(error) => Err(Error::io("read", &self.path, error)),
+        }
+    }
+
+    /// The file, if frames can be written at its end. It is opened for each append, which detects a deleted or truncated one.
+    fn open_unchanged(&self) -> Option<File> {
+        if self.must_rewrite || self.state.is_incomplete {
+            return None;
+        }
+        let mut file = File::options().write(true).open(&self.path).ok()?;
+        (file.seek(SeekFrom::End(0)).ok()? == self.allocated).then_some(file)
+    }
+
+    /// Replaces the file atomically.
+    fn write(&mut self, frames: &[Frame], version: Version, is_incomplete: bool) -> Result<()> {
+        self.check_mounted()?;
+        let dir = self.store.join(TAIL_DIR);
+        match fs::create_dir(&dir) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                return Err(Error::io("create the directory", &dir, error));
+            }
+            // Another tail may have created the directory without having synced it yet.
+            Err(_) if self.state.exists => {}
+            _ => files::sync_dir(&self.store)?,
+        }
+        let stamp = stamp_of(version, frames.len(), is_incomplete);
+        let bytes = encode_stamped_tail(&self.id, stamp, frames);
+        self.must_rewrite = true;
+        replace(&self.path, &bytes)?;
+        self.state = TailState {
+            exists: true,
+            claim: self.state.claim,
+            version,
+            is_damaged: false,
+            is_incomplete,
+            bytes: bytes.len() as u64,
+            ranges: Vec::new(),
+        };
+        self.state.add_ranges(frames);
+        (self.written, self.allocated) = ((stamp, frames.len()), self.state.bytes);
+        (self.must_rewrite, self.required) = (false, version);
+        Ok(())
+    }
+
+    fn set_claim(&mut self, claim: UnixMillis) -> Result<()> {
+        if self.state.claim != Some(claim) {
+            self.claim_path.parent().map_or(Ok(()), files::create_dir)?;
+            replace(&self.claim_path, format!("{claim}\n").as_bytes())?;
+            self.state.claim = Some(claim);
+        }
+        Ok(())
+    }
+
+    /// An empty mount point must not be taken for a store that has lost its files.
+    fn check_mounted(&self) -> Result<()> {
+        if self.store.join(MARKER).exists() {
+            return Ok(());
+        }
+        let text = format!("the store at {} is offline; mount its disk", self.store.display());
+        Err(Error::refused(ErrorKind::Unavailable, text))
+    }
+
+    fn check_space(&self, len: u64, reserve: Reserve) -> Result<()> {
+        let space = rustix::fs::statvfs(&self.store)
+            .map_err(|error| Error::io("check the free space of", &self.store, error.into()))?;
+        let (total, free) = (
+            space.f_blocks.saturating_mul(space.f_frsize),
+            space.f_bavail.saturating_mul(space.f_frsize),
+        );
+        if free >= (reserve_of(reserve.configured, total) / reserve.divisor).saturating_add(len) {
+            return Ok(());
+        }
+        let text = format!(
+            "the store is full ({} MiB free); add space, or delete snapshots and run `holdfastctl gc`",
+            free >> 20
+        );
+        Err(Error::refused(ErrorKind::NoSpace, text))
+    }
+}
+
+fn stamp_of(version: Version, count: usize, is_incomplete: bool) -> Stamp {
+    let trimmed = version.frames.saturating_sub(count as u64);
+    [version.tenure, version.writer, trimmed, u64::from(is_incomplete)]
+}
+
+fn version_of([tenure, writer, trimmed, _]: Stamp, count: usize) -> Version {
+    Version {
+        tenure,
+        writer,
+        frames: trimmed.saturating_add(count as u64),
+    }
+}
+
+/// Names can contain dots, so the suffix is not an extension.
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+/// Replaces a file durably. Leaves no temporary file on a full disk.
+fn replace(path: &Path, bytes: &[u8]) -> Result<()> {
+    let aside = with_suffix(path, TEMPORARY_SUFFIX);
+    files::remove(&aside)?;
+    let created = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(FILE_MODE)
+        .open(&aside);
+    if let Err(error) = created.and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_data())) {
+        let _ = files::remove(&aside);
+        return Err(Error::io("write", &aside, error));
+    }
+    files::rename_durably(&aside, path)
+}
+
+#[cfg(test)]
+mod tests;

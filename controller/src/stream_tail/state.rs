@@ -1,0 +1,126 @@
+//! What a controller knows about a tail without reading its file.
+
+use holdfast_core::{StreamId, StreamRange, UnixMillis, limits};
+use holdfast_repo::{stream::Frame, tail::TAIL_FRAME_OVERHEAD};
+use serde::{Deserialize, Serialize};
+
+/// Most contiguous parts of one tail. A tail that has this many is full.
+pub(crate) const RANGES_MAX: usize = 4096;
+
+/// Consecutive frames of one stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TailRange {
+    /// The stream.
+    pub stream: StreamId,
+    /// The offset of the first byte.
+    pub start: u64,
+    /// The offset after the last byte.
+    pub end: u64,
+    /// The time of the last record of the first frame. Earlier times are encrypted.
+    pub first_time: UnixMillis,
+    /// The time of the last record.
+    pub last_time: UnixMillis,
+}
+
+impl TailRange {
+    /// The same without the first time.
+    #[must_use]
+    pub const fn range(&self) -> StreamRange {
+        StreamRange {
+            stream: self.stream,
+            start: self.start,
+            end: self.end,
+            last_time: self.last_time,
+        }
+    }
+}
+
+/// A tail, for health checks and `status`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TailSummary {
+    /// Its contiguous parts, in the order in which they were appended.
+    pub ranges: Vec<TailRange>,
+    /// The bytes of its file that are in use.
+    pub bytes: u64,
+    /// The time of its newest record; 0 if it has none.
+    pub last_time: UnixMillis,
+    /// Whether an agent has it open.
+    pub has_writer: bool,
+    /// Set if acknowledged frames may be missing.
+    pub problem: Option<String>,
+}
+
+/// Orders the copies of a tail: a copy has every acknowledged frame of each lower one, unless a page covers that frame.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Version {
+    /// The tenure in which the tail was last opened.
+    pub tenure: u64,
+    /// Increases with each opening in a tenure.
+    pub writer: u64,
+    /// The frames appended so far, including those that were trimmed.
+    pub frames: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct TailState {
+    /// It has a file, or should have one.
+    pub exists: bool,
+    /// When its source was created. None until the catalog knows the source, as in a store that is being taken over.
+    pub claim: Option<UnixMillis>,
+    pub version: Version,
+    /// The file has lost frames, and has not been repaired yet.
+    pub is_damaged: bool,
+    /// No member had the lost frames, and no writer has continued since.
+    pub is_incomplete: bool,
+    /// The file offset after the last frame.
+    pub bytes: u64,
+    pub ranges: Vec<TailRange>,
+}
+
+impl TailState {
+    /// Whether the file is intact and at least that recent.
+    pub(crate) fn has(&self, version: Version) -> bool {
+        self.exists && !self.is_damaged && self.version >= version
+    }
+
+    pub(crate) fn has_space_for(&self, frames: &[Frame]) -> bool {
+        self.ranges.len() < RANGES_MAX && self.bytes + encoded_len(frames) <= limits::STREAM_TAIL_MAX as u64
+    }
+
+    pub(crate) fn problem(&self) -> Option<String> {
+        let text = if self.is_damaged {
+            "the file with its most recent stream data is damaged, and has not been repaired from another controller yet"
+        } else if self.is_incomplete {
+            "the file with its most recent stream data was damaged, and no controller had a complete copy; acknowledged data \
+             may be missing"
+        } else {
+            return None;
+        };
+        Some(text.into())
+    }
+
+    pub(super) fn add_ranges(&mut self, frames: &[Frame]) {
+        for Frame { range, .. } in frames {
+            match self.ranges.last_mut() {
+                Some(last) if range.follows(&last.range()) => {
+                    (last.end, last.last_time) = (range.end, range.last_time);
+                }
+                _ => self.ranges.push(TailRange {
+                    stream: range.stream,
+                    start: range.start,
+                    end: range.end,
+                    first_time: range.last_time,
+                    last_time: range.last_time,
+                }),
+            }
+        }
+    }
+}
+
+/// The bytes that these frames take in a file.
+pub(crate) fn encoded_len(frames: &[Frame]) -> u64 {
+    let lens = frames
+        .iter()
+        .map(|frame| TAIL_FRAME_OVERHEAD + frame.sealed.len());
+    lens.sum::<usize>() as u64
+}

@@ -1,0 +1,164 @@
+//! Trims, checks and deletes this controller's tails. Each member does so by its own catalog.
+
+use super::{StreamTails, cover::Cover, file::TailLog, state::TailRange, tail::Tail};
+use crate::{
+    blocking::blocking,
+    catalog::{
+        CatalogView, Queries as _,
+        model::{ExpiredRanges, Journal},
+        ranges::RangeQueries as _,
+        split::Split,
+    },
+    error::Result,
+};
+use holdfast_core::UnixMillis;
+use holdfast_postgres::Generation;
+use holdfast_repo::tail::TailId;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::{Instant, timeout};
+
+/// How often the catalog is checked for new pages.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// How often a file is read even without a new page, to detect damage while other members still have a copy.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Changes when a journal gains or loses a file.
+type Progress = (u64, u64, Option<ExpiredRanges>);
+
+/// What the last pass found for a tail.
+struct Seen {
+    /// The journal as far as it was used for trimming.
+    progress: Option<Progress>,
+    read_at: Instant,
+    has_failed: bool,
+}
+
+impl Seen {
+    fn new() -> Self {
+        Self {
+            progress: None,
+            read_at: Instant::now(),
+            has_failed: false,
+        }
+    }
+}
+
+/// Runs for the life of the process. `is_complete` returns whether the store has every page that the catalog lists.
+pub(crate) async fn keep_trimmed(
+    tails: &StreamTails,
+    view: &CatalogView,
+    is_complete: impl Fn() -> bool + Sync,
+) {
+    let mut seen: BTreeMap<TailId, Seen> = BTreeMap::new();
+    loop {
+        let _ = timeout(INTERVAL, tails.wake.notified()).await;
+        for tail in tails.all() {
+            let seen = seen.entry(tail.id.clone()).or_insert_with(Seen::new);
+            let outcome = match is_needed(&tail, view).await {
+                Ok(true) => trim(tails, &tail, view, &is_complete, seen).await,
+                outcome => outcome.map(drop),
+            };
+            if let Err(error) = &outcome
+                && !seen.has_failed
+            {
+                tracing::warn!(source = %tail.id.source, %error, "cannot trim a stream tail; will retry");
+            }
+            seen.has_failed = outcome.is_err();
+        }
+        tails.forget_unused();
+        seen.retain(|id, _| tails.get(id).is_some());
+    }
+}
+
+/// Trims a tail of the active member before a writer reads it. A failure only leaves covered frames in it.
+pub(crate) async fn trim_now(tails: &StreamTails, tail: &Arc<Tail>, view: &CatalogView) {
+    if let Err(error) = trim(tails, tail, view, &|| true, &mut Seen::new()).await {
+        tracing::debug!(source = %tail.id.source, %error, "cannot trim a stream tail");
+    }
+}
+
+/// Deletes a tail whose journal is gone, and claims one whose source has appeared. Returns whether it remains and is intact.
+async fn is_needed(tail: &Arc<Tail>, view: &CatalogView) -> Result<bool> {
+    let (state, id) = (tail.state(), &tail.id);
+    if let Some(claim) = state.claim {
+        if is_obsolete(view, id, claim)? && Split::read(view)?.is_none() {
+            // A new source of the same name may have claimed it meanwhile.
+            tail.with_log(move |log| {
+                if log.state().claim == Some(claim) {
+                    log.delete()
+                } else {
+                    Ok(())
+                }
+            })
+            .await?;
+            tracing::info!(source = %id.source, generation = id.generation, "deleted the stream tail of a deleted journal");
+            return Ok(false);
+        }
+        if state.is_incomplete
+            && view
+                .source(&id.source)?
+                .is_some_and(|source| !source.is_followed())
+        {
+            tail.with_log(TailLog::forget_loss).await?;
+        }
+        return Ok(!state.is_damaged);
+    }
+    if state.exists
+        && !state.is_damaged
+        && view.vault(id.vault)?.is_some()
+        && let Some(source) = view.source(&id.source)?
+        && !is_obsolete(view, id, source.created_at)?
+    {
+        let claim = source.created_at;
+        tail.with_log(move |log| log.adopt(claim)).await?;
+    }
+    Ok(false)
+}
+
+/// Whether the catalog has had the journal of the source that was created at `claim`, and no longer has it. A follower's catalog
+/// may be older than the tail.
+fn is_obsolete(view: &CatalogView, id: &TailId, claim: UnixMillis) -> Result<bool> {
+    let time = view.catalog_time()?;
+    Ok(match view.source(&id.source)? {
+        None => time > claim,
+        Some(source) if source.created_at != claim => source.created_at > claim,
+        Some(source) => id.generation < source.generation().0 && journal(view, id)?.is_none(),
+    })
+}
+
+async fn trim(
+    tails: &StreamTails,
+    tail: &Arc<Tail>,
+    view: &CatalogView,
+    is_complete: &(impl Fn() -> bool + Sync),
+    seen: &mut Seen,
+) -> Result<()> {
+    let Some(journal) = journal(view, &tail.id)? else {
+        return Ok(());
+    };
+    let progress = Some((journal.next_page, journal.files, journal.expired));
+    let is_due = seen.read_at.elapsed() > CHECK_INTERVAL;
+    if (seen.progress == progress && !is_due) || !is_complete() {
+        return Ok(());
+    }
+    let ranges: Vec<_> = tail.state().ranges.iter().map(TailRange::range).collect();
+    let (view, id, wanted) = (view.clone(), tail.id.clone(), ranges.clone());
+    let cover = blocking(move || Cover::read(&view, &id, &journal, &wanted)).await?;
+    // Again after the pages were read, so that it applies to them.
+    if !is_complete() {
+        return Ok(());
+    }
+    let is_pending = cover.is_pending();
+    if is_due || cover.may_contain_part_of(&ranges) {
+        let _memory = tails.internal.take(tail.bytes()).await?;
+        tail.with_log(move |log| log.trim(|frame| cover.contains(frame)))
+            .await?;
+        seen.read_at = Instant::now();
+    }
+    seen.progress = progress.filter(|_| !is_pending);
+    Ok(())
+}
+
+fn journal(view: &CatalogView, id: &TailId) -> Result<Option<Journal>> {
+    view.journal_of(&id.source, Generation(id.generation))
+}
