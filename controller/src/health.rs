@@ -32,6 +32,7 @@ use crate::{
     recovery::readiness::Surroundings,
     scope::Scope,
     sites::Sites,
+    tail_spans::TailSpans,
 };
 use holdfast_core::{SourceRef, UnixMillis, limits};
 use holdfast_proto::v1;
@@ -264,6 +265,7 @@ impl Health {
         standbys::add(&view, &*self.fleet, scope, &mut report)?;
         report.concerns.extend(recovery::concerns(&Surroundings {
             view: &view,
+            tails: TailSpans::of(&self.member),
             fleet: &*self.fleet,
             channels: &self.member.config().notify,
             now,

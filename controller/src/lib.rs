@@ -46,6 +46,7 @@ pub mod serve;
 pub mod session;
 pub mod sites;
 pub mod stream_tail;
+pub mod tail_spans;
 pub mod upkeep;
 pub mod verify;
 pub mod wire;

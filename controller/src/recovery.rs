@@ -9,4 +9,4 @@ pub(crate) mod readiness;
 mod settle;
 
 pub use checks::PlanChecks;
-pub use engine::advance_runs;
+pub use engine::{advance_runs, advance_runs_with_tails};

@@ -19,6 +19,7 @@ use crate::{
         model::{Job, JobWork, RecoveryPoint, Replay, RestoreStep, Snapshot, Source},
     },
     error::{Error, Result},
+    tail_spans::TailSpans,
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
 use work::Kind;
@@ -74,6 +75,18 @@ pub fn resolve_known(
     now: UnixMillis,
     known_until: UnixMillis,
 ) -> Result<ResolvedRestore> {
+    resolve_with_tails(view, &TailSpans::default(), step, target, now, known_until)
+}
+
+/// Like [`resolve_known`], but also counts the streamed WAL in the controllers' tails.
+pub(crate) fn resolve_with_tails(
+    view: &impl Queries,
+    tails: &TailSpans,
+    step: &RestoreStep,
+    target: Option<UnixMillis>,
+    now: UnixMillis,
+    known_until: UnixMillis,
+) -> Result<ResolvedRestore> {
     step.validate()
         .map_err(|why| Error::refused(ErrorKind::Invalid, why))?;
     let bounds = Bounds { target, known_until };
@@ -117,7 +130,7 @@ pub fn resolve_known(
                 postgres::select_on_timeline(view, name, timeline, bounds, warnings)?
             }
             None if kind == Kind::Postgres && replay == Replay::Latest => {
-                postgres::select(view, &source, bounds, warnings)?
+                postgres::select(view, tails, &source, bounds, warnings)?
             }
             None => select(view, &source, settings, bounds, warnings)?,
         };
@@ -133,7 +146,7 @@ pub fn resolve_known(
         }
         let work = if kind == Kind::Postgres {
             let recovery =
-                postgres::recovery(view, &source, &snapshot, (settings, replay), bounds, warnings)?;
+                postgres::recovery(view, tails, &source, &snapshot, (settings, replay), bounds, warnings)?;
             if replay == Replay::Latest && group.as_ref().is_some_and(|members| members.len() > 1) {
                 warnings.push(format!(
                     "{name} replays WAL beyond the group's backup, so it may refer to data that the other \
@@ -165,6 +178,16 @@ pub fn resolve_known(
 /// # Errors
 /// If the catalog cannot be read.
 pub fn measure(view: &impl Queries, point: &RecoveryPoint, job: &Job) -> Result<RecoveryPoint> {
+    measure_with_tails(view, &TailSpans::default(), point, job)
+}
+
+/// Like [`measure`], but also counts the streamed WAL in the controllers' tails.
+pub(crate) fn measure_with_tails(
+    view: &impl Queries,
+    tails: &TailSpans,
+    point: &RecoveryPoint,
+    job: &Job,
+) -> Result<RecoveryPoint> {
     let report = job.outcome.as_ref().and_then(|outcome| outcome.cluster.as_ref());
     let (Some(replayed), Some(snapshot)) = (
         report.and_then(|report| report.replayed),
@@ -172,7 +195,7 @@ pub fn measure(view: &impl Queries, point: &RecoveryPoint, job: &Job) -> Result<
     ) else {
         return Ok(point.clone());
     };
-    let replayed_until = postgres::replayed_until(view, &snapshot, replayed)?;
+    let replayed_until = postgres::replayed_until(view, tails, &snapshot, replayed)?;
     // A standby may lag, so the start of its backup guarantees nothing.
     let at = if replayed.from_standby {
         replayed_until

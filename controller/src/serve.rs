@@ -26,9 +26,10 @@ use crate::{
     ingest::Ingest,
     jobs::{Hub, dispatch, lose_jobs_without_agent},
     raft::Catalog,
-    recovery::{PlanChecks, advance_runs},
+    recovery::{PlanChecks, advance_runs_with_tails},
     session::{Leases, expire_leases},
     sites::Sites,
+    tail_spans::TailSpans,
     upkeep::Upkeep,
     verify::{PresenceChecks, Verify},
 };
@@ -220,7 +221,7 @@ async fn assemble(
         Box::new(scrub),
         Box::new(RootScrub::new(Arc::clone(&store))),
         Box::new(TestRestores::new(hub.clone())),
-        Box::new(PlanChecks::new(hub.clone(), Arc::clone(&channels))),
+        Box::new(PlanChecks::new(hub.clone(), Arc::clone(&channels)).with_tails(TailSpans::of(member))),
         Box::new(Drills::default()),
         Box::new(Tell::new(health.clone(), Arc::clone(&channels), reports)),
     ];
@@ -243,7 +244,7 @@ async fn assemble(
     tokio::spawn(gauges);
     tokio::spawn(log_clock_steps(catalog.clone()));
     tokio::spawn(dispatch(catalog.clone(), Arc::clone(&hub), stop.clone()));
-    tokio::spawn(advance_runs(catalog.clone(), hub.clone(), channels, stop.clone()));
+    tokio::spawn(advance_runs_with_tails(catalog.clone(), TailSpans::of(member), hub.clone(), channels, stop.clone()));
     tokio::spawn(lose_jobs_without_agent(catalog.clone(), hub, stop.clone()));
     tokio::spawn(expire_leases(catalog.clone(), leases, stop.clone()));
     tokio::spawn(ingest.give_up_broken(stop.clone()));

@@ -6,6 +6,7 @@ use crate::{
     history::TimelineHistory,
     lsn::{Lsn, TimelineId},
     segment::{Segment, SegmentSize},
+    streamed::{StreamedWal, segment_size_of},
 };
 use holdfast_core::UnixMillis;
 use std::{collections::BTreeMap, fmt};
@@ -67,6 +68,8 @@ pub struct ArchiveState {
     pub refused: Option<(String, UnixMillis)>,
     /// The server that feeds it.
     pub server: ServerState,
+    /// The WAL that was streamed, in range entries and in the tail.
+    pub streamed: StreamedWal,
 }
 
 /// Why a recovery gets no further.
@@ -163,7 +166,7 @@ fn time(at: UnixMillis) -> jiff::Timestamp {
 /// Follows the archive from a backup to its end. None when the backup's names are not those of segments.
 #[must_use]
 pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis) -> Option<Recoverable> {
-    let timelines = Timelines::of(archive);
+    let timelines = Timelines::of(archive, backup);
     let parse = |name: &str| Segment::parse(name, timelines.size).ok();
     let (first, last) = (parse(&backup.first)?, parse(&backup.last)?);
     let alive = timelines.alive(last, backup.finished_at);
@@ -189,14 +192,18 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
         .as_deref()
         .and_then(on_way)
         .map(Segment::number);
+    let stream_end = archive.streamed.end(alive);
+    let streamed_to = stream_end.and_then(|(end, _)| end.checked_sub(1));
     let end = timelines
         .segments(alive)
         .next_back()
         .map(|(number, _)| number)
-        .max(passed);
+        .max(passed)
+        .max(streamed_to.map(|last| timelines.size.number_at(last)));
 
     // A backup is complete only some time after its WAL ends.
-    let own = timelines.written.get(&(last.timeline(), last.number()));
+    let own = (last.timeline(), last.number());
+    let own = (timelines.written.get(&own)).filter(|_| !timelines.unfinished.contains_key(&own));
     let mut until = own.map_or(backup.finished_at, |at| backup.finished_at.min(*at));
     let mut number = last.number() + 1;
     let on_the_way = loop {
@@ -211,8 +218,20 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
             Some(at) => until = until.max(*at),
             None => break Segment::new(writer, number, timelines.size).map(Limit::Gap),
         }
+        // Later WAL exists, so the rest of this segment is missing.
+        if let Some(filled_to) = timelines.unfinished.get(&(writer, number))
+            && (Some(number) < end || streamed_to >= Some(*filled_to))
+        {
+            break Segment::new(writer, number, timelines.size).map(Limit::Gap);
+        }
         number += 1;
     };
+    // Heartbeats extend the period while the server is idle.
+    if let (None, Some((reached, at))) = (on_the_way, stream_end)
+        && reached >= backup.stop
+    {
+        until = until.max(at);
+    }
     let is_due = now.saturating_sub(backup.finished_at) > FIRST_FILE_MS;
     // A server whose file is refused sends no later one, whatever backups are taken meanwhile.
     let stuck = refused.filter(|(_, since)| archive.last_at <= Some(*since));
@@ -235,7 +254,7 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
     Some(Recoverable { until, limit, split })
 }
 
-/// The whole segments of an archive.
+/// The segments of an archive, finished or streamed.
 struct Timelines<'a> {
     size: SegmentSize,
     /// When each arrived, by timeline and number.
@@ -244,14 +263,19 @@ struct Timelines<'a> {
     written: BTreeMap<(TimelineId, u64), UnixMillis>,
     /// When the first and the last one of each timeline arrived.
     periods: BTreeMap<TimelineId, (UnixMillis, UnixMillis)>,
+    /// Where the streamed bytes of each unfinished segment end.
+    unfinished: BTreeMap<(TimelineId, u64), Lsn>,
     histories: &'a [TimelineHistory],
 }
 
 impl<'a> Timelines<'a> {
-    fn of(archive: &'a ArchiveState) -> Self {
+    fn of(archive: &'a ArchiveState, backup: &BaseBackup) -> Self {
+        // Streamed positions need the real size, even before a segment is finished.
+        let size = segment_size_of(&backup.last, backup.stop).filter(|_| !archive.streamed.is_empty());
         let mut this = Self {
             // Names of every size are read with the smallest.
-            size: SegmentSize::MIN,
+            size: size.unwrap_or(SegmentSize::MIN),
+            unfinished: BTreeMap::new(),
             arrivals: BTreeMap::new(),
             written: BTreeMap::new(),
             periods: BTreeMap::new(),
@@ -263,17 +287,26 @@ impl<'a> Timelines<'a> {
                 continue;
             };
             this.size = segment.size();
-            let key = (segment.timeline(), segment.number());
-            this.arrivals.insert(key, file.at);
-            this.written
-                .insert(key, file.written_at.map_or(file.at, |at| at.min(file.at)));
-            let period = this
-                .periods
-                .entry(segment.timeline())
-                .or_insert((file.at, file.at));
-            *period = (period.0.min(file.at), period.1.max(file.at));
+            this.add(segment, file.at, file.written_at.map_or(file.at, |at| at.min(file.at)));
+        }
+        for streamed in archive.streamed.segments(this.size) {
+            let key = (streamed.segment.timeline(), streamed.segment.number());
+            if !this.arrivals.contains_key(&key) {
+                this.add(streamed.segment, streamed.complete_at, streamed.complete_at);
+                if !streamed.is_whole() {
+                    this.unfinished.insert(key, streamed.end);
+                }
+            }
         }
         this
+    }
+
+    fn add(&mut self, segment: Segment, at: UnixMillis, written_at: UnixMillis) {
+        let key = (segment.timeline(), segment.number());
+        self.arrivals.insert(key, at);
+        self.written.insert(key, written_at);
+        let period = self.periods.entry(segment.timeline()).or_insert((at, at));
+        *period = (period.0.min(at), period.1.max(at));
     }
 
     fn segments(&self, timeline: TimelineId) -> impl DoubleEndedIterator<Item = (u64, UnixMillis)> {

@@ -6,7 +6,8 @@ use crate::{
         model::{DrillRestoreSpec, JobWork, RestoreStep, StoreContents},
     },
     error::{Error, Result},
-    recovery_restore::{ResolvedRestore, resolve_known},
+    recovery_restore::{ResolvedRestore, resolve_with_tails},
+    tail_spans::TailSpans,
 };
 use holdfast_core::{ErrorKind, Name, UnixMillis};
 use holdfast_recovery::{RecoveryPlan, Run, RunId, RunKind, drill_directory};
@@ -21,6 +22,7 @@ pub(crate) fn new_run(id: RunId, plan: RecoveryPlan) -> Run {
 /// space.
 pub(crate) fn resolve(
     view: &impl Queries,
+    tails: &TailSpans,
     plan: &RecoveryPlan,
     (name, step): (&str, &RestoreStep),
     now: UnixMillis,
@@ -30,7 +32,10 @@ pub(crate) fn resolve(
     let known_until = store
         .as_ref()
         .map_or(UnixMillis::MAX, |store| store.before.saturating_sub(1));
-    let mut resolved = resolve_known(view, step, None, now, known_until)?;
+    // A secondary store has no tails.
+    let none = TailSpans::default();
+    let tails = if store.is_some() { &none } else { tails };
+    let mut resolved = resolve_with_tails(view, tails, step, None, now, known_until)?;
     for order in &mut resolved.jobs {
         let (snapshot, recovery, paths, strip_prefix) = match order.work.clone() {
             JobWork::Restore(spec) => {

@@ -8,11 +8,12 @@ use crate::{
     },
     data::tails::queue_of,
     error::Result,
+    tail_spans::TailSpans,
 };
-use holdfast_core::{SourceRef, UnixMillis, count_of, limits};
+use holdfast_core::{SourceRef, StreamRange, UnixMillis, count_of, limits};
 use holdfast_postgres::{
     ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, Segment, SegmentSize,
-    ServerState, TimelineHistory, TimelineId, recoverable,
+    ServerState, StreamedWal, TimelineHistory, TimelineId, recoverable,
 };
 use holdfast_proto::v1;
 use std::collections::HashSet;
@@ -31,6 +32,7 @@ impl Health {
     ) -> Result<Option<v1::Recoverable>> {
         // In this order: what an agent reports as archived is in the catalog by then.
         let server = self.server_state(source);
+        let tail = TailSpans::of(&self.member).get(&source.source, source.generation());
         let view = self.catalog.view();
         let name = &source.source;
         let Some(source) = view.source(name)?.filter(|source| source.postgres.is_some()) else {
@@ -39,7 +41,7 @@ impl Health {
         let (mut answer, mut found) = (None, None);
         if let Some(newest) = newest_whole(&view, name, |_| true)? {
             if Generation::of_snapshot(newest.sequence) == source.generation() {
-                found = judge(&view, &source, &newest, &server, self.catalog.now())?;
+                found = judge(&view, &source, &newest, (&server, &tail), self.catalog.now())?;
                 answer = found.map(|found| to_wire(name, &found));
             } else {
                 answer = Some(after_reset(&newest));
@@ -68,9 +70,11 @@ impl Health {
             .iter()
             .filter_map(|queue| Some((queue, queue.primary.as_ref()?)));
         if let Some((queue, primary)) = primaries.max_by_key(|(queue, _)| queue.timeline) {
-            state.is_archiving_off = !primary.is_archiving;
+            // A streamed source does not depend on `archive_command`, which may be unset or lead elsewhere.
+            let is_pushed = source.streaming().is_none();
+            state.is_archiving_off = is_pushed && !primary.is_archiving;
             state.is_other_cluster = source.system_id.is_some_and(|id| id != primary.system_id);
-            state.last_archived = (queue.spool_files == 0).then(|| primary.last_archived.clone());
+            state.last_archived = (is_pushed && queue.spool_files == 0).then(|| primary.last_archived.clone());
         }
         state
     }
@@ -153,7 +157,7 @@ fn judge(
     view: &CatalogView,
     source: &Source,
     newest: &Snapshot,
-    server: &ServerState,
+    (server, tail): (&ServerState, &[StreamRange]),
     now: UnixMillis,
 ) -> Result<Option<Recoverable>> {
     let from = |snapshot: &Snapshot| -> Result<Option<Recoverable>> {
@@ -161,9 +165,15 @@ fn judge(
             return Ok(None);
         };
         let journal = source.journal.as_ref().filter(|journal| journal.pages() > 0);
+        let files = files_from(view, source, &wal.first)?;
+        let entries = files.iter().filter_map(|file| StreamRange::from_entry_name(&file.name));
+        let streamed = StreamedWal::new(entries.chain(tail.iter().copied()));
+        // A streamed source has an archive before its first page. Its follower reports failures.
+        let last_at = journal.map(|journal| journal.last_at);
         let archive = ArchiveState {
-            files: files_from(view, source, &wal.first)?,
-            last_at: journal.map(|journal| journal.last_at),
+            files,
+            streamed,
+            last_at: last_at.or(source.streaming().map(|_| 0)),
             refused: journal
                 .and_then(|journal| journal.refused.clone())
                 .map(|file| (file.name, file.at)),

@@ -1,5 +1,7 @@
 //! Which archived WAL a source's policy does not want any more.
 
+mod ranges;
+
 use super::{Compiled, Fate, why_nothing_goes};
 use crate::{
     catalog::{
@@ -86,13 +88,18 @@ pub fn wal(view: &impl Queries, source: &Source, policy: &Compiled, now: Now) ->
     if needed.is_none() && !has_expired {
         return Ok(None);
     }
+    let size = ranges::segment_size(view, source)?;
     let mut files = Vec::new();
     each_file(view, name, generation, |file| {
-        if !is_recent(file.at) && !needed.as_ref().is_some_and(|needed| needed.has(&file.name)) {
+        let is_needed = |needed: &Needed| ranges::is_needed(needed, &file.name, size);
+        if !is_recent(file.at) && !needed.as_ref().is_some_and(is_needed) {
             files.push(file.name);
         }
         files.len() < GC_BATCH
     })?;
+    if files.is_empty() {
+        files = ranges::superseded(view, source, size, now, GC_BATCH)?;
+    }
     Ok(Some(WalPlan {
         generation,
         files,
@@ -204,8 +211,10 @@ fn archived_timelines(
     is_recent: impl Fn(u64) -> bool,
 ) -> Result<Timelines> {
     let mut timelines: Timelines = BTreeMap::new();
+    let size = ranges::segment_size(view, source)?;
     each_file(view, &source.source, source.generation(), |file| {
-        if let Some((timeline, position)) = place(&file.name) {
+        let streamed = ranges::segments(&file.name, size).map(|(_, last)| last.to_string());
+        if let Some((timeline, position)) = place(streamed.as_deref().unwrap_or(&file.name)) {
             let known = timelines.entry(timeline.to_owned()).or_insert_with(|| Timeline {
                 begin: position.to_owned(),
                 is_alive: false,

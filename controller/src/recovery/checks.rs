@@ -9,6 +9,7 @@ use crate::{
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     fleet::Fleet,
+    tail_spans::TailSpans,
 };
 use holdfast_core::Name;
 use holdfast_notify::ChannelConfig;
@@ -25,13 +26,20 @@ const NOT_READY_INTERVAL_MS: u64 = 15 * 60_000;
 pub struct PlanChecks {
     fleet: Arc<dyn Fleet>,
     channels: Arc<ChannelMap>,
+    tails: TailSpans,
 }
 
 impl PlanChecks {
     /// The duty for these agents and notification channels.
     #[must_use]
     pub fn new(fleet: Arc<dyn Fleet>, channels: Arc<BTreeMap<Name, ChannelConfig>>) -> Self {
-        Self { fleet, channels }
+        Self { fleet, channels, tails: TailSpans::default() }
+    }
+
+    /// Also counts the streamed WAL in the controllers' tails.
+    #[must_use]
+    pub fn with_tails(self, tails: TailSpans) -> Self {
+        Self { tails, ..self }
     }
 }
 
@@ -48,6 +56,7 @@ impl Duty for PlanChecks {
             let Ok(plan) = record.plan() else { continue };
             let surroundings = Surroundings {
                 view: &view,
+                tails: self.tails.clone(),
                 fleet: &*self.fleet,
                 channels: &self.channels,
                 now: leading.now(),

@@ -15,6 +15,7 @@ use crate::{
     error::{Error, Result},
     fleet::Fleet,
     raft::Catalog,
+    tail_spans::TailSpans,
 };
 use futures::FutureExt as _;
 use holdfast_core::{Name, UnixMillis, limits};
@@ -39,9 +40,21 @@ pub async fn advance_runs(
     channels: Arc<BTreeMap<Name, ChannelConfig>>,
     stop: CancellationToken,
 ) {
+    advance_runs_with_tails(catalog, TailSpans::default(), fleet, channels, stop).await;
+}
+
+/// Like [`advance_runs`], but also counts the streamed WAL in the controllers' tails.
+pub async fn advance_runs_with_tails(
+    catalog: Catalog,
+    tails: TailSpans,
+    fleet: Arc<dyn Fleet>,
+    channels: Arc<BTreeMap<Name, ChannelConfig>>,
+    stop: CancellationToken,
+) {
     let mut applied = catalog.subscribe();
     let mut engine = Engine {
         catalog,
+        tails,
         fleet,
         channels,
         began: Instant::now(),
@@ -78,6 +91,7 @@ enum Delivery {
 
 struct Engine {
     catalog: Catalog,
+    tails: TailSpans,
     fleet: Arc<dyn Fleet>,
     channels: Arc<ChannelMap>,
     began: Instant,
@@ -111,7 +125,7 @@ impl Engine {
         }
         if let Some(index) = run.advance(now) {
             let mut started = run.clone();
-            let proposed = match launch::start(&view, &mut started, index, now) {
+            let proposed = match launch::start(&view, &self.tails, &mut started, index, now) {
                 Ok(create) => self.propose(started, create, &cancel).await,
                 Err(error) => Err(error),
             };
@@ -165,7 +179,7 @@ impl Engine {
             return Ok(Vec::new());
         };
         if jobs.iter().all(|job| job.state.is_over()) {
-            settle::finish(&view, run, index, &jobs)?;
+            settle::finish(&view, &self.tails, run, index, &jobs)?;
             return Ok(Vec::new());
         }
         jobs.retain(|job| !job.state.is_over());

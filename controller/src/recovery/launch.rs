@@ -10,6 +10,7 @@ use crate::{
     drills,
     error::{Error, Result},
     recovery_restore,
+    tail_spans::TailSpans,
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
 use holdfast_recovery::{Operation, Phase, Run, RunKind, StandbyStep, StepRun, StepState, Task};
@@ -34,7 +35,7 @@ pub(crate) struct Work {
 ///
 /// # Errors
 /// `Refused` if the step cannot start. The run is then unchanged.
-pub(super) fn start(view: &CatalogView, run: &mut Run, index: usize, now: UnixMillis) -> Result<Vec<NewJob>> {
+pub(super) fn start(view: &CatalogView, tails: &TailSpans, run: &mut Run, index: usize, now: UnixMillis) -> Result<Vec<NewJob>> {
     let step = &run.steps[index];
     let new_job = |number: usize, Order { work, source, agent }: Order| NewJob {
         id: job_id(run, index, number),
@@ -60,11 +61,11 @@ pub(super) fn start(view: &CatalogView, run: &mut Run, index: usize, now: UnixMi
             orders,
             points,
             warnings,
-        } = work(view, run, &step.task, now)?;
+        } = work(view, tails, run, &step.task, now)?;
         let mut expected = Vec::new();
         for (order, point) in orders.iter().zip(&points) {
             let job = (&order.work, point);
-            expected.extend(outlook::findings(view, run, (&step.task, false), job, now)?);
+            expected.extend(outlook::findings(view, tails, run, (&step.task, false), job, now)?);
         }
         jobs.extend(
             orders
@@ -90,7 +91,7 @@ pub(super) fn start(view: &CatalogView, run: &mut Run, index: usize, now: UnixMi
 ///
 /// # Errors
 /// `Refused` if an agent, a key or a backup is missing.
-pub(crate) fn work(view: &CatalogView, run: &Run, task: &Task, now: UnixMillis) -> Result<Work> {
+pub(crate) fn work(view: &CatalogView, tails: &TailSpans, run: &Run, task: &Task, now: UnixMillis) -> Result<Work> {
     for agent in task.operation.agents() {
         if view.agent(&agent)?.is_none() {
             let text = format!("there is no agent {agent}; see `holdfastctl get agents`");
@@ -111,9 +112,9 @@ pub(crate) fn work(view: &CatalogView, run: &Run, task: &Task, now: UnixMillis) 
     let order = match &task.operation {
         Operation::Approval(_) | Operation::Notify(_) => return Ok(Work::default()),
         Operation::Restore(step) if run.kind == RunKind::Drill => {
-            return drills::resolve(view, &run.plan, (&task.name, step), now).map(work_of);
+            return drills::resolve(view, tails, &run.plan, (&task.name, step), now).map(work_of);
         }
-        Operation::Restore(step) => return restore(view, step, at, now),
+        Operation::Restore(step) => return restore(view, tails, step, at, now),
         Operation::Command(step) => action(
             &step.agent,
             Action::Command {
@@ -137,7 +138,7 @@ pub(crate) fn work(view: &CatalogView, run: &Run, task: &Task, now: UnixMillis) 
             action(&step.agent, Action::Promote { name, force })
         }
         Operation::Standby(step) => {
-            let (name, snapshot) = (step.name.clone(), base_backup(view, step, now)?.snapshot);
+            let (name, snapshot) = (step.name.clone(), base_backup(view, tails, step, now)?.snapshot);
             Order {
                 source: step.source.clone(),
                 ..action(
@@ -153,7 +154,7 @@ pub(crate) fn work(view: &CatalogView, run: &Run, task: &Task, now: UnixMillis) 
         Operation::Preflight { agent } => action(
             agent,
             Action::Preflight {
-                steps: requirements(view, run, agent, now)?,
+                steps: requirements(view, tails, run, agent, now)?,
             },
         ),
     };
@@ -174,8 +175,8 @@ pub(crate) fn examined(run: &Run) -> impl Iterator<Item = (&Task, bool)> {
     })
 }
 
-fn restore(view: &CatalogView, step: &RestoreStep, at: Option<UnixMillis>, now: UnixMillis) -> Result<Work> {
-    recovery_restore::resolve(view, step, at, now).map(work_of)
+fn restore(view: &CatalogView, tails: &TailSpans, step: &RestoreStep, at: Option<UnixMillis>, now: UnixMillis) -> Result<Work> {
+    recovery_restore::resolve_with_tails(view, tails, step, at, now, UnixMillis::MAX).map(work_of)
 }
 
 fn work_of(resolved: recovery_restore::ResolvedRestore) -> Work {
@@ -195,7 +196,7 @@ fn work_of(resolved: recovery_restore::ResolvedRestore) -> Work {
 }
 
 /// Selects the backup that a restore onto the standby's host would use.
-fn base_backup(view: &CatalogView, step: &StandbyStep, now: UnixMillis) -> Result<RecoveryPoint> {
+fn base_backup(view: &CatalogView, tails: &TailSpans, step: &StandbyStep, now: UnixMillis) -> Result<RecoveryPoint> {
     if view
         .source(&step.source)?
         .is_some_and(|source| source.postgres.is_none())
@@ -214,15 +215,15 @@ fn base_backup(view: &CatalogView, step: &StandbyStep, now: UnixMillis) -> Resul
         accept_loss: true,
         ..RestoreStep::default()
     };
-    let point = restore(view, &equivalent, None, now)?.points.pop();
+    let point = restore(view, tails, &equivalent, None, now)?.points.pop();
     point.ok_or_else(|| Error::Internal("a restore resolved to no snapshot".into()))
 }
 
 /// The jobs that the plan would give to an agent. Steps that cannot be resolved are already findings.
-fn requirements(view: &CatalogView, run: &Run, agent: &Name, now: UnixMillis) -> Result<Vec<Requirement>> {
+fn requirements(view: &CatalogView, tails: &TailSpans, run: &Run, agent: &Name, now: UnixMillis) -> Result<Vec<Requirement>> {
     let mut all = Vec::new();
     for (task, _) in examined(run).filter(|(task, _)| task.operation.agents().contains(agent)) {
-        let orders = match work(view, run, task, now) {
+        let orders = match work(view, tails, run, task, now) {
             Err(Error::Refused(_)) => continue,
             other => other?.orders,
         };

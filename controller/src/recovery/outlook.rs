@@ -9,6 +9,7 @@ use crate::{
     error::Result,
     plans::Policies,
     recovery_restore::{self, Reach},
+    tail_spans::TailSpans,
 };
 use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_policy::{Progress, words};
@@ -20,6 +21,7 @@ const SCHEDULED_MAX: usize = 200;
 /// The findings for one job of a restore step.
 pub(super) fn findings(
     view: &CatalogView,
+    tails: &TailSpans,
     run: &Run,
     (task, is_required): (&Task, bool),
     (work, point): (&JobWork, &RecoveryPoint),
@@ -32,7 +34,7 @@ pub(super) fn findings(
         _ => None,
     };
     let reach = match recovery {
-        Some(to) if to.target != "immediate" => recovery_restore::reach(view, point.snapshot)?,
+        Some(to) if to.target != "immediate" => recovery_restore::reach(view, tails, point.snapshot)?,
         _ => None,
     };
     let is_prediction = matches!(run.kind, RunKind::Check | RunKind::DryRun);

@@ -12,6 +12,7 @@ use crate::{
     catalog::{CatalogView, Queries as _, recovery::RecoveryQueries as _},
     error::{Error, Result},
     fleet::Fleet,
+    tail_spans::TailSpans,
 };
 use holdfast_core::{ErrorKind, Name, UnixMillis};
 use holdfast_recovery::{
@@ -22,6 +23,7 @@ use std::collections::BTreeMap;
 /// What is examined.
 pub(crate) struct Surroundings<'a> {
     pub view: &'a CatalogView,
+    pub tails: TailSpans,
     pub fleet: &'a dyn Fleet,
     pub channels: &'a ChannelMap,
     pub now: UnixMillis,
@@ -136,12 +138,12 @@ impl Surroundings<'_> {
                 Operation::Notify(step) => notify::channels(self.channels, step).1,
                 _ => Vec::new(),
             };
-            match launch::work(self.view, run, task, self.now) {
+            match launch::work(self.view, &self.tails, run, task, self.now) {
                 Ok(work) => {
                     warnings.extend(work.warnings);
                     for (order, point) in work.orders.iter().zip(&work.points) {
                         let (step, job) = ((task, is_required), (&order.work, point));
-                        findings.extend(outlook::findings(self.view, run, step, job, self.now)?);
+                        findings.extend(outlook::findings(self.view, &self.tails, run, step, job, self.now)?);
                     }
                     points.insert(task.name.clone(), work.points);
                 }

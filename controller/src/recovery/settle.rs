@@ -9,6 +9,7 @@ use crate::{
     drills,
     error::Result,
     recovery_restore,
+    tail_spans::TailSpans,
 };
 use holdfast_core::{count_of, format_size};
 use holdfast_net::drill_report::CANNOT_START;
@@ -36,10 +37,10 @@ fn in_plan_terms(text: &str) -> String {
 }
 
 /// Ends a step whose jobs are all over.
-pub(super) fn finish(view: &CatalogView, run: &mut Run, index: usize, jobs: &[Job]) -> Result<()> {
+pub(super) fn finish(view: &CatalogView, tails: &TailSpans, run: &mut Run, index: usize, jobs: &[Job]) -> Result<()> {
     let outcome = match unsuccessful(run, &run.steps[index], jobs) {
         Some(outcome) => outcome,
-        None => StepOutcome::Succeeded(record_success(view, run, index, jobs)?),
+        None => StepOutcome::Succeeded(record_success(view, tails, run, index, jobs)?),
     };
     let finished_at = jobs.iter().map(|job| job.finished_at).max().unwrap_or_default();
     run.finish_step(index, outcome, finished_at);
@@ -115,7 +116,7 @@ fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
 }
 
 /// Records recovery points and findings, and returns the step's message.
-fn record_success(view: &CatalogView, run: &mut Run, index: usize, jobs: &[Job]) -> Result<String> {
+fn record_success(view: &CatalogView, tails: &TailSpans, run: &mut Run, index: usize, jobs: &[Job]) -> Result<String> {
     let outcomes = || jobs.iter().filter_map(|job| job.outcome.as_ref());
     let summary = outcomes()
         .find_map(JobOutcome::summary)
@@ -127,7 +128,7 @@ fn record_success(view: &CatalogView, run: &mut Run, index: usize, jobs: &[Job])
     let step = &mut run.steps[index];
     if !step.points.is_empty() {
         for (point, job) in step.points.iter_mut().zip(jobs) {
-            *point = recovery_restore::measure(view, point, job)?;
+            *point = recovery_restore::measure_with_tails(view, tails, point, job)?;
         }
         step.recovery_point = step.points.iter().map(|point| point.at).min();
         step.loss_ms = step

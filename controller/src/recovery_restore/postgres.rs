@@ -7,10 +7,11 @@ use crate::{
         model::{JournalFile, RecoverySpec, Replay, ReplayedWal, RestoreStep, Snapshot, Source},
     },
     error::{Error, Result},
+    tail_spans::TailSpans,
 };
-use holdfast_core::{ErrorKind, SourceRef, UnixMillis, limits};
+use holdfast_core::{ErrorKind, RANGE_ENTRY_PREFIX, SourceRef, StreamRange, UnixMillis, limits};
 use holdfast_postgres::{
-    ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, recoverable,
+    ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, StreamedWal, recoverable,
 };
 
 /// The most backups that are tried as the base of a recovery.
@@ -22,6 +23,7 @@ const SEGMENT_NAME_LEN: usize = 24;
 /// lagging standby and precede a gap.
 pub(super) fn select(
     view: &impl Queries,
+    tails: &TailSpans,
     source: &Source,
     bounds: Bounds,
     warnings: &mut Vec<String>,
@@ -31,7 +33,7 @@ pub(super) fn select(
     found.retain(|snapshot| Generation::of_snapshot(snapshot.sequence) == generation);
     let mut index = 0;
     for (tried, snapshot) in found.iter().enumerate() {
-        if !is_dead_end(view, snapshot, bounds)? {
+        if !is_dead_end(view, tails, snapshot, bounds)? {
             index = tried;
             break;
         }
@@ -71,6 +73,7 @@ pub(super) fn select_on_timeline(
 /// Where replay ends. `None` if there is no archive, so that the restore ends with the backup.
 pub(super) fn recovery(
     view: &impl Queries,
+    tails: &TailSpans,
     source: &Source,
     snapshot: &Snapshot,
     (step, replay): (&RestoreStep, Replay),
@@ -79,7 +82,8 @@ pub(super) fn recovery(
 ) -> Result<Option<RecoverySpec>> {
     let name = &source.source;
     let generation = Generation::of_snapshot(snapshot.sequence);
-    let has_archive = !view.journal_files(name, generation, None, 1)?.items.is_empty();
+    let streamed_until = streamed(view, tails, snapshot, bounds.known_until)?.last_time();
+    let has_archive = streamed_until.is_some() || !view.journal_files(name, generation, None, 1)?.items.is_empty();
     // Even the end of a backup is a recovery: the server needs a new timeline, or it would archive under existing names.
     let end_of_backup = has_archive.then(|| spec("immediate", String::new()));
     if replay == Replay::Snapshot {
@@ -87,6 +91,7 @@ pub(super) fn recovery(
     }
     let archived_until = (segments(view, snapshot, bounds.known_until)?.iter())
         .map(|file| written_at(file).min(file.at))
+        .chain(streamed_until.filter(|until| *until >= snapshot.started_at))
         .max();
     let wants_all = bounds.target.is_none_or(|target| Some(target) > archived_until);
     if generation != source.generation() {
@@ -123,6 +128,7 @@ pub(super) fn recovery(
 /// Translates the end of replay from the database host's clock into catalog time, erring towards the past.
 pub(super) fn replayed_until(
     view: &impl Queries,
+    tails: &TailSpans,
     snapshot: &Snapshot,
     replayed: ReplayedWal,
 ) -> Result<UnixMillis> {
@@ -133,7 +139,9 @@ pub(super) fn replayed_until(
     let ahead = (segments.iter())
         .map(|file| written_at(file).saturating_sub(file.at))
         .fold(at_backup, u64::max);
-    let last_arrival = (segments.iter().map(|file| file.at)).fold(snapshot.finished_at, u64::max);
+    let last_arrival = (segments.iter().map(|file| file.at))
+        .chain(streamed(view, tails, snapshot, UnixMillis::MAX)?.last_time())
+        .fold(snapshot.finished_at, u64::max);
     Ok(replayed.until.saturating_sub(ahead).min(last_arrival))
 }
 
@@ -159,15 +167,16 @@ fn check_spools(source: &Source, step: &RestoreStep, warnings: &mut Vec<String>)
     ))
 }
 
-fn is_dead_end(view: &impl Queries, snapshot: &Snapshot, bounds: Bounds) -> Result<bool> {
+fn is_dead_end(view: &impl Queries, tails: &TailSpans, snapshot: &Snapshot, bounds: Bounds) -> Result<bool> {
     // Forks and gaps after the target do not matter.
-    let found = followed(view, snapshot, bounds.finished_by())?;
+    let found = followed(view, tails, snapshot, bounds.finished_by())?;
     Ok(found.is_some_and(|found| matches!(found.limit, Limit::Forked(_) | Limit::Gap(_))))
 }
 
 /// Follows the WAL that had arrived by `until`.
 pub(super) fn followed(
     view: &impl Queries,
+    tails: &TailSpans,
     snapshot: &Snapshot,
     until: UnixMillis,
 ) -> Result<Option<Recoverable>> {
@@ -175,8 +184,10 @@ pub(super) fn followed(
         return Ok(None);
     };
     let segments = segments(view, snapshot, until)?;
+    let streamed = streamed(view, tails, snapshot, until)?;
     let archive = ArchiveState {
-        last_at: segments.iter().map(|file| file.at).max(),
+        last_at: segments.iter().map(|file| file.at).max().max(streamed.last_time()),
+        streamed,
         files: (segments.into_iter())
             .map(|file| ArchivedFile {
                 written_at: Some(written_at(&file)),
@@ -219,6 +230,26 @@ pub(super) fn segments(
     }
     files.retain(|file| file.name.len() == SEGMENT_NAME_LEN && file.at <= until);
     Ok(files)
+}
+
+/// The streamed WAL that had arrived by `until`.
+fn streamed(
+    view: &impl Queries,
+    tails: &TailSpans,
+    snapshot: &Snapshot,
+    until: UnixMillis,
+) -> Result<StreamedWal> {
+    let (source, generation) = (&snapshot.source, Generation::of_snapshot(snapshot.sequence));
+    let mut ranges = tails.get(source, generation);
+    ranges.retain(|range| range.last_time <= until);
+    let mut after = Some(keys::journal_file(source, generation, RANGE_ENTRY_PREFIX));
+    while after.is_some() {
+        let page = view.journal_files(source, generation, after.as_deref(), limits::LIST_PAGE)?;
+        let arrived = page.items.iter().filter(|file| file.at <= until);
+        ranges.extend(arrived.filter_map(|file| StreamRange::from_entry_name(&file.name)));
+        after = page.next;
+    }
+    Ok(StreamedWal::new(ranges))
 }
 
 /// When the server last wrote to the file, by its own clock. Older agents do not report that.

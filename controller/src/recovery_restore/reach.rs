@@ -1,7 +1,7 @@
 //! How far the archived WAL leads from a PostgreSQL backup.
 
 use super::postgres::{followed, segments, written_at};
-use crate::{catalog::Queries, error::Result};
+use crate::{catalog::Queries, error::Result, tail_spans::TailSpans};
 use holdfast_core::{SnapshotId, UnixMillis};
 use holdfast_postgres::Limit;
 
@@ -20,11 +20,11 @@ pub(crate) struct Gap {
 }
 
 /// `None` if the catalog does not know the snapshot's WAL.
-pub(crate) fn reach(view: &impl Queries, snapshot: SnapshotId) -> Result<Option<Reach>> {
+pub(crate) fn reach(view: &impl Queries, tails: &TailSpans, snapshot: SnapshotId) -> Result<Option<Reach>> {
     let Some(snapshot) = view.snapshot(snapshot)? else {
         return Ok(None);
     };
-    let Some(found) = followed(view, &snapshot, UnixMillis::MAX)? else {
+    let Some(found) = followed(view, tails, &snapshot, UnixMillis::MAX)? else {
         return Ok(None);
     };
     let gap = match found.limit {

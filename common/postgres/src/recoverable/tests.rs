@@ -160,3 +160,31 @@ fn a_fork_in_the_last_segment_of_a_backup_must_not_precede_its_end() {
         assert_eq!(judge(&archive, 20).limit, limit, "{offset}");
     }
 }
+
+#[test]
+fn streamed_wal_extends_the_period_up_to_its_first_hole() {
+    let with = |ranges: &[(u64, u64, u64, UnixMillis)]| {
+        let ranges = ranges.iter().map(|(number, from, to, last_time)| {
+            let start = segment(1, *number).start().0;
+            holdfast_core::StreamRange {
+                stream: holdfast_core::StreamId(1),
+                start: start + from,
+                end: start + to,
+                last_time: *last_time,
+            }
+        });
+        let archive = ArchiveState {
+            streamed: StreamedWal::new(ranges),
+            ..archive(&[(1, 254, 11), (1, 255, 20)])
+        };
+        let found = judge(&archive, 100);
+        (found.until, found.limit)
+    };
+    let gap = Limit::Gap(segment(1, 256));
+    assert_eq!(with(&[(255, 0, 80, 15), (256, 0, 80, 30)]), (30, Limit::EndOfArchive));
+    // A heartbeat after a switch.
+    assert_eq!(with(&[(256, 0, 0, 40)]), (40, Limit::EndOfArchive));
+    assert_eq!(with(&[(256, 0, 80, 30), (256, 160, 240, 50)]), (30, gap));
+    assert_eq!(with(&[(256, 0, 80, 30), (257, 0, 80, 50)]), (30, gap));
+    assert_eq!(with(&[(257, 0, 0, 50)]), (20, gap));
+}

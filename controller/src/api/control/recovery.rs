@@ -12,6 +12,7 @@ use crate::{
     },
     error::{Error, Result},
     recovery::readiness::Surroundings,
+    tail_spans::TailSpans,
     wire::invalid,
 };
 use holdfast_core::{ErrorKind, Name};
@@ -228,6 +229,7 @@ impl Control {
     fn surroundings<'a>(&'a self, view: &'a CatalogView) -> Surroundings<'a> {
         Surroundings {
             view,
+            tails: TailSpans::of(&self.health.member),
             fleet: &*self.fleet,
             channels: &self.channels,
             now: self.catalog.now(),

@@ -1,0 +1,32 @@
+//! The extent of the streamed data that is in a tail and not yet in the catalog.
+
+use crate::cluster::LocalMember;
+use holdfast_core::{SourceRef, StreamRange};
+use holdfast_postgres::Generation;
+use std::sync::Arc;
+
+/// Reports the spans in this controller's tails. The default has none, like a secondary store.
+#[derive(Clone, Default)]
+pub struct TailSpans(Option<Arc<LocalMember>>);
+
+impl TailSpans {
+    /// The tails of a member.
+    #[must_use]
+    pub fn of(member: &Arc<LocalMember>) -> Self {
+        Self(Some(Arc::clone(member)))
+    }
+
+    /// The spans in one journal's tail.
+    pub(crate) fn get(&self, source: &SourceRef, generation: Generation) -> Vec<StreamRange> {
+        let summary = (self.0.as_ref()).and_then(|member| member.stream_tail(source, generation));
+        let ranges = summary.into_iter().flat_map(|summary| summary.ranges);
+        ranges
+            .map(|range| StreamRange {
+                stream: range.stream,
+                start: range.start,
+                end: range.end,
+                last_time: range.last_time,
+            })
+            .collect()
+    }
+}
