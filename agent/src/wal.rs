@@ -24,6 +24,7 @@ mod sealing;
 mod server;
 mod spool;
 mod spooled;
+mod streamed;
 mod tail;
 mod timeline_end;
 mod told;

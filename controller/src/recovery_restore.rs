@@ -145,8 +145,15 @@ pub(crate) fn resolve_with_tails(
             ));
         }
         let work = if kind == Kind::Postgres {
-            let recovery =
-                postgres::recovery(view, tails, &source, &snapshot, (settings, replay), bounds, warnings)?;
+            let recovery = postgres::recovery(
+                view,
+                tails,
+                &source,
+                &snapshot,
+                (settings, replay),
+                bounds,
+                warnings,
+            )?;
             if replay == Replay::Latest && group.as_ref().is_some_and(|members| members.len() > 1) {
                 warnings.push(format!(
                     "{name} replays WAL beyond the group's backup, so it may refer to data that the other \

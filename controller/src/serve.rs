@@ -244,7 +244,13 @@ async fn assemble(
     tokio::spawn(gauges);
     tokio::spawn(log_clock_steps(catalog.clone()));
     tokio::spawn(dispatch(catalog.clone(), Arc::clone(&hub), stop.clone()));
-    tokio::spawn(advance_runs_with_tails(catalog.clone(), TailSpans::of(member), hub.clone(), channels, stop.clone()));
+    tokio::spawn(advance_runs_with_tails(
+        catalog.clone(),
+        TailSpans::of(member),
+        hub.clone(),
+        channels,
+        stop.clone(),
+    ));
     tokio::spawn(lose_jobs_without_agent(catalog.clone(), hub, stop.clone()));
     tokio::spawn(expire_leases(catalog.clone(), leases, stop.clone()));
     tokio::spawn(ingest.give_up_broken(stop.clone()));

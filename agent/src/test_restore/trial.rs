@@ -138,7 +138,7 @@ impl Trial<'_> {
         let recover_to = match recovery {
             Some(recovery) => {
                 let journal = journal(self.source, self.opened, &self.context.state.keys).await?;
-                if journal.files().is_empty() && recovery.target == RecoveryTarget::Latest {
+                if !journal.has_wal() && recovery.target == RecoveryTarget::Latest {
                     None
                 } else {
                     Some(RecoverTo { recovery, journal })

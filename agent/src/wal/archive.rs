@@ -7,6 +7,7 @@ mod monitor;
 mod page_room;
 mod session;
 mod spooling;
+mod unfinished;
 
 pub(super) use spooling::Spooling;
 
@@ -129,6 +130,9 @@ impl Archive {
             find_source(&self.state, &self.tls, &self.source).await?;
         }
         let kept = async {
+            if self.is_left_to_stream(&files, name).await? {
+                return Ok(());
+            }
             self.keep_history(&files, name).await?;
             self.inspect(&files, name).await?;
             self.keep_one(Arc::clone(&files), name).await

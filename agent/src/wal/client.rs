@@ -13,7 +13,7 @@ use std::{
     io,
     os::{
         fd::{AsFd as _, AsRawFd as _, OwnedFd},
-        unix::fs::MetadataExt as _,
+        unix::fs::{FileExt as _, MetadataExt as _},
     },
     path::{Path, PathBuf},
     time::Duration,
@@ -26,6 +26,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 const GRACE: Duration = Duration::from_secs(30);
 /// Longest wait for the answer to a push.
 const PUSH_PATIENCE: Duration = Duration::from_secs(180);
+/// Bytes of two segments that are compared at a time.
+const COMPARED: usize = 256 * 1024;
 
 /// A file to push.
 #[derive(Debug)]
@@ -76,7 +78,9 @@ async fn pushed(push: &Push) -> Result<()> {
     match ask(&push.socket, &request, &[]).await?.0 {
         Answer::Kept => Ok(()),
         Answer::Failed { why } => Err(failure(&why)),
-        Answer::File { .. } | Answer::Absent => Err(failure("unexpected response; upgrade the agent")),
+        Answer::File { .. } | Answer::Unfinished { .. } | Answer::Absent => {
+            Err(failure("unexpected response; upgrade the agent"))
+        }
     }
 }
 
@@ -120,6 +124,15 @@ async fn fetched(fetch: &Fetch, patience: Duration) -> std::result::Result<bool,
     let (answer, mut handles) = ask(&fetch.socket, &request, &blanks).await.map_err(lost)?;
     let len = match answer {
         Answer::File { len } => len,
+        Answer::Unfinished { len, filled } => {
+            // A server replaces its own segment with the fetched one, and would lose what it has received beyond it.
+            if let Some(fetched) = handles.last()
+                && has_own_copy(fetch, fetched, filled).map_err(lost)?
+            {
+                return Ok(false);
+            }
+            len
+        }
         Answer::Absent => return Ok(false),
         // It has tried for all that time itself.
         Answer::Failed { why } => {
@@ -140,6 +153,39 @@ async fn fetched(fetch: &Fetch, patience: Duration) -> std::result::Result<bool,
         None => Err(failure("it returned no file; restart it")),
     };
     placed.map(|()| true).map_err(lost)
+}
+
+/// Whether the server's `pg_wal` has this segment with at least the same WAL. The server reads it from there if it is not fetched.
+fn has_own_copy(fetch: &Fetch, fetched: &OwnedFd, filled: u64) -> Result<bool> {
+    let path = fetch.path.with_file_name(&fetch.name);
+    // The destination itself is an earlier download, not the server's copy.
+    if path == fetch.path {
+        return Ok(false);
+    }
+    let compare = || -> io::Result<bool> {
+        let (own, fetched) = (File::open(&path)?, File::from(fetched.try_clone()?));
+        let (mut here, mut there) = (vec![0; COMPARED], vec![0; COMPARED]);
+        for offset in (0..filled).step_by(COMPARED) {
+            let len = usize::try_from(filled - offset).map_or(COMPARED, |left| left.min(COMPARED));
+            own.read_exact_at(&mut here[..len], offset)?;
+            fetched.read_exact_at(&mut there[..len], offset)?;
+            if here[..len] != there[..len] {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    };
+    match compare() {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof
+            ) =>
+        {
+            Ok(false)
+        }
+        compared => compared.map_err(AgentError::io("read", &path)),
+    }
 }
 
 /// Empty files without names, in the directory of that path: for the file and those that will be asked for next. None where the

@@ -6,8 +6,8 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_postgres::{
-    CONTROL_FILE_LEN, Cluster, ControlFile, Lsn, MinimalWalScan, PAGE_LEN, PgError, Segment, SegmentSize,
-    TimelineHistory, TimelineId, WAL_HEADER_LEN, WalFile, WalHeader,
+    CONTROL_FILE_LEN, Cluster, ControlFile, DbState, Lsn, MinimalWalScan, PAGE_LEN, PgError, Segment,
+    SegmentSize, TimelineHistory, TimelineId, WAL_HEADER_LEN, WalFile, WalHeader, is_unfinished,
 };
 use rustix::fs::{AtFlags, OFlags};
 use std::{
@@ -64,6 +64,8 @@ pub(super) struct ClusterFiles {
     pub place: (PathBuf, u32),
     /// The server that runs on it.
     pub postmaster: Postmaster,
+    /// The timeline that the server writes; none while it is in recovery.
+    written_timeline: Option<TimelineId>,
     wal: OwnedFd,
     wal_path: PathBuf,
     /// Files must belong to this user: nobody has the agent read what it may not read itself.
@@ -140,6 +142,9 @@ impl ClusterFiles {
             size: control.wal_segment_size,
             place,
             postmaster: postmaster(&data_dir).unwrap_or_default(),
+            // Until the first checkpoint after a promotion, the control file names the previous timeline.
+            written_timeline: (control.state == DbState::InProduction && control.recovery.min_lsn.is_zero())
+                .then_some(control.checkpoint.timeline),
             wal,
             wal_path,
             owner: (uid != 0).then_some(uid),
@@ -297,6 +302,22 @@ impl ClusterFiles {
         Ok(found.into_iter().map(WalFile::Segment).collect())
     }
 
+    /// Whether a file is a segment that the server may have received or fetched. It finishes those that it writes itself.
+    pub fn may_be_unfinished(&self, name: WalFile) -> bool {
+        matches!(name, WalFile::Segment(segment) if self.written_timeline != Some(segment.timeline()))
+    }
+
+    /// Whether a file is such a segment and ends early. A failure to read it is reported when it is archived.
+    pub fn is_unfinished(&self, name: WalFile) -> bool {
+        let WalFile::Segment(segment) = name else {
+            return false;
+        };
+        let ends_early = |candidate: Candidate| {
+            is_unfinished(segment, |page, offset| candidate.file.read_exact_at(page, offset)).unwrap_or(false)
+        };
+        self.may_be_unfinished(name) && self.candidate(name).is_ok_and(ends_early)
+    }
+
     /// Whether `wal_level` becomes minimal in a segment, or only on its first page.
     pub fn becomes_minimal(&self, segment: Segment, is_whole: bool) -> Result<bool> {
         let candidate = self.candidate(WalFile::Segment(segment))?;
@@ -361,7 +382,9 @@ impl ClusterFiles {
         let names = first
             .into_iter()
             .filter_map(|(_, name)| WalFile::parse(&name, self.size).ok());
-        names.filter(|name| *name != but).take(most).collect()
+        // An unfinished segment is judged when the server pushes it.
+        let names = names.filter(|name| *name != but && !self.is_unfinished(*name));
+        names.take(most).collect()
     }
 }
 

@@ -1,6 +1,12 @@
 //! Files out of journals, for servers that recover: the one that is asked for, and those that will be asked for next.
 
-use super::{archive::wire, blank::Blank, protocol::HANDLES_MAX, spool::nameless};
+use super::{
+    archive::wire,
+    blank::Blank,
+    protocol::HANDLES_MAX,
+    spool::nameless,
+    streamed::{Lookup, Streams, lift},
+};
 use crate::{
     error::{AgentError, Result},
     remote::data_client,
@@ -13,7 +19,7 @@ use holdfast_net::{
 };
 use holdfast_postgres::{Segment, SegmentSize};
 use holdfast_proto::v1::{FindJournalRequest, JournalFile};
-use holdfast_restore::{GrpcSource, RestoreError, Snapshot};
+use holdfast_restore::{GrpcSource, Snapshot};
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,
@@ -65,6 +71,15 @@ pub(super) enum Found {
         /// Bytes.
         len: u64,
     },
+    /// A streamed segment that is not finished, padded with zeros.
+    Unfinished {
+        /// As above.
+        file: Arc<File>,
+        /// Bytes, including the padding.
+        len: u64,
+        /// Bytes of WAL.
+        filled: u64,
+    },
 }
 
 /// A file that is fetched before it is asked for. It goes with its last handle.
@@ -87,6 +102,8 @@ struct Inner {
     dir: PathBuf,
     connections: tokio::sync::Mutex<Option<Vec<Connection>>>,
     ahead: Mutex<HashMap<(SourceRef, String), Ahead>>,
+    /// Held while a tail is in memory.
+    streaming: tokio::sync::Mutex<()>,
     /// Numbers files of this process.
     made: AtomicU64,
 }
@@ -111,6 +128,7 @@ impl Fetcher {
             dir,
             connections: tokio::sync::Mutex::default(),
             ahead: Mutex::default(),
+            streaming: tokio::sync::Mutex::default(),
             made: AtomicU64::new(0),
         };
         Ok(Self {
@@ -183,7 +201,7 @@ impl Fetcher {
     fn go_ahead(&self, source: &SourceRef, name: &str, found: &Found, mut blanks: Vec<Blank>) {
         let next = match found {
             Found::File { len, .. } => following(name, *len),
-            Found::Absent => Vec::new(),
+            Found::Absent | Found::Unfinished { .. } => Vec::new(),
         };
         let mut ahead = self.inner.ahead.lock();
         ahead.retain(|(of, name), _| of != source || next.contains(name));
@@ -234,7 +252,7 @@ impl Inner {
         blank: Option<Blank>,
     ) -> Result<Found> {
         let Some(file) = self.locate(source, name, accept_loss).await? else {
-            return Ok(Found::Absent);
+            return self.fetch_streamed(source, name, accept_loss, blank).await;
         };
         tracing::debug!(target: "holdfast::phase", phase = "wal-fetch");
         let len = file.len;
@@ -242,7 +260,54 @@ impl Inner {
         Ok(Found::File { file, len })
     }
 
-    /// A file that nobody has asked for yet, if the journal has it.
+    /// A segment that is not archived, from its stream.
+    async fn fetch_streamed(
+        &self,
+        source: &SourceRef,
+        name: &str,
+        accept_loss: bool,
+        blank: Option<Blank>,
+    ) -> Result<Found> {
+        let _turn = self.streaming.lock().await;
+        let streams = Streams {
+            state: &self.state,
+            connections: self.connections().await?,
+            source,
+        };
+        match streams.find(name, accept_loss).await? {
+            Lookup::Absent => Ok(Found::Absent),
+            Lookup::Finished(found) => Ok(Found::File {
+                file: self.download(source, &found, blank).await?,
+                len: found.len,
+            }),
+            Lookup::Streamed(journal, streamed) => {
+                let (out, file) = self.destination(blank)?;
+                journal.write_segment(streamed, out).await.map_err(lift)?;
+                (&*file)
+                    .rewind()
+                    .map_err(AgentError::io("rewind", name.as_ref()))?;
+                let (len, filled) = (u64::from(streamed.segment.size().bytes()), streamed.filled());
+                Ok(Found::Unfinished { file, len, filled })
+            }
+        }
+    }
+
+    /// An empty file: a handle for writing it, and one for the client.
+    fn destination(&self, blank: Option<Blank>) -> Result<(Arc<File>, Arc<File>)> {
+        Ok(match blank {
+            Some(blank) => {
+                let theirs = Arc::new(blank.into_file());
+                (Arc::clone(&theirs), theirs)
+            }
+            None => {
+                let number = self.made.fetch_add(1, Ordering::Relaxed);
+                let (out, read) = nameless(&self.dir.join(number.to_string()))?;
+                (Arc::new(out), Arc::new(read))
+            }
+        })
+    }
+
+    /// A file that nobody has asked for yet, if the journal has it. Unfinished segments are never prefetched: they may still grow.
     async fn fetch_ahead(
         &self,
         source: &SourceRef,
@@ -321,17 +386,7 @@ impl Inner {
         blank: Option<Blank>,
     ) -> Result<Arc<File>> {
         let connections = self.connections().await?;
-        let (out, given) = match blank {
-            Some(blank) => {
-                let theirs = Arc::new(blank.into_file());
-                (Arc::clone(&theirs), theirs)
-            }
-            None => {
-                let number = self.made.fetch_add(1, Ordering::Relaxed);
-                let (out, read) = nameless(&self.dir.join(number.to_string()))?;
-                (Arc::new(out), Arc::new(read))
-            }
-        };
+        let (out, given) = self.destination(blank)?;
         bring(&self.state, connections, source, file, out).await?;
         (&*given)
             .rewind()
@@ -375,10 +430,6 @@ pub(super) async fn bring(
         )));
     }
     Ok(())
-}
-
-fn lift(error: RestoreError) -> AgentError {
-    AgentError::Remote(Fault::new(error.kind(), error.to_string()))
 }
 
 #[cfg(test)]

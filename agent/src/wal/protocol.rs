@@ -68,6 +68,13 @@ pub(super) enum Answer {
         /// Bytes.
         len: u64,
     },
+    /// Here is a handle of an unfinished segment, padded with zeros.
+    Unfinished {
+        /// Bytes, including the padding.
+        len: u64,
+        /// Bytes of WAL.
+        filled: u64,
+    },
     /// The catalog is sure that there is no such file.
     Absent,
     /// It could not be done.

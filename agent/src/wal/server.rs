@@ -225,6 +225,9 @@ impl Service {
                 match self.fetch(&source, wanted).await {
                     Ok(Found::Absent) => Ok((Answer::Absent, None)),
                     Ok(Found::File { file, len }) => Ok((Answer::File { len }, Some(file))),
+                    Ok(Found::Unfinished { file, len, filled }) => {
+                        Ok((Answer::Unfinished { len, filled }, Some(file)))
+                    }
                     Err(error) if error.kind().is_transient() && asked > PATIENCE_MAX => Err(error),
                     Err(error) => Ok((failed(&source, &error), None)),
                 }

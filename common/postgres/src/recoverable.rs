@@ -287,7 +287,11 @@ impl<'a> Timelines<'a> {
                 continue;
             };
             this.size = segment.size();
-            this.add(segment, file.at, file.written_at.map_or(file.at, |at| at.min(file.at)));
+            this.add(
+                segment,
+                file.at,
+                file.written_at.map_or(file.at, |at| at.min(file.at)),
+            );
         }
         for streamed in archive.streamed.segments(this.size) {
             let key = (streamed.segment.timeline(), streamed.segment.number());

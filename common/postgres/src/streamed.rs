@@ -223,7 +223,10 @@ mod tests {
         let heartbeat = range(6 * MIB, 6 * MIB, 40);
         let wal = StreamedWal::new([heartbeat]);
         assert_eq!(wal.complete_at(segment(5)), Some(40));
-        assert_eq!((wal.complete_at(segment(6)), wal.segment(segment(6))), (None, None));
+        assert_eq!(
+            (wal.complete_at(segment(6)), wal.segment(segment(6))),
+            (None, None)
+        );
         assert_eq!(
             segments_of_range(&heartbeat, SegmentSize::MIN),
             Some((segment(5), segment(5)))

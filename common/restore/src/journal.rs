@@ -1,5 +1,7 @@
 //! A source's journal, as restores read it: files by name, each in a page whose root object lists it.
 
+mod wal;
+
 use crate::{
     BlobOpener, ChunkReader, ExpiredRanges, RestoreError, Result, Snapshot, StreamReader, StreamTail,
 };
@@ -46,6 +48,8 @@ pub struct Journal {
     source: SourceRef,
     files: Arc<BTreeMap<String, JournalFile>>,
     range_entries: Arc<BTreeMap<String, JournalFile>>,
+    /// The files that stand for streamed WAL.
+    streamed: Arc<wal::StreamedFiles>,
     tail: Arc<StreamTail>,
     expired: Option<ExpiredRanges>,
     roots: Arc<dyn JournalRoots>,
@@ -73,6 +77,7 @@ impl Journal {
             source,
             files: Arc::new(files),
             range_entries: Arc::new(range_entries),
+            streamed: Arc::default(),
             tail: Arc::default(),
             expired: None,
             roots,
@@ -131,12 +136,18 @@ impl Journal {
 
     /// Writes the content of a file; on a thread that may wait.
     pub(crate) fn write(&self, opener: &mut BlobOpener, name: &str, out: &mut dyn Write) -> Result<u64> {
+        if let Some(file) = self.streamed_file(name) {
+            return self.write_streamed(opener, file, out);
+        }
         let page = self.page(name)?;
         page.write_file(opener, format!("/{name}").as_bytes(), out)
     }
 
     /// When its server last wrote to a file, at the latest; on a thread that may wait.
     pub(crate) fn written_at(&self, name: &str) -> Result<Option<UnixMillis>> {
+        if let Some(file) = self.streamed_file(name) {
+            return Ok(Some(file.streamed.complete_at));
+        }
         let (page, path) = (self.page(name)?, format!("/{name}"));
         let tree = page
             .root()
@@ -165,6 +176,9 @@ impl Journal {
 
     /// Fails unless the page that lists a file can be decrypted. No content is read. Blocks the thread.
     pub(crate) fn check_page(&self, name: &str) -> Result<()> {
+        if self.streamed_file(name).is_some() {
+            return Ok(());
+        }
         self.page(name).map(drop)
     }
 

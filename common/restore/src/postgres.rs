@@ -46,6 +46,7 @@ mod site;
 mod space;
 mod standby_gap;
 mod start_log;
+mod streamed;
 mod target;
 mod timelines;
 mod told;

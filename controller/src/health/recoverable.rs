@@ -74,7 +74,8 @@ impl Health {
             let is_pushed = source.streaming().is_none();
             state.is_archiving_off = is_pushed && !primary.is_archiving;
             state.is_other_cluster = source.system_id.is_some_and(|id| id != primary.system_id);
-            state.last_archived = (is_pushed && queue.spool_files == 0).then(|| primary.last_archived.clone());
+            state.last_archived =
+                (is_pushed && queue.spool_files == 0).then(|| primary.last_archived.clone());
         }
         state
     }
@@ -166,7 +167,9 @@ fn judge(
         };
         let journal = source.journal.as_ref().filter(|journal| journal.pages() > 0);
         let files = files_from(view, source, &wal.first)?;
-        let entries = files.iter().filter_map(|file| StreamRange::from_entry_name(&file.name));
+        let entries = files
+            .iter()
+            .filter_map(|file| StreamRange::from_entry_name(&file.name));
         let streamed = StreamedWal::new(entries.chain(tail.iter().copied()));
         // A streamed source has an archive before its first page. Its follower reports failures.
         let last_at = journal.map(|journal| journal.last_at);

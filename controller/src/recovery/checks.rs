@@ -33,7 +33,11 @@ impl PlanChecks {
     /// The duty for these agents and notification channels.
     #[must_use]
     pub fn new(fleet: Arc<dyn Fleet>, channels: Arc<BTreeMap<Name, ChannelConfig>>) -> Self {
-        Self { fleet, channels, tails: TailSpans::default() }
+        Self {
+            fleet,
+            channels,
+            tails: TailSpans::default(),
+        }
     }
 
     /// Also counts the streamed WAL in the controllers' tails.

@@ -35,7 +35,13 @@ pub(crate) struct Work {
 ///
 /// # Errors
 /// `Refused` if the step cannot start. The run is then unchanged.
-pub(super) fn start(view: &CatalogView, tails: &TailSpans, run: &mut Run, index: usize, now: UnixMillis) -> Result<Vec<NewJob>> {
+pub(super) fn start(
+    view: &CatalogView,
+    tails: &TailSpans,
+    run: &mut Run,
+    index: usize,
+    now: UnixMillis,
+) -> Result<Vec<NewJob>> {
     let step = &run.steps[index];
     let new_job = |number: usize, Order { work, source, agent }: Order| NewJob {
         id: job_id(run, index, number),
@@ -65,7 +71,14 @@ pub(super) fn start(view: &CatalogView, tails: &TailSpans, run: &mut Run, index:
         let mut expected = Vec::new();
         for (order, point) in orders.iter().zip(&points) {
             let job = (&order.work, point);
-            expected.extend(outlook::findings(view, tails, run, (&step.task, false), job, now)?);
+            expected.extend(outlook::findings(
+                view,
+                tails,
+                run,
+                (&step.task, false),
+                job,
+                now,
+            )?);
         }
         jobs.extend(
             orders
@@ -91,7 +104,13 @@ pub(super) fn start(view: &CatalogView, tails: &TailSpans, run: &mut Run, index:
 ///
 /// # Errors
 /// `Refused` if an agent, a key or a backup is missing.
-pub(crate) fn work(view: &CatalogView, tails: &TailSpans, run: &Run, task: &Task, now: UnixMillis) -> Result<Work> {
+pub(crate) fn work(
+    view: &CatalogView,
+    tails: &TailSpans,
+    run: &Run,
+    task: &Task,
+    now: UnixMillis,
+) -> Result<Work> {
     for agent in task.operation.agents() {
         if view.agent(&agent)?.is_none() {
             let text = format!("there is no agent {agent}; see `holdfastctl get agents`");
@@ -175,7 +194,13 @@ pub(crate) fn examined(run: &Run) -> impl Iterator<Item = (&Task, bool)> {
     })
 }
 
-fn restore(view: &CatalogView, tails: &TailSpans, step: &RestoreStep, at: Option<UnixMillis>, now: UnixMillis) -> Result<Work> {
+fn restore(
+    view: &CatalogView,
+    tails: &TailSpans,
+    step: &RestoreStep,
+    at: Option<UnixMillis>,
+    now: UnixMillis,
+) -> Result<Work> {
     recovery_restore::resolve_with_tails(view, tails, step, at, now, UnixMillis::MAX).map(work_of)
 }
 
@@ -196,7 +221,12 @@ fn work_of(resolved: recovery_restore::ResolvedRestore) -> Work {
 }
 
 /// Selects the backup that a restore onto the standby's host would use.
-fn base_backup(view: &CatalogView, tails: &TailSpans, step: &StandbyStep, now: UnixMillis) -> Result<RecoveryPoint> {
+fn base_backup(
+    view: &CatalogView,
+    tails: &TailSpans,
+    step: &StandbyStep,
+    now: UnixMillis,
+) -> Result<RecoveryPoint> {
     if view
         .source(&step.source)?
         .is_some_and(|source| source.postgres.is_none())
@@ -220,7 +250,13 @@ fn base_backup(view: &CatalogView, tails: &TailSpans, step: &StandbyStep, now: U
 }
 
 /// The jobs that the plan would give to an agent. Steps that cannot be resolved are already findings.
-fn requirements(view: &CatalogView, tails: &TailSpans, run: &Run, agent: &Name, now: UnixMillis) -> Result<Vec<Requirement>> {
+fn requirements(
+    view: &CatalogView,
+    tails: &TailSpans,
+    run: &Run,
+    agent: &Name,
+    now: UnixMillis,
+) -> Result<Vec<Requirement>> {
     let mut all = Vec::new();
     for (task, _) in examined(run).filter(|(task, _)| task.operation.agents().contains(agent)) {
         let orders = match work(view, tails, run, task, now) {

@@ -143,7 +143,14 @@ impl Surroundings<'_> {
                     warnings.extend(work.warnings);
                     for (order, point) in work.orders.iter().zip(&work.points) {
                         let (step, job) = ((task, is_required), (&order.work, point));
-                        findings.extend(outlook::findings(self.view, &self.tails, run, step, job, self.now)?);
+                        findings.extend(outlook::findings(
+                            self.view,
+                            &self.tails,
+                            run,
+                            step,
+                            job,
+                            self.now,
+                        )?);
                     }
                     points.insert(task.name.clone(), work.points);
                 }

@@ -37,7 +37,13 @@ fn in_plan_terms(text: &str) -> String {
 }
 
 /// Ends a step whose jobs are all over.
-pub(super) fn finish(view: &CatalogView, tails: &TailSpans, run: &mut Run, index: usize, jobs: &[Job]) -> Result<()> {
+pub(super) fn finish(
+    view: &CatalogView,
+    tails: &TailSpans,
+    run: &mut Run,
+    index: usize,
+    jobs: &[Job],
+) -> Result<()> {
     let outcome = match unsuccessful(run, &run.steps[index], jobs) {
         Some(outcome) => outcome,
         None => StepOutcome::Succeeded(record_success(view, tails, run, index, jobs)?),
@@ -116,7 +122,13 @@ fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
 }
 
 /// Records recovery points and findings, and returns the step's message.
-fn record_success(view: &CatalogView, tails: &TailSpans, run: &mut Run, index: usize, jobs: &[Job]) -> Result<String> {
+fn record_success(
+    view: &CatalogView,
+    tails: &TailSpans,
+    run: &mut Run,
+    index: usize,
+    jobs: &[Job],
+) -> Result<String> {
     let outcomes = || jobs.iter().filter_map(|job| job.outcome.as_ref());
     let summary = outcomes()
         .find_map(JobOutcome::summary)

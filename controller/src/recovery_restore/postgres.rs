@@ -83,7 +83,8 @@ pub(super) fn recovery(
     let name = &source.source;
     let generation = Generation::of_snapshot(snapshot.sequence);
     let streamed_until = streamed(view, tails, snapshot, bounds.known_until)?.last_time();
-    let has_archive = streamed_until.is_some() || !view.journal_files(name, generation, None, 1)?.items.is_empty();
+    let has_archive =
+        streamed_until.is_some() || !view.journal_files(name, generation, None, 1)?.items.is_empty();
     // Even the end of a backup is a recovery: the server needs a new timeline, or it would archive under existing names.
     let end_of_backup = has_archive.then(|| spec("immediate", String::new()));
     if replay == Replay::Snapshot {
@@ -186,7 +187,11 @@ pub(super) fn followed(
     let segments = segments(view, snapshot, until)?;
     let streamed = streamed(view, tails, snapshot, until)?;
     let archive = ArchiveState {
-        last_at: segments.iter().map(|file| file.at).max().max(streamed.last_time()),
+        last_at: segments
+            .iter()
+            .map(|file| file.at)
+            .max()
+            .max(streamed.last_time()),
         streamed,
         files: (segments.into_iter())
             .map(|file| ArchivedFile {

@@ -244,7 +244,13 @@ fn a_clock_that_is_ahead_does_not_hide_lost_commits() {
             backup_started_at,
             from_standby: false,
         };
-        postgres::replayed_until(&fixture.kv, &crate::tail_spans::TailSpans::default(), &snapshot, replayed).unwrap()
+        postgres::replayed_until(
+            &fixture.kv,
+            &crate::tail_spans::TailSpans::default(),
+            &snapshot,
+            replayed,
+        )
+        .unwrap()
     };
     // The last commit is at 400 s. Its segment arrives much later.
     fixture.archive(1, 2, 400_000, 900_000);

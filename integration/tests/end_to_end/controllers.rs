@@ -4,6 +4,7 @@ mod failover;
 mod fleet;
 mod forced;
 mod groups;
+mod host_loss;
 mod membership;
 mod partitions;
 mod quickstart;

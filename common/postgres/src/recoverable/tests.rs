@@ -181,7 +181,10 @@ fn streamed_wal_extends_the_period_up_to_its_first_hole() {
         (found.until, found.limit)
     };
     let gap = Limit::Gap(segment(1, 256));
-    assert_eq!(with(&[(255, 0, 80, 15), (256, 0, 80, 30)]), (30, Limit::EndOfArchive));
+    assert_eq!(
+        with(&[(255, 0, 80, 15), (256, 0, 80, 30)]),
+        (30, Limit::EndOfArchive)
+    );
     // A heartbeat after a switch.
     assert_eq!(with(&[(256, 0, 0, 40)]), (40, Limit::EndOfArchive));
     assert_eq!(with(&[(256, 0, 80, 30), (256, 160, 240, 50)]), (30, gap));

@@ -75,6 +75,11 @@ pub(super) fn run(
     request: &Request,
     options: &RestoreOptions,
 ) -> Result<PostgresReport> {
+    let size = backup.manifest.wal_segment_size;
+    let request = &Request {
+        recover_to: (request.recover_to.as_ref()).map(|to| to.with_streamed_segments(size)),
+        ..request.clone()
+    };
     let tablespaces = plan::targets(&backup.manifest, request)?;
     let map = map::moved(backup.map.as_deref(), &tablespaces)?;
     if let Some(allowed) = &request.allowed {
@@ -155,6 +160,7 @@ pub(super) fn run(
         }
     }
     let (mut wal_aside, mut made_elsewhere, mut last_commit_at) = (None, Vec::new(), None);
+    let mut is_intact = false;
     let complete = if options.dry_run {
         work.preview(opener)?;
         false
@@ -172,6 +178,7 @@ pub(super) fn run(
         let survey = ahead.map_or_else(placed, Ok)?;
         made_elsewhere.extend(made_elsewhere::outside(&survey).cloned());
         last_commit_at = loss::last_commit_at(&survey, &backup.manifest, work.way);
+        is_intact = survey.wal_break().is_none();
         work.place(opener, &site, &survey)?;
         let is_whole = work.report.problems.count == 0;
         if is_whole {
@@ -193,6 +200,10 @@ pub(super) fn run(
         is_whole
     };
     let Work { report, notes, .. } = work;
+    let way = way.map(|way| Way {
+        complete_at: way.complete_at.filter(|_| is_intact),
+        ..way
+    });
     Ok(PostgresReport {
         report,
         complete,

@@ -122,6 +122,9 @@ pub enum PostgresError {
         .0.last, .0.segment
     )]
     BrokenWal(WalBreak),
+    /// The newest streamed WAL cannot be read.
+    #[error("the journal tail is damaged, so the newest commits may be missing: {0}")]
+    DamagedTail(String),
     /// Two servers took one number for their timelines.
     #[error(
         "timeline {0} in the archive is not the timeline of this backup: two recoveries or promotions used that \
@@ -380,6 +383,10 @@ impl PostgresError {
                 "choose a snapshot that starts after that segment, or take a backup if the original server is \
                  running; or recover only up to that point, using --lsn with that position or --accept-loss"
             }
+            Self::DamagedTail(_) => {
+                "recover from another controller's store (holdfastctl recover --from STORE --kit KIT), or use \
+                 --accept-loss to recover the WAL that is readable"
+            }
             Self::SharedTimeline(_) => {
                 "--immediate restores this backup without later WAL; an earlier snapshot (SOURCE@SNAPSHOT \
                  --latest) follows the archive. If this backup is of the production server, run: holdfastctl \
@@ -477,9 +484,11 @@ impl PostgresError {
 impl HasKind for PostgresError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::Bad(_) | Self::File { .. } | Self::EndedEarly { .. } | Self::BrokenWal(_) => {
-                ErrorKind::Corrupt
-            }
+            Self::Bad(_)
+            | Self::File { .. }
+            | Self::EndedEarly { .. }
+            | Self::BrokenWal(_)
+            | Self::DamagedTail(_) => ErrorKind::Corrupt,
             Self::MovedPart { .. } => ErrorKind::Partial,
             Self::Way(error) => error.kind(),
             Self::WalMissing { .. }

@@ -19,6 +19,8 @@ pub(super) struct Known {
     pub(super) histories: BTreeMap<TimelineId, TimelineHistory>,
     /// The one of `partials` that the backup holds itself.
     own_part: Option<Segment>,
+    /// The `partials` that come from a stream.
+    streamed: BTreeSet<Segment>,
 }
 
 impl Known {
@@ -49,11 +51,24 @@ impl Known {
                 Ok(WalFile::Backup { .. }) | Err(_) => {}
             }
         }
-        let partials = partials
-            .into_iter()
-            .map(|segment| (segment, partial_end(segment, &histories)));
+        let (mut ends, mut streamed) = (BTreeMap::new(), BTreeSet::new());
+        for segment in partials {
+            let file = journal.streamed_file(&WalFile::Partial(segment).to_string());
+            let stored = file
+                .is_none_or(|file| file.is_also_stored)
+                .then(|| partial_end(segment, &histories));
+            // A new timeline's stream repeats its parent's bytes. Until it has passed the fork, the parent's segment has more.
+            let history = histories.get(&segment.timeline());
+            let fork = history.and_then(|history| Some(history.branches().last()?.left_at));
+            let end = file
+                .map(|file| file.streamed.end)
+                .filter(|end| Some(*end) >= fork);
+            streamed.extend(end.map(|_| segment));
+            ends.extend(stored.max(end).map(|end| (segment, end)));
+        }
         Ok(Self {
-            partials: partials.collect(),
+            partials: ends,
+            streamed,
             segments,
             histories,
             own_part: None,
@@ -93,7 +108,14 @@ impl Known {
         if self.partials.get(&segment).is_none_or(|end| *end < stop) {
             self.partials.insert(segment, stop);
             self.own_part = Some(segment);
+            self.streamed.remove(&segment);
         }
+    }
+
+    /// Where an unfinished segment ends, if it comes from a stream.
+    pub(super) fn streamed_to(&self, segment: Segment) -> Option<Lsn> {
+        let end = self.partials.get(&segment).copied();
+        end.filter(|_| self.streamed.contains(&segment) && !self.has(segment))
     }
 
     /// Whether a whole segment is there.
@@ -114,7 +136,11 @@ impl Known {
         let histories = self.histories.keys().map(|timeline| WalFile::History(*timeline));
         let part = plan.part.map(|part| part.segment);
         let segments = on_way.iter().map(|segment| {
-            if !self.has(*segment) && part == Some(*segment) && self.own_part != part {
+            // The record at a target position may end in the next segment.
+            let is_next = part.is_none()
+                && plan.reaches.is_some_and(|last| last.number() < segment.number())
+                && self.streamed_to(*segment).is_some();
+            if is_next || (!self.has(*segment) && part == Some(*segment) && self.own_part != part) {
                 WalFile::Partial(*segment)
             } else {
                 WalFile::Segment(*segment)

@@ -3,6 +3,7 @@
 use super::{
     Manifest, Note, Plan, PostgresError, RecoverTo, Request, WAL, Way, files,
     made_elsewhere::{look_through, replayed},
+    streamed,
     wal_source::WalSource,
 };
 use crate::{BlobOpener, Result, Snapshot};
@@ -15,6 +16,7 @@ use std::{
 
 /// Who asks for the latest state must not get an older one in silence.
 pub(super) fn refuse_loss(plan: &Plan, way: &Way, to: &RecoverTo) -> Result<(), PostgresError> {
+    streamed::refuse_damaged_tail(to)?;
     let wanted = to.recovery.target == RecoveryTarget::Latest || way.is_open_ended;
     if wanted && !way.diverged.is_empty() {
         return Err(PostgresError::Diverged(way.diverged.named().join(", ")));

@@ -5,6 +5,7 @@
 //! aside as it is. So did those of earlier restores over the same cluster, which may have what this one has lost since.
 
 mod sort;
+mod streamed;
 
 pub(super) use sort::Sorted;
 
@@ -100,6 +101,7 @@ impl OldWal {
         let histories = known.histories.values();
         let switches: Vec<Switch> = histories.flat_map(TimelineHistory::switches).collect();
         let mut replaced = Sorted::default();
+        let diverged = self.drop_outdated(opener, journal, known)?;
         // What one directory has may go on from what another one has.
         loop {
             let before = self.follows.len();
@@ -124,6 +126,7 @@ impl OldWal {
             }
             if self.follows.len() == before {
                 replaced.diverged.extend(self.refused(opener, journal));
+                replaced.overwritten = diverged;
                 return Ok(replaced);
             }
         }

@@ -10,6 +10,7 @@ use super::{
     known::Known,
     old_wal::{self, OldWal, Sorted},
     server::Until,
+    streamed,
     target::{self, End, Lookup, Needed},
     timelines,
     wal_source::WalSource,
@@ -84,6 +85,8 @@ pub struct Way {
     pub(super) until: Option<Lsn>,
     /// Replay must get past the records that begin up to this position; none: past all.
     pub(super) needed_until: Option<Lsn>,
+    /// Replay includes every commit up to this time, according to a stream.
+    pub(super) complete_at: Option<UnixMillis>,
     /// Where timelines change on the way.
     pub(super) switches: Vec<Switch>,
     /// What the operator should know of it.
@@ -117,7 +120,8 @@ impl SegmentSet {
 /// # Errors
 /// Why the target cannot be reached from that backup.
 pub async fn way(to: &RecoverTo, backup: &Backup) -> Result<Way> {
-    let (reader, to, backup) = (to.journal.reader().clone(), to.clone(), backup.clone());
+    let to = to.with_streamed_segments(backup.manifest.wal_segment_size);
+    let (reader, backup) = (to.journal.reader().clone(), backup.clone());
     reader
         .blocking(move |opener| find(opener, &backup, &to, None, &AtomicBool::new(false)))
         .await
@@ -181,7 +185,9 @@ pub(super) fn find(
         partials: &known.partials,
         histories: &known.histories,
     };
-    let plan = plan_wal(range, archive, target, timeline).map_err(PostgresError::Way)?;
+    let mut plan = plan_wal(range, archive, target, timeline).map_err(PostgresError::Way)?;
+    streamed::adjust(&mut plan, &known, journal, target);
+    notes.extend(streamed::tail_note(to));
     // A promotion must not take the number of a timeline that was given up unarchived: there may be backups of it. A standby would
     // follow such a history.
     if let (Some(old_wal), RecoveryMode::Primary) = (old_wal, to.recovery.mode) {
@@ -231,7 +237,7 @@ pub(super) fn find(
     let (left_aside, cut_off) = left((plan.timeline, needed.reaches), &old, &taken_over, |segment| {
         old_wal.is_some_and(|old| old.is_ready(segment))
     });
-    let mut diverged = &left_aside & &old.diverged;
+    let mut diverged = &(&left_aside & &old.diverged) | &old.overwritten;
     diverged.retain(|segment| segment.timeline() >= plan.timeline);
     Ok(Way {
         recovery: Recovery {
@@ -243,8 +249,9 @@ pub(super) fn find(
         needed_until: if ends_with_backup {
             manifest.stop_lsn.checked_sub(1)
         } else {
-            found.reached
+            found.reached.or(streamed::last_byte(needed.part, &known))
         },
+        complete_at: streamed::complete_at(&plan, &known, to),
         switches: switches.filter(|switch| switch.at > manifest.start_lsn).collect(),
         notes,
         timeline: plan.timeline,

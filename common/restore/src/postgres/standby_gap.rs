@@ -38,6 +38,7 @@ pub struct StandbyGap {
 /// # Errors
 /// If the standby's `pg_wal` or the archive cannot be read.
 pub async fn standby_gap(journal: Journal, standby: StandbyPosition) -> Result<StandbyGap> {
+    let journal = journal.with_streamed_segments(standby.segment_size);
     let reader = journal.reader().clone();
     reader
         .blocking(move |opener| compare(opener, &journal, &standby))
@@ -63,7 +64,11 @@ fn compare(opener: &mut BlobOpener, journal: &Journal, standby: &StandbyPosition
         let last = last_commit(opener, wal, &archived, later, Lsn::ZERO)?;
         missing_until = missing_until.max(last.filter(|at| *at > standby.replayed_until));
     }
-    let newest = journal.files().iter().max_by_key(|(_, file)| file.kept_at);
+    let stored = journal
+        .files()
+        .iter()
+        .filter(|(name, _)| journal.streamed_file(name).is_none());
+    let newest = stored.max_by_key(|(_, file)| file.kept_at);
     Ok(StandbyGap {
         missing_until,
         taken_timeline: next.filter(|timeline| archived.histories.contains(timeline)),

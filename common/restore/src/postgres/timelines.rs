@@ -18,7 +18,8 @@ const SEARCHED_MAX: usize = 32;
 /// # Errors
 /// `Conflict` when two timelines ran side by side; those of reading the archive.
 pub async fn followed(to: &RecoverTo, backup: &Backup) -> Result<Option<TimelineHistory>> {
-    let (reader, to, backup) = (to.journal.reader().clone(), to.clone(), backup.clone());
+    let to = to.with_streamed_segments(backup.manifest.wal_segment_size);
+    let (reader, backup) = (to.journal.reader().clone(), backup.clone());
     let find = move |opener: &mut BlobOpener| {
         let mut known = Known::of(opener, &to.journal, backup.manifest.wal_segment_size, &[])?;
         let wal = WalSource {

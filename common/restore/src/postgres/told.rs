@@ -44,7 +44,9 @@ impl PostgresReport {
             damaged_count: manifest.damaged_count,
             damaged: damaged.collect(),
             replayed: complete.then(|| v1::ReplayedWal {
-                until: last_commit_at.unwrap_or_else(|| backup.checkpoint_at()),
+                until: last_commit_at
+                    .unwrap_or_else(|| backup.checkpoint_at())
+                    .max(way.as_ref().and_then(|way| way.complete_at).unwrap_or(0)),
                 backup_started_at: manifest.started_at_ms,
                 from_standby: backup.is_of_standby,
             }),

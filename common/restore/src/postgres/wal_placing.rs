@@ -40,6 +40,12 @@ pub(super) fn place(
             ));
         }
         fs::renameat(wal, &temporary, wal, to).map_err(failed("rename", name.as_bytes()))?;
+        if journal.streamed_file(name).is_some() && to != name.as_str() {
+            // Otherwise the server would archive the padded file as a finished segment.
+            let done = format!("archive_status/{to}.done");
+            open_below(wal, done.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
+                .map_err(failed("create", done.as_bytes()))?;
+        }
         placed(len)?;
     }
     Ok(())

@@ -40,10 +40,17 @@ impl WalSource<'_> {
 
     /// When it was written to last: after a backlog, long before it was archived.
     pub(super) fn written_at(&self, segment: Segment) -> Result<Option<UnixMillis>> {
-        match (self.local(segment), self.archived(segment)) {
-            (None, Some(name)) => self.journal.written_at(&name),
-            _ => Ok(self.closed_at(segment)),
-        }
+        let written_at = match (self.local(segment), self.archived(segment)) {
+            (None, Some(name)) => self.journal.written_at(&name)?,
+            _ => self.closed_at(segment),
+        };
+        // Heartbeats show that nothing was written after it.
+        let is_unfinished = self
+            .journal
+            .streamed_file(&WalFile::Partial(segment).to_string())
+            .is_some();
+        let idle_until = self.journal.added_wal().complete_at(segment);
+        Ok(written_at.max(idle_until.filter(|_| !is_unfinished || self.local(segment).is_some())))
     }
 
     /// Writes its content; nothing if it is not there.

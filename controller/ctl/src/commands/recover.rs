@@ -164,7 +164,7 @@ fn recover_to(
 ) -> Result<Option<RecoverTo>> {
     let journal = recovery.journal(snapshot);
     let Some(target) = target else {
-        if args.files.paths.is_empty() && !journal.files().is_empty() {
+        if args.files.paths.is_empty() && journal.has_wal() {
             message!(
                 "note: restoring the state at the end of that backup; the store also has archived WAL: use --latest to replay all of \
                  it, or --at TIME"

@@ -11,6 +11,8 @@ pub(in super::super) struct Sorted {
     pub(in super::super) follow: BTreeSet<Segment>,
     /// They go on from a segment that has another content in the archive: another history of the same cluster.
     pub(in super::super) diverged: BTreeSet<Segment>,
+    /// They have other commits than the streamed segment of the same name.
+    pub(in super::super) overwritten: BTreeSet<Segment>,
     /// Nothing leads to them.
     pub(in super::super) apart: BTreeSet<Segment>,
 }
@@ -132,6 +134,7 @@ mod tests {
             follow,
             diverged,
             apart,
+            overwritten: _,
         } = sort(&local, &[], archived, |_| false, |_| Ok(Some(same))).unwrap();
         [follow, diverged, apart].map(|set| set.into_iter().map(Segment::number).collect())
     }

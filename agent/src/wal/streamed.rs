@@ -1,0 +1,266 @@
+//! Finds and assembles a segment that was streamed but not finished. Nothing is cached, because it may grow at any time.
+
+use super::archive::wire;
+use crate::{
+    error::{AgentError, Result},
+    remote::data_client,
+    state::State,
+};
+use async_trait::async_trait;
+use holdfast_core::{ErrorKind, HasKind as _, RANGE_ENTRY_PREFIX, SnapshotId, SourceRef, StreamId};
+use holdfast_net::{Fault, client::Connection};
+use holdfast_postgres::{Lsn, Segment, SegmentSize, StreamedSegment, StreamedWal, TimelineId, WalFile};
+use holdfast_proto::v1::{self, BrowseJournalRequest, FindJournalRequest};
+use holdfast_repo::{Root, VaultKeys};
+use holdfast_restore::{
+    ChunkReader, GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, TailState, open_root,
+    read_tail,
+};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// The most range entries of one timeline that are listed: more than a year's worth.
+const ENTRIES_MAX: usize = 300_000;
+
+/// What the journal has under a name that was not archived a moment ago.
+pub(super) enum Lookup {
+    /// Nothing.
+    Absent,
+    /// The segment has been finished since.
+    Finished(v1::JournalFile),
+    /// Its beginning, and the journal that contains it.
+    Streamed(Box<Journal>, StreamedSegment),
+}
+
+/// The journal of one source at the controllers.
+pub(super) struct Streams<'a> {
+    pub state: &'a State,
+    /// At least one.
+    pub connections: Vec<Connection>,
+    pub source: &'a SourceRef,
+}
+
+impl Streams<'_> {
+    /// Looks for a segment in the stream of its timeline.
+    ///
+    /// # Errors
+    /// `Corrupt` if WAL is missing or damaged where the answer would end a recovery, unless `accept_loss` is set.
+    pub async fn find(&self, name: &str, accept_loss: bool) -> Result<Lookup> {
+        let Ok(timeline) = Segment::parse(name, SegmentSize::MIN).map(Segment::timeline) else {
+            return Ok(Lookup::Absent);
+        };
+        let journal = self.journal(timeline).await?;
+        let (wal, streams) = (journal.streamed_wal(), journal.streams());
+        let damage = streams
+            .tail_warning()
+            .filter(|_| matches!(streams.tail_state(), TailState::Damaged(_)));
+        // After the tail, so that a finished segment whose frames were trimmed is not missed.
+        let later = self.browse(&previous_name(name)).await?.files;
+        if let Some(finished) = later.iter().find(|file| file.name == name) {
+            return Ok(Lookup::Finished(finished.clone()));
+        }
+        if wal.is_empty() && damage.is_none() {
+            return Ok(Lookup::Absent);
+        }
+        let size = match journal.streamed_segment_size(timeline).await.map_err(lift)? {
+            Some(size) => Some(size),
+            None => later.iter().find_map(segment_of).map(Segment::size),
+        };
+        let segment = size.and_then(|size| Segment::parse(name, size).ok());
+        let streamed = segment.and_then(|segment| wal.segment(segment));
+        let is_followed = |segment: Segment| {
+            let mut finished = later.iter().filter_map(segment_of);
+            finished.any(|other| other.timeline() == timeline && other > segment)
+        };
+        let problem = match (segment, streamed) {
+            (_, Some(streamed)) if streamed.is_whole() => None,
+            (_, Some(streamed))
+                if continues(&wal, timeline, streamed.end) || is_followed(streamed.segment) =>
+            {
+                Some(missing(name, streamed.end))
+            }
+            (Some(segment), None)
+                if continues(&wal, timeline, segment.start()) && self.has_previous(&wal, segment).await? =>
+            {
+                Some(missing(name, segment.start()))
+            }
+            _ => damage,
+        };
+        if let Some(problem) = problem.filter(|_| !accept_loss) {
+            return Err(AgentError::Server {
+                action: "fetch WAL",
+                message: format!(
+                    "{problem}. Recover from a later snapshot, or pass --accept-loss to `wal fetch` to end the \
+                     recovery there"
+                ),
+                kind: ErrorKind::Corrupt,
+            });
+        }
+        // A new timeline's stream repeats its parent's bytes. Until it has passed the fork, the parent's segment has more.
+        let fork = journal.timeline_start(timeline).await.map_err(lift)?;
+        Ok(match streamed.filter(|streamed| Some(streamed.end) >= fork) {
+            Some(streamed) => Lookup::Streamed(Box::new(journal), streamed),
+            None => Lookup::Absent,
+        })
+    }
+
+    /// Whether any WAL was streamed into the journal.
+    pub async fn exist(&self) -> Result<bool> {
+        let tail = read_tail(self.connection()?, self.source, None)
+            .await
+            .map_err(lift)?;
+        Ok(!tail.frames.is_empty() || !self.browse(RANGE_ENTRY_PREFIX).await?.files.is_empty())
+    }
+
+    /// The tail, and the range entries and history of one timeline.
+    async fn journal(&self, timeline: TimelineId) -> Result<Journal> {
+        let tail = read_tail(self.connection()?, self.source, None)
+            .await
+            .map_err(lift)?;
+        let prefix = entry_prefix(StreamId(u64::from(timeline.get())));
+        let (mut listed, mut after) = (Vec::new(), prefix.clone());
+        loop {
+            let page = self.browse(&after).await?;
+            let last = page.files.last().map(|file| file.name.clone());
+            listed.extend(
+                page.files
+                    .into_iter()
+                    .filter(|file| file.name.starts_with(&prefix)),
+            );
+            match last.filter(|last| page.more && last.starts_with(&prefix)) {
+                Some(last) if listed.len() <= ENTRIES_MAX => after = last,
+                Some(_) => {
+                    return Err(AgentError::Invalid(format!(
+                        "timeline {timeline} of {} has more than {ENTRIES_MAX} range entries; set `keep` in its policy",
+                        self.source
+                    )));
+                }
+                None => break,
+            }
+        }
+        if timeline != TimelineId::FIRST {
+            listed.extend(self.file(WalFile::History(timeline)).await?);
+        }
+        let mut files = BTreeMap::new();
+        for file in listed {
+            let page = SnapshotId::try_from(&file.page[..])
+                .map_err(|error| AgentError::Invalid(error.to_string()))?;
+            let known = JournalFile {
+                len: file.len,
+                page,
+                kept_at: file.kept_at,
+            };
+            files.insert(file.name, known);
+        }
+        let keys = &self.state.keys;
+        let blobs = GrpcSource::new(self.connections.clone(), self.state.membership.vault).map_err(lift)?;
+        let roots = Pages {
+            connection: self.connection()?,
+            keys: Arc::clone(keys),
+        };
+        let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(keys));
+        Ok(Journal::new(self.source.clone(), files, Arc::new(roots), reader).with_tail(Arc::new(tail), None))
+    }
+
+    /// Whether a recovery can have come from the journal to this segment. Otherwise it precedes the journal, and is in a backup.
+    async fn has_previous(&self, wal: &StreamedWal, segment: Segment) -> Result<bool> {
+        let Some(previous) = segment.size().segment_before(segment.timeline(), segment.start()) else {
+            return Ok(false);
+        };
+        Ok(wal.segment(previous).is_some() || self.file(WalFile::Segment(previous)).await?.is_some())
+    }
+
+    async fn file(&self, name: WalFile) -> Result<Option<v1::JournalFile>> {
+        let request = FindJournalRequest {
+            source: Some(wire(self.source)),
+            names: vec![name.to_string()],
+            with_tails: false,
+        };
+        let answer = data_client(self.connection()?).find_journal(request).await;
+        Ok(answer.map_err(Fault::from)?.into_inner().files.pop())
+    }
+
+    async fn browse(&self, after: &str) -> Result<v1::BrowseJournalResponse> {
+        let request = BrowseJournalRequest {
+            source: Some(wire(self.source)),
+            after: after.to_owned(),
+            generation: None,
+        };
+        let answer = data_client(self.connection()?).browse_journal(request).await;
+        Ok(answer.map_err(Fault::from)?.into_inner())
+    }
+
+    fn connection(&self) -> Result<Connection> {
+        let first = self.connections.first().cloned();
+        first.ok_or_else(|| AgentError::Internal("not connected".into()))
+    }
+}
+
+/// Whether a timeline's stream is known to continue beyond a position.
+fn continues(wal: &StreamedWal, timeline: TimelineId, position: Lsn) -> bool {
+    wal.end(timeline).is_some_and(|(end, _)| end > position)
+}
+
+fn missing(name: &str, from: Lsn) -> String {
+    format!("WAL from {from} in segment {name} is missing from the journal, although later WAL is stored")
+}
+
+/// A name that sorts just before a segment's, so that a listing begins with that segment.
+fn previous_name(name: &str) -> String {
+    let mut before = name.to_owned();
+    let last = before
+        .pop()
+        .and_then(|last| char::from_u32(u32::from(last).checked_sub(1)?));
+    before.extend(last);
+    before.push('~');
+    before
+}
+
+/// The beginning of the names of a stream's range entries.
+fn entry_prefix(stream: StreamId) -> String {
+    format!("{RANGE_ENTRY_PREFIX}{:016x}.", stream.0)
+}
+
+fn segment_of(file: &v1::JournalFile) -> Option<Segment> {
+    Segment::parse(&file.name, SegmentSize::new(file.len).ok()?).ok()
+}
+
+pub(super) fn lift(error: RestoreError) -> AgentError {
+    AgentError::Remote(Fault::new(error.kind(), error.to_string()))
+}
+
+/// Pages from the controllers.
+struct Pages {
+    connection: Connection,
+    keys: Arc<VaultKeys>,
+}
+
+#[async_trait]
+impl JournalRoots for Pages {
+    async fn root(&self, page: SnapshotId) -> std::result::Result<Root, RestoreError> {
+        let (root, _) = GrpcSource::root(self.connection.clone(), page).await?;
+        open_root(&root, &self.keys)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listings_begin_with_the_wanted_names() {
+        for (before, name) in [
+            ("000000010000000000000009.partial", "00000001000000000000000A"),
+            ("00000001000000000000000F.partial", "000000010000000000000010"),
+        ] {
+            let after = previous_name(name);
+            assert!(before < after.as_str() && after.as_str() < name, "{after}");
+        }
+        let range = holdfast_core::StreamRange {
+            stream: StreamId(26),
+            start: 1,
+            end: 2,
+            last_time: 3,
+        };
+        assert!(range.entry_name().starts_with(&entry_prefix(range.stream)));
+    }
+}
