@@ -8,6 +8,7 @@ use crate::{
     postgres::Staging,
     restore_service::RestoreService,
     state::State,
+    supervisor::Supervisor,
     wal::{self, Archives},
 };
 use holdfast_core::{
@@ -39,6 +40,9 @@ use tokio_util::sync::CancellationToken;
 
 /// How long jobs may take to stop when the agent is told to.
 const STOP_PATIENCE: Duration = Duration::from_secs(8);
+
+/// The components that the control stream serves.
+type Parts<'a> = (&'a State, &'a Jobs, &'a Archives, &'a Supervisor);
 
 /// Serves until SIGTERM, with the configuration that was read from a file. Restores go to a service, where there is one.
 ///
@@ -98,6 +102,12 @@ async fn serve(
         &metrics,
         stop.clone(),
     )?;
+    let followers = Supervisor::start(
+        archives.journals().clone(),
+        jobs.settings(),
+        &metrics,
+        stop.clone(),
+    );
     let wal = match &config.socket {
         Some(socket) => Some(wal::serve(
             socket,
@@ -131,7 +141,8 @@ async fn serve(
                 let began = tokio::time::Instant::now();
                 let mut settings = jobs.settings();
                 let hello = hello(&state, &settings.borrow_and_update(), boot_id);
-                let ended = hold_stream(connection, hello, settings, (&state, &jobs, &archives), &stop).await;
+                let parts = (&*state, &jobs, &archives, &followers);
+                let ended = hold_stream(connection, hello, settings, parts, &stop).await;
                 // It held for longer than we had waited for it: a new trouble, not the old one.
                 if began.elapsed() > pause {
                     pause = RECONNECT_PAUSE.0;
@@ -159,7 +170,7 @@ async fn serve(
         }
         pause = (pause * 2).min(RECONNECT_PAUSE.1);
     }
-    jobs.stop(STOP_PATIENCE).await;
+    tokio::join!(jobs.stop(STOP_PATIENCE), followers.stopped());
     if let Some(wal) = wal {
         let _ = tokio::time::timeout(STOP_PATIENCE, wal).await;
     }
@@ -235,10 +246,10 @@ async fn hold_stream(
     connection: Connection,
     hello: AgentHello,
     mut settings: watch::Receiver<Arc<Config>>,
-    parts: (&State, &Jobs, &Archives),
+    parts: Parts<'_>,
     stop: &CancellationToken,
 ) -> std::result::Result<(), Fault> {
-    let (_, jobs, archives) = parts;
+    let (_, jobs, archives, followers) = parts;
     let (outbox, messages) = mpsc::channel(OUTBOX_LEN + 1);
     let hello = AgentHello {
         jobs: jobs.known(),
@@ -255,6 +266,7 @@ async fn hold_stream(
     let mut stream = call?.into_inner();
     let mut queues = archives.changes();
     let mut standbys = jobs.standbys.changes();
+    let mut reports = followers.changes();
     let mut requests = tokio::time::interval(on_change::REQUEST_INTERVAL);
     requests.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -263,11 +275,18 @@ async fn hold_stream(
             // The controllers know what is allowed here from the first message of a stream.
             Ok(()) = settings.changed() => return Ok(()),
             Ok(()) = queues.changed() => {
-                tell_queues(jobs, archives, 0, &outbox);
+                tell_queues(parts, 0, &outbox);
                 continue;
             }
             Ok(()) = standbys.changed() => {
-                tell_queues(jobs, archives, 0, &outbox);
+                tell_queues(parts, 0, &outbox);
+                continue;
+            }
+            Ok(()) = reports.changed() => {
+                // Half of the outbox is left for the results of jobs.
+                if outbox.capacity() > OUTBOX_LEN / 2 {
+                    tell_queues(parts, 0, &outbox);
+                }
                 continue;
             }
             _ = requests.tick() => {
@@ -284,9 +303,11 @@ async fn hold_stream(
 }
 
 /// Says what waits here. A stream that takes nothing loses it: who asked then knows that he does not know.
-fn tell_queues(jobs: &Jobs, archives: &Archives, question: u64, outbox: &mpsc::Sender<AgentMessage>) {
+fn tell_queues(parts: Parts<'_>, question: u64, outbox: &mpsc::Sender<AgentMessage>) {
+    let (_, jobs, archives, followers) = parts;
     let mut report = archives.report(question);
     report.standbys = jobs.standbys.current();
+    report.followers = followers.reports();
     let _ = outbox.try_send(AgentMessage {
         body: Some(agent_message::Body::Queues(report)),
     });
@@ -302,25 +323,23 @@ fn request_backups(jobs: &Jobs, outbox: &mpsc::Sender<AgentMessage>) {
     }
 }
 
-fn receive(
-    message: ControllerMessage,
-    (state, jobs, archives): (&State, &Jobs, &Archives),
-    outbox: &mpsc::Sender<AgentMessage>,
-) {
+fn receive(message: ControllerMessage, parts: Parts<'_>, outbox: &mpsc::Sender<AgentMessage>) {
     use controller_message::Body;
+    let (state, jobs, archives, followers) = parts;
     match message.body {
         Some(Body::Welcome(welcome)) => {
+            state.clock.observe(welcome.now);
             state.learn_addresses(&welcome.addresses);
             tracing::info!("connected to the controllers");
             notify::status("connected to the controllers");
             jobs.attach(outbox.clone());
-            tell_queues(jobs, archives, 0, outbox);
+            tell_queues(parts, 0, outbox);
             archives.confirm_tails();
         }
         Some(Body::Addresses(told)) => state.learn_addresses(&told.addresses),
-        Some(Body::AskQueues(asked)) => tell_queues(jobs, archives, asked.question, outbox),
+        Some(Body::AskQueues(asked)) => tell_queues(parts, asked.question, outbox),
         Some(Body::Watch(sources)) => jobs.watches.configure(sources, &jobs.settings()),
-        Some(Body::Follow(_)) => {}
+        Some(Body::Follow(list)) => followers.configure(list),
         Some(Body::Keys(grant)) => {
             // If the outbox is full, the controllers repeat the grant.
             let _ = outbox.try_send(AgentMessage {

@@ -14,7 +14,7 @@ mod writer;
 
 pub(crate) use command::config::check_environment;
 pub use command::config::{CommandConfig, HooksConfig, Interval};
-pub use interface::{Capture, SourceKind};
+pub use interface::{Capture, Follower, SourceKind};
 pub use writer::SnapshotWriter;
 
 use crate::{

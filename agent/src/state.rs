@@ -1,10 +1,15 @@
 //! What an agent keeps on its disk: who it is, its vault's keys, and what it last saw.
 
+mod clock;
 mod journal;
+mod published;
 mod rotation;
 mod servers;
 
+pub use published::Published;
+
 use crate::error::{AgentError, Result};
+use clock::ControllerClock;
 use holdfast_core::{ClusterId, JobId, Name, SourceRef, VaultId};
 use holdfast_net::{
     client::{Addresses, merged},
@@ -121,6 +126,10 @@ pub struct State {
     journals: Mutex<HashMap<SourceRef, Arc<JournalHead>>>,
     /// The PostgreSQL sources whose servers are watched.
     pub(crate) servers: Servers,
+    /// The controllers' clock.
+    pub(crate) clock: ControllerClock,
+    /// What running followers offer to backup jobs.
+    pub followers: Published,
     /// Held so that no second process runs on the same state; not by those that only read it.
     _lock: Option<OwnedFd>,
 }
@@ -227,6 +236,8 @@ impl State {
             seen: Mutex::default(),
             journals: Mutex::default(),
             servers: Servers::read(dir),
+            clock: ControllerClock::default(),
+            followers: Published::default(),
             _lock: None,
         })
     }

@@ -20,7 +20,6 @@ mod past_cache;
 mod places;
 mod protocol;
 mod queue;
-mod sealing;
 mod server;
 mod spool;
 mod spooled;

@@ -2,6 +2,7 @@
 
 mod admission;
 mod dispatch;
+mod followed;
 mod hub;
 
 pub(crate) use admission::held_back;

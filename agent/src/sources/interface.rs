@@ -1,7 +1,7 @@
 //! The traits that a source kind implements. Sessions, leases and commits are handled for it.
 
 use super::writer::SnapshotWriter;
-use crate::{engine::Outcome, error::Result, jobs::JobContext};
+use crate::{engine::Outcome, error::Result, follow::FollowerContext, jobs::JobContext};
 use async_trait::async_trait;
 use holdfast_core::SourceRef;
 use holdfast_proto::v1::{CheckFinding, StreamPosition};
@@ -16,6 +16,24 @@ pub trait SourceKind: Send + Sync {
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
         self.prepare(context, source).await?.finish(false).await;
         Ok(Vec::new())
+    }
+
+    /// The task that writes the source's stream to its journal, if the kind has one.
+    fn follower(&self) -> Option<Box<dyn Follower>> {
+        None
+    }
+}
+
+/// Copies a source's changes to its journal as they happen.
+#[async_trait]
+pub trait Follower: Send + Sync {
+    /// Follows the source until `context.stop` is cancelled or an error occurs. After an error it is called again, and must resume
+    /// from the journal. The caller flushes and closes the writer.
+    async fn run(&self, context: &FollowerContext) -> Result<()>;
+
+    /// Releases resources at the source once it is deleted or no longer followed. It is retried until it succeeds.
+    async fn clean_up(&self, _context: &FollowerContext) -> Result<()> {
+        Ok(())
     }
 }
 

@@ -5,33 +5,28 @@ mod drain;
 mod judging;
 mod monitor;
 mod page_room;
-mod session;
 mod spooling;
 mod unfinished;
 
 pub(super) use spooling::Spooling;
 
-use super::{
-    cluster_files::{Candidate, ClusterFiles, Stamp},
-    sealing::{SealedFile, Sealing},
-};
+use super::cluster_files::{Candidate, ClusterFiles, Stamp};
 use crate::{
     error::{AgentError, Result},
-    limits::JobLimits,
-    remote::{GrpcRemote, data_client},
+    journal::{Journal, Opened, Sealing, Session, blocking, is_over, wire},
+    remote::data_client,
     state::State,
 };
-use holdfast_core::{ErrorKind, HasKind as _, HostLimits, SourceRef, limits::JOURNAL_PAGE_FILES};
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::JOURNAL_PAGE_FILES};
 use holdfast_net::{
     Fault,
-    client::{ClientTls, ConnectOptions, Connection, connect},
+    client::{ClientTls, ConnectOptions, connect},
 };
-use holdfast_postgres::{TimelineId, WalFile};
-use holdfast_proto::v1::{AppendJournalResponse, FindJournalRequest, FindJournalResponse, JournalFile};
+use holdfast_postgres::{SystemId, TimelineId, WalFile};
+use holdfast_proto::v1::{AppendJournalResponse, FindJournalRequest, FindJournalResponse};
 use monitor::Monitor;
 use page_room::PageRoom;
 use parking_lot::Mutex;
-use session::{Opened, Upload, close};
 use std::{
     collections::HashMap,
     path::PathBuf,
@@ -41,7 +36,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{sync::Mutex as AsyncMutex, time::Instant};
+use tokio::time::Instant;
 
 /// Files that the server has ready and that are taken along.
 const READY_MAX: usize = JOURNAL_PAGE_FILES - 1;
@@ -60,9 +55,6 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Longest wait for a question that is not repeated.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long an upload waits for controllers that are away: the server, or the spool's drain, tries again.
-const INTERRUPTION: Duration = Duration::from_secs(25);
-
 /// Keeps files of one source, one page at a time.
 pub(super) struct Archive {
     source: SourceRef,
@@ -73,8 +65,7 @@ pub(super) struct Archive {
     ahead: Mutex<HashMap<WalFile, Stamp>>,
     /// The timeline whose history is kept, or is not there.
     history: Mutex<Option<TimelineId>>,
-    /// Who holds it appends.
-    turn: AsyncMutex<Option<Opened>>,
+    journal: Arc<Journal>,
     /// How much goes into the next page.
     room: PageRoom,
     /// Where the server's files are, as the last client named them. None is kept open: their disk may be taken away.
@@ -94,21 +85,19 @@ pub(super) struct Archive {
 impl Archive {
     /// `allow` are directories that may be read.
     pub fn new(
-        source: SourceRef,
-        state: Arc<State>,
-        tls: ClientTls,
+        journal: Arc<Journal>,
         sealing: Sealing,
         allow: Vec<PathBuf>,
         spooling: Option<Spooling>,
     ) -> Self {
         Self {
-            source,
-            state,
-            tls,
+            source: journal.source.clone(),
+            state: Arc::clone(&journal.state),
+            tls: journal.tls.clone(),
             sealing,
             ahead: Mutex::default(),
             history: Mutex::default(),
-            turn: AsyncMutex::new(None),
+            journal,
             room: PageRoom::new(),
             place: Mutex::default(),
             allow,
@@ -182,7 +171,7 @@ impl Archive {
         {
             return Ok(());
         }
-        let mut turn = self.turn.lock().await;
+        let mut turn = self.journal.turn.lock().await;
         if self.was_ahead(&wanted) {
             return Ok(());
         }
@@ -270,83 +259,36 @@ impl Archive {
         files: &Arc<ClusterFiles>,
         batch: &Arc<Vec<Candidate>>,
     ) -> Result<()> {
-        let system_id = files.cluster.system_id;
-        if turn
-            .as_ref()
-            .is_some_and(|open| open.system_id != system_id || open.is_over())
-        {
-            *turn = None;
-        }
-        let open = match turn {
-            Some(open) => open,
-            None => turn.insert(self.open(system_id).await?),
-        };
+        let open = self.open(turn, files.cluster.system_id).await?;
         let names = batch.iter().map(|file| file.name.to_string()).collect();
-        let known = self.known(&open.connections[0], names).await?;
+        let known = self.journal.known(&open.connections[0], names).await?;
         let new = self.judge(open, files, &known, batch).await?;
         if new.is_empty() {
             return Ok(());
         }
         tracing::debug!(target: "holdfast::phase", phase = "wal-seal");
         let begun = Instant::now();
-        let sealed = self.seal(open, batch, &new).await?;
+        let sealed = self
+            .journal
+            .upload(open, &self.sealing, Arc::clone(batch), new.clone())
+            .await?;
         tracing::debug!(target: "holdfast::phase", phase = "wal-append");
-        let answer = self.append(open, &sealed).await?;
-        open.used = Instant::now();
+        let answer = self.journal.append(open, &sealed).await?;
         tracing::debug!(target: "holdfast::phase", phase = "wal-kept");
         let bytes = new.iter().map(|at| batch[*at].len).sum();
         self.room.was_kept(bytes, begun.elapsed());
         self.note(batch, &new, &answer)
     }
 
-    /// What the journal holds of these names.
-    async fn known(
-        &self,
-        connection: &Connection,
-        names: Vec<String>,
-    ) -> Result<HashMap<String, JournalFile>> {
-        let request = FindJournalRequest {
-            source: Some(wire(&self.source)),
-            names,
-            with_tails: false,
-        };
-        let answer = data_client(connection.clone())
-            .find_journal(request)
-            .await
-            .map_err(Fault::from)?
-            .into_inner();
-        Ok(answer
-            .files
-            .into_iter()
-            .map(|file| (file.name.clone(), file))
-            .collect())
-    }
-
-    async fn seal(
-        &self,
-        open: &Opened,
-        batch: &Arc<Vec<Candidate>>,
-        new: &[usize],
-    ) -> Result<Vec<SealedFile>> {
-        let remote = GrpcRemote::new(
-            tokio::runtime::Handle::current(),
-            open.connections.clone(),
-            open.session.clone(),
-            self.state.membership.vault,
-            true,
-            Arc::new(JobLimits::new(&HostLimits::default())),
-            open.over(),
-        )
-        .within(INTERRUPTION);
-        let (sealing, batch, new) = (self.sealing.clone(), Arc::clone(batch), new.to_vec());
-        let upload = Upload::begin(open);
-        let sealed = blocking(move || {
-            let chosen: Vec<&Candidate> = new.iter().map(|at| &batch[*at]).collect();
-            sealing.send(&chosen, &remote)
-        })
-        .await;
-        upload.end();
-        sealed
+    /// The open session for WAL of that cluster, or a new one.
+    async fn open<'a>(&self, turn: &'a mut Option<Opened>, system_id: SystemId) -> Result<&'a Session> {
+        let open = self.journal.open(turn, system_id.0).await?;
+        if self.generation.swap(open.generation, Ordering::Relaxed) != open.generation {
+            // The journal was reset: it has none of these.
+            self.ahead.lock().clear();
+            *self.history.lock() = None;
+        }
+        Ok(open)
     }
 
     /// Remembers what was taken along; the first file's outcome is the answer.
@@ -372,16 +314,6 @@ impl Archive {
         }
         first
     }
-
-    /// Closes the session because the agent ends.
-    pub async fn close(&self) {
-        self.close_spool().await;
-        if let Ok(mut turn) = self.turn.try_lock()
-            && let Some(open) = turn.take()
-        {
-            close(&open, "the agent is shutting down").await;
-        }
-    }
 }
 
 /// Asks the controllers about a source, once and briefly.
@@ -406,11 +338,6 @@ pub(super) async fn find_source(
     answer.unwrap_or_else(|_| Err(Fault::new(ErrorKind::Timeout, "no controller is responding").into()))
 }
 
-/// Whether another session could do what this one cannot.
-fn is_over(error: &AgentError) -> bool {
-    matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Interrupted)
-}
-
 fn divergent(source: &SourceRef, name: WalFile) -> AgentError {
     AgentError::Server {
         action: "archive WAL",
@@ -423,13 +350,6 @@ fn divergent(source: &SourceRef, name: WalFile) -> AgentError {
     }
 }
 
-pub(super) fn wire(source: &SourceRef) -> holdfast_proto::v1::SourceRef {
-    holdfast_proto::v1::SourceRef {
-        agent: source.agent.to_string(),
-        source: source.source.to_string(),
-    }
-}
-
 async fn one(files: &Arc<ClusterFiles>, name: WalFile) -> Result<Candidate> {
     let opened = candidates(Arc::clone(files), vec![name]).await?.pop();
     opened.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?
@@ -439,11 +359,4 @@ async fn one(files: &Arc<ClusterFiles>, name: WalFile) -> Result<Candidate> {
 async fn candidates(files: Arc<ClusterFiles>, names: Vec<WalFile>) -> Result<Vec<Result<Candidate>>> {
     debug_assert!(names.len() <= JOURNAL_PAGE_FILES);
     blocking(move || Ok(names.into_iter().map(|name| files.candidate(name)).collect())).await
-}
-
-/// Runs what may wait for a disk on a thread that may.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| AgentError::Internal(error.to_string()))?
 }

@@ -3,13 +3,13 @@
 use super::{
     archive::{Archive, Spooling, find_source},
     queue::{Alert, Gauges, Waiting},
-    sealing::Sealing,
     spool::Spool,
     tail::Tail,
 };
 use crate::{
     config::Config,
     error::{AgentError, Result},
+    journal::{Journals, Sealing},
     postgres::archiving_section,
     state::{State, source_called},
 };
@@ -42,6 +42,7 @@ struct Inner {
     tls: ClientTls,
     stop: CancellationToken,
     archives: Mutex<BTreeMap<SourceRef, Arc<Archive>>>,
+    journals: Journals,
     gauges: Gauges,
     changes: watch::Sender<u64>,
 }
@@ -64,6 +65,7 @@ impl Archives {
     ) -> Result<Self> {
         let this = Self {
             inner: Arc::new(Inner {
+                journals: Journals::new(Arc::clone(&state), tls.clone()),
                 state,
                 config,
                 tls,
@@ -79,6 +81,11 @@ impl Archives {
         let watched = this.clone();
         tokio::spawn(async move { watched.watch().await });
         Ok(this)
+    }
+
+    /// The journal sessions, which followers must share with the archives.
+    pub(crate) fn journals(&self) -> &Journals {
+        &self.inner.journals
     }
 
     /// The archive of a source.
@@ -152,8 +159,9 @@ impl Archives {
     /// Ends all of them, because the agent ends.
     pub async fn close(&self) {
         for archive in self.all() {
-            archive.close().await;
+            archive.close_spool().await;
         }
+        self.inner.journals.close().await;
     }
 
     /// Learns from the controllers which section a source has, unless that is known. Without an answer its name decides.
@@ -268,12 +276,7 @@ impl Inner {
     }
 
     fn make(&self, source: &SourceRef) -> Result<Arc<Archive>> {
-        let pipeline = &self.config.pipeline;
-        let sealing = Sealing {
-            keys: Arc::clone(&self.state.keys),
-            level: pipeline.levels().segments,
-            workers: pipeline.workers(),
-        };
+        let sealing = Sealing::for_wal(Arc::clone(&self.state.keys), &self.config);
         let section = archiving_section(&self.config, &self.state, source);
         let limit = section
             .and_then(|(_, section)| section.spool)
@@ -287,11 +290,8 @@ impl Inner {
         } else {
             None
         };
-        let (state, tls) = (Arc::clone(&self.state), self.tls.clone());
         Ok(Arc::new(Archive::new(
-            source.clone(),
-            state,
-            tls,
+            self.journals.of(source),
             sealing,
             self.config.allow.clone(),
             spooling,

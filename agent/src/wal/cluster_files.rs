@@ -3,6 +3,7 @@
 use crate::{
     error::{AgentError, Result},
     files::{open_allowed, open_beneath},
+    journal::{About, PageFile},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_postgres::{
@@ -113,6 +114,34 @@ impl Candidate {
     /// Whether it is still as it was when it was opened.
     pub fn is_unchanged(&self) -> bool {
         rustix::fs::fstat(&self.file).is_ok_and(|stat| stamp(&stat) == self.stamp)
+    }
+}
+
+impl PageFile for Candidate {
+    fn name(&self) -> String {
+        self.name.to_string()
+    }
+
+    fn size(&self) -> u64 {
+        self.len
+    }
+
+    fn read_into(&self, out: &mut [u8], offset: u64) -> std::io::Result<()> {
+        self.file.read_exact_at(out, offset)
+    }
+
+    fn about(&self) -> Result<About> {
+        if !self.is_unchanged() {
+            return Err(AgentError::Server {
+                action: "archive WAL",
+                message: format!(
+                    "{} changed while it was being read; the server will retry",
+                    self.name
+                ),
+                kind: ErrorKind::Unavailable,
+            });
+        }
+        About::of(&self.file, &self.name.to_string())
     }
 }
 

@@ -1,7 +1,6 @@
 //! Files out of journals, for servers that recover: the one that is asked for, and those that will be asked for next.
 
 use super::{
-    archive::wire,
     blank::Blank,
     protocol::HANDLES_MAX,
     spool::nameless,
@@ -9,6 +8,7 @@ use super::{
 };
 use crate::{
     error::{AgentError, Result},
+    journal::wire,
     remote::data_client,
     state::State,
 };

@@ -117,10 +117,7 @@ impl Service {
                 () = stop.cancelled() => break,
                 _ = idle.tick() => {
                     self.fetcher.forget_what_nobody_wants();
-                    for archive in self.archives.all() {
-                        // Not here: a push may hold it for long.
-                        tokio::spawn(async move { archive.close_idle().await });
-                    }
+                    self.archives.journals().close_idle();
                     continue;
                 }
                 accepted = listener.accept() => match accepted {

@@ -6,12 +6,14 @@
 mod line;
 
 #[cfg(test)]
-use super::{cluster_files::Candidate, sealing::Sealing};
+use super::cluster_files::Candidate;
 use super::{
     cluster_files::Stamp,
     spooled::{self, Spooled, now_millis},
 };
 use crate::error::{AgentError, Result};
+#[cfg(test)]
+use crate::journal::Sealing;
 use holdfast_core::{ErrorKind, count_of, limits::JOURNAL_NAME_MAX};
 use holdfast_repo::VaultKeys;
 use parking_lot::Mutex;

@@ -6,13 +6,10 @@
 //! The end is written last and read first, so half a file has none. Everything is sealed with the vault's keys; the note holds the
 //! packs' ids, which are their hashes: what was changed on the disk is seen before any of it is sent or given out.
 
-use super::{
-    cluster_files::Candidate,
-    past_cache::PastCache,
-    sealing::{About, SealedFile, Sealing, lengths_of},
-};
+use super::{cluster_files::Candidate, past_cache::PastCache};
 use crate::{
     error::{AgentError, Result},
+    journal::{About, SealedFile, Sealing, lengths_of},
     remote::Remote,
 };
 use bytes::Bytes;

@@ -1,8 +1,8 @@
 //! Finds and assembles a segment that was streamed but not finished. Nothing is cached, because it may grow at any time.
 
-use super::archive::wire;
 use crate::{
     error::{AgentError, Result},
+    journal::wire,
     remote::data_client,
     state::State,
 };

@@ -4,9 +4,9 @@
 //! A small file beside the spool remembers that the controllers know, so that spooling goes on after a restart without them. It
 //! is written after they said so, and marked as no longer valid before they are told the opposite: it never claims too much.
 
-use super::archive::wire;
 use crate::{
     error::{AgentError, Result},
+    journal::wire,
     remote::data_client,
     state::State,
 };

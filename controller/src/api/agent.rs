@@ -1,5 +1,6 @@
 //! AgentService: joining, renewal, and the control stream.
 
+mod followed;
 mod keys;
 mod on_change;
 
@@ -336,12 +337,14 @@ impl Agents {
         mut keys: keys::KeyDelivery<'_>,
     ) -> Result<(), Status> {
         let mut on_change = on_change::OnChange::new(&self.catalog, &self.hub, agent);
+        let mut delivery = std::pin::pin!(followed::deliver(&self.catalog, &self.hub, agent));
         let mut refresh = tokio::time::interval(on_change::REFRESH_INTERVAL);
         refresh.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let message = tokio::select! {
                 () = self.stop.cancelled() => return Ok(()),
                 () = registration.replaced() => return Ok(()),
+                () = &mut delivery => return Ok(()),
                 _ = refresh.tick() => {
                     if let Err(error) = on_change.send_sources() {
                         tracing::warn!(%agent, %error, "cannot list the sources to watch");
@@ -481,6 +484,8 @@ const HISTORY_MAX: usize = 16 << 10;
 fn bounded(mut report: v1::QueueReport) -> v1::QueueReport {
     report.queues.truncate(QUEUES_MAX);
     report.standbys.truncate(QUEUES_MAX);
+    report.followers.truncate(QUEUES_MAX);
+    report.followers.iter_mut().for_each(followed::bound);
     for queue in &mut report.queues {
         let last_archived = queue.primary.as_mut().map(|primary| &mut primary.last_archived);
         for name in last_archived.into_iter().chain([&mut queue.minimal_in]) {

@@ -1,5 +1,6 @@
 //! The control streams that agents hold open, and what came through them last.
 
+use super::followed::FollowedLists;
 use crate::fleet::Fleet;
 use futures::future::BoxFuture;
 use holdfast_core::{Clock, JobId, Name, UnixMillis};
@@ -62,6 +63,7 @@ pub struct Hub {
     state: Mutex<State>,
     changes: watch::Sender<u64>,
     clock: Arc<dyn Clock>,
+    pub(crate) followed: FollowedLists,
 }
 
 /// A registered stream; the agent counts as connected until it is dropped or replaced.
@@ -87,6 +89,7 @@ impl Hub {
             state: Mutex::default(),
             changes: watch::Sender::new(0),
             clock,
+            followed: FollowedLists::default(),
         })
     }
 

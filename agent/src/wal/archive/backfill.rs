@@ -47,6 +47,7 @@ impl Archive {
         let connection = connect(&self.state.addresses, &self.tls, &ConnectOptions::default()).await?;
         for some in inherited.chunks(JOURNAL_NAMES_ASKED) {
             let known = self
+                .journal
                 .known(&connection, some.iter().map(WalFile::to_string).collect())
                 .await?;
             for name in some.iter().filter(|name| !known.contains_key(&name.to_string())) {

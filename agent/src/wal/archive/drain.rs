@@ -4,12 +4,10 @@
 //! content under its name, or that the disk has damaged and the server has no more, goes aside: it keeps nobody else waiting,
 //! and somebody has to look at it. What only cannot be read now is tried again.
 
-use super::{
-    Archive, INTERRUPTION, Opened, Spooling, TRIES, blocking, candidates, is_over, judging::is_listed,
-};
+use super::{Archive, Spooling, TRIES, blocking, candidates, judging::is_listed};
 use crate::{
     error::{AgentError, Result},
-    limits::JobLimits,
+    journal::{Opened, Session, is_over},
     remote::{GrpcRemote, Remote as _},
     wal::{
         cluster_files::{Candidate, ClusterFiles},
@@ -18,7 +16,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, HasKind as _, HostLimits};
+use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_postgres::{SystemId, WalFile};
 use holdfast_proto::v1::JournalFile;
 use parking_lot::Mutex;
@@ -168,7 +166,7 @@ impl Archive {
         };
         let system_id = SystemId(first.spooled.note.system_id);
         let run = Arc::new(run);
-        let mut turn = self.turn.lock().await;
+        let mut turn = self.journal.turn.lock().await;
         let mut left = TRIES;
         loop {
             match self.send_run(&mut turn, spooling, system_id, &run).await {
@@ -200,17 +198,11 @@ impl Archive {
         system_id: SystemId,
         run: &Arc<Vec<Sending>>,
     ) -> std::result::Result<(), Stopped> {
-        let is_other = |open: &Opened| open.system_id != system_id || open.is_over();
-        if turn.as_ref().is_some_and(is_other) {
-            *turn = None;
-        }
-        let open = match turn {
-            Some(open) => open,
-            None => turn.insert(self.open(system_id).await.map_err(Stopped::Failed)?),
-        };
+        let open = self.open(turn, system_id).await.map_err(Stopped::Failed)?;
         *spooling.sending.lock() = Some(open.over());
         let names = run.iter().map(|file| file.name.clone()).collect();
         let known = self
+            .journal
             .known(&open.connections[0], names)
             .await
             .map_err(Stopped::Failed)?;
@@ -240,16 +232,7 @@ impl Archive {
             return Ok(());
         }
         tracing::debug!(target: "holdfast::phase", phase = "drain-send");
-        let remote = GrpcRemote::new(
-            tokio::runtime::Handle::current(),
-            open.connections.clone(),
-            open.session.clone(),
-            self.state.membership.vault,
-            true,
-            Arc::new(JobLimits::new(&HostLimits::default())),
-            open.over(),
-        );
-        let remote = Arc::new(remote.within(INTERRUPTION));
+        let remote = Arc::new(self.journal.remote(open));
         let (files, chosen) = (Arc::clone(run), new.clone());
         let uploaded = tokio::task::spawn_blocking(move || upload(&files, &chosen, &remote)).await;
         uploaded.map_err(|error| Stopped::Failed(AgentError::Internal(error.to_string())))??;
@@ -259,8 +242,11 @@ impl Archive {
             sealed.push(file.map_err(|error| Stopped::Unread(*at, error))?);
         }
         tracing::debug!(target: "holdfast::phase", phase = "drain-append");
-        let answer = self.append(open, &sealed).await.map_err(Stopped::Failed)?;
-        open.used = Instant::now();
+        let answer = self
+            .journal
+            .append(open, &sealed)
+            .await
+            .map_err(Stopped::Failed)?;
         tracing::debug!(target: "holdfast::phase", phase = "drain-kept");
         if answer.outcomes.len() != new.len() {
             let why = "the controllers returned results for the wrong number of files".into();
@@ -278,7 +264,7 @@ impl Archive {
     /// Whether all that counts of a segment is kept: see [`Self::ends_alike`].
     async fn is_kept_to_its_end(
         &self,
-        open: &Opened,
+        open: &Session,
         spooling: &Spooling,
         kept: &JournalFile,
         (at, file): (usize, &Sending),
@@ -356,7 +342,7 @@ impl Archive {
                 return spooling.spool.set_aside(name, held.generation);
             }
         };
-        let mut turn = self.turn.lock().await;
+        let mut turn = self.journal.turn.lock().await;
         let batch = Arc::new(vec![copy]);
         match self.keep_batch(&mut turn, &files, &batch).await {
             Ok(()) => {

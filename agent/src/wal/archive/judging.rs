@@ -3,9 +3,10 @@
 //! One name has one content, for ever. Only a timeline's last segment may differ where it is archived by several servers: each
 //! ends it where the timeline was left, and behind that stands what the recycled file held before (`timeline_end.rs`).
 
-use super::{Archive, Opened, blocking, divergent};
+use super::{Archive, blocking, divergent};
 use crate::{
     error::{AgentError, Result},
+    journal::Session,
     wal::{
         cluster_files::{Candidate, ClusterFiles},
         fetched::bring,
@@ -27,7 +28,7 @@ impl Archive {
     /// knows are left to their own turn.
     pub(super) async fn judge(
         &self,
-        open: &Opened,
+        open: &Session,
         files: &Arc<ClusterFiles>,
         known: &HashMap<String, JournalFile>,
         batch: &Arc<Vec<Candidate>>,
@@ -45,7 +46,7 @@ impl Archive {
     /// Whether the first file has another content than is kept, and goes beside it.
     async fn is_other(
         &self,
-        open: &Opened,
+        open: &Session,
         files: &Arc<ClusterFiles>,
         kept: &JournalFile,
         batch: &Arc<Vec<Candidate>>,
@@ -71,7 +72,7 @@ impl Archive {
     /// that this timeline wrote behind: then all that counts of it is kept.
     pub(super) async fn ends_alike(
         &self,
-        open: &Opened,
+        open: &Session,
         files: &Arc<ClusterFiles>,
         kept: &JournalFile,
         name: WalFile,

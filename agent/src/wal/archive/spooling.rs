@@ -315,7 +315,7 @@ impl Archive {
                 Some(connection) => connection.clone(),
                 None => connect(&self.state.addresses, &self.tls, &ConnectOptions::default()).await?,
             };
-            let known = self.known(&connection, names).await?;
+            let known = self.journal.known(&connection, names).await?;
             Ok::<_, AgentError>((connection, known))
         };
         match tokio::time::timeout(ASK_PATIENCE, asked).await {
@@ -450,7 +450,7 @@ impl Archive {
     }
 
     /// Ends spooling, because the agent ends. With nothing left, the controllers hear that there is nothing.
-    pub(super) async fn close_spool(&self) {
+    pub async fn close_spool(&self) {
         let Some(spooling) = &self.spooling else { return };
         spooling.stop.cancel();
         if let Some(sending) = &*spooling.sending.lock() {

@@ -4,7 +4,8 @@
 use super::{Spool, UNFINISHED, room_for, spooled, sync};
 use crate::{
     error::{AgentError, Result},
-    wal::{cluster_files::Candidate, sealing::Sealing, spool::Held, spooled::Note},
+    journal::Sealing,
+    wal::{cluster_files::Candidate, spool::Held, spooled::Note},
 };
 use parking_lot::Mutex;
 use std::{fs, path::PathBuf, sync::atomic::Ordering};

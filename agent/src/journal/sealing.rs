@@ -1,13 +1,13 @@
 //! From files to sealed packs at the controllers: pieces side by side on a few threads, in bounded memory.
 
-use super::cluster_files::Candidate;
 use crate::{
+    config::Config,
     error::{AgentError, Result},
     remote::Remote,
 };
 use bytes::Bytes;
 use holdfast_core::{
-    ChunkId,
+    ChunkId, UnixMillis,
     limits::{CHUNK_MAX, PACK_TARGET},
 };
 use holdfast_repo::{
@@ -17,7 +17,9 @@ use holdfast_restore::journal_content;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{
-    os::unix::fs::{FileExt as _, MetadataExt as _},
+    fs::File,
+    io,
+    os::unix::fs::MetadataExt as _,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -29,9 +31,21 @@ const PIECES: u64 = 8;
 /// Shortest piece: below it a second thread gains nothing.
 const PIECE_MIN: u64 = 1 << 20;
 
+/// A file that can be stored in a page.
+pub(crate) trait PageFile: Sync {
+    /// Its name in the journal.
+    fn name(&self) -> String;
+    /// Its length in bytes.
+    fn size(&self) -> u64;
+    /// Fills `out` with the bytes at `offset`.
+    fn read_into(&self, out: &mut [u8], offset: u64) -> io::Result<()>;
+    /// Its metadata, after it has been read. Fails if the file changed in the meantime.
+    fn about(&self) -> Result<About>;
+}
+
 /// A file whose content is at the controllers.
 #[derive(Debug)]
-pub(super) struct SealedFile {
+pub(crate) struct SealedFile {
     /// Its tree in the page's root: `/NAME`.
     pub tree: RootTree,
     /// Equal for equal content, and for nothing else, as long as the vault's naming key is the same.
@@ -75,7 +89,7 @@ impl SealedFile {
 
 /// What the system says of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct About {
+pub(crate) struct About {
     mode: u32,
     uid: u32,
     gid: u32,
@@ -85,11 +99,23 @@ pub(super) struct About {
 }
 
 impl About {
-    fn of(file: &Candidate) -> Result<Self> {
+    /// For content that was never a file.
+    pub fn written_at(time: UnixMillis) -> Self {
+        Self {
+            mode: 0o600,
+            uid: 0,
+            gid: 0,
+            secs: i64::try_from(time / 1000).unwrap_or(i64::MAX),
+            nanos: u32::try_from(time % 1000 * 1_000_000).unwrap_or(0),
+            inode: 0,
+        }
+    }
+
+    /// For an open file. `name` appears in errors.
+    pub fn of(file: &File, name: &str) -> Result<Self> {
         let about = file
-            .file
             .metadata()
-            .map_err(AgentError::io("inspect", file.name.to_string().as_ref()))?;
+            .map_err(AgentError::io("inspect", name.as_ref()))?;
         Ok(Self {
             mode: about.mode() & 0o777,
             uid: about.uid(),
@@ -103,7 +129,7 @@ impl About {
 
 /// How files are sealed.
 #[derive(Clone)]
-pub(super) struct Sealing {
+pub(crate) struct Sealing {
     /// The vault's keys.
     pub keys: Arc<VaultKeys>,
     /// zstd level.
@@ -121,7 +147,7 @@ struct Piece {
 }
 
 /// Bytes of each piece of a file, in order.
-pub(super) fn lengths_of(len: u64) -> impl Iterator<Item = usize> {
+pub(crate) fn lengths_of(len: u64) -> impl Iterator<Item = usize> {
     pieces_of(0, len).map(|piece| piece.len)
 }
 
@@ -140,29 +166,38 @@ fn pieces_of(file: usize, len: u64) -> impl Iterator<Item = Piece> {
 }
 
 impl Sealing {
+    /// The configured level and number of threads for WAL files.
+    pub fn for_wal(keys: Arc<VaultKeys>, config: &Config) -> Self {
+        Self {
+            keys,
+            level: config.pipeline.levels().segments,
+            workers: config.pipeline.workers(),
+        }
+    }
+
     /// The hash by which the content of a file is compared.
     ///
     /// # Errors
     /// When it cannot be read, or changes.
-    pub fn content(&self, file: &Candidate) -> Result<[u8; 32]> {
+    pub fn content(&self, file: &impl PageFile) -> Result<[u8; 32]> {
         let mut ids = Vec::new();
         let mut raw = Vec::new();
-        for piece in pieces_of(0, file.len) {
+        for piece in pieces_of(0, file.size()) {
             read(file, piece, &mut raw)?;
             ids.push(self.keys.data_id(&raw));
         }
-        Ok(journal_content(&self.keys, file.len, &ids))
+        Ok(journal_content(&self.keys, file.size(), &ids))
     }
 
     /// Seals the files and sends them; every pack is acknowledged when it returns. Blocks.
     ///
     /// # Errors
     /// When a file cannot be read or changes meanwhile, or a pack cannot be sent.
-    pub fn send(&self, files: &[&Candidate], remote: &dyn Remote) -> Result<Vec<SealedFile>> {
+    pub fn send<F: PageFile>(&self, files: &[&F], remote: &dyn Remote) -> Result<Vec<SealedFile>> {
         let pieces: Vec<Piece> = files
             .iter()
             .enumerate()
-            .flat_map(|(at, file)| pieces_of(at, file.len))
+            .flat_map(|(at, file)| pieces_of(at, file.size()))
             .collect();
         let run = Run {
             sealing: self,
@@ -188,9 +223,9 @@ impl Sealing {
     }
 }
 
-struct Run<'a> {
+struct Run<'a, F> {
     sealing: &'a Sealing,
-    files: &'a [&'a Candidate],
+    files: &'a [&'a F],
     pieces: &'a [Piece],
     remote: &'a dyn Remote,
     next: AtomicUsize,
@@ -204,7 +239,7 @@ struct Run<'a> {
     failure: Mutex<Option<AgentError>>,
 }
 
-impl Run<'_> {
+impl<F: PageFile> Run<'_, F> {
     fn work(&self) {
         if let Err(error) = self.work_until_done() {
             self.stop.store(true, Ordering::Relaxed);
@@ -279,21 +314,11 @@ impl Run<'_> {
             for draft in drafts {
                 nodes.push(&sealer.seal_node(draft)?);
             }
-            if !file.is_unchanged() {
-                return Err(AgentError::Server {
-                    action: "archive WAL",
-                    message: format!(
-                        "{} changed while it was being read; the server will retry",
-                        file.name
-                    ),
-                    kind: holdfast_core::ErrorKind::Unavailable,
-                });
-            }
-            let (ids, about) = (ids[from..at].to_vec(), About::of(file)?);
+            let (ids, about) = (ids[from..at].to_vec(), file.about()?);
             sealed.push(SealedFile {
-                tree: tree(&file.name.to_string(), file.len, about, content),
-                content: journal_content(keys, file.len, &ids),
-                len: file.len,
+                tree: tree(&file.name(), file.size(), about, content),
+                content: journal_content(keys, file.size(), &ids),
+                len: file.size(),
                 ids,
                 about,
             });
@@ -335,11 +360,10 @@ fn tree(name: &str, len: u64, about: About, content: holdfast_repo::Content) -> 
     }
 }
 
-fn read(file: &Candidate, piece: Piece, raw: &mut Vec<u8>) -> Result<()> {
+fn read(file: &impl PageFile, piece: Piece, raw: &mut Vec<u8>) -> Result<()> {
     raw.resize(piece.len, 0);
-    file.file
-        .read_exact_at(raw, piece.offset)
-        .map_err(AgentError::io("read", file.name.to_string().as_ref()))
+    file.read_into(raw, piece.offset)
+        .map_err(AgentError::io("read", file.name().as_ref()))
 }
 
 #[cfg(test)]

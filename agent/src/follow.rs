@@ -1,0 +1,258 @@
+//! What a follower works with: its context, its writer and its report. `supervisor.rs` runs the followers.
+
+mod report;
+mod saved;
+
+pub use report::{FollowerReport, FollowerState, Gap};
+
+use crate::{
+    config::Config,
+    error::{AgentError, Result},
+    journal::{self, Journal, Resume, StreamWriter, WriterOptions, blocking, page_interval, within},
+    state::State,
+};
+use holdfast_core::{Name, SourceRef, StreamRange, UnixMillis};
+use holdfast_net::client::ClientTls;
+use holdfast_proto::v1;
+use parking_lot::Mutex;
+use report::Status;
+use saved::SavedFile;
+use std::{
+    any::Any,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+use tokio_util::sync::CancellationToken;
+
+/// The follower's own directory, inside that of its source.
+const DATA: &str = "data";
+/// Longest time to flush a writer whose follower has failed. The next run reads anything else from the source again.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest time to flush and seal a writer whose follower was stopped. Anything else stays in the tail.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest time to find the end of a journal, or to seal an abandoned tail.
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// What one run of a follower has at hand. Cheap to clone.
+#[derive(Clone)]
+pub struct FollowerContext {
+    /// The source.
+    pub source: SourceRef,
+    /// The agent's state.
+    pub state: Arc<State>,
+    /// The agent's configuration.
+    pub config: Arc<Config>,
+    /// The agent's certificate.
+    pub tls: ClientTls,
+    /// A private directory that is kept until the source is no longer followed.
+    pub dir: PathBuf,
+    /// Cancelled when the run should end, and after it has ended.
+    pub stop: CancellationToken,
+    kind: Option<Name>,
+    followed: Arc<Followed>,
+}
+
+impl FollowerContext {
+    /// Fences the previous writer and returns where the journal ends, or `None` if it has no stream.
+    ///
+    /// # Errors
+    /// `Conflict` while another agent is writing, unless the options take over; or the controllers' refusal.
+    pub async fn open_writer(&self, options: WriterOptions) -> Result<(StreamWriter, Option<Resume>)> {
+        let followed = &self.followed;
+        let _opening = followed.opening.lock().await;
+        if self.stop.is_cancelled() {
+            return Err(AgentError::Interrupted("the follower was stopped".into()));
+        }
+        followed.end_writer(false).await;
+        followed.end_sealer();
+        let (writer, resume) = self.new_writer(options).await?;
+        *followed.writer.lock() = Some(writer.clone());
+        let saving = Arc::clone(followed);
+        blocking(move || {
+            saving.saved.update(|saved| saved.system_id = options.system_id);
+            Ok(())
+        })
+        .await?;
+        Ok((writer, resume))
+    }
+
+    /// The journal's newest frame or range entry, without fencing its writer. Archived WAL segments are not considered.
+    ///
+    /// # Errors
+    /// If the controllers do not answer.
+    pub async fn journal_end(&self) -> Result<Option<StreamRange>> {
+        within(READ_TIMEOUT, journal::journal_end(&self.followed.journal)).await
+    }
+
+    /// The controllers' time.
+    #[must_use]
+    pub fn now(&self) -> UnixMillis {
+        self.state.clock.now()
+    }
+
+    /// Updates the report, which the controllers receive about once a second.
+    pub fn report(&self, change: impl FnOnce(&mut FollowerReport)) {
+        self.followed.status.lock().update(change);
+    }
+
+    /// Logs a gap and adds it to the reports, also after a restart. Blocks while it is saved.
+    pub fn report_gap(&self, gap: Gap) {
+        tracing::warn!(source = %self.source, from = gap.from, to = gap.to, reason = gap.reason, "the stream has a gap");
+        self.followed.saved.update(|saved| saved.add_gap(gap));
+    }
+
+    /// Asks the controllers for a backup that starts after now. Blocks while the request is saved.
+    pub fn request_backup(&self) {
+        let now = self.now();
+        self.followed.saved.update(|saved| saved.needs_backup_since = now);
+    }
+
+    /// Offers a value to this agent's backup jobs through [`State::followers`] until the run ends.
+    pub fn publish<T: Any + Send + Sync>(&self, value: Arc<T>) {
+        if !self.stop.is_cancelled() {
+            self.state.followers.insert(self.source.clone(), value);
+        }
+    }
+
+    /// Seals the tail whenever no writer has appended to it for a page interval, as when the database is down. Never returns.
+    pub(crate) async fn seal_abandoned_tails(&self) {
+        let mut sealed = None;
+        loop {
+            tokio::time::sleep(page_interval()).await;
+            let result = within(READ_TIMEOUT, self.seal_abandoned_tail(&mut sealed)).await;
+            self.followed.end_sealer();
+            if let Err(error) = result {
+                tracing::debug!(%error, source = %self.source, "cannot seal the tail; will retry");
+            }
+        }
+    }
+
+    async fn seal_abandoned_tail(&self, sealed: &mut Option<StreamRange>) -> Result<()> {
+        let followed = &self.followed;
+        let system_id = followed.saved.get().system_id;
+        // A PostgreSQL journal can be opened only by an agent that has seen its cluster.
+        if followed.has_writer() || (self.kind.is_none() && system_id == 0) {
+            return Ok(());
+        }
+        let Some(last) = journal::tail_end(&followed.journal).await? else {
+            return Ok(());
+        };
+        let idle = Duration::from_millis(self.now().saturating_sub(last.last_time));
+        if *sealed == Some(last) || idle < page_interval() {
+            return Ok(());
+        }
+        let opening = followed.opening.lock().await;
+        if followed.has_writer() {
+            return Ok(());
+        }
+        let options = WriterOptions {
+            system_id,
+            is_wal: self.kind.is_none(),
+            ..WriterOptions::default()
+        };
+        let (writer, _) = self.new_writer(options).await?;
+        *followed.sealer.lock() = Some(writer.clone());
+        drop(opening);
+        writer.close().await?;
+        *sealed = Some(last);
+        Ok(())
+    }
+
+    async fn new_writer(&self, options: WriterOptions) -> Result<(StreamWriter, Option<Resume>)> {
+        let (journal, config) = (Arc::clone(&self.followed.journal), Arc::clone(&self.config));
+        StreamWriter::open(journal, options, config, self.kind.clone()).await
+    }
+}
+
+/// The state of a followed source that outlives the runs of its follower.
+pub(crate) struct Followed {
+    pub journal: Arc<Journal>,
+    pub status: Mutex<Status>,
+    pub saved: SavedFile,
+    data: PathBuf,
+    /// Held while a writer is opened.
+    opening: tokio::sync::Mutex<()>,
+    writer: Mutex<Option<StreamWriter>>,
+    /// The writer that is sealing an abandoned tail. The follower's own writer replaces it.
+    sealer: Mutex<Option<StreamWriter>>,
+}
+
+impl Followed {
+    /// Loads what an earlier process saved in `dir`.
+    pub fn new(journal: Arc<Journal>, dir: &Path) -> Arc<Self> {
+        Arc::new(Self {
+            journal,
+            status: Mutex::default(),
+            saved: SavedFile::load(dir),
+            data: dir.join(DATA),
+            opening: tokio::sync::Mutex::default(),
+            writer: Mutex::default(),
+            sealer: Mutex::default(),
+        })
+    }
+
+    /// `kind` is `None` for PostgreSQL.
+    pub fn context(
+        self: &Arc<Self>,
+        kind: Option<Name>,
+        config: Arc<Config>,
+        stop: CancellationToken,
+    ) -> FollowerContext {
+        FollowerContext {
+            source: self.journal.source.clone(),
+            state: Arc::clone(&self.journal.state),
+            config,
+            tls: self.journal.tls.clone(),
+            dir: self.data.clone(),
+            stop,
+            kind,
+            followed: Arc::clone(self),
+        }
+    }
+
+    /// Flushes and disconnects the follower's writer. With `seal`, its records are first stored in a page.
+    pub async fn end_writer(&self, seal: bool) {
+        let writer = self.writer.lock().take();
+        let Some(writer) = writer else { return };
+        if writer.is_open() {
+            let ended = if seal {
+                within(CLOSE_TIMEOUT, writer.close()).await
+            } else {
+                within(FLUSH_TIMEOUT, writer.flush()).await
+            };
+            if let Err(error) = ended {
+                tracing::info!(%error, source = %self.journal.source, "cannot finish writing the stream");
+            }
+        }
+        writer.disconnect();
+        self.status.lock().note_writer(&writer.status());
+    }
+
+    /// Disconnects the writer of an abandoned tail, if there is one.
+    pub fn end_sealer(&self) {
+        if let Some(sealer) = self.sealer.lock().take() {
+            sealer.disconnect();
+        }
+    }
+
+    /// The report for the controllers.
+    pub fn report(&self) -> v1::FollowerReport {
+        let writer = self.writer.lock().as_ref().map(StreamWriter::status);
+        let (saved, now) = (self.saved.get(), self.journal.state.clock.now());
+        let gaps = saved
+            .gaps
+            .into_iter()
+            .map(|Gap { from, to, reason }| v1::FollowerGap { from, to, reason });
+        v1::FollowerReport {
+            source: self.journal.source.to_string(),
+            gaps: gaps.collect(),
+            needs_backup_since: saved.needs_backup_since,
+            ..self.status.lock().report(writer, now)
+        }
+    }
+
+    fn has_writer(&self) -> bool {
+        self.writer.lock().as_ref().is_some_and(StreamWriter::is_open)
+    }
+}

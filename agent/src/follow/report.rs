@@ -1,0 +1,190 @@
+//! A follower's report, combined with the state of its writer and the outcome of its previous run.
+
+use crate::journal::WriterStatus;
+use holdfast_core::{StreamRange, UnixMillis, limits::PROBLEM_TEXT_MAX};
+use holdfast_proto::v1;
+use serde::{Deserialize, Serialize};
+
+/// Most warnings, and most problems, in one report.
+const TEXTS_MAX: usize = 8;
+
+/// What a follower is doing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum FollowerState {
+    /// It is connecting.
+    #[default]
+    Starting,
+    /// It is writing the source's changes to the journal.
+    Streaming,
+    /// It is waiting while another member follows the source.
+    Standby,
+    /// It cannot follow the source.
+    Failed,
+}
+
+/// What a follower reports about itself. Each run starts with an empty report.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FollowerReport {
+    /// What it is doing.
+    pub state: FollowerState,
+    /// Bytes at the source that were not appended yet.
+    pub lag_bytes: u64,
+    /// WAL that the replication slot retains on the server.
+    pub retained_bytes: u64,
+    /// One line about the connection, such as the server's address.
+    pub detail: String,
+    /// Conditions that do not affect protection yet.
+    pub warnings: Vec<String>,
+    /// Conditions that do.
+    pub problems: Vec<String>,
+}
+
+/// A period for which data is missing from a stream, in the controllers' time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    /// When it began.
+    pub from: UnixMillis,
+    /// When it ended.
+    pub to: UnixMillis,
+    /// The cause.
+    pub reason: String,
+}
+
+/// Everything in a report that is not saved.
+#[derive(Default)]
+pub(crate) struct Status {
+    current: FollowerReport,
+    /// The last report of a failed run, with its error. It is shown until a later run works, so that retries do not flap.
+    failed: Option<FollowerReport>,
+    is_removing: bool,
+    durable: Option<StreamRange>,
+    is_synchronous: bool,
+    /// The last state that was reported, and since when.
+    shown: (&'static str, UnixMillis),
+}
+
+impl Status {
+    /// A run or a clean-up begins.
+    pub fn begin(&mut self, is_removing: bool) {
+        if self.is_removing != is_removing {
+            self.failed = None;
+        }
+        (self.current, self.is_removing) = (FollowerReport::default(), is_removing);
+    }
+
+    pub(super) fn update(&mut self, change: impl FnOnce(&mut FollowerReport)) {
+        change(&mut self.current);
+        if matches!(
+            self.current.state,
+            FollowerState::Streaming | FollowerState::Standby
+        ) {
+            self.failed = None;
+        }
+    }
+
+    /// A run has failed. Returns false if the previous one failed with the same error.
+    pub fn fail(&mut self, error: String) -> bool {
+        let is_new = self
+            .failed
+            .as_ref()
+            .is_none_or(|failed| failed.problems.first() != Some(&error));
+        let mut failed = std::mem::take(&mut self.current);
+        failed.state = FollowerState::Failed;
+        failed.problems.retain(|problem| *problem != error);
+        failed.problems.insert(0, error);
+        self.failed = Some(failed);
+        is_new
+    }
+
+    /// The journal was reset.
+    pub fn forget_position(&mut self) {
+        self.durable = None;
+    }
+
+    pub(super) fn note_writer(&mut self, writer: &WriterStatus) {
+        self.durable = writer.durable.or(self.durable);
+        self.is_synchronous = writer.is_synchronous;
+    }
+
+    pub(super) fn report(&mut self, writer: Option<WriterStatus>, now: UnixMillis) -> v1::FollowerReport {
+        if let Some(writer) = &writer {
+            self.note_writer(writer);
+        }
+        let writer = writer.unwrap_or_default();
+        let current = &self.current;
+        let failed = self
+            .failed
+            .as_ref()
+            .filter(|_| current.state == FollowerState::Starting);
+        let shown = failed.unwrap_or(current);
+        let state = match shown.state {
+            _ if self.is_removing => "removing",
+            FollowerState::Starting => "starting",
+            FollowerState::Streaming => "streaming",
+            FollowerState::Standby => "standby",
+            FollowerState::Failed => "failed",
+        };
+        if self.shown.0 != state {
+            self.shown = (state, now);
+        }
+        // A run that is still starting may already know more than the failed one.
+        let warnings = if current.warnings.is_empty() {
+            &shown.warnings
+        } else {
+            &current.warnings
+        };
+        v1::FollowerReport {
+            state: state.into(),
+            state_since: self.shown.1,
+            lag_bytes: shown.lag_bytes.saturating_add(writer.lag_bytes),
+            durable_at: self.durable.map_or(0, |range| range.last_time),
+            stream: self.durable.map_or(0, |range| range.stream.0),
+            offset: self.durable.map_or(0, |range| range.end),
+            retained_bytes: shown.retained_bytes.max(current.retained_bytes),
+            detail: shortened(&shown.detail),
+            warnings: bounded(warnings.iter()),
+            problems: bounded(writer.problems.iter().chain(&shown.problems)),
+            is_synchronous: self.is_synchronous,
+            ..v1::FollowerReport::default()
+        }
+    }
+}
+
+pub(super) fn shortened(text: &str) -> String {
+    text.chars().take(PROBLEM_TEXT_MAX).collect()
+}
+
+fn bounded<'a>(texts: impl Iterator<Item = &'a String>) -> Vec<String> {
+    texts.take(TEXTS_MAX).map(|text| shortened(text)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_reported_until_a_later_run_works() {
+        let mut status = Status::default();
+        assert_eq!(status.report(None, 1).state, "starting");
+        for now in 2..5 {
+            status.update(|report| report.warnings = vec!["the slot is large".into()]);
+            assert_eq!(status.fail("cannot connect".into()), now == 2);
+            status.begin(false);
+            let report = status.report(None, now);
+            assert_eq!((report.state.as_str(), report.state_since), ("failed", 2));
+            assert_eq!(report.problems, ["cannot connect"]);
+            assert_eq!(report.warnings, ["the slot is large"]);
+        }
+        status.update(|report| (report.state, report.lag_bytes) = (FollowerState::Streaming, 10));
+        let writer = WriterStatus {
+            lag_bytes: 5,
+            ..WriterStatus::default()
+        };
+        let report = status.report(Some(writer), 9);
+        assert_eq!(
+            (report.state.as_str(), report.state_since, report.lag_bytes),
+            ("streaming", 9, 15)
+        );
+        assert!(report.problems.is_empty() && report.warnings.is_empty());
+    }
+}

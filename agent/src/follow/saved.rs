@@ -1,0 +1,129 @@
+//! The part of a follower's report that survives a restart of the agent.
+
+use super::report::{Gap, shortened};
+use holdfast_core::UnixMillis;
+use holdfast_net::durable;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+
+const FILE: &str = "report.json";
+/// Longest file that is read.
+const FILE_MAX: usize = 1 << 20;
+/// How many of the most recent gaps are kept.
+const GAPS_MAX: usize = 32;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Saved {
+    /// The journal generation to which the other fields apply.
+    pub generation: u64,
+    pub gaps: Vec<Gap>,
+    pub needs_backup_since: UnixMillis,
+    /// That of the last writer. It is needed to seal the tail while the server is down.
+    pub system_id: u64,
+}
+
+impl Saved {
+    /// A gap that a retry reports again replaces the earlier report.
+    pub(super) fn add_gap(&mut self, gap: Gap) {
+        let reason = shortened(&gap.reason);
+        self.gaps
+            .retain(|known| known.from != gap.from || known.reason != reason);
+        self.gaps.push(Gap { reason, ..gap });
+        self.gaps.drain(..self.gaps.len().saturating_sub(GAPS_MAX));
+    }
+}
+
+/// [`Saved`] and its file.
+pub(crate) struct SavedFile {
+    path: PathBuf,
+    saved: Mutex<Saved>,
+    /// Held while the file is written, so that reports do not wait for the disk.
+    writing: Mutex<()>,
+}
+
+impl SavedFile {
+    /// A missing or damaged file counts as empty.
+    pub(super) fn load(dir: &Path) -> Self {
+        let path = dir.join(FILE);
+        let bytes = durable::read(&path, FILE_MAX).unwrap_or_default();
+        Self {
+            path,
+            saved: Mutex::new(serde_json::from_slice(&bytes).unwrap_or_default()),
+            writing: Mutex::default(),
+        }
+    }
+
+    pub(super) fn get(&self) -> Saved {
+        self.saved.lock().clone()
+    }
+
+    /// Starts with an empty report if the journal was reset. Blocks.
+    pub fn use_generation(&self, generation: u64) -> bool {
+        let is_new = self.saved.lock().generation != generation;
+        if is_new {
+            self.update(|saved| {
+                *saved = Saved {
+                    generation,
+                    ..Saved::default()
+                };
+            });
+        }
+        is_new
+    }
+
+    /// The file was removed with its directory.
+    pub fn forget(&self) {
+        *self.saved.lock() = Saved::default();
+    }
+
+    /// Writes the file if anything changes. Blocks.
+    pub(super) fn update(&self, change: impl FnOnce(&mut Saved)) {
+        let _writing = self.writing.lock();
+        let before = self.get();
+        let mut saved = before.clone();
+        change(&mut saved);
+        if saved == before {
+            return;
+        }
+        let written = serde_json::to_vec(&saved).map_err(|error| error.to_string());
+        *self.saved.lock() = saved;
+        let written = written.and_then(|bytes| {
+            durable::write(&self.path, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
+        });
+        if let Err(error) = written {
+            tracing::warn!(
+                error,
+                "cannot save the stream's gaps and backup request; they will be lost if the agent restarts"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_gaps_survive_a_restart_but_not_a_reset() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = SavedFile::load(dir.path());
+        let gap = |from, to| Gap {
+            from,
+            to,
+            reason: "resynchronised".into(),
+        };
+        file.update(|saved| (0..40).for_each(|from| saved.add_gap(gap(from, 50))));
+        file.update(|saved| saved.add_gap(gap(39, 60)));
+        let file = SavedFile::load(dir.path());
+        assert!(!file.use_generation(0));
+        let gaps = file.get().gaps;
+        assert_eq!(
+            (gaps.len(), &gaps[0], &gaps[31]),
+            (GAPS_MAX, &gap(8, 50), &gap(39, 60))
+        );
+        assert!(file.use_generation(1));
+        assert!(SavedFile::load(dir.path()).get().gaps.is_empty());
+    }
+}

@@ -1,0 +1,373 @@
+//! A stream writer's records between `append` and a stored page, and the decisions when to send and seal them. No I/O.
+//!
+//! Records pass through three stages: the open frame, closed frames that are not acknowledged yet, and chunks of acknowledged
+//! frames. Only chunks go into pages, so a page never contains anything that a later writer could have missed in the tail.
+
+use crate::error::{AgentError, Result};
+use holdfast_core::{
+    StreamPosition, StreamRange, UnixMillis,
+    limits::{JOURNAL_PAGE_FILES, STREAM_CURSOR_MAX, STREAM_ENTRY_TARGET, STREAM_FRAME_TARGET},
+};
+use holdfast_repo::stream::Batch;
+use std::{collections::VecDeque, sync::Arc};
+
+/// Frames that are sent but not acknowledged. Further records collect in the open frame, which groups commits under load.
+pub(super) const FRAMES_IN_FLIGHT: usize = 4;
+/// A WAL stream is sealed by size only above a segment of the default size, because the segment will cover its records.
+const WAL_PAGE_THRESHOLD: usize = 20 << 20;
+/// How much is accepted beyond the threshold while a page is being stored.
+const HEADROOM: usize = 4 << 20;
+/// Acknowledged frames are merged up to this size, which drops their intermediate cursors.
+const CHUNK_TARGET: usize = 512 << 10;
+/// A page is sealed when its frames occupy this much of the controllers' tail, which is half of its limit.
+const TAIL_THRESHOLD: usize = holdfast_core::limits::STREAM_TAIL_MAX / 2;
+/// An upper bound of what the tail stores with each frame.
+const FRAME_OVERHEAD: usize = 128;
+/// Heartbeats and cursors alone are sealed after this many page intervals.
+const IDLE_INTERVALS: u64 = 8;
+
+/// The order of frames and entries in a journal.
+pub(super) fn order(range: &StreamRange) -> (StreamPosition, UnixMillis) {
+    (range.end_position(), range.last_time)
+}
+
+/// Contiguous acknowledged records, with the cursor at their end.
+struct Chunk {
+    batch: Batch,
+    tail_bytes: usize,
+    seal_at: UnixMillis,
+}
+
+pub(super) struct Buffer {
+    is_wal: bool,
+    interval_ms: u64,
+    end: Option<StreamPosition>,
+    last_time: UnixMillis,
+    open: Option<Batch>,
+    unacknowledged: VecDeque<Arc<Batch>>,
+    /// How many of `unacknowledged` were sent in the current call.
+    sent: usize,
+    acknowledged: u64,
+    /// The last acknowledged frame, and the cursor at its end.
+    durable: Option<StreamRange>,
+    cursor: Vec<u8>,
+    chunks: VecDeque<Chunk>,
+    /// The size of the page that is being stored.
+    page_bytes: usize,
+    /// The most recent contiguous range of archived WAL segments.
+    archived: Option<StreamRange>,
+    is_closing: bool,
+}
+
+impl Buffer {
+    pub fn new(is_wal: bool, interval_ms: u64) -> Self {
+        Self {
+            is_wal,
+            interval_ms,
+            end: None,
+            last_time: 0,
+            open: None,
+            unacknowledged: VecDeque::new(),
+            sent: 0,
+            acknowledged: 0,
+            durable: None,
+            cursor: Vec::new(),
+            chunks: VecDeque::new(),
+            page_bytes: 0,
+            archived: None,
+            is_closing: false,
+        }
+    }
+
+    /// Starts after the journal's last range entry.
+    pub fn start_after(&mut self, entry: StreamRange, cursor: Vec<u8>) {
+        (self.end, self.last_time) = (Some(entry.end_position()), entry.last_time);
+        (self.durable, self.cursor) = (Some(entry), cursor);
+    }
+
+    /// Takes over a frame from the previous writer's tail, unless it is a duplicate or already in a page. The page interval counts
+    /// from `last_page_at`, so that a follower that keeps restarting does not store a page each time.
+    pub fn adopt(&mut self, frame: Batch, last_page_at: UnixMillis) -> Result<()> {
+        let range = frame.range();
+        if self
+            .durable
+            .is_some_and(|durable| order(&range) <= order(&durable))
+        {
+            return Ok(());
+        }
+        (self.end, self.last_time) = (Some(range.end_position()), self.last_time.max(range.last_time));
+        self.keep(frame, last_page_at)
+    }
+
+    /// The end of what was appended.
+    pub fn end(&self) -> Option<StreamPosition> {
+        self.end
+    }
+
+    /// The last acknowledged frame.
+    pub fn durable(&self) -> Option<StreamRange> {
+        self.durable
+    }
+
+    /// The cursor at the end of [`Self::durable`].
+    pub fn cursor(&self) -> &[u8] {
+        &self.cursor
+    }
+
+    /// Stream bytes that are not acknowledged yet.
+    pub fn lag(&self) -> u64 {
+        self.pending().map(|frame| frame.range().len()).sum()
+    }
+
+    /// Whether appends must wait. They can always continue once the frames are acknowledged and the due pages are stored.
+    pub fn is_full(&self) -> bool {
+        let pending: usize = self.pending().map(Batch::encoded_len).sum();
+        pending + self.chunk_bytes() + self.page_bytes >= self.page_threshold() + HEADROOM
+    }
+
+    /// Continues at a position that is not before the current one.
+    pub fn switch(&mut self, position: StreamPosition, time: UnixMillis, cursor: &[u8]) -> Result<()> {
+        if let Some(end) = self.end.filter(|end| position < *end) {
+            return Err(AgentError::Invalid(format!(
+                "cannot continue at offset {} of stream {}, because the journal already reaches offset {} of stream {}",
+                position.offset, position.stream, end.offset, end.stream
+            )));
+        }
+        self.close_frame();
+        self.push(position, time, &[], Some(cursor)).map(drop)
+    }
+
+    /// Adds a record and the cursor after it to the same frame.
+    pub fn append(
+        &mut self,
+        time: UnixMillis,
+        bytes: &[u8],
+        cursor: Option<&[u8]>,
+    ) -> Result<StreamPosition> {
+        let Some(end) = self.end else {
+            return Err(AgentError::Internal(
+                "a record was appended before a stream was started".into(),
+            ));
+        };
+        if bytes.is_empty() && cursor.is_none() && time <= self.last_time {
+            return Ok(end);
+        }
+        self.push(end, time, bytes, cursor)
+    }
+
+    fn push(
+        &mut self,
+        at: StreamPosition,
+        time: UnixMillis,
+        bytes: &[u8],
+        cursor: Option<&[u8]>,
+    ) -> Result<StreamPosition> {
+        if cursor.is_some_and(|cursor| cursor.len() > STREAM_CURSOR_MAX) {
+            return Err(AgentError::Invalid(format!(
+                "a stream cursor must not exceed {STREAM_CURSOR_MAX} bytes"
+            )));
+        }
+        // A frame without bytes counts as covered by its predecessor unless its time is later.
+        let step = u64::from(bytes.is_empty() && self.open.is_none());
+        let time = time.max(self.last_time + step);
+        let mut frame = self
+            .open
+            .take()
+            .unwrap_or_else(|| Batch::new(at.stream, at.offset));
+        let pushed = frame.push(time, bytes);
+        let pushed = pushed.and_then(|()| cursor.map_or(Ok(()), |cursor| frame.set_cursor(cursor)));
+        let (end, len) = (frame.range().end_position(), frame.encoded_len());
+        self.open = (!frame.is_empty()).then_some(frame);
+        pushed?;
+        (self.end, self.last_time) = (Some(end), time);
+        if len >= STREAM_FRAME_TARGET {
+            self.close_frame();
+        }
+        Ok(end)
+    }
+
+    /// Ends the open frame. Everything appended so far is durable when [`Self::acknowledged`] reaches the result.
+    pub fn close_frame(&mut self) -> u64 {
+        self.unacknowledged.extend(self.open.take().map(Arc::new));
+        self.acknowledged + self.unacknowledged.len() as u64
+    }
+
+    /// How many frames were acknowledged.
+    pub fn acknowledged(&self) -> u64 {
+        self.acknowledged
+    }
+
+    pub fn has_unsent_frame(&self) -> bool {
+        self.sent < self.unacknowledged.len()
+    }
+
+    pub fn is_awaiting_acknowledgement(&self) -> bool {
+        self.sent > 0
+    }
+
+    /// The next frame to send, if the window allows one. With `flush`, the open frame is eligible too.
+    pub fn next_frame(&mut self, flush: bool) -> Option<Arc<Batch>> {
+        if self.sent >= FRAMES_IN_FLIGHT {
+            return None;
+        }
+        if flush && !self.has_unsent_frame() {
+            self.close_frame();
+        }
+        let frame = Arc::clone(self.unacknowledged.get(self.sent)?);
+        self.sent += 1;
+        Some(frame)
+    }
+
+    /// The oldest `count` frames in flight have become durable.
+    pub fn acknowledge(&mut self, count: u64, now: UnixMillis) -> Result<()> {
+        if count > self.sent as u64 {
+            return Err(AgentError::Internal(
+                "the controllers acknowledged frames that were not sent".into(),
+            ));
+        }
+        for _ in 0..count {
+            if let Some(frame) = self.unacknowledged.pop_front() {
+                (self.sent, self.acknowledged) = (self.sent - 1, self.acknowledged + 1);
+                self.keep(Arc::unwrap_or_clone(frame), now)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Prepares to send the unacknowledged frames again after a reconnection. Returns false if the journal, which ends at
+    /// `journal_end`, has been continued by another writer or has lost acknowledged records.
+    pub fn resend(&mut self, journal_end: Option<StreamPosition>) -> bool {
+        self.sent = 0;
+        // `journal_end` does not include WAL segments.
+        let is_archived = self.is_wal && self.chunks.iter().all(|chunk| chunk.batch.range().is_empty());
+        let durable = self.durable.map(|range| range.end_position());
+        journal_end <= self.end && (journal_end >= durable || is_archived)
+    }
+
+    fn keep(&mut self, mut frame: Batch, now: UnixMillis) -> Result<()> {
+        let range = frame.range();
+        match frame.cursor() {
+            Some(cursor) => cursor.clone_into(&mut self.cursor),
+            None if self.durable.is_some_and(|durable| range.follows(&durable)) => {}
+            None => self.cursor.clear(),
+        }
+        self.durable = Some(range);
+        if is_covered(self.archived, &range) {
+            return Ok(());
+        }
+        let intervals = if range.is_empty() { IDLE_INTERVALS } else { 1 };
+        let seal_at = now.saturating_add(self.interval_ms.saturating_mul(intervals));
+        let tail_bytes = frame.encoded_len() + FRAME_OVERHEAD;
+        match self.chunks.back_mut() {
+            Some(last) if last.batch.encoded_len() < CHUNK_TARGET && range.follows(&last.batch.range()) => {
+                last.batch.append(&frame)?;
+                last.tail_bytes += tail_bytes;
+                last.seal_at = last.seal_at.min(seal_at);
+            }
+            _ => {
+                frame.set_cursor(&self.cursor)?;
+                self.chunks.push_back(Chunk {
+                    batch: frame,
+                    tail_bytes,
+                    seal_at,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Discards the records that an archived WAL segment covers, including those that are acknowledged later.
+    pub fn cover(&mut self, segment: StreamRange) {
+        let before = self.archived.filter(|before| segment.follows(before));
+        let archived = Some(StreamRange {
+            start: before.map_or(segment.start, |before| before.start),
+            ..segment
+        });
+        self.archived = archived;
+        self.chunks
+            .retain(|chunk| !is_covered(archived, &chunk.batch.range()));
+    }
+
+    /// Makes every acknowledged record due for a page.
+    pub fn begin_closing(&mut self) {
+        self.is_closing = true;
+    }
+
+    /// Whether every acknowledged record is in a stored page.
+    pub fn is_sealed(&self) -> bool {
+        self.chunks.is_empty() && self.page_bytes == 0
+    }
+
+    pub fn is_page_due(&self, now: UnixMillis) -> bool {
+        let tail_bytes: usize = self.chunks.iter().map(|chunk| chunk.tail_bytes).sum();
+        self.chunks
+            .iter()
+            .any(|chunk| self.is_closing || chunk.seal_at <= now)
+            || self.chunk_bytes() >= self.page_threshold()
+            || tail_bytes >= TAIL_THRESHOLD
+    }
+
+    /// The chunks of the next page, if one is due. They count against the memory limit until [`Self::page_stored`].
+    pub fn take_page(&mut self, now: UnixMillis) -> Option<Vec<Batch>> {
+        if !self.is_page_due(now) {
+            return None;
+        }
+        let (mut page, mut entries) = (Vec::<Batch>::new(), 0);
+        while self.page_bytes < STREAM_ENTRY_TARGET
+            && entries < JOURNAL_PAGE_FILES
+            && let Some(Chunk { batch, .. }) = self.chunks.pop_front()
+        {
+            let continues = page
+                .last()
+                .is_some_and(|last| batch.range().follows(&last.range()));
+            entries += usize::from(!continues);
+            self.page_bytes += batch.encoded_len();
+            page.push(batch);
+        }
+        Some(page)
+    }
+
+    pub fn page_stored(&mut self) {
+        self.page_bytes = 0;
+    }
+
+    fn pending(&self) -> impl Iterator<Item = &Batch> {
+        self.unacknowledged.iter().map(|frame| &**frame).chain(&self.open)
+    }
+
+    fn chunk_bytes(&self) -> usize {
+        self.chunks.iter().map(|chunk| chunk.batch.encoded_len()).sum()
+    }
+
+    fn page_threshold(&self) -> usize {
+        if self.is_wal {
+            WAL_PAGE_THRESHOLD
+        } else {
+            STREAM_ENTRY_TARGET
+        }
+    }
+}
+
+/// Merges the contiguous chunks of a page into range entries.
+pub(super) fn entries(page: Vec<Batch>) -> Result<Vec<Batch>> {
+    let mut entries: Vec<Batch> = Vec::new();
+    for chunk in page {
+        match entries.last_mut() {
+            Some(last) if chunk.range().follows(&last.range()) => last.append(&chunk)?,
+            _ => entries.push(chunk),
+        }
+    }
+    Ok(entries)
+}
+
+/// A heartbeat at the end of the archived range is not covered: it shows that nothing followed.
+fn is_covered(archived: Option<StreamRange>, range: &StreamRange) -> bool {
+    archived.is_some_and(|archived| {
+        archived.stream == range.stream
+            && (archived.start..archived.end).contains(&range.start)
+            && range.end <= archived.end
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,249 @@
+//! Stores a stream writer's pages: range entries when they are due, and finished WAL files on request.
+
+use super::{
+    buffer,
+    sealing::{About, PageFile, Sealing},
+    session::{Opened, blocking, is_over},
+    shared::{Shared, page_interval},
+};
+use crate::error::{AgentError, Result};
+use holdfast_core::{ErrorKind, HasKind as _, StreamRange, limits::INTERRUPTION_MAX};
+use holdfast_net::{Fault, retry::Backoff};
+use holdfast_postgres::WalFile;
+use holdfast_repo::stream::Batch;
+use std::{
+    convert::Infallible, fs::File, io, os::unix::fs::FileExt as _, path::Path, sync::Arc, time::Duration,
+};
+
+/// How often the age of the buffered records is checked.
+const AGE_CHECK: Duration = Duration::from_secs(1);
+/// How long archiving a WAL file is retried, and the longest pause. Synchronous commits may be waiting.
+const WAL_RETRY: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1));
+
+/// Stores pages of range entries until one fails permanently.
+pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
+    let check = AGE_CHECK.min(page_interval());
+    let wal = shared.wal_sealing();
+    let sealing = Sealing {
+        level: if shared.options.is_wal {
+            wal.level
+        } else {
+            shared.config.pipeline.levels().content
+        },
+        workers: 1,
+        ..wal
+    };
+    loop {
+        let _ = tokio::time::timeout(check, shared.wake_sealer.notified()).await;
+        loop {
+            let now = shared.now();
+            let page = shared.buffer.lock().take_page(now);
+            let Some(page) = page else { break };
+            let entries = {
+                let _memory = shared.journal.page_memory.lock().await;
+                Arc::new(blocking(move || encode(page)).await?)
+            };
+            let backoff = Backoff::within(INTERRUPTION_MAX);
+            store(shared, &sealing, &entries, Content::Ranges, backoff).await?;
+            *shared.last_entry.lock() = entries.last().map(|entry| entry.range);
+            drop(entries);
+            shared.buffer.lock().page_stored();
+            shared.progress.notify_waiters();
+        }
+    }
+}
+
+/// Archives the file at `path` under that name.
+pub(super) async fn archive(shared: &Shared, name: WalFile, path: &Path) -> Result<()> {
+    let path = path.to_owned();
+    let file = blocking(move || FinishedWal::open(name, &path)).await?;
+    let backoff = Backoff::within(WAL_RETRY.0).at_most(WAL_RETRY.1);
+    store(
+        shared,
+        &shared.wal_sealing(),
+        &Arc::new(vec![file]),
+        Content::Wal,
+        backoff,
+    )
+    .await
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Content {
+    Ranges,
+    Wal,
+}
+
+async fn store<F: PageFile + Send + 'static>(
+    shared: &Shared,
+    sealing: &Sealing,
+    files: &Arc<Vec<F>>,
+    content: Content,
+    mut backoff: Backoff,
+) -> Result<()> {
+    let mut is_first = true;
+    loop {
+        let mut turn = shared.journal.turn.lock().await;
+        let Err(error) = store_once(shared, &mut turn, sealing, files, content).await else {
+            shared.sealing.succeeded();
+            return Ok(());
+        };
+        if is_over(&error) {
+            *turn = None;
+        }
+        drop(turn);
+        // Usually another member has appended a page, and a new session succeeds at once.
+        if std::mem::take(&mut is_first) && is_over(&error) {
+            continue;
+        }
+        if shared
+            .sealing
+            .failed(format!("cannot store a journal page: {error}"))
+        {
+            tracing::warn!(%error, source = %shared.journal.source, "cannot store a journal page");
+        }
+        let can_retry = is_over(&error) || error.kind().is_transient() || error.kind() == ErrorKind::NoSpace;
+        if !can_retry || !backoff.pause().await {
+            return Err(error);
+        }
+    }
+}
+
+async fn store_once<F: PageFile + Send + 'static>(
+    shared: &Shared,
+    turn: &mut Option<Opened>,
+    sealing: &Sealing,
+    files: &Arc<Vec<F>>,
+    content: Content,
+) -> Result<()> {
+    let journal = &*shared.journal;
+    let open = journal.open(turn, shared.options.system_id).await?;
+    shared.check_generation(open.generation)?;
+    let names: Vec<String> = files.iter().map(PageFile::name).collect();
+    let known = journal.known(&open.connections[0], names.clone()).await?;
+    let mut new = Vec::new();
+    for (at, name) in names.iter().enumerate() {
+        match known.get(name) {
+            None => new.push(at),
+            // The name of a range entry determines its records.
+            Some(_) if content == Content::Ranges => {}
+            Some(stored) => {
+                let (sealing, files) = (sealing.clone(), Arc::clone(files));
+                let hash = blocking(move || sealing.content(&files[at])).await?;
+                if stored.content[..] != hash {
+                    return Err(conflict(shared, name));
+                }
+            }
+        }
+    }
+    if new.is_empty() {
+        return Ok(());
+    }
+    let memory = match content {
+        Content::Ranges => Some(journal.page_memory.lock().await),
+        Content::Wal => None,
+    };
+    let mut sealed = journal
+        .upload(open, sealing, Arc::clone(files), new.clone())
+        .await?;
+    drop(memory);
+    if let (Some(kind), Some(first)) = (&shared.kind, sealed.first_mut()) {
+        first.tree.entry.tree_attributes().source_kind = Some(kind.clone());
+    }
+    let answer = journal.append(open, &sealed).await?;
+    for (number, at) in new.iter().enumerate() {
+        let outcome = answer.outcomes.get(number).map(|outcome| outcome.state.as_str());
+        if !matches!(outcome, Some("kept" | "there")) {
+            return Err(conflict(shared, &names[*at]));
+        }
+    }
+    Ok(())
+}
+
+fn conflict(shared: &Shared, name: &str) -> AgentError {
+    let text = format!(
+        "{name} is already in the journal with different content, which is retained; this server was rolled back, or a \
+         copy of it is also running. If this is the correct server, stop any others and run `holdfastctl journal reset {}`",
+        shared.journal.source
+    );
+    Fault::new(ErrorKind::Conflict, text).into()
+}
+
+/// An encoded range entry.
+struct RangeEntry {
+    range: StreamRange,
+    bytes: Vec<u8>,
+}
+
+fn encode(page: Vec<Batch>) -> Result<Vec<RangeEntry>> {
+    let entries = buffer::entries(page)?.into_iter();
+    entries
+        .map(|entry| {
+            Ok(RangeEntry {
+                range: entry.range(),
+                bytes: entry.encode_entry()?,
+            })
+        })
+        .collect()
+}
+
+impl PageFile for RangeEntry {
+    fn name(&self) -> String {
+        self.range.entry_name()
+    }
+
+    fn size(&self) -> u64 {
+        self.bytes.len() as u64
+    }
+
+    fn read_into(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        let rest = usize::try_from(offset)
+            .ok()
+            .and_then(|offset| self.bytes.get(offset..));
+        io::Read::read_exact(&mut rest.unwrap_or_default(), out)
+    }
+
+    fn about(&self) -> Result<About> {
+        Ok(About::written_at(self.range.last_time))
+    }
+}
+
+/// A WAL file that a follower has received completely and no longer writes to.
+struct FinishedWal {
+    name: WalFile,
+    file: File,
+    len: u64,
+}
+
+impl FinishedWal {
+    fn open(name: WalFile, path: &Path) -> Result<Self> {
+        let file = File::open(path).map_err(AgentError::io("open", path))?;
+        let len = file.metadata().map_err(AgentError::io("inspect", path))?.len();
+        let max = name.len_max() as u64;
+        if len > max || (len < max && matches!(name, WalFile::Segment(_) | WalFile::Partial(_))) {
+            return Err(AgentError::Invalid(format!(
+                "cannot archive {} as {name}: its length of {len} bytes is wrong",
+                path.display()
+            )));
+        }
+        Ok(Self { name, file, len })
+    }
+}
+
+impl PageFile for FinishedWal {
+    fn name(&self) -> String {
+        self.name.to_string()
+    }
+
+    fn size(&self) -> u64 {
+        self.len
+    }
+
+    fn read_into(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(out, offset)
+    }
+
+    fn about(&self) -> Result<About> {
+        About::of(&self.file, &self.name.to_string())
+    }
+}

@@ -1,0 +1,190 @@
+//! Sends a stream's frames to the controllers' tail, and reconnects after a change of leader or session.
+
+use super::{
+    buffer::FRAMES_IN_FLIGHT,
+    resume,
+    session::{Journal, Session, timed_out, within},
+    shared::{Shared, WriterOptions},
+};
+use crate::error::{AgentError, Result};
+use holdfast_core::{ErrorKind, HasKind as _, limits::INTERRUPTION_MAX};
+use holdfast_net::{
+    Fault,
+    client::{ConnectOptions, Connection, connect},
+    retry::Backoff,
+};
+use holdfast_proto::v1::{AppendStreamRequest, AppendStreamResponse};
+use holdfast_repo::stream::FrameCodec;
+use std::{convert::Infallible, sync::Arc, time::Duration};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, MissedTickBehavior},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+/// How long an asynchronous writer collects records for one frame.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
+/// Longest wait for a response. A controller whose tail is full waits 60 seconds before it reports that.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Longest pause between attempts to reconnect. Synchronous commits are waiting.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// An `AppendStream` call whose first response has arrived, so that the previous writer is fenced.
+pub(super) struct Call {
+    pub session: Arc<Session>,
+    /// Not one of the session's connections, where frames would queue behind packs.
+    pub connection: Connection,
+    requests: mpsc::Sender<AppendStreamRequest>,
+    responses: Streaming<AppendStreamResponse>,
+}
+
+impl Call {
+    pub async fn open(journal: &Journal, options: WriterOptions) -> Result<Self> {
+        match Self::open_once(journal, options).await {
+            // The shared session had ended, and has now been abandoned.
+            Err(error) if error.kind() == ErrorKind::Fenced => Self::open_once(journal, options).await,
+            opened => opened,
+        }
+    }
+
+    async fn open_once(journal: &Journal, options: WriterOptions) -> Result<Self> {
+        let session = journal.session(options.system_id).await?;
+        let opened = within(
+            RESPONSE_TIMEOUT,
+            Self::open_in(journal, Arc::clone(&session), options),
+        )
+        .await;
+        opened.inspect_err(|error| {
+            if error.kind() == ErrorKind::Fenced {
+                session.abandon();
+            }
+        })
+    }
+
+    async fn open_in(journal: &Journal, session: Arc<Session>, options: WriterOptions) -> Result<Self> {
+        let connection = connect(&journal.state.addresses, &journal.tls, &ConnectOptions::default()).await?;
+        let (requests, queued) = mpsc::channel(FRAMES_IN_FLIGHT + 1);
+        let first = AppendStreamRequest {
+            session: Some(session.reference.clone()),
+            is_synchronous: options.is_synchronous,
+            keeps_other_writer: !options.take_over,
+            frames: Vec::new(),
+        };
+        requests
+            .try_send(first)
+            .map_err(|error| AgentError::Internal(error.to_string()))?;
+        let mut client = resume::stream_client(connection.clone());
+        let call = client.append_stream(ReceiverStream::new(queued)).await;
+        let mut responses = call.map_err(Fault::from)?.into_inner();
+        let opened = responses
+            .message()
+            .await
+            .map_err(Fault::from)?
+            .ok_or_else(ended_early)?;
+        journal.state.clock.observe(opened.now);
+        Ok(Self {
+            session,
+            connection,
+            requests,
+            responses,
+        })
+    }
+}
+
+/// Sends frames until an error occurs that reconnecting does not resolve.
+pub(super) async fn run(shared: &Shared, mut call: Call) -> Result<Infallible> {
+    let mut codec = shared.codec()?;
+    let new_backoff = || Backoff::within(INTERRUPTION_MAX).at_most(PAUSE_MAX);
+    let mut backoff = new_backoff();
+    // A writer that was replaced by another member must not take the stream back.
+    let options = WriterOptions {
+        take_over: false,
+        ..shared.options
+    };
+    loop {
+        let before = shared.buffer.lock().acknowledged();
+        let opened_at = Instant::now();
+        let Err(mut error) = send(shared, &mut call, &mut codec).await;
+        drop(call);
+        let mut is_first =
+            shared.buffer.lock().acknowledged() > before || opened_at.elapsed() > RESPONSE_TIMEOUT;
+        if is_first {
+            backoff = new_backoff();
+        }
+        let end;
+        (call, end) = loop {
+            let can_retry = error.kind().is_transient() || error.kind() == ErrorKind::Fenced;
+            if !can_retry || !(std::mem::take(&mut is_first) || backoff.pause().await) {
+                return Err(error);
+            }
+            if shared
+                .sending
+                .failed(format!("cannot send the stream to the controllers: {error}"))
+            {
+                tracing::info!(%error, source = %shared.journal.source, "the stream was interrupted; reconnecting");
+            }
+            let reopened = async {
+                let call = Call::open(&shared.journal, options).await?;
+                let (connection, last_entry) = (call.connection.clone(), *shared.last_entry.lock());
+                let end = resume::end_after(&shared.journal, &connection, last_entry);
+                Ok::<_, AgentError>((call, within(RESPONSE_TIMEOUT, end).await?))
+            };
+            match reopened.await {
+                Ok(reopened) => break reopened,
+                Err(next) => error = next,
+            }
+        };
+        shared.check_generation(call.session.generation)?;
+        if !shared.buffer.lock().resend(end.map(|range| range.end_position())) {
+            let text = "the journal changed while the stream was disconnected; resuming from its end";
+            return Err(Fault::new(ErrorKind::Fenced, text).into());
+        }
+    }
+}
+
+/// Sends frames and records acknowledgements until the call ends.
+async fn send(shared: &Shared, call: &mut Call, codec: &mut FrameCodec) -> Result<Infallible> {
+    let mut tick = tokio::time::interval(FLUSH_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut acknowledged, mut answered_at, mut flush) = (0, Instant::now(), true);
+    loop {
+        loop {
+            let next = shared.buffer.lock().next_frame(flush);
+            let Some(batch) = next else { break };
+            let request = AppendStreamRequest {
+                frames: vec![codec.seal(&batch)?.to_bytes().into()],
+                ..AppendStreamRequest::default()
+            };
+            drop(batch);
+            // The channel is larger than the window. If it is closed, the responses give the reason.
+            let _ = call.requests.send(request).await;
+        }
+        flush = shared.options.is_synchronous;
+        tokio::select! {
+            response = call.responses.message() => {
+                let response = response.map_err(Fault::from)?.ok_or_else(ended_early)?;
+                shared.journal.state.clock.observe(response.now);
+                let (count, now) = (response.acknowledged.saturating_sub(acknowledged), shared.now());
+                shared.buffer.lock().acknowledge(count, now)?;
+                (acknowledged, answered_at) = (acknowledged + count, Instant::now());
+                shared.announce_durable();
+                shared.sending.succeeded();
+            }
+            () = shared.wake_sender.notified() => {}
+            _ = tick.tick() => {
+                flush = true;
+                if !shared.buffer.lock().is_awaiting_acknowledgement() {
+                    answered_at = Instant::now();
+                    shared.sending.succeeded();
+                } else if answered_at.elapsed() >= RESPONSE_TIMEOUT {
+                    return Err(timed_out());
+                }
+            }
+        }
+    }
+}
+
+fn ended_early() -> Fault {
+    Fault::new(ErrorKind::Unavailable, "the controller ended the stream")
+}

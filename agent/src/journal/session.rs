@@ -1,0 +1,458 @@
+//! Journal sessions, and appending pages in them.
+//!
+//! Opening a journal closes the agent's previous session for that source, so the WAL archive and the stream writer share one.
+
+use super::sealing::{PageFile, SealedFile, Sealing};
+use crate::{
+    error::{AgentError, Result},
+    lease,
+    limits::JobLimits,
+    remote::{GrpcRemote, data_client},
+    state::State,
+};
+use bytes::Bytes;
+use holdfast_core::{ErrorKind, HasKind as _, HostLimits, SnapshotId, SourceRef};
+use holdfast_net::{
+    Fault,
+    client::{ClientTls, ConnectOptions, Connection, connect_pool},
+};
+use holdfast_postgres::Generation;
+use holdfast_proto::v1::{
+    AppendJournalRequest, AppendJournalResponse, CloseSessionRequest, FindJournalRequest, JournalEntry,
+    JournalFile, OpenJournalRequest, OpenJournalResponse, SessionRef,
+};
+use holdfast_repo::{Links, Root, RootClear, RootSealed};
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{sync::Mutex as AsyncMutex, time::Instant};
+
+/// Connections to the controllers.
+const CONNECTIONS: usize = 2;
+/// A session that nothing is appended to for so long is closed: nothing should wait for it, and it is quickly opened.
+const IDLE: Duration = Duration::from_secs(30);
+/// Pauses between tries to append while the controllers are away: some seconds; the server tries again itself.
+const APPEND_PAUSES_MILLIS: [u64; 6] = [50, 100, 200, 500, 1000, 2000];
+/// How long an upload waits for controllers that are away: the server, or the spool's drain, tries again.
+const INTERRUPTION: Duration = Duration::from_secs(25);
+/// Longest wait for a session to be opened or closed. A stream and an archive may both be waiting for it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The journals of all sources of this agent. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Journals {
+    pub state: Arc<State>,
+    tls: ClientTls,
+    journals: Arc<Mutex<BTreeMap<SourceRef, Arc<Journal>>>>,
+    page_memory: Arc<AsyncMutex<()>>,
+}
+
+impl Journals {
+    pub fn new(state: Arc<State>, tls: ClientTls) -> Self {
+        Self {
+            state,
+            tls,
+            journals: Arc::default(),
+            page_memory: Arc::default(),
+        }
+    }
+
+    /// The journal of a source. No session is opened yet.
+    pub fn of(&self, source: &SourceRef) -> Arc<Journal> {
+        let mut journals = self.journals.lock();
+        let journal = journals.entry(source.clone()).or_insert_with(|| {
+            Arc::new(Journal {
+                source: source.clone(),
+                state: Arc::clone(&self.state),
+                tls: self.tls.clone(),
+                turn: AsyncMutex::default(),
+                current: AsyncMutex::default(),
+                page_memory: Arc::clone(&self.page_memory),
+            })
+        });
+        Arc::clone(journal)
+    }
+
+    /// Closes unused sessions in the background.
+    pub fn close_idle(&self) {
+        for journal in self.journals.lock().values() {
+            if let Some(session) = journal.take_unused(IDLE) {
+                tokio::spawn(async move { session.close("idle timeout").await });
+            }
+        }
+    }
+
+    /// Closes the sessions because the agent is stopping.
+    pub async fn close(&self) {
+        let journals: Vec<Arc<Journal>> = self.journals.lock().values().cloned().collect();
+        for journal in journals {
+            if let Some(session) = journal.take_unused(Duration::ZERO) {
+                session.close("the agent is shutting down").await;
+            }
+        }
+    }
+}
+
+/// The journal of one source.
+pub(crate) struct Journal {
+    pub source: SourceRef,
+    pub state: Arc<State>,
+    pub tls: ClientTls,
+    /// Held while a page is uploaded and appended. Setting it to `None` abandons the session.
+    pub turn: AsyncMutex<Option<Opened>>,
+    /// Held only while a session is opened, so that frames never wait for a page.
+    current: AsyncMutex<Option<Arc<Session>>>,
+    /// Shared by all journals, so that only one range entry at a time needs working memory.
+    pub(super) page_memory: Arc<AsyncMutex<()>>,
+}
+
+/// A session that is in use for pages. Dropping it ends its uploads, and the next user opens a new session.
+pub(crate) struct Opened(Arc<Session>);
+
+impl Drop for Opened {
+    fn drop(&mut self) {
+        self.0.abandon();
+    }
+}
+
+/// An open journal.
+pub(crate) struct Session {
+    pub connections: Vec<Connection>,
+    pub generation: u64,
+    pub(super) reference: SessionRef,
+    system_id: u64,
+    /// The number of the next page, and the hash of the last one.
+    head: Mutex<(u64, [u8; 32])>,
+    used: Mutex<Instant>,
+    lease: Lease,
+}
+
+impl Session {
+    /// Set when it is over; ends its uploads.
+    pub fn over(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.lease.over)
+    }
+
+    /// Makes the next user open a new session.
+    pub(super) fn abandon(&self) {
+        self.lease.over.store(true, Ordering::Relaxed);
+    }
+
+    fn serves(&self, system_id: u64) -> bool {
+        self.system_id == system_id && !self.lease.over.load(Ordering::Relaxed)
+    }
+
+    /// Closes the session at the controllers.
+    async fn close(&self, reason: &str) {
+        let request = CloseSessionRequest {
+            session: Some(self.reference.clone()),
+            reason: reason.into(),
+        };
+        let mut client = data_client(self.connections[0].clone());
+        let closed = async { Ok(client.close_session(request).await.map_err(Fault::from)?) };
+        if let Err(error) = within(CALL_TIMEOUT, closed).await {
+            tracing::debug!(%error, "cannot close the journal; its lease will expire");
+        }
+    }
+}
+
+/// Renewed until it is dropped. Uploads end with it: they would only keep others waiting.
+struct Lease {
+    over: Arc<AtomicBool>,
+    renewal: tokio::task::JoinHandle<()>,
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.over.store(true, Ordering::Relaxed);
+        self.renewal.abort();
+    }
+}
+
+/// An upload that somebody waits for. If that ends before it does, its session is over, and it ends as well.
+struct Upload {
+    over: Option<Arc<AtomicBool>>,
+}
+
+impl Upload {
+    /// It has ended by itself.
+    fn end(mut self) {
+        self.over = None;
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        if let Some(over) = &self.over {
+            over.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Journal {
+    /// The session in which the holder of [`Self::turn`] appends pages.
+    pub async fn open<'a>(&self, turn: &'a mut Option<Opened>, system_id: u64) -> Result<&'a Session> {
+        let open = match turn.take().filter(|open| open.0.serves(system_id)) {
+            Some(open) => open,
+            None => Opened(self.session(system_id).await?),
+        };
+        Ok(&turn.insert(open).0)
+    }
+
+    /// The current session, or a new one.
+    pub(super) async fn session(&self, system_id: u64) -> Result<Arc<Session>> {
+        let mut current = self.current.lock().await;
+        if let Some(session) = current.as_ref().filter(|session| session.serves(system_id)) {
+            *session.used.lock() = Instant::now();
+            return Ok(Arc::clone(session));
+        }
+        let session = Arc::new(within(CALL_TIMEOUT, self.open_session(system_id)).await?);
+        if let Some(replaced) = current.replace(Arc::clone(&session)) {
+            replaced.abandon();
+        }
+        Ok(session)
+    }
+
+    async fn open_session(&self, system_id: u64) -> Result<Session> {
+        let addresses = &self.state.addresses;
+        let connections = connect_pool(addresses, &self.tls, &ConnectOptions::default(), CONNECTIONS).await?;
+        let request = OpenJournalRequest {
+            source: Some(wire(&self.source)),
+            system_id,
+        };
+        let OpenJournalResponse {
+            session,
+            postgres: _,
+            next_page,
+            previous: last,
+            lease_ttl_ms,
+            now,
+        } = data_client(connections[0].clone())
+            .open_journal(request)
+            .await
+            .map_err(Fault::from)?
+            .into_inner();
+        self.state.clock.observe(now);
+        self.state.journal_opened(&self.source, next_page).await;
+        let reference = session.unwrap_or_default();
+        let over = Arc::new(AtomicBool::new(false));
+        let renewal = lease::renew(
+            Arc::clone(&self.state),
+            self.tls.clone(),
+            reference.clone(),
+            Duration::from_millis(lease_ttl_ms),
+            Arc::clone(&over),
+        );
+        Ok(Session {
+            connections,
+            generation: Generation::of_page(next_page).0,
+            reference,
+            system_id,
+            head: Mutex::new((next_page, previous(&last))),
+            used: Mutex::new(Instant::now()),
+            lease: Lease { over, renewal },
+        })
+    }
+
+    /// Removes the session if neither a page nor a stream has used it for that long.
+    fn take_unused(&self, idle: Duration) -> Option<Arc<Session>> {
+        let (mut turn, mut current) = (self.turn.try_lock().ok()?, self.current.try_lock().ok()?);
+        let session = current.as_ref()?;
+        let in_turn = turn.as_ref().is_some_and(|open| Arc::ptr_eq(&open.0, session));
+        let has_stream = Arc::strong_count(session) > 1 + usize::from(in_turn);
+        if has_stream || session.used.lock().elapsed() < idle {
+            return None;
+        }
+        *turn = None;
+        current.take()
+    }
+
+    /// What the journal holds of these names.
+    pub async fn known(
+        &self,
+        connection: &Connection,
+        names: Vec<String>,
+    ) -> Result<HashMap<String, JournalFile>> {
+        let request = FindJournalRequest {
+            source: Some(wire(&self.source)),
+            names,
+            with_tails: false,
+        };
+        let answer = data_client(connection.clone())
+            .find_journal(request)
+            .await
+            .map_err(Fault::from)?
+            .into_inner();
+        Ok(answer
+            .files
+            .into_iter()
+            .map(|file| (file.name.clone(), file))
+            .collect())
+    }
+
+    /// Uploads packs in the session, from threads that may block.
+    pub fn remote(&self, open: &Session) -> GrpcRemote {
+        GrpcRemote::new(
+            tokio::runtime::Handle::current(),
+            open.connections.clone(),
+            open.reference.clone(),
+            self.state.membership.vault,
+            true,
+            Arc::new(JobLimits::new(&HostLimits::default())),
+            open.over(),
+        )
+        .within(INTERRUPTION)
+    }
+
+    /// Seals and uploads the files with the `chosen` indexes.
+    pub async fn upload<F: PageFile + Send + 'static>(
+        &self,
+        open: &Session,
+        sealing: &Sealing,
+        files: Arc<Vec<F>>,
+        chosen: Vec<usize>,
+    ) -> Result<Vec<SealedFile>> {
+        let (remote, sealing) = (self.remote(open), sealing.clone());
+        let upload = Upload {
+            over: Some(open.over()),
+        };
+        let sealed = blocking(move || {
+            let chosen: Vec<&F> = chosen.iter().map(|at| &files[*at]).collect();
+            sealing.send(&chosen, &remote)
+        })
+        .await;
+        upload.end();
+        sealed
+    }
+
+    /// Appends a page with these files; their packs are there.
+    pub async fn append(&self, open: &Session, sealed: &[SealedFile]) -> Result<AppendJournalResponse> {
+        let keys = &self.state.keys;
+        let now = self.state.clock.now();
+        let (sequence, last) = *open.head.lock();
+        let clear = RootClear {
+            vault: keys.vault(),
+            snapshot: SnapshotId::generate(),
+            source: self.source.clone(),
+            sequence,
+            previous: last,
+            started_at: now,
+            finished_at: now,
+            partial: false,
+            is_journal: true,
+            signer: [0; 32],
+            epoch: 0,
+            links: Links::default(),
+        };
+        let page = RootSealed {
+            hostname: rustix::system::uname().nodename().to_bytes().to_vec(),
+            trees: sealed.iter().map(|file| file.tree.clone()).collect(),
+            ..RootSealed::default()
+        };
+        let root: Bytes = Root { clear, sealed: page }
+            .encode(keys, &self.state.signing)?
+            .into();
+        let entries = sealed.iter().map(|file| JournalEntry {
+            name: String::from_utf8_lossy(&file.tree.path[1..]).into_owned(),
+            len: file.len,
+            written_at: file.tree.entry.mtime.unix_millis(),
+            content: Bytes::copy_from_slice(&file.content),
+        });
+        let request = AppendJournalRequest {
+            session: Some(open.reference.clone()),
+            root,
+            files: entries.collect(),
+        };
+        let mut pauses = APPEND_PAUSES_MILLIS.iter();
+        let answer = loop {
+            // The same page again, in case its answer was lost: it acts once.
+            let fault = match data_client(open.connections[0].clone())
+                .append_journal(request.clone())
+                .await
+            {
+                Ok(answer) => break answer.into_inner(),
+                Err(status) => Fault::from(status),
+            };
+            match pauses.next() {
+                Some(millis) if fault.kind.is_transient() => {
+                    tokio::time::sleep(Duration::from_millis(*millis)).await;
+                }
+                _ => return Err(fault.into()),
+            }
+        };
+        if !answer.missing.is_empty() {
+            return Err(AgentError::Remote(Fault::new(
+                ErrorKind::Fenced,
+                "the controllers are missing chunks of this page; it will be sent again",
+            )));
+        }
+        *open.head.lock() = (answer.next_page, previous(&answer.previous));
+        *open.used.lock() = Instant::now();
+        self.state.journal_grew(&self.source, answer.next_page).await;
+        Ok(answer)
+    }
+}
+
+/// Whether another session could do what this one cannot.
+pub(crate) fn is_over(error: &AgentError) -> bool {
+    matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Interrupted)
+}
+
+pub(crate) fn wire(source: &SourceRef) -> holdfast_proto::v1::SourceRef {
+    holdfast_proto::v1::SourceRef {
+        agent: source.agent.to_string(),
+        source: source.source.to_string(),
+    }
+}
+
+/// Runs what may wait for a disk on a thread that may.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| AgentError::Internal(error.to_string()))?
+}
+
+/// Limits the duration of a call to the controllers.
+pub(crate) async fn within<T>(limit: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
+    let answer = tokio::time::timeout(limit, call).await;
+    answer.unwrap_or_else(|_| Err(timed_out()))
+}
+
+pub(super) fn timed_out() -> AgentError {
+    Fault::new(ErrorKind::Timeout, "the controllers did not respond in time").into()
+}
+
+/// Empty stands for the first page, before which there is none.
+fn previous(hash: &[u8]) -> [u8; 32] {
+    hash.try_into().unwrap_or([0; 32])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn uploads_end_with_their_session_and_with_who_waits_for_them() {
+        let over = Arc::new(AtomicBool::new(false));
+        let upload = || Upload {
+            over: Some(Arc::clone(&over)),
+        };
+        upload().end();
+        assert!(!over.load(Ordering::Relaxed));
+        drop(upload());
+        assert!(over.swap(false, Ordering::Relaxed));
+        drop(Lease {
+            over: Arc::clone(&over),
+            renewal: tokio::spawn(std::future::pending()),
+        });
+        assert!(over.load(Ordering::Relaxed));
+    }
+}

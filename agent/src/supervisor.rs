@@ -1,0 +1,214 @@
+//! Keeps one task for each source that the controllers tell this agent to follow, and collects their reports.
+//!
+//! Each source's settings are saved under `followers/` before its follower first runs. Followers therefore start without the
+//! controllers, and a source that was deleted while the agent was stopped is still cleaned up.
+
+mod metrics;
+mod task;
+
+use crate::{config::Config, follow::Followed, journal::Journals, state::source_called};
+use holdfast_core::SourceRef;
+use holdfast_net::metrics::Metrics;
+use holdfast_proto::v1::{FollowedSource, FollowedSources, FollowerReport};
+use metrics::StreamMetrics;
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use task::Task;
+use tokio::{sync::watch, task::JoinHandle, time::MissedTickBehavior};
+use tokio_util::sync::CancellationToken;
+
+/// Below the agent's state directory: one directory per source.
+const FOLLOWERS: &str = "followers";
+/// How often the reports and metrics are updated.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest wait for the followers to stop and seal their pages.
+const STOP_TIMEOUT: Duration = Duration::from_secs(9);
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Supervisor(Arc<Inner>);
+
+struct Inner {
+    journals: Journals,
+    settings: watch::Receiver<Arc<Config>>,
+    stop: CancellationToken,
+    sources: Mutex<BTreeMap<SourceRef, Entry>>,
+    metrics: StreamMetrics,
+    changes: watch::Sender<()>,
+}
+
+struct Entry {
+    /// `None`: the source is no longer followed.
+    wanted: watch::Sender<Option<FollowedSource>>,
+    followed: Arc<Followed>,
+    task: Option<JoinHandle<()>>,
+}
+
+impl Supervisor {
+    /// Starts the followers that were running when the agent last stopped.
+    pub fn start(
+        journals: Journals,
+        settings: watch::Receiver<Arc<Config>>,
+        metrics: &Metrics,
+        stop: CancellationToken,
+    ) -> Self {
+        let this = Self(Arc::new(Inner {
+            journals,
+            settings,
+            stop,
+            sources: Mutex::default(),
+            metrics: StreamMetrics::register(metrics),
+            changes: watch::Sender::new(()),
+        }));
+        for (source, settings) in this.saved_sources() {
+            let mut sources = this.0.sources.lock();
+            let entry = this.spawn(&source, settings);
+            sources.insert(source, entry);
+        }
+        tokio::spawn(this.clone().monitor());
+        this
+    }
+
+    /// Follows exactly these sources from now on.
+    pub fn configure(&self, list: FollowedSources) {
+        let listed = list.sources.into_iter();
+        let mut listed: BTreeMap<_, _> = listed
+            .filter_map(|settings| Some((source_of(&settings)?, settings)))
+            .collect();
+        let mut sources = self.0.sources.lock();
+        for (source, entry) in sources.iter() {
+            let wanted = listed.remove(source);
+            if *entry.wanted.borrow() != wanted {
+                entry.wanted.send_replace(wanted);
+            }
+        }
+        for (source, settings) in listed {
+            let entry = self.spawn(&source, settings);
+            sources.insert(source, entry);
+        }
+    }
+
+    /// The current report of each follower.
+    pub fn reports(&self) -> Vec<FollowerReport> {
+        let sources = self.0.sources.lock();
+        sources.values().map(|entry| entry.followed.report()).collect()
+    }
+
+    /// Changes when the controllers should receive new reports.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.0.changes.subscribe()
+    }
+
+    /// Waits for the followers after the agent was told to stop.
+    pub async fn stopped(&self) {
+        let tasks: Vec<_> = self
+            .0
+            .sources
+            .lock()
+            .values_mut()
+            .filter_map(|entry| entry.task.take())
+            .collect();
+        let _ = tokio::time::timeout(STOP_TIMEOUT, futures::future::join_all(tasks)).await;
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.0.journals.state.dir().join(FOLLOWERS)
+    }
+
+    fn saved_sources(&self) -> Vec<(SourceRef, FollowedSource)> {
+        let own = &self.0.journals.state.membership.name;
+        let entries = std::fs::read_dir(self.dir()).into_iter().flatten().flatten();
+        entries
+            .filter_map(|entry| {
+                let source = source_called(own, entry.file_name().to_str()?)?;
+                Some((source, task::saved_settings(&entry.path())?))
+            })
+            .collect()
+    }
+
+    /// The caller holds the lock on the sources until it has inserted the entry.
+    fn spawn(&self, source: &SourceRef, settings: FollowedSource) -> Entry {
+        let inner = &self.0;
+        let dir = self.dir().join(inner.journals.state.local_name(source));
+        let followed = Followed::new(inner.journals.of(source), &dir);
+        let (wanted, receiver) = watch::channel(Some(settings.clone()));
+        let mut task = Task {
+            followed: Arc::clone(&followed),
+            dir,
+            wanted: receiver,
+            settings,
+            config: inner.settings.clone(),
+            shutdown: inner.stop.clone(),
+            failures: inner.metrics.failures(&self.label(source)),
+        };
+        let (this, source) = (self.clone(), source.clone());
+        let task = tokio::spawn(async move {
+            while task.run_until_removed().await {
+                if this.forget(&source) {
+                    break;
+                }
+            }
+        });
+        Entry {
+            wanted,
+            followed,
+            task: Some(task),
+        }
+    }
+
+    /// Removes a source that was cleaned up, unless it has been listed again.
+    fn forget(&self, source: &SourceRef) -> bool {
+        let mut sources = self.0.sources.lock();
+        if sources
+            .get(source)
+            .is_some_and(|entry| entry.wanted.borrow().is_some())
+        {
+            return false;
+        }
+        sources.remove(source);
+        self.0.metrics.remove(&self.label(source));
+        true
+    }
+
+    /// As in the WAL metrics, the agent's own sources are labelled without its name.
+    fn label(&self, source: &SourceRef) -> String {
+        if source.agent == self.0.journals.state.membership.name {
+            source.source.to_string()
+        } else {
+            source.to_string()
+        }
+    }
+
+    async fn monitor(self) {
+        let inner = &self.0;
+        let mut tick = tokio::time::interval(REPORT_INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut announced = Vec::new();
+        loop {
+            tokio::select! {
+                () = inner.stop.cancelled() => return,
+                _ = tick.tick() => {}
+            }
+            inner.journals.close_idle();
+            let now = inner.journals.state.clock.now();
+            let mut reports = Vec::new();
+            for (source, entry) in inner.sources.lock().iter() {
+                let report = entry.followed.report();
+                inner.metrics.set(&self.label(source), &report, now);
+                reports.push(report);
+            }
+            if reports != announced {
+                announced = reports;
+                inner.changes.send_replace(());
+            }
+        }
+    }
+}
+
+fn source_of(settings: &FollowedSource) -> Option<SourceRef> {
+    let source = settings.source.as_ref()?;
+    Some(SourceRef {
+        agent: source.agent.parse().ok()?,
+        source: source.source.parse().ok()?,
+    })
+}

@@ -1,0 +1,245 @@
+//! The task of one followed source: runs its follower, restarts it, and cleans up after it.
+
+use crate::{
+    config::Config,
+    error::{AgentError, Result},
+    follow::{Followed, FollowerContext},
+    journal::blocking,
+    sources::{self, Follower, Work},
+};
+use holdfast_core::{ErrorKind, HasKind as _, Name};
+use holdfast_net::{durable, retry::jittered};
+use holdfast_proto::v1::FollowedSource;
+use prometheus_client::metrics::counter::Counter;
+use prost::Message as _;
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{sync::watch, time::Instant};
+use tokio_util::sync::CancellationToken;
+
+/// The source's last settings, as the controllers sent them.
+const SETTINGS: &str = "source";
+/// Longest settings file that is read.
+const SETTINGS_MAX: usize = 1 << 20;
+/// The first and the longest pause before a follower is restarted. Synchronous commits may be waiting.
+const RESTART_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+/// A run that lasted this long resets the pause.
+const STABLE: Duration = Duration::from_secs(30);
+/// The longest pause between attempts to clean up.
+const CLEAN_UP_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// How long a follower has to return after it was told to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The settings that were saved in a source's directory.
+pub(super) fn saved_settings(dir: &Path) -> Option<FollowedSource> {
+    let bytes = durable::read(&dir.join(SETTINGS), SETTINGS_MAX).ok()?;
+    FollowedSource::decode(&bytes[..]).ok()
+}
+
+pub(super) struct Task {
+    pub followed: Arc<Followed>,
+    pub dir: PathBuf,
+    pub wanted: watch::Receiver<Option<FollowedSource>>,
+    /// The last value of `wanted` that was not `None`.
+    pub settings: FollowedSource,
+    pub config: watch::Receiver<Arc<Config>>,
+    pub shutdown: CancellationToken,
+    pub failures: Counter,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Follow,
+    CleanUp,
+}
+
+impl Task {
+    /// Returns true when the source has been cleaned up, and false when the agent stops.
+    pub async fn run_until_removed(&mut self) -> bool {
+        while !self.shutdown.is_cancelled() {
+            let wanted = self.wanted.borrow_and_update().clone();
+            let config = self.config.borrow_and_update().clone();
+            let is_wanted = wanted.is_some();
+            if let Some(settings) = wanted {
+                self.settings = settings;
+            }
+            let stop = self.shutdown.child_token();
+            let (mut wanted, mut reloaded) = (self.wanted.clone(), self.config.clone());
+            let restart_on_change = async {
+                tokio::select! {
+                    Ok(()) = wanted.changed() => {}
+                    Ok(()) = reloaded.changed() => {}
+                    () = stop.cancelled() => {}
+                }
+                stop.cancel();
+            };
+            let this = &*self;
+            let work = async {
+                let _finished = stop.clone().drop_guard();
+                if is_wanted {
+                    this.follow(&config, &stop).await;
+                    false
+                } else {
+                    this.clean_up(&config, &stop).await
+                }
+            };
+            let (is_removed, ()) = tokio::join!(work, restart_on_change);
+            if is_removed {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Runs the follower again and again until `stop` is cancelled.
+    async fn follow(&self, config: &Arc<Config>, stop: &CancellationToken) {
+        let runs = async {
+            let mut pause = RESTART_PAUSE.0;
+            while !stop.is_cancelled() {
+                let began = Instant::now();
+                let result = self.attempt(Step::Follow, self.context(config, stop)).await;
+                if let Err(error) = result
+                    && !stop.is_cancelled()
+                {
+                    self.failed(&error, "cannot follow the source; will retry");
+                }
+                // A failed run seals nothing, or one that keeps failing would store a page every few seconds.
+                self.followed.end_writer(stop.is_cancelled()).await;
+                if began.elapsed() >= STABLE {
+                    pause = RESTART_PAUSE.0;
+                }
+                let _ = tokio::time::timeout(jittered(pause), stop.cancelled()).await;
+                pause = (pause * 2).min(RESTART_PAUSE.1);
+            }
+        };
+        let context = self.context(config, stop);
+        tokio::select! {
+            () = runs => {}
+            () = context.seal_abandoned_tails() => {}
+        }
+        self.followed.end_sealer();
+    }
+
+    /// Returns false if it was stopped first.
+    async fn clean_up(&self, config: &Arc<Config>, stop: &CancellationToken) -> bool {
+        let mut pause = RESTART_PAUSE.0;
+        while !stop.is_cancelled() {
+            let removed = async {
+                // Otherwise the follower never ran.
+                if self.dir.join(SETTINGS).exists() && self.follower().is_ok() {
+                    self.attempt(Step::CleanUp, self.context(config, stop)).await?;
+                }
+                let dir = self.dir.clone();
+                blocking(move || {
+                    match std::fs::remove_dir_all(&dir).map_err(AgentError::io("remove", &dir)) {
+                        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                        removed => removed,
+                    }
+                })
+                .await
+            };
+            match removed.await {
+                Ok(()) => {
+                    tracing::info!(source = %self.followed.journal.source, "the source is no longer followed");
+                    self.followed.saved.forget();
+                    self.followed.status.lock().forget_position();
+                    return true;
+                }
+                Err(_) if stop.is_cancelled() => break,
+                Err(error) => self.failed(
+                    &error,
+                    "cannot clean up after a source that is no longer followed; will retry",
+                ),
+            }
+            let _ = tokio::time::timeout(pause, stop.cancelled()).await;
+            pause = (pause * 2).min(CLEAN_UP_PAUSE_MAX);
+        }
+        false
+    }
+
+    /// Calls the follower once, in a task of its own, so that it can be aborted and a panic becomes an error.
+    async fn attempt(&self, step: Step, context: FollowerContext) -> Result<()> {
+        self.followed.status.lock().begin(step == Step::CleanUp);
+        let follower = self.follower()?;
+        self.prepare(context.dir.clone()).await?;
+        let stop = context.stop.clone();
+        let mut call = tokio::spawn(async move {
+            match step {
+                Step::Follow => follower.run(&context).await,
+                Step::CleanUp => follower.clean_up(&context).await,
+            }
+        });
+        let overdue = async {
+            stop.cancelled().await;
+            tokio::time::sleep(STOP_TIMEOUT).await;
+        };
+        let result = tokio::select! {
+            ended = &mut call => ended,
+            () = overdue => {
+                call.abort();
+                call.await
+            }
+        };
+        stop.cancel();
+        let journal = &self.followed.journal;
+        journal.state.followers.remove(&journal.source);
+        result.map_err(|error| AgentError::Internal(error.to_string()))?
+    }
+
+    /// Creates the directories and saves the settings, so that a later process can clean up what the follower creates.
+    async fn prepare(&self, data: PathBuf) -> Result<()> {
+        let (dir, settings, followed) = (
+            self.dir.clone(),
+            self.settings.clone(),
+            Arc::clone(&self.followed),
+        );
+        blocking(move || {
+            if !data.exists() {
+                durable::create_private_dir(&data)?;
+            }
+            if saved_settings(&dir).as_ref() != Some(&settings) {
+                durable::write(
+                    &dir.join(SETTINGS),
+                    &settings.encode_to_vec(),
+                    durable::PRIVATE_FILE,
+                )?;
+            }
+            if followed.saved.use_generation(settings.generation) {
+                followed.status.lock().forget_position();
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    fn follower(&self) -> Result<Box<dyn Follower>> {
+        let work = Work::from_wire(None, self.settings.postgres.clone(), self.settings.spec.clone())?;
+        sources::open(work)?.follower().ok_or_else(|| {
+            AgentError::Invalid("this agent cannot follow sources of this kind; upgrade it".into())
+        })
+    }
+
+    fn context(&self, config: &Arc<Config>, stop: &CancellationToken) -> FollowerContext {
+        let kind = self
+            .settings
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.kind.parse::<Name>().ok());
+        self.followed
+            .context(kind, Arc::clone(config), stop.child_token())
+    }
+
+    /// Reports an error, and logs it unless it repeats the previous one.
+    fn failed(&self, error: &AgentError, message: &str) {
+        self.failures.inc();
+        let text = error
+            .hint()
+            .map_or_else(|| error.to_string(), |hint| format!("{error}; {hint}"));
+        if self.followed.status.lock().fail(text) {
+            tracing::warn!(%error, source = %self.followed.journal.source, "{message}");
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Tells an agent which sources to follow, and bounds its reports about them.
+
+use crate::{error::Result, jobs::Hub, raft::Catalog};
+use holdfast_core::{Name, limits::PROBLEM_TEXT_MAX};
+use holdfast_proto::v1::{FollowedSources, FollowerReport, controller_message::Body};
+use std::time::Duration;
+
+/// The pause before a list that could not be read or sent is tried again.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Most warnings, most problems and most gaps that are kept of one report.
+const TEXTS_MAX: usize = 8;
+const GAPS_MAX: usize = 32;
+
+/// Sends the agent's list now and after each change. Returns when the catalog shuts down.
+pub(super) async fn deliver(catalog: &Catalog, hub: &Hub, agent: &Name) {
+    let mut applied = catalog.subscribe();
+    let mut sent = None;
+    loop {
+        applied.borrow_and_update();
+        let is_current = send(catalog, hub, agent, &mut sent)
+            .await
+            .unwrap_or_else(|error| {
+                tracing::debug!(%agent, %error, "cannot list the sources to follow; will retry");
+                false
+            });
+        if !is_current {
+            tokio::time::sleep(RETRY_PAUSE).await;
+        } else if applied.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Returns whether the agent has the current list.
+async fn send(
+    catalog: &Catalog,
+    hub: &Hub,
+    agent: &Name,
+    sent: &mut Option<FollowedSources>,
+) -> Result<bool> {
+    if let Some(sent) = sent
+        && hub.followed.of(&catalog.view(), agent).await? == *sent
+    {
+        return Ok(true);
+    }
+    // An agent drops the replication slot of a source that is not listed, so a former leader's list must not reach it.
+    let view = catalog.read().await?;
+    let list = hub.followed.of(&view, agent).await?;
+    let is_sent = hub.send(agent, Body::Follow(list.clone()));
+    if is_sent {
+        *sent = Some(list);
+    }
+    Ok(is_sent)
+}
+
+/// Shortens the lists and texts of a report.
+pub(super) fn bound(report: &mut FollowerReport) {
+    report.warnings.truncate(TEXTS_MAX);
+    report.problems.truncate(TEXTS_MAX);
+    report.gaps.drain(..report.gaps.len().saturating_sub(GAPS_MAX));
+    let texts = [&mut report.source, &mut report.state, &mut report.detail]
+        .into_iter()
+        .chain(&mut report.warnings)
+        .chain(&mut report.problems)
+        .chain(report.gaps.iter_mut().map(|gap| &mut gap.reason));
+    for text in texts {
+        *text = text.chars().take(PROBLEM_TEXT_MAX).collect();
+    }
+}

@@ -1,0 +1,75 @@
+//! The followed sources of every agent, computed once for all control streams.
+
+use crate::{
+    catalog::{CatalogView, Queries as _},
+    error::Result,
+    wire::{wire_opaque_spec, wire_postgres, wire_ref},
+};
+use holdfast_core::{Name, limits::LIST_PAGE};
+use holdfast_proto::v1::{FollowedSource, FollowedSources};
+use std::{collections::BTreeMap, time::Duration};
+use tokio::{sync::Mutex, time::Instant};
+
+/// The lists are reused for this multiple of the time that it took to compute them, which bounds the cost of a large catalog.
+const REUSE_FACTOR: u32 = 50;
+/// They are reused for at least this long.
+const REUSE_MIN: Duration = Duration::from_millis(200);
+
+/// Members are not indexed by agent, so one scan of the sources serves all agents.
+#[derive(Default)]
+pub(crate) struct FollowedLists(Mutex<Option<Lists>>);
+
+struct Lists {
+    /// They include at least the entries up to this one.
+    index: u64,
+    reuse_until: Instant,
+    by_agent: BTreeMap<Name, FollowedSources>,
+}
+
+impl FollowedLists {
+    /// The agent's list, including every entry that was applied before the call. It waits if a new scan is not due yet.
+    pub async fn of(&self, view: &CatalogView, agent: &Name) -> Result<FollowedSources> {
+        let needed = view.applied_index();
+        let mut lists = self.0.lock().await;
+        if lists.as_ref().is_none_or(|lists| lists.index < needed) {
+            if let Some(outdated) = &*lists {
+                tokio::time::sleep_until(outdated.reuse_until).await;
+            }
+            *lists = Some(scan(view)?);
+        }
+        let list = lists.as_ref().and_then(|lists| lists.by_agent.get(agent));
+        Ok(list.cloned().unwrap_or_default())
+    }
+}
+
+fn scan(view: &CatalogView) -> Result<Lists> {
+    let (index, began) = (view.applied_index(), Instant::now());
+    let mut by_agent = BTreeMap::<Name, FollowedSources>::new();
+    let mut after = None;
+    loop {
+        let page = view.sources(after.as_deref(), LIST_PAGE)?;
+        for source in page.items.iter().filter(|source| source.is_followed()) {
+            let followed = FollowedSource {
+                source: Some(wire_ref(&source.source)),
+                postgres: source.postgres.as_ref().map(wire_postgres),
+                spec: source.spec.as_ref().map(wire_opaque_spec),
+                generation: source.generation().0,
+            };
+            for agent in source.agents() {
+                by_agent
+                    .entry(agent.clone())
+                    .or_default()
+                    .sources
+                    .push(followed.clone());
+            }
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(Lists {
+                index,
+                reuse_until: Instant::now() + (began.elapsed() * REUSE_FACTOR).max(REUSE_MIN),
+                by_agent,
+            });
+        }
+    }
+}
