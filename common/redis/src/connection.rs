@@ -283,6 +283,11 @@ impl Connection {
         ))
     }
 
+    /// Sets the limit for the server's silence.
+    pub(crate) fn set_timeout(&mut self, timeout: Duration) {
+        self.stream.set_timeout(timeout);
+    }
+
     /// The socket. All replies must have been read, or the parser may have buffered some bytes.
     pub(crate) fn into_stream(self) -> Box<dyn Stream> {
         self.stream

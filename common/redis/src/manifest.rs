@@ -13,7 +13,7 @@ use crate::{
     cluster::SlotRange,
     topology::{Mode, SHARDS_MAX},
 };
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, StreamId, StreamPosition};
 use serde::{Deserialize, Serialize};
 
 /// The manifest's path in a snapshot.
@@ -67,6 +67,33 @@ pub struct ShardManifest {
     pub has_config: bool,
     /// Whether function libraries were saved.
     pub has_functions: bool,
+    /// The position of the copy in the replication stream. It is recorded only for continuous sources.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Position>,
+}
+
+/// The position of an RDB in a server's replication stream.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// The server's replication ID.
+    pub id: String,
+    /// The replication offset.
+    pub offset: u64,
+    /// The database that the stream had selected.
+    pub database: u32,
+    /// The journal stream that durably contained this position. Without one, the snapshot is not a base.
+    pub stream: Option<StreamId>,
+}
+
+impl Position {
+    /// Where replay begins, if the snapshot is a base.
+    #[must_use]
+    pub fn in_journal(&self) -> Option<StreamPosition> {
+        Some(StreamPosition {
+            stream: self.stream?,
+            offset: self.offset,
+        })
+    }
 }
 
 impl Manifest {
@@ -99,6 +126,17 @@ impl Manifest {
                 .iter()
                 .all(|shard| shard.aof_parts <= aof::PARTS_MAX);
         is_valid.then_some(manifest).ok_or_else(malformed)
+    }
+
+    /// The snapshot's position in the replication stream, if it has one.
+    #[must_use]
+    pub fn position(&self) -> Option<&Position> {
+        match &self.shards[..] {
+            [shard] if self.method == Method::Replication && shard.aof_parts == 0 => {
+                shard.replication.as_ref()
+            }
+            _ => None,
+        }
     }
 
     /// The directory of a shard's files in the snapshot.

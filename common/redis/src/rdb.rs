@@ -12,6 +12,7 @@ pub const HEADER_LEN: usize = 9;
 /// The end-of-file opcode and the checksum.
 const TRAILER_LEN: usize = 9;
 const OPCODE_EOF: u8 = 0xff;
+const OPCODE_AUX: u8 = 0xfa;
 /// The RDB version and the checksum at the end of a `DUMP` payload.
 const PAYLOAD_TRAILER_LEN: usize = 10;
 
@@ -19,6 +20,32 @@ const PAYLOAD_TRAILER_LEN: usize = 10;
 #[must_use]
 pub fn has_magic(header: &[u8]) -> bool {
     header.starts_with(b"REDIS") || header.starts_with(b"VALKEY")
+}
+
+/// The `repl-stream-db` field from the first bytes of an RDB file: the database that the replication stream had selected.
+#[must_use]
+pub fn stream_database(start: &[u8]) -> Option<u32> {
+    let mut input = start.get(HEADER_LEN..)?;
+    loop {
+        input = input.strip_prefix(&[OPCODE_AUX])?;
+        let (name, value) = (aux_string(&mut input)?, aux_string(&mut input)?);
+        if name == b"repl-stream-db" {
+            return str::from_utf8(&value).ok()?.parse().ok();
+        }
+    }
+}
+
+/// Reads a short string or an integer, which is returned in decimal. The fields up to `repl-stream-db` use no other encoding.
+fn aux_string(input: &mut &[u8]) -> Option<Vec<u8>> {
+    let encoding = *input.split_off_first()?;
+    let number = match encoding {
+        0..0x40 => return Some(input.split_off(..usize::from(encoding))?.to_vec()),
+        0xc0 => i32::from(i8::from_le_bytes(input.split_off(..1)?.try_into().ok()?)),
+        0xc1 => i32::from(i16::from_le_bytes(input.split_off(..2)?.try_into().ok()?)),
+        0xc2 => i32::from_le_bytes(input.split_off(..4)?.try_into().ok()?),
+        _ => return None,
+    };
+    Some(number.to_string().into_bytes())
 }
 
 pub(crate) fn verify_payload(payload: &[u8]) -> Result<()> {
@@ -95,6 +122,13 @@ mod tests {
 
     fn is_valid(input: impl Read) -> bool {
         io::copy(&mut VerifyingReader::new(input), &mut io::sink()).is_ok()
+    }
+
+    #[test]
+    fn the_selected_database_is_read_from_the_header() {
+        let start = b"REDIS0010\xfa\x09redis-ver\x067.0.15\xfa\x05ctime\xc2abcd\xfa\x0erepl-stream-db\xc1\x2c\x01";
+        assert_eq!(stream_database(start), Some(300));
+        assert!((0..start.len()).all(|len| stream_database(&start[..len]).is_none()));
     }
 
     #[test]

@@ -3,7 +3,11 @@
 //! The link is `rdb-only`: the server buffers no commands for it, and it counts neither for `WAIT`
 //! nor for `min-replicas-to-write`.
 
-use crate::{Connection, Product, RedisError, Result, ServerVersion, rdb::VerifyingReader};
+use crate::{
+    Connection, Product, RedisError, Result, ServerVersion,
+    manifest::Position,
+    rdb::{self, VerifyingReader},
+};
 use redis::cmd;
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -14,19 +18,42 @@ const LINE_MAX: u64 = 1024;
 /// A server sends one empty line per second while it prepares the RDB. This allows six hours.
 const KEEPALIVES_MAX: usize = 6 * 3600;
 const BUFFER_LEN: usize = 256 << 10;
+/// The part of an RDB that is searched for the selected database.
+const RDB_START_LEN: u64 = 1024;
 const ADVICE: &str = "if the server does not permit replication, set `method: scan` in the source";
 
 /// Requests a full synchronisation and returns the RDB, which is verified as it is read.
 ///
 /// # Errors
 /// If the server rejects the request or the connection fails.
-pub fn fetch(mut connection: Connection, server: ServerVersion) -> Result<impl Read> {
+pub fn fetch(connection: Connection, server: ServerVersion) -> Result<impl Read> {
+    Ok(fetch_with_position(connection, server)?.0)
+}
+
+/// Like [`fetch`], and also returns the RDB's position in the replication stream if the server reports it.
+///
+/// # Errors
+/// As [`fetch`].
+pub fn fetch_with_position(
+    mut connection: Connection,
+    server: ServerVersion,
+) -> Result<(impl Read, Option<Position>)> {
     // PSYNC may join a save that began before this backup, and would then miss the writes since its fork.
     connection.wait_for_current_save()?;
     negotiate(&mut connection, server).map_err(advise)?;
     connection.send(&cmd("PSYNC").arg("?").arg(-1).get_packed_command())?;
     let input = BufReader::with_capacity(BUFFER_LEN, connection.into_stream());
-    Ok(VerifyingReader::new(Transfer::begin(input).map_err(advise)?))
+    let mut transfer = Transfer::begin(input).map_err(advise)?;
+    let mut start = Vec::new();
+    (&mut transfer).take(RDB_START_LEN).read_to_end(&mut start)?;
+    let both = transfer.position.take().zip(rdb::stream_database(&start));
+    let position = both.map(|((id, offset), database)| Position {
+        id,
+        offset,
+        database,
+        stream: None,
+    });
+    Ok((VerifyingReader::new(io::Cursor::new(start).chain(transfer)), position))
 }
 
 /// Checks that [`fetch`] is permitted, without making the server fork.
@@ -61,6 +88,8 @@ fn advise(error: RedisError) -> RedisError {
 pub struct Transfer<R> {
     input: R,
     framing: Framing,
+    /// The replication ID and offset of the payload.
+    position: Option<(String, u64)>,
 }
 
 enum Framing {
@@ -81,9 +110,11 @@ impl<R: BufRead> Transfer<R> {
     /// If they report an error or are malformed.
     pub fn begin(mut input: R) -> Result<Self> {
         let malformed = || RedisError::corrupt("unexpected reply to PSYNC");
-        if !read_line(&mut input)?.starts_with("+FULLRESYNC ") {
-            return Err(malformed());
-        }
+        let reply = read_line(&mut input)?;
+        let reply = reply.strip_prefix("+FULLRESYNC ").ok_or_else(malformed)?;
+        let position = reply
+            .split_once(' ')
+            .and_then(|(id, offset)| Some((id.to_owned(), offset.parse().ok()?)));
         let line = read_line(&mut input)?;
         let length = line.strip_prefix('$').ok_or_else(malformed)?;
         let framing = match length.strip_prefix("EOF:") {
@@ -94,7 +125,7 @@ impl<R: BufRead> Transfer<R> {
             },
             _ => Framing::Length(length.parse().map_err(|_| malformed())?),
         };
-        Ok(Self { input, framing })
+        Ok(Self { input, framing, position })
     }
 }
 

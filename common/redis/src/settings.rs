@@ -1,5 +1,6 @@
 //! The `redis` section of a Source document. `holdfastctl` and the agent validate it with this type.
 
+use crate::{RedisError, Result};
 use holdfast_core::Name;
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +18,24 @@ pub struct Settings {
     pub method: Method,
     /// Which server of a Sentinel group or cluster shard is read.
     pub read_from: ReadFrom,
+    /// Whether the replication stream is stored for point-in-time recovery.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub continuous: bool,
+}
+
+impl Settings {
+    /// Rejects contradictory settings.
+    ///
+    /// # Errors
+    /// `Invalid`, naming the settings.
+    pub fn check(&self) -> Result<()> {
+        if self.continuous && self.method != Method::Replication {
+            return Err(RedisError::invalid(
+                "`continuous` requires `method: replication`, because other snapshots have no position in the replication stream",
+            ));
+        }
+        Ok(())
+    }
 }
 
 /// How the data is read.

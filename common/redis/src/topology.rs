@@ -31,7 +31,7 @@ pub enum Mode {
 pub struct Shard {
     /// The primary, or the configured server in standalone mode.
     pub primary: Address,
-    replicas: Vec<Address>,
+    pub(crate) replicas: Vec<Address>,
     /// Its hash slots; empty outside a cluster.
     pub slots: Vec<SlotRange>,
 }
@@ -176,6 +176,8 @@ fn sentinel_shard(client: &Client, sentinel: &mut Connection) -> Result<Shard> {
     let replicas: Vec<Fields> = sentinel.query(cmd("SENTINEL").arg("REPLICAS").arg(group.get("name")))?;
     let is_up = |fields: &&Fields| fields.get("flags").is_some_and(|flags| !flags.contains("down"));
     let mut replicas: Vec<_> = replicas.iter().filter(is_up).filter_map(address).collect();
+    // Sentinel also lists the links of agents, which announce no port.
+    replicas.retain(|replica| !matches!(replica, Address::Tcp(_, 0)));
     // Each server orders keys differently, so deltas require the same replica every time.
     replicas.sort_by_key(Address::to_string);
     Ok(Shard {

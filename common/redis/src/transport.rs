@@ -24,9 +24,22 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often a blocked call checks for cancellation.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) trait Stream: Read + Write + Send {}
+pub(crate) trait Stream: Read + Write + Send {
+    /// Replaces the limit for silence. A read that times out can be repeated.
+    fn set_timeout(&mut self, timeout: Duration);
+}
 
-impl<T: Read + Write + Send> Stream for T {}
+impl<S: Read + Write + Send> Stream for Cancellable<S> {
+    fn set_timeout(&mut self, timeout: Duration) {
+        (self.timeout, self.idle_timeout) = (timeout, timeout);
+    }
+}
+
+impl Stream for StreamOwned<ClientConnection, Cancellable<TcpStream>> {
+    fn set_timeout(&mut self, timeout: Duration) {
+        self.sock.set_timeout(timeout);
+    }
+}
 
 #[derive(Clone)]
 pub(crate) struct Tls {
@@ -111,6 +124,8 @@ struct Cancellable<S> {
     socket: S,
     cancel: Arc<AtomicBool>,
     timeout: Duration,
+    /// The value of `timeout` after the first read.
+    idle_timeout: Duration,
 }
 
 impl<S> Cancellable<S> {
@@ -119,6 +134,7 @@ impl<S> Cancellable<S> {
             socket,
             cancel: Arc::clone(cancel),
             timeout: CONNECT_TIMEOUT,
+            idle_timeout: IDLE_TIMEOUT,
         }
     }
 
@@ -146,7 +162,7 @@ impl<S> Cancellable<S> {
 impl<S: Read> Read for Cancellable<S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = self.retry(|socket| socket.read(buffer))?;
-        self.timeout = IDLE_TIMEOUT;
+        self.timeout = self.idle_timeout;
         Ok(len)
     }
 }

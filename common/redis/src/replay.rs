@@ -1,0 +1,179 @@
+//! Selects the commands that lead from a snapshot to a point in time.
+//!
+//! A record has the time of its arrival, so a command is never earlier in the journal than it was on the server. It can be much
+//! later, for example after an outage of the agent. Only heartbeats show that nothing was outstanding.
+
+use crate::{
+    Result,
+    splitter::{Complete, Splitter},
+};
+use holdfast_core::UnixMillis;
+use redis::cmd;
+
+/// A heartbeat confirms every command that the server had executed this many milliseconds before it.
+pub const HEARTBEAT_DELAY_MAX: u64 = 1000;
+/// Between heartbeats that are at most this many milliseconds apart, arrival times count as execution times.
+pub const HEARTBEAT_DISTANCE_MAX: u64 = 2500;
+
+/// Builds an AOF increment from the records that follow a snapshot.
+pub struct Replay {
+    splitter: Splitter,
+    target: Option<UnixMillis>,
+    /// The last heartbeat up to the target, or the start of the backup.
+    confirmed: UnixMillis,
+    /// The increment at the target, once a later record has been seen.
+    cut: Option<Complete>,
+    /// The first heartbeat after the target.
+    next: Option<UnixMillis>,
+    backup_started_at: UnixMillis,
+}
+
+/// The result of a replay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Replayed {
+    /// The part of the output that forms the increment. It has no command from after the target.
+    pub increment: Complete,
+    /// Every command that was executed before this time is in the snapshot or the increment.
+    pub complete_until: UnixMillis,
+    /// Set if commands from before the target may be missing.
+    pub shortfall: Option<Shortfall>,
+}
+
+/// Why the state at a target is unknown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shortfall {
+    /// The stream is confirmed only up to this time.
+    Ends(UnixMillis),
+    /// The commands between these times arrived late, so the times of their execution are unknown.
+    Uncertain(UnixMillis, UnixMillis),
+}
+
+impl Replay {
+    /// Starts the increment in `output`. A server loads every increment in database 0, so it first selects `database`.
+    ///
+    /// # Errors
+    /// None in practice: the command is well-formed.
+    pub fn new(
+        database: u32,
+        backup_started_at: UnixMillis,
+        target: Option<UnixMillis>,
+        output: &mut Vec<u8>,
+    ) -> Result<Self> {
+        let mut splitter = Splitter::default();
+        splitter.feed(&cmd("SELECT").arg(database).get_packed_command(), output)?;
+        Ok(Self {
+            splitter,
+            target,
+            confirmed: backup_started_at,
+            cut: None,
+            next: None,
+            backup_started_at,
+        })
+    }
+
+    /// Adds a record, which is a heartbeat if it is empty. Returns whether further records are needed.
+    ///
+    /// # Errors
+    /// `Corrupt` if the records do not contain commands.
+    pub fn push(&mut self, time: UnixMillis, bytes: &[u8], output: &mut Vec<u8>) -> Result<bool> {
+        let Some(target) = self.target.filter(|target| time > *target || self.cut.is_some()) else {
+            if bytes.is_empty() {
+                self.confirmed = self.confirmed.max(time);
+            }
+            self.splitter.feed(bytes, output)?;
+            return Ok(true);
+        };
+        self.cut = self.cut.or(Some(self.splitter.complete()));
+        if self.confirmed >= target {
+            return Ok(false);
+        }
+        if bytes.is_empty() {
+            self.next = Some(time);
+            return Ok(false);
+        }
+        // Later commands are only counted.
+        let len = output.len();
+        self.splitter.feed(bytes, output)?;
+        output.truncate(len);
+        Ok(true)
+    }
+
+    /// The result after the last needed or available record.
+    #[must_use]
+    pub fn finish(self) -> Replayed {
+        let increment = self.cut.unwrap_or(self.splitter.complete());
+        let has_later_writes = self.splitter.complete().writes != increment.writes;
+        let (confirmed, shortfall) = match (self.target, self.next) {
+            (Some(target), None) if target > self.confirmed => {
+                (self.confirmed, Some(Shortfall::Ends(self.confirmed)))
+            }
+            (_, None) => (self.confirmed, None),
+            (_, Some(next)) if !has_later_writes => (next, None),
+            (_, Some(next)) => {
+                let is_late = next.saturating_sub(self.confirmed) > HEARTBEAT_DISTANCE_MAX;
+                let period = Shortfall::Uncertain(self.confirmed, next);
+                (self.confirmed, is_late.then_some(period))
+            }
+        };
+        let complete_until = confirmed
+            .saturating_sub(HEARTBEAT_DELAY_MAX)
+            .max(self.backup_started_at);
+        Replayed {
+            increment,
+            complete_until: complete_until.min(self.target.unwrap_or(UnixMillis::MAX)),
+            shortfall,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WRITE: &[u8] = b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n";
+    const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
+    const HEARTBEAT: &[u8] = b"";
+
+    #[test]
+    fn targets_are_accepted_only_where_times_are_known() {
+        let records = [
+            (10_000, HEARTBEAT),
+            (10_200, WRITE),
+            (10_300, &WRITE[..9]),
+            (10_400, &WRITE[9..]),
+            (10_500, HEARTBEAT),
+            // An outage without writes, and then one with a write.
+            (19_900, PING),
+            (20_000, HEARTBEAT),
+            (29_900, WRITE),
+            (30_000, HEARTBEAT),
+            (30_100, WRITE),
+        ];
+        for (target, writes, complete_until, shortfall) in [
+            (Some(10_199), 0, 9_000, None),
+            (Some(10_399), 1, 9_000, None),
+            (Some(15_000), 2, 15_000, None),
+            (Some(20_000), 2, 19_000, None),
+            (Some(20_001), 2, 19_000, Some(Shortfall::Uncertain(20_000, 30_000))),
+            (Some(30_000), 3, 29_000, None),
+            (Some(30_001), 3, 29_000, Some(Shortfall::Ends(30_000))),
+            (None, 4, 29_000, None),
+        ] {
+            let mut output = Vec::new();
+            let mut replay = Replay::new(3, 5_000, target, &mut output).unwrap();
+            for (time, bytes) in records {
+                if !replay.push(time, bytes, &mut output).unwrap() {
+                    break;
+                }
+            }
+            let replayed = replay.finish();
+            let expected = [&b"*2\r\n$6\r\nSELECT\r\n$1\r\n3\r\n"[..], &WRITE.repeat(writes)].concat();
+            assert_eq!(output[..replayed.increment.len as usize], expected, "{target:?}");
+            assert_eq!(
+                (replayed.complete_until, replayed.shortfall),
+                (complete_until, shortfall),
+                "{target:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Splits a replication stream into commands and turns it into an AOF increment.
+//!
+//! Only the start of a command is buffered, so memory use does not depend on the size of a value.
+
+use crate::{RedisError, Result};
+
+/// Longest count or length line, including its terminator.
+const LINE_MAX: usize = 24;
+/// Longest command name that is examined. Every longer name is that of a write.
+const NAME_MAX: u64 = 16;
+/// Commands that change no data. Replaying Sentinel's `PUBLISH` messages could merge two installations.
+const OMITTED: [&str; 4] = ["ping", "replconf", "publish", "spublish"];
+
+/// The part of the output that ends after a complete command and outside a transaction.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Complete {
+    /// Its length in bytes.
+    pub len: u64,
+    /// The number of write commands in it.
+    pub writes: u64,
+}
+
+/// Copies the commands that belong in an AOF. The input may be divided at any byte.
+#[derive(Default)]
+pub struct Splitter {
+    expected: Expected,
+    /// The current line, as far as it has arrived.
+    line: Vec<u8>,
+    /// The start of the current command, until its name is known.
+    head: Vec<u8>,
+    name_len: usize,
+    role: Option<Role>,
+    /// Arguments of the current command that have not ended.
+    arguments: u64,
+    in_transaction: bool,
+    emitted: Complete,
+    complete: Complete,
+}
+
+#[derive(Clone, Copy, Default)]
+enum Expected {
+    #[default]
+    Count,
+    Length,
+    Bytes(u64),
+    Terminator,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Omitted,
+    Select,
+    Multi,
+    Exec,
+    Write,
+}
+
+impl Splitter {
+    /// Appends the commands in `input` to `output`. The caller finally truncates the output to [`Self::complete`].
+    ///
+    /// # Errors
+    /// `Corrupt` if the input is not a sequence of commands. The splitter must not be used afterwards.
+    pub fn feed(&mut self, mut input: &[u8], output: &mut Vec<u8>) -> Result<()> {
+        while !input.is_empty() {
+            if let Expected::Bytes(remaining) = self.expected {
+                let len = usize::try_from(remaining).map_or(input.len(), |len| len.min(input.len()));
+                self.emit(&input[..len], output);
+                input = &input[len..];
+                self.expect_bytes(remaining - len as u64);
+                continue;
+            }
+            let window = &input[..input.len().min(LINE_MAX - self.line.len())];
+            let end = window.iter().position(|byte| *byte == b'\n');
+            let (part, rest) = input.split_at(end.map_or(window.len(), |end| end + 1));
+            self.line.extend_from_slice(part);
+            self.emit(part, output);
+            input = rest;
+            if end.is_some() {
+                self.end_line(output)?;
+            } else if self.line.len() == LINE_MAX {
+                return Err(corrupt());
+            }
+        }
+        Ok(())
+    }
+
+    /// The prefix of the output that a server can load.
+    #[must_use]
+    pub fn complete(&self) -> Complete {
+        self.complete
+    }
+
+    fn end_line(&mut self, output: &mut Vec<u8>) -> Result<()> {
+        match self.expected {
+            Expected::Count => {
+                self.arguments = self.number(b"*").filter(|count| *count > 0).ok_or_else(corrupt)?;
+                self.expected = Expected::Length;
+            }
+            Expected::Length => {
+                let len = self.number(b"$").ok_or_else(corrupt)?;
+                if self.role.is_none() && len > NAME_MAX {
+                    self.set_role(Role::Write, output);
+                }
+                self.name_len = len.min(NAME_MAX) as usize;
+                self.expect_bytes(len);
+            }
+            Expected::Terminator if self.line == b"\r\n" => self.end_argument(output),
+            Expected::Terminator | Expected::Bytes(_) => return Err(corrupt()),
+        }
+        self.line.clear();
+        Ok(())
+    }
+
+    fn number(&self, prefix: &[u8]) -> Option<u64> {
+        let digits = self.line.strip_prefix(prefix)?.strip_suffix(b"\r\n")?;
+        let text = str::from_utf8(digits).ok()?;
+        text.parse().ok().filter(|_| !text.starts_with('+'))
+    }
+
+    fn expect_bytes(&mut self, len: u64) {
+        self.expected = match len {
+            0 => Expected::Terminator,
+            _ => Expected::Bytes(len),
+        };
+    }
+
+    fn end_argument(&mut self, output: &mut Vec<u8>) {
+        if self.role.is_none() {
+            let end = self.head.len() - 2;
+            let role = Role::of(&self.head[end - self.name_len..end]);
+            self.set_role(role, output);
+        }
+        self.arguments -= 1;
+        if self.arguments > 0 {
+            self.expected = Expected::Length;
+            return;
+        }
+        self.expected = Expected::Count;
+        match self.role.take() {
+            Some(Role::Multi) => self.in_transaction = true,
+            Some(Role::Exec) => self.in_transaction = false,
+            Some(Role::Write) => self.emitted.writes += 1,
+            Some(Role::Select | Role::Omitted) | None => {}
+        }
+        if !self.in_transaction {
+            self.complete = self.emitted;
+        }
+    }
+
+    fn set_role(&mut self, role: Role, output: &mut Vec<u8>) {
+        self.role = Some(role);
+        if role != Role::Omitted {
+            self.emitted.len += self.head.len() as u64;
+            output.extend_from_slice(&self.head);
+        }
+        self.head.clear();
+    }
+
+    fn emit(&mut self, bytes: &[u8], output: &mut Vec<u8>) {
+        match self.role {
+            None => self.head.extend_from_slice(bytes),
+            Some(Role::Omitted) => {}
+            Some(_) => {
+                self.emitted.len += bytes.len() as u64;
+                output.extend_from_slice(bytes);
+            }
+        }
+    }
+}
+
+impl Role {
+    fn of(name: &[u8]) -> Self {
+        let is = |known: &str| name.eq_ignore_ascii_case(known.as_bytes());
+        if OMITTED.into_iter().any(is) {
+            Self::Omitted
+        } else if is("select") {
+            Self::Select
+        } else if is("multi") {
+            Self::Multi
+        } else if is("exec") {
+            Self::Exec
+        } else {
+            Self::Write
+        }
+    }
+}
+
+fn corrupt() -> RedisError {
+    RedisError::corrupt("the stored replication stream is not a sequence of commands")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn encode(commands: &str) -> Vec<u8> {
+        let encode = |command: &str| {
+            let words: Vec<&str> = command.split(' ').collect();
+            redis::Cmd::new().arg(words).get_packed_command()
+        };
+        commands.split(';').flat_map(encode).collect()
+    }
+
+    #[test]
+    fn every_prefix_ends_outside_commands_and_transactions() {
+        let input = encode(
+            "PING;SET a PING;multi;PUBLISH c m;a.very.long.module.command ;EXEC;REPLCONF GETACK *;SELECT 3",
+        );
+        let kept = [
+            Vec::new(),
+            encode("SET a PING"),
+            encode("SET a PING;multi;a.very.long.module.command ;EXEC"),
+            encode("SET a PING;multi;a.very.long.module.command ;EXEC;SELECT 3"),
+        ];
+        let (mut bytewise, mut output) = (Splitter::default(), Vec::new());
+        for len in 1..=input.len() {
+            bytewise.feed(&input[len - 1..len], &mut output).unwrap();
+            let complete = &output[..bytewise.complete().len as usize];
+            assert!(kept.iter().any(|kept| kept == complete), "{len}");
+            let mut whole = Splitter::default();
+            whole.feed(&input[..len], &mut Vec::new()).unwrap();
+            assert_eq!(whole.complete(), bytewise.complete());
+        }
+        assert_eq!(output, kept[3]);
+        assert_eq!(bytewise.complete().writes, 2);
+    }
+
+    #[test]
+    fn a_large_value_is_not_buffered() {
+        let (mut splitter, mut output) = (Splitter::default(), Vec::new());
+        let head = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n", 500 << 20);
+        splitter.feed(head.as_bytes(), &mut output).unwrap();
+        let part = vec![b'\n'; 1 << 20];
+        for _ in 0..500 {
+            output.clear();
+            splitter.feed(&part, &mut output).unwrap();
+            assert_eq!(output.len(), part.len());
+        }
+        assert_eq!(splitter.complete().len, 0);
+        splitter.feed(b"\r\n", &mut output).unwrap();
+        assert_eq!(splitter.complete().len, head.len() as u64 + (500 << 20) + 2);
+        assert!(splitter.head.capacity() + splitter.line.capacity() < 1024);
+    }
+
+    #[test]
+    fn malformed_input_is_rejected() {
+        for input in [
+            "PING\r\n",
+            "*0\r\n",
+            "*1\n",
+            "*1\r\n$-1\r\n",
+            "*1\r\n$2\r\nPING\r\n",
+            "*111111111111111111111111111111",
+        ] {
+            let result = Splitter::default().feed(input.as_bytes(), &mut Vec::new());
+            assert!(result.is_err(), "{input:?}");
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! Selects the server whose replication stream is followed, and determines how current that stream is.
+
+use crate::{
+    Address, Client, Connection, Info, ReadFrom, RedisError, Result,
+    topology::{Mode, Topology},
+};
+use holdfast_core::{ErrorKind, format_size};
+use redis::cmd;
+use std::time::Duration;
+
+/// Limit for the reply to `INFO`. A later reply could not confirm anything.
+const INFO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Seconds without traffic after which a replica's link counts as down. By default, a primary sends `PING` every 10 seconds.
+const SILENCE_MAX: u64 = 12;
+/// A smaller backlog rarely outlasts a restart of the agent on a busy server.
+const BACKLOG_MIN: u64 = 16 << 20;
+/// Most replicas that are counted.
+const REPLICAS_MAX: u64 = 1024;
+
+/// The server to follow.
+pub struct Upstream {
+    /// A connection to it.
+    pub connection: Connection,
+    /// Its state when it was selected.
+    pub info: Info,
+    /// The primary that Sentinel named; `None` without Sentinel.
+    pub primary: Option<Address>,
+}
+
+impl Upstream {
+    /// Connects to a server that has the requested role and current data.
+    ///
+    /// # Errors
+    /// `Unsupported` for a cluster; `Unavailable` if no server can be followed now.
+    pub fn select(client: &Client, from: ReadFrom) -> Result<Self> {
+        let topology = Topology::discover(client)?;
+        if topology.mode == Mode::Cluster {
+            return Err(RedisError::new(
+                ErrorKind::Unsupported,
+                "`continuous` does not support Redis Cluster; remove it from the source",
+            ));
+        }
+        let shard = &topology.shards[0];
+        let mut connection = topology.connect(client, shard, from)?;
+        let info = connection.info()?;
+        info.version()?;
+        let address = connection.address();
+        if is_shutting_down(&info) {
+            return Err(unavailable(format!("{address} is shutting down")));
+        }
+        let has_sentinel = topology.mode == Mode::Sentinel;
+        if has_sentinel && !info.is_replica() {
+            // Sentinel names the former primary until the failover has ended. Its further commands will be discarded.
+            let is_promoted = |replica: &Address| {
+                let state = client.connect(replica).and_then(|mut replica| replica.info());
+                state.is_ok_and(|state| {
+                    !state.is_replica() && state.text("master_replid2") == info.text("master_replid")
+                })
+            };
+            if shard.replicas.iter().any(is_promoted) {
+                return Err(unavailable(format!("a failover from {address} is in progress")));
+            }
+        }
+        Ok(Self {
+            connection,
+            info,
+            primary: has_sentinel.then(|| shard.primary.clone()),
+        })
+    }
+
+    /// Refuses to fall back to a primary that requires replicas. The agent would count as one just when the real ones are cut
+    /// off, and the primary would accept writes that a failover discards.
+    ///
+    /// # Errors
+    /// `Unavailable` in that case.
+    pub fn check_fallback(&self) -> Result<()> {
+        if self.primary.is_some() && requires_replicas(&self.info) {
+            return Err(unavailable(format!(
+                "no replica can be followed, and the agent would count for min-replicas-to-write on the primary {}; \
+                 repair a replica, or set `read_from: primary` in the source",
+                self.connection.address()
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Whether Sentinel now names a primary other than `primary` or, with `seeks_replica`, a replica that can be followed.
+#[must_use]
+pub fn has_moved(client: &Client, primary: &Address, seeks_replica: bool) -> bool {
+    Topology::discover(client).is_ok_and(|topology| {
+        let shard = &topology.shards[0];
+        shard.primary != *primary
+            || (seeks_replica && topology.connect(client, shard, ReadFrom::Replica).is_ok())
+    })
+}
+
+/// Queries the followed server and, if Sentinel names it, its primary.
+pub struct Monitor {
+    server: Polled,
+    primary: Option<Polled>,
+}
+
+/// The state of the followed server.
+pub struct Sample {
+    /// Its reply to `INFO`.
+    pub info: Info,
+    /// The offset that covers every command executed so far, or the reason why it is unknown.
+    pub current: Result<u64>,
+}
+
+impl Monitor {
+    /// A monitor that connects when it is first used.
+    #[must_use]
+    pub fn new(upstream: &Upstream) -> Self {
+        let polled = |address: &Address| Polled {
+            address: address.clone(),
+            connection: None,
+        };
+        let primary = upstream.primary.as_ref().filter(|_| upstream.info.is_replica());
+        Self {
+            server: polled(upstream.connection.address()),
+            primary: primary.map(polled),
+        }
+    }
+
+    /// Takes a sample.
+    ///
+    /// # Errors
+    /// If the followed server does not answer.
+    pub fn sample(&mut self, client: &Client) -> Result<Sample> {
+        let info = self.server.info(client)?;
+        let current = self.current_offset(client, &info);
+        Ok(Sample { info, current })
+    }
+
+    fn current_offset(&mut self, client: &Client, info: &Info) -> Result<u64> {
+        let is_silent = self.primary.is_none() && info.number("master_last_io_seconds_ago") > SILENCE_MAX;
+        if info.is_replica() && (info.text("master_link_status") != "up" || is_silent) {
+            let address = &self.server.address;
+            return Err(unavailable(format!(
+                "the replica {address} is disconnected from its primary"
+            )));
+        }
+        let Some(primary) = &mut self.primary else {
+            return Ok(info.number("master_repl_offset"));
+        };
+        // A replica cannot tell how far it lags.
+        let state = primary.info(client)?;
+        if state.is_replica() || state.text("master_replid") != info.text("master_replid") {
+            return Err(unavailable(format!(
+                "{} is no longer the primary",
+                primary.address
+            )));
+        }
+        Ok(state.number("master_repl_offset"))
+    }
+}
+
+/// A connection that is opened again after a failure.
+struct Polled {
+    address: Address,
+    connection: Option<Connection>,
+}
+
+impl Polled {
+    fn info(&mut self, client: &Client) -> Result<Info> {
+        let mut connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => client.connect(&self.address)?,
+        };
+        connection.set_timeout(INFO_TIMEOUT);
+        let reply: Vec<u8> = connection.query(cmd("INFO").arg("server").arg("replication"))?;
+        self.connection = Some(connection);
+        Ok(Info::parse(&String::from_utf8_lossy(&reply)))
+    }
+}
+
+/// A setting or state of the followed server that needs attention.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Warning {
+    /// The setting or command.
+    pub subject: &'static str,
+    /// What is wrong.
+    pub problem: String,
+    /// What to do.
+    pub remedy: &'static str,
+}
+
+/// The warnings for a followed server.
+#[must_use]
+pub fn warnings(address: &Address, info: &Info) -> Vec<Warning> {
+    let replicas = (0..info.number("connected_slaves").min(REPLICAS_MAX))
+        .filter(|index| !info.text(&format!("slave{index}")).contains(",port=0,"))
+        .count();
+    let backlog = info.number("repl_backlog_size");
+    let mut warnings = Vec::new();
+    if requires_replicas(info) {
+        warnings.push(Warning {
+            subject: "min-replicas-to-write",
+            problem: format!(
+                "the agent counts as a replica for min-replicas-to-write on {address} (other replicas: {replicas}), so the \
+                 server can accept writes with one replica too few"
+            ),
+            remedy: "follow a replica instead, or raise min-replicas-to-write by one",
+        });
+    }
+    if backlog < BACKLOG_MIN {
+        warnings.push(Warning {
+            subject: "repl-backlog-size",
+            problem: format!(
+                "repl-backlog-size on {address} is only {}, so a brief outage of the agent can leave a gap",
+                format_size(backlog)
+            ),
+            remedy: "set repl-backlog-size on every server to several minutes of writes, and to at least 16mb",
+        });
+    }
+    if replicas == 0 && info.text("master_failover_state") == "waiting-for-sync" {
+        warnings.push(Warning {
+            subject: "FAILOVER",
+            problem: format!("FAILOVER has paused writes on {address}, which has no replica that can take over"),
+            remedy: "run FAILOVER ABORT on that server",
+        });
+    }
+    warnings
+}
+
+/// Whether the server is waiting for its replicas before it shuts down.
+#[must_use]
+pub fn is_shutting_down(info: &Info) -> bool {
+    !info.text("shutdown_in_milliseconds").is_empty()
+}
+
+/// `INFO` has this field only if `min-replicas-to-write` is in effect.
+fn requires_replicas(info: &Info) -> bool {
+    !info.is_replica() && !info.text("min_slaves_good_slaves").is_empty()
+}
+
+fn unavailable(message: String) -> RedisError {
+    RedisError::new(ErrorKind::Unavailable, message)
+}
