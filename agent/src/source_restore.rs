@@ -25,13 +25,15 @@ pub(crate) async fn run(
     }
     let id =
         SnapshotId::try_from(&spec.snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
-    let snapshot = restore_job::open(context, id).await?.snapshot;
+    let opened = restore_job::open(context, id).await?;
+    let snapshot = &opened.snapshot;
     if snapshot.root().clear.source != *source {
         return Err(AgentError::Invalid(
             "the snapshot belongs to another source".into(),
         ));
     }
-    let restorer = sources::restorer(context, &snapshot, server, &spec.options)?
+    let restorer = sources::replaying_restorer(context, &opened, server, &spec.options)
+        .await?
         .ok_or_else(|| AgentError::Invalid("this type of restore does not apply to the snapshot".into()))?;
     let scratch = match server {
         Some(_) => Some(make_scratch(context).await?),
@@ -48,7 +50,7 @@ pub(crate) async fn run(
         ..restore_job::options(context, &progress, spec.dry_run)
     };
     let report = tokio::select! {
-        report = restorer::restore(restorer, &snapshot, dir, options) => report,
+        report = restorer::restore(restorer, snapshot, dir, options) => report,
         never = restore_job::follow(context, &progress) => match never {},
     };
     if let Some(scratch) = scratch
@@ -57,6 +59,7 @@ pub(crate) async fn run(
         tracing::error!(%error, "cannot remove the scratch directory; the agent retries at its next start");
     }
     let report = report.map_err(restore_job::explained)?;
+    let recovery_point = sources::recovery_point(&report);
     Ok(JobResult {
         state: "succeeded".into(),
         snapshot: spec.snapshot.clone(),
@@ -66,6 +69,7 @@ pub(crate) async fn run(
             ..RunStats::default()
         }),
         findings: sources::findings("result", vec![report.summary])
+            .chain(recovery_point)
             .chain(sources::findings("note", report.notes))
             .collect(),
         ..JobResult::default()

@@ -63,7 +63,8 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWor
         ));
     }
     let backup = Backup::find(&opened.snapshot).await.map_err(restore_job::lift)?;
-    let restorer = sources::restorer(context, &opened.snapshot, None, "{}")?;
+    let options = sources::replay_options(&opened.snapshot).await?;
+    let restorer = sources::replaying_restorer(context, &opened, None, options).await?;
     let scratch = blocking({
         let (root, job) = (root.clone(), context.job);
         move || Scratch::make(&root, job)

@@ -5,6 +5,7 @@
 
 mod postgres;
 mod reach;
+pub(crate) mod redis;
 mod shrinkage;
 #[cfg(test)]
 mod tests;
@@ -114,6 +115,8 @@ pub(crate) fn resolve_with_tails(
             Some(_) => Replay::Snapshot,
             None => Replay::Latest,
         });
+        let replays_stream = kind == Kind::Redis && replay == Replay::Latest && source.is_followed();
+        let mut stream_replay = replays_stream.then(|| redis::replay(bounds, settings.accept_loss));
         let snapshot = match &group {
             Some(snapshots) => (snapshots
                 .iter()
@@ -131,6 +134,11 @@ pub(crate) fn resolve_with_tails(
             }
             None if kind == Kind::Postgres && replay == Replay::Latest => {
                 postgres::select(view, tails, &source, bounds, warnings)?
+            }
+            None if replays_stream => {
+                let (snapshot, replay) = redis::select(view, tails, &source, settings, bounds, warnings)?;
+                stream_replay = replay;
+                snapshot
             }
             None => select(view, &source, settings, bounds, warnings)?,
         };
@@ -162,7 +170,7 @@ pub(crate) fn resolve_with_tails(
             }
             work::cluster(settings, snapshot.id, recovery)
         } else {
-            work::other(kind, settings, snapshot.id)
+            work::replaying(work::other(kind, settings, snapshot.id), stream_replay)
         };
         resolved.jobs.push(RestoreOrder {
             source: name.clone(),
@@ -195,6 +203,12 @@ pub(crate) fn measure_with_tails(
     point: &RecoveryPoint,
     job: &Job,
 ) -> Result<RecoveryPoint> {
+    if let Some(until) = redis::replayed_until(job) {
+        return Ok(RecoveryPoint {
+            at: until.max(point.at).min(point.measured_from),
+            ..point.clone()
+        });
+    }
     let report = job.outcome.as_ref().and_then(|outcome| outcome.cluster.as_ref());
     let (Some(replayed), Some(snapshot)) = (
         report.and_then(|report| report.replayed),

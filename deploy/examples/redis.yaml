@@ -9,3 +9,5 @@ redis:
   method: replication
   # With Sentinel or Cluster: prefer-replica, replica or primary.
   read_from: prefer-replica
+  # Store the replication stream for point-in-time recovery. Requires method: replication; not for Redis Cluster.
+  continuous: false

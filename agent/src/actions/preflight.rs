@@ -231,7 +231,7 @@ impl Preflight<'_> {
         }
         if kind == holdfast_redis::KIND {
             let options: serde_json::Value = serde_json::from_str(&spec.options).unwrap_or_default();
-            let loads = server.is_some() || options["start"] == true;
+            let loads = server.is_some() || options["start"] == true || options["replay"].is_object();
             sources::check_redis_programs(context, &snapshot, loads).await?;
         }
         source_programs(context, kind, server)

@@ -1,10 +1,14 @@
 //! The source kind `redis`, which also covers Valkey.
 
+mod attachment;
+mod bases;
 mod capture;
 mod check;
 mod data_dir;
+mod follower;
 
 use super::{
+    Follower,
     interface::{Capture, SourceKind},
     writer::{SnapshotWriter, blocking},
 };
@@ -16,9 +20,10 @@ use crate::{
 };
 use async_trait::async_trait;
 use capture::Backup;
+use follower::RedisFollower;
 use holdfast_core::{Name, SourceRef};
-use holdfast_proto::v1::CheckFinding;
-use holdfast_redis::{Client, InstanceConfig, Method, Settings};
+use holdfast_proto::v1::{CheckFinding, StreamPosition};
+use holdfast_redis::{Client, InstanceConfig, Method, Settings, manifest::Position};
 use holdfast_restore::redis::{Options, RedisRestorer};
 use std::{path::PathBuf, sync::Arc};
 
@@ -31,6 +36,7 @@ impl Redis {
                 "{source} belongs to another agent"
             )));
         }
+        self.0.check()?;
         let name = self.0.instance.as_ref().unwrap_or(&source.source);
         let instance = instance(&context.config, name.as_str())?.clone();
         let cancel = Arc::clone(&context.cancel);
@@ -38,6 +44,9 @@ impl Redis {
             client: blocking(move || Ok(Client::new(&instance, cancel)?)).await?,
             settings: self.0.clone(),
             allow: context.config.allow.clone(),
+            source: source.clone(),
+            state: Arc::clone(&context.state),
+            cancel: Arc::clone(&context.cancel),
         })
     }
 }
@@ -49,21 +58,32 @@ impl SourceKind for Redis {
         Ok(Box::new(RedisCapture {
             backup,
             notes: Vec::new(),
+            position: None,
         }))
     }
 
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
         let backup = self.backup(context, source).await?;
-        let needs_program =
-            context.config.scratch.is_some() || matches!(self.0.method, Method::Aof | Method::Scan);
+        let needs_program = self.0.continuous
+            || context.config.scratch.is_some()
+            || matches!(self.0.method, Method::Aof | Method::Scan);
         let programs = needs_program.then(|| programs(&context.config));
         blocking(move || check::run(&backup, programs.as_deref())).await
+    }
+
+    fn follower(&self) -> Option<Box<dyn Follower>> {
+        if !self.0.continuous {
+            return None;
+        }
+        let settings = self.0.clone();
+        Some(Box::new(RedisFollower { settings }))
     }
 }
 
 struct RedisCapture {
     backup: Backup,
     notes: Vec<String>,
+    position: Option<StreamPosition>,
 }
 
 #[async_trait]
@@ -72,7 +92,20 @@ impl Capture for RedisCapture {
         let backup = self.backup.clone();
         let (outcome, manifest) = writer.streams(move |streams| backup.write(streams)).await?;
         self.notes = manifest.notes();
+        let position = manifest.position().and_then(Position::in_journal);
+        self.position = position.map(|position| StreamPosition {
+            stream: position.stream.0,
+            offset: position.offset,
+        });
+        if self.backup.settings.continuous && position.is_none() {
+            let note = "the snapshot is not a base for point-in-time recovery: the stored replication stream does not lead to it";
+            self.notes.push(note.into());
+        }
         Ok(outcome)
+    }
+
+    fn position(&self) -> Option<StreamPosition> {
+        self.position
     }
 
     fn notes(&self) -> Vec<String> {
@@ -93,6 +126,7 @@ pub(super) fn restorer(config: &Config, server: Option<&str>, options: Options) 
         into: into.transpose()?,
         programs: programs(config),
         server_arguments: Vec::new(),
+        streams: None,
     })
 }
 

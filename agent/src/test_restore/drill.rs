@@ -119,7 +119,7 @@ async fn restore_into(
         ));
     }
     let Some(backup) = Backup::find(&opened.snapshot).await.map_err(explained)? else {
-        return restore_files(context, &opened.snapshot, work, scratch).await;
+        return restore_files(context, &opened, work, scratch).await;
     };
     let recovery = work.recovery.as_ref();
     let recovery = recovery.map(|to| aim::recovery(to, TargetAction::Promote, true));
@@ -202,10 +202,11 @@ async fn redis_findings(context: &JobContext, snapshot: &Snapshot) -> Result<Vec
 
 async fn restore_files(
     context: &JobContext,
-    snapshot: &Snapshot,
+    opened: &restore_job::Opened,
     work: &DrillRestoreWork,
     scratch: &Scratch,
 ) -> Result<JobResult> {
+    let snapshot = &opened.snapshot;
     if work.paths.is_empty() {
         check_space(snapshot, scratch)?;
     }
@@ -217,9 +218,14 @@ async fn restore_files(
     };
     let kind = snapshot.root().sealed.source_kind();
     let restorer = match kind.filter(|kind| DIRECTORY_KINDS.contains(&kind.as_str())) {
+        Some(_) if work.recovery.is_some() => {
+            let options = sources::replay_options(snapshot).await?;
+            sources::replaying_restorer(context, opened, None, options).await?
+        }
         Some(_) => sources::restorer(context, snapshot, None, "{}")?,
         None => None,
     };
+    let mut recovery_point = None;
     let restoring = async {
         if let Some(restorer) = restorer {
             let report = restorer::restore(restorer, snapshot, target, options).await;
@@ -228,7 +234,9 @@ async fn restore_files(
                 bytes: progress.bytes().0,
                 ..RunStats::default()
             };
-            return Ok::<_, AgentError>((stats, report.map_err(explained)?.summary));
+            let report = report.map_err(explained)?;
+            recovery_point = sources::recovery_point(&report);
+            return Ok::<_, AgentError>((stats, report.summary));
         }
         let options = RestoreOptions {
             paths: work.paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
@@ -255,6 +263,7 @@ async fn restore_files(
         never = restore_job::follow(context, &progress) => match never {},
     };
     let mut findings: Vec<_> = sources::findings("result", vec![summary]).collect();
+    findings.extend(recovery_point);
     if kind.is_some_and(|kind| kind.as_str() == holdfast_redis::KIND) {
         findings.extend(redis_findings(context, snapshot).await?);
     }

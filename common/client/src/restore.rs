@@ -7,11 +7,13 @@ mod agent;
 mod archive;
 mod local;
 mod recovery;
+mod redis;
 mod request;
 
 pub use agent::{AgentRestore, recovery_spec};
 pub use local::{LocalOutcome, LocalRestore};
 pub use recovery::{Chosen, choose};
+pub use redis::{RedisReplay, requested_replay, select_replay};
 pub use request::{FileOptions, RecoveryOptions, RestoreRequest};
 
 use crate::{

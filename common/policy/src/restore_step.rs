@@ -44,7 +44,7 @@ pub struct RestoreStep {
     /// Start PostgreSQL or Redis on the restored directory.
     #[serde(skip_serializing_if = "Not::not")]
     pub start: bool,
-    /// How much WAL PostgreSQL replays. The default is `latest` for a source and `snapshot` in a group.
+    /// How much of its journal PostgreSQL or Redis replays. The default is `latest` for a source and `snapshot` in a group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay: Option<Replay>,
     /// The PostgreSQL timeline to recover, if the archive has forked.
@@ -112,6 +112,9 @@ pub struct RecoveryPoint {
 }
 
 impl RecoveryPoint {
+    /// The label of the job finding in which an agent reports `at` after replaying a Redis stream, as an RFC 3339 time.
+    pub const FINDING: &'static str = "recovery-point";
+
     /// The length of the period whose writes may be missing.
     #[must_use]
     pub fn loss_ms(&self) -> u64 {

@@ -57,7 +57,8 @@ impl History {
         if self.id != id {
             let previous = std::mem::replace(&mut self.id, id.into());
             self.earlier.push((previous, offset));
-            self.earlier.drain(..self.earlier.len().saturating_sub(EARLIER_MAX));
+            self.earlier
+                .drain(..self.earlier.len().saturating_sub(EARLIER_MAX));
         }
     }
 

@@ -138,7 +138,10 @@ mod tests {
         assert_eq!(parse(&format!("+CONTINUE {id}\r\n")).unwrap(), Some(id.clone()));
         assert_eq!(parse(&format!("+FULLRESYNC {id} 7\r\n")).unwrap(), None);
         assert_eq!(parse("\n").unwrap(), None);
-        assert_eq!(parse("-NOMASTERLINK no\r\n").unwrap_err().code(), Some("NOMASTERLINK"));
+        assert_eq!(
+            parse("-NOMASTERLINK no\r\n").unwrap_err().code(),
+            Some("NOMASTERLINK")
+        );
         assert!(parse("").is_err() && parse("+CONTINUE\r\n").is_err());
     }
 

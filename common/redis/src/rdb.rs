@@ -126,7 +126,8 @@ mod tests {
 
     #[test]
     fn the_selected_database_is_read_from_the_header() {
-        let start = b"REDIS0010\xfa\x09redis-ver\x067.0.15\xfa\x05ctime\xc2abcd\xfa\x0erepl-stream-db\xc1\x2c\x01";
+        let start =
+            b"REDIS0010\xfa\x09redis-ver\x067.0.15\xfa\x05ctime\xc2abcd\xfa\x0erepl-stream-db\xc1\x2c\x01";
         assert_eq!(stream_database(start), Some(300));
         assert!((0..start.len()).all(|len| stream_database(&start[..len]).is_none()));
     }

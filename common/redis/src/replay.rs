@@ -154,7 +154,12 @@ mod tests {
             (Some(10_399), 1, 9_000, None),
             (Some(15_000), 2, 15_000, None),
             (Some(20_000), 2, 19_000, None),
-            (Some(20_001), 2, 19_000, Some(Shortfall::Uncertain(20_000, 30_000))),
+            (
+                Some(20_001),
+                2,
+                19_000,
+                Some(Shortfall::Uncertain(20_000, 30_000)),
+            ),
             (Some(30_000), 3, 29_000, None),
             (Some(30_001), 3, 29_000, Some(Shortfall::Ends(30_000))),
             (None, 4, 29_000, None),

@@ -53,7 +53,10 @@ pub fn fetch_with_position(
         database,
         stream: None,
     });
-    Ok((VerifyingReader::new(io::Cursor::new(start).chain(transfer)), position))
+    Ok((
+        VerifyingReader::new(io::Cursor::new(start).chain(transfer)),
+        position,
+    ))
 }
 
 /// Checks that [`fetch`] is permitted, without making the server fork.
@@ -125,7 +128,11 @@ impl<R: BufRead> Transfer<R> {
             },
             _ => Framing::Length(length.parse().map_err(|_| malformed())?),
         };
-        Ok(Self { input, framing, position })
+        Ok(Self {
+            input,
+            framing,
+            position,
+        })
     }
 }
 

@@ -68,6 +68,13 @@ impl Upstream {
         })
     }
 
+    /// Whether the server is a replica that has yet to reach this position.
+    #[must_use]
+    pub fn lags_behind(&self, id: &str, offset: u64) -> bool {
+        let info = &self.info;
+        info.is_replica() && info.text("master_replid") == id && info.number("master_repl_offset") < offset
+    }
+
     /// Refuses to fall back to a primary that requires replicas. The agent would count as one just when the real ones are cut
     /// off, and the primary would accept writes that a failover discards.
     ///
@@ -218,7 +225,9 @@ pub fn warnings(address: &Address, info: &Info) -> Vec<Warning> {
     if replicas == 0 && info.text("master_failover_state") == "waiting-for-sync" {
         warnings.push(Warning {
             subject: "FAILOVER",
-            problem: format!("FAILOVER has paused writes on {address}, which has no replica that can take over"),
+            problem: format!(
+                "FAILOVER has paused writes on {address}, which has no replica that can take over"
+            ),
             remedy: "run FAILOVER ABORT on that server",
         });
     }

@@ -3,15 +3,18 @@
 mod backup;
 mod data_dir;
 pub(crate) mod dir;
+mod increment;
 mod keys;
 mod program;
 mod server;
 
+pub use holdfast_redis::KIND;
+pub use increment::{RECOVERED_UNTIL, ReplayOptions, exact_time, position_of};
 pub use keys::KeySelection;
 pub use program::{Program, installed_programs};
 
 use crate::{
-    Result, Snapshot,
+    Result, Snapshot, StreamReader,
     restorer::{Report, RestoreJob, Restorer},
 };
 use backup::Backup;
@@ -28,6 +31,9 @@ pub struct Options {
     pub start: bool,
     /// The keys to restore into a running server.
     pub keys: KeySelection,
+    /// Replay the replication stream after the snapshot. Agents that predate this option reject it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replay: Option<ReplayOptions>,
 }
 
 /// The [`Restorer`] for Redis. All fields except `options` must come from the local host.
@@ -40,6 +46,8 @@ pub struct RedisRestorer {
     pub programs: Vec<PathBuf>,
     /// Additional arguments for a server that is started with `options.start`.
     pub server_arguments: Vec<String>,
+    /// The streams of the source's journal, for `options.replay`.
+    pub streams: Option<StreamReader>,
 }
 
 /// Checks that one of `programs` can load the snapshot, if the restore runs a server. `loads` says that the caller starts one
@@ -65,13 +73,27 @@ pub async fn check_programs(snapshot: &Snapshot, programs: Vec<PathBuf>, loads: 
 
 impl RedisRestorer {
     fn run(&self, job: &mut RestoreJob<'_>, dry_run: bool) -> Result<Report> {
-        let backup = Backup::read(job)?;
+        let backup = self.read(job)?;
         let mut report = self.restore(job, &backup, dry_run)?;
-        if backup.keys() == 0 {
+        if let Some(increment) = &backup.increment {
+            increment.describe(&mut report, dry_run);
+            if backup.replayed_keys.get() == Some(0) {
+                let note = "the server had no keys at that time; use --at to restore an earlier state";
+                report.notes.push(note.into());
+            }
+        } else if backup.keys() == 0 {
             let note = "the server had no keys when it was backed up; an older snapshot may have them";
             report.notes.push(note.into());
         }
         Ok(report)
+    }
+
+    fn read(&self, job: &mut RestoreJob<'_>) -> Result<Backup> {
+        let mut backup = Backup::read(job)?;
+        if let Some(options) = self.options.replay {
+            backup.plan_replay(job, self.streams.as_ref(), options)?;
+        }
+        Ok(backup)
     }
 
     fn restore(&self, job: &mut RestoreJob<'_>, backup: &Backup, dry_run: bool) -> Result<Report> {
@@ -81,6 +103,9 @@ impl RedisRestorer {
         let start = self.options.start.then_some(&self.server_arguments[..]);
         let restore = DirectoryRestore::plan(job, backup, &self.programs, start)?;
         if dry_run {
+            if let Some(increment) = &backup.increment {
+                increment.write(job, &mut std::io::sink())?;
+            }
             Ok(restore.report(job, "would restore"))
         } else {
             restore.execute(job)
@@ -98,7 +123,7 @@ impl Restorer for RedisRestorer {
     }
 
     fn test(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
-        let backup = Backup::read(job)?;
+        let backup = self.read(job)?;
         let program = Program::select(&self.programs, &backup.servers(), &[])?;
         let (mut loaded, mut expired) = (0, 0);
         backup.load_each_shard(job, &program, |server| {
@@ -106,14 +131,18 @@ impl Restorer for RedisRestorer {
             expired += server.expired_keys;
             Ok(())
         })?;
-        Ok(Report {
+        let mut report = Report {
             summary: format!(
                 "{} loaded {loaded} keys, and {expired} more have expired; the source reported {} when the backup started",
                 program.version,
                 backup.keys()
             ),
-            notes: backup.manifest.notes(),
+            notes: backup.notes(),
             counts: [("keys_loaded", loaded), ("keys_expired", expired)].into(),
-        })
+        };
+        if let Some(increment) = &backup.increment {
+            increment.describe(&mut report, false);
+        }
+        Ok(report)
     }
 }

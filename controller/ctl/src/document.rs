@@ -214,9 +214,12 @@ impl SourceDocument {
             }),
             Protected::Redis(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_redis::KIND.into(),
-                settings: serde_json::to_string(settings).map_err(lift_display)?,
+                settings: settings
+                    .check()
+                    .map_err(|error| invalid(format!("source {}: {error}", self.name)))
+                    .and_then(|()| serde_json::to_string(settings).map_err(lift_display))?,
                 members: Vec::new(),
-                journal: String::new(),
+                journal: if settings.continuous { "continuous" } else { "" }.into(),
             }),
             Protected::Git(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_restore::git::KIND.into(),

@@ -3,10 +3,10 @@
 use crate::{
     catalog::{
         Queries,
-        model::{DrillRestoreSpec, JobWork, RestoreStep, StoreContents},
+        model::{DrillRestoreSpec, JobWork, RecoverySpec, RestoreStep, StoreContents},
     },
     error::{Error, Result},
-    recovery_restore::{ResolvedRestore, resolve_with_tails},
+    recovery_restore::{ResolvedRestore, redis, resolve_with_tails},
     tail_spans::TailSpans,
 };
 use holdfast_core::{ErrorKind, Name, UnixMillis};
@@ -43,7 +43,14 @@ pub(crate) fn resolve(
                 (spec.snapshot, None, spec.paths, prefix.unwrap_or_default())
             }
             JobWork::RestoreCluster(spec) => (spec.snapshot, spec.recovery, Vec::new(), String::new()),
-            JobWork::RestoreSource(spec) => (spec.snapshot, None, Vec::new(), String::new()),
+            JobWork::RestoreSource(spec) => {
+                let recovery = redis::replays(&order.work).then(|| RecoverySpec {
+                    target: "latest".into(),
+                    value: String::new(),
+                    timeline: "latest".into(),
+                });
+                (spec.snapshot, recovery, Vec::new(), String::new())
+            }
             _ => {
                 return Err(Error::Internal(
                     "a restore step produced a job that is not a restore".into(),

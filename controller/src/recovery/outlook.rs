@@ -35,6 +35,9 @@ pub(super) fn findings(
     };
     let reach = match recovery {
         Some(to) if to.target != "immediate" => recovery_restore::reach(view, tails, point.snapshot)?,
+        None if recovery_restore::redis::replays(work) => {
+            recovery_restore::reach(view, tails, point.snapshot)?
+        }
         _ => None,
     };
     let is_prediction = matches!(run.kind, RunKind::Check | RunKind::DryRun);

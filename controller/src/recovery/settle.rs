@@ -97,7 +97,9 @@ fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
             _ => format!("step {}, {}", task.name, job.source),
         };
         let notes = job.outcome.iter().flat_map(|outcome| &outcome.findings);
-        for note in notes.filter(|note| note.what != "result") {
+        for note in
+            notes.filter(|note| note.what != "result" && note.what != holdfast_policy::RecoveryPoint::FINDING)
+        {
             // The lists of restored paths are ordinary output, not warnings.
             if note.what != "plan" || note.why.starts_with("the target refused") {
                 let is_blocking = note.what == CANNOT_START && drills::must_start(run, index, job);

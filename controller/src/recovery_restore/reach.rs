@@ -1,4 +1,4 @@
-//! How far the archived WAL leads from a PostgreSQL backup.
+//! How far the journal leads from a PostgreSQL or Redis backup.
 
 use super::postgres::{followed, segments, written_at};
 use crate::{catalog::Queries, error::Result, tail_spans::TailSpans};
@@ -24,6 +24,9 @@ pub(crate) fn reach(view: &impl Queries, tails: &TailSpans, snapshot: SnapshotId
     let Some(snapshot) = view.snapshot(snapshot)? else {
         return Ok(None);
     };
+    if let Some(until) = super::redis::stored_until(view, tails, &snapshot)? {
+        return Ok(Some(Reach { until, gap: None }));
+    }
     let Some(found) = followed(view, tails, &snapshot, UnixMillis::MAX)? else {
         return Ok(None);
     };

@@ -8,7 +8,7 @@ use crate::{
     error::{Error, Result},
 };
 use holdfast_core::{ErrorKind, SnapshotId};
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 /// The source kinds that agents can restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,9 +63,9 @@ impl Kind {
                     "tablespaces",
                 ],
             ),
-            (Self::Redis, false) => ("a Redis data directory", &["in_place", "start"]),
+            (Self::Redis, false) => ("a Redis data directory", &["in_place", "start", "replay"]),
             (Self::Git, false) => ("Git repositories", &["repository"]),
-            (Self::Redis, true) => ("a running Redis server", &["keys", "replace"]),
+            (Self::Redis, true) => ("a running Redis server", &["keys", "replace", "replay"]),
             (Self::Dump, true) => (
                 "a PostgreSQL dump",
                 &["database", "rename", "no_owner", "replace"],
@@ -156,6 +156,16 @@ pub(super) fn other(kind: Kind, step: &RestoreStep, snapshot: SnapshotId) -> Job
         dry_run: false,
         no_space_check: false,
     })
+}
+
+/// Adds the `replay` option to the restore of a Redis snapshot.
+pub(super) fn replaying(mut work: JobWork, replay: Option<Value>) -> JobWork {
+    if let (JobWork::RestoreSource(spec), Some(replay)) = (&mut work, replay) {
+        let mut options: Map<String, Value> = serde_json::from_str(&spec.options).unwrap_or_default();
+        options.insert("replay".into(), replay);
+        spec.options = Value::Object(options).to_string();
+    }
+    work
 }
 
 fn files(step: &RestoreStep, snapshot: SnapshotId) -> JobWork {

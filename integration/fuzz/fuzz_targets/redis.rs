@@ -3,7 +3,13 @@
 #![no_main]
 
 use holdfast_redis::{
-    Info, ServerVersion, aof, cluster, manifest::Manifest, rdb::VerifyingReader, replication::Transfer,
+    Info, ServerVersion, aof, cluster,
+    history::History,
+    link,
+    manifest::Manifest,
+    rdb::{self, VerifyingReader},
+    replication::Transfer,
+    splitter::Splitter,
 };
 use libfuzzer_sys::fuzz_target;
 use std::io::{self, BufReader, Read as _};
@@ -22,6 +28,24 @@ fuzz_target!(|bytes: &[u8]| {
     }
     if let Ok(len) = aof::complete_len(bytes) {
         assert_eq!(aof::complete_len(&bytes[..len as usize]).ok(), Some(len));
+    }
+    let split = |step: usize| {
+        let (mut splitter, mut output) = (Splitter::default(), Vec::new());
+        for part in bytes.chunks(step) {
+            splitter.feed(part, &mut output).ok()?;
+        }
+        output.truncate(splitter.complete().len as usize);
+        Some(output)
+    };
+    let increment = split(usize::MAX);
+    assert_eq!(increment, split(1));
+    if let Some(increment) = increment {
+        assert_eq!(aof::complete_len(&increment[..]).ok(), Some(increment.len() as u64));
+    }
+    let _ = (rdb::stream_database(bytes), link::parse_reply("server", bytes));
+    if let Ok(history) = History::decode(bytes) {
+        assert_eq!(History::decode(&history.encode()).ok().as_ref(), Some(&history));
+        assert!(history.backoff(0) <= 256_000);
     }
     if let Ok(manifest) = Manifest::parse(bytes) {
         assert!(!manifest.shards.is_empty());

@@ -64,6 +64,7 @@ mod postgres_versions;
 mod recover_without_controller;
 mod recovery_plans;
 mod redis;
+mod redis_continuous;
 mod redis_deployments;
 mod redis_failures;
 mod reference;

@@ -1,19 +1,28 @@
 //! Copies every shard of a Redis instance into a snapshot.
 
-use super::data_dir::DataDir;
+use super::{
+    bases::{Bases, wait_for},
+    data_dir::DataDir,
+};
 use crate::{
     engine::StreamWriter,
     error::{AgentError, Result},
+    state::State,
 };
+use holdfast_core::SourceRef;
 use holdfast_redis::{
     Client, Connection, Method, Settings, aof, cmd,
     manifest::{self, CONFIG_FILE, DEFAULT_DATABASES, Manifest, RDB_FILE, ShardManifest, USERS_FILE},
     replication,
     scan::ScanReader,
-    topology::{Shard, Topology},
+    topology::{Mode, Shard, Topology},
 };
 use serde::Serialize;
-use std::{io::Read, path::PathBuf};
+use std::{
+    io::Read,
+    path::PathBuf,
+    sync::{Arc, atomic::AtomicBool},
+};
 
 /// The inputs of a backup.
 #[derive(Clone)]
@@ -22,11 +31,19 @@ pub(super) struct Backup {
     pub settings: Settings,
     /// Directories that the methods `bgsave` and `aof` may read.
     pub allow: Vec<PathBuf>,
+    pub source: SourceRef,
+    pub state: Arc<State>,
+    pub cancel: Arc<AtomicBool>,
 }
 
 impl Backup {
     pub fn write(&self, streams: &mut StreamWriter<'_>) -> Result<Manifest> {
         let topology = Topology::discover(&self.client)?;
+        let is_followed = self.settings.continuous && topology.mode != Mode::Cluster;
+        if is_followed {
+            // A snapshot from before the start of the stream could not be a base.
+            wait_for(&self.cancel, || self.bases().filter(|bases| bases.is_attached()))?;
+        }
         let mut manifest = Manifest {
             format: manifest::FORMAT,
             method: self.settings.method,
@@ -44,8 +61,18 @@ impl Backup {
                 .push(self.write_shard(connection, shard, &mut output)?);
         }
         topology.verify_unchanged(&self.client)?;
+        for shard in &mut manifest.shards {
+            shard.replication = shard.replication.take().filter(|_| is_followed);
+            if let (Some(position), Some(bases)) = (&mut shard.replication, self.bases()) {
+                position.stream = bases.locate(position, &self.cancel)?;
+            }
+        }
         streams.stream(manifest::PATH, &json(&manifest)?[..])?;
         Ok(manifest)
+    }
+
+    fn bases(&self) -> Option<Arc<Bases>> {
+        self.state.followers.get::<Bases>(&self.source)
     }
 
     fn write_shard(
@@ -75,10 +102,15 @@ impl Backup {
             has_users: users.is_some(),
             has_config: config.is_some(),
             has_functions: true,
+            replication: None,
         };
         tracing::info!(address = manifest.address, server = %manifest.server, replica = manifest.from_replica, "reading Redis data");
         match self.settings.method {
-            Method::Replication => output.file(RDB_FILE, replication::fetch(connection, manifest.server)?)?,
+            Method::Replication => {
+                let (rdb, position) = replication::fetch_with_position(connection, manifest.server)?;
+                manifest.replication = position;
+                output.file(RDB_FILE, rdb)?;
+            }
             Method::Bgsave => output.file(RDB_FILE, DataDir::open(connection, &self.allow)?.save()?)?,
             Method::Aof => {
                 manifest.aof_parts = output.aof(DataDir::open(connection, &self.allow)?.aof_parts()?)?

@@ -7,7 +7,10 @@ use super::{
 use crate::error::Result;
 use holdfast_proto::v1::CheckFinding;
 use holdfast_redis::{
-    Connection, Info, Method, RedisError, cmd, replication, scan::ScanReader, topology::Topology,
+    Connection, Info, Method, ReadFrom, RedisError, cmd, replication,
+    scan::ScanReader,
+    topology::Topology,
+    upstream::{self, Upstream},
 };
 use holdfast_restore::redis::Program;
 use std::{
@@ -45,6 +48,16 @@ pub(super) fn run(backup: &Backup, programs: Option<&[PathBuf]>) -> Result<Vec<C
             report("method", error.to_string(), requirements(method));
         }
     }
+    if backup.settings.continuous {
+        match followed_server(backup) {
+            Ok(server) => {
+                for warning in upstream::warnings(server.connection.address(), &server.info) {
+                    report(warning.subject, warning.problem, warning.remedy);
+                }
+            }
+            Err(error) => report("continuous", error.to_string(), ""),
+        }
+    }
     if let Some(Err(error)) = programs.map(|programs| Program::select(programs, &servers, &[])) {
         report(
             "server_program",
@@ -53,6 +66,14 @@ pub(super) fn run(backup: &Backup, programs: Option<&[PathBuf]>) -> Result<Vec<C
         );
     }
     Ok(findings)
+}
+
+fn followed_server(backup: &Backup) -> Result<Upstream, RedisError> {
+    let server = Upstream::select(&backup.client, backup.settings.read_from)?;
+    if backup.settings.read_from == ReadFrom::PreferReplica {
+        server.check_fallback()?;
+    }
+    Ok(server)
 }
 
 fn probe(backup: &Backup, mut connection: Connection, info: &Info) -> Result<()> {

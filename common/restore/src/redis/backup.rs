@@ -2,16 +2,20 @@
 
 use super::{
     dir::Dir,
+    increment::{Continuation, Increment, ReplayOptions},
     program::Program,
     server::{Purpose, Server},
 };
-use crate::{RestoreOptions, Result, place::room_of, postgres::RunAs, restorer::RestoreJob, target_dir};
+use crate::{
+    RestoreOptions, Result, StreamReader, place::room_of, postgres::RunAs, restorer::RestoreJob, target_dir,
+};
 use holdfast_core::ErrorKind;
 use holdfast_redis::{
     RedisError, ServerVersion, aof,
     manifest::{self, CONFIG_FILE, Manifest, RDB_FILE, USERS_FILE, shard_name},
 };
 use std::{
+    cell::Cell,
     fs::File,
     io::{self, Write},
     os::{fd::AsFd as _, unix::ffi::OsStrExt as _},
@@ -22,6 +26,11 @@ pub(super) struct Backup {
     pub manifest: Manifest,
     /// The size of all files.
     pub bytes: u64,
+    /// The commands after the snapshot. With them, `manifest` describes the AOF that is built from both.
+    pub increment: Option<Box<Increment>>,
+    /// The number of keys after the increment, once a server has loaded it.
+    pub replayed_keys: Cell<Option<u64>>,
+    replay_note: Option<String>,
 }
 
 impl Backup {
@@ -43,7 +52,35 @@ impl Backup {
         Ok(Self {
             manifest: Manifest::parse(&manifest.unwrap_or_default())?,
             bytes,
+            increment: None,
+            replayed_keys: Cell::default(),
+            replay_note: None,
         })
+    }
+
+    pub fn plan_replay(
+        &mut self,
+        job: &RestoreJob<'_>,
+        streams: Option<&StreamReader>,
+        options: ReplayOptions,
+    ) -> Result<()> {
+        match Increment::plan(job, &self.manifest, streams, options)? {
+            Continuation::Increment(increment) => {
+                let len = increment.len_max();
+                job.options.progress.add_totals(0, len);
+                self.bytes = self.bytes.saturating_add(len);
+                self.manifest.shards[0].aof_parts = 2;
+                self.increment = Some(increment);
+            }
+            Continuation::Nothing(note) => self.replay_note = note,
+        }
+        Ok(())
+    }
+
+    pub fn notes(&self) -> Vec<String> {
+        let mut notes = self.manifest.notes();
+        notes.extend(self.replay_note.clone());
+        notes
     }
 
     pub fn servers(&self) -> Vec<ServerVersion> {
@@ -51,6 +88,9 @@ impl Backup {
     }
 
     pub fn keys(&self) -> u64 {
+        if let Some(keys) = self.replayed_keys.get() {
+            return keys;
+        }
         self.manifest
             .shards
             .iter()
@@ -99,18 +139,23 @@ impl Backup {
             }
         }
         let aof_dir = dir.create_dir(aof::DIR)?;
-        for name in (0..shard.aof_parts).map(aof::part_name) {
-            copy(
-                job,
-                &format!("{source}/{}/{name}", aof::DIR),
-                &aof_dir,
-                &name,
-                owner,
-            )?;
+        let base = aof::part_name(0);
+        if let Some(increment) = &self.increment {
+            // The increment comes first, because it may show that the target cannot be reached.
+            let name = aof::part_name(1);
+            let mut file = aof_dir.create_file(&name, owner)?;
+            let len = increment.write(job, &mut file)?;
+            let synced = file.set_len(len).and_then(|()| file.sync_all());
+            synced.map_err(aof_dir.error("write", &name))?;
+            copy(job, &format!("{source}/{RDB_FILE}"), &aof_dir, &base, owner)?;
+        } else {
+            for name in (0..shard.aof_parts).map(aof::part_name) {
+                let path = format!("{source}/{}/{name}", aof::DIR);
+                copy(job, &path, &aof_dir, &name, owner)?;
+            }
         }
         // With `appendonly yes` a server ignores dump.rdb and would start empty, so the RDB is also the
         // AOF's base. A hard link is safe, because servers replace both files instead of modifying them.
-        let base = aof::part_name(0);
         if shard.aof_parts == 0 && std::fs::hard_link(dir.entry(RDB_FILE), aof_dir.entry(&base)).is_err() {
             copy(job, &format!("{source}/{RDB_FILE}"), &aof_dir, &base, owner)?;
         }

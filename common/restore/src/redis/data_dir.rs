@@ -66,10 +66,14 @@ impl<'r> DirectoryRestore<'r> {
             .as_ref()
             .map_or(Ok(true), |dir| check_target(dir, job.options.in_place))?;
         backup.check_space(job)?;
-        let mut notes = manifest.notes();
+        let mut notes = backup.notes();
         let runs_server = start.is_some() || manifest.shards.iter().any(|shard| shard.aof_parts > 0);
         let mut program = match Program::select(programs, &backup.servers(), &[]) {
             Ok(program) => Some(program),
+            Err(RestoreError::Redis(error)) if backup.increment.is_some() => {
+                let advice = "replaying commands requires a server, but SOURCE@SNAPSHOT restores a snapshot without one";
+                return Err(error.with_advice(advice).into());
+            }
             Err(error) if runs_server || (job.options.in_place && !programs.is_empty()) => return Err(error),
             Err(_) => {
                 notes.push("no server program that can load this snapshot was found on this host".into());
@@ -132,13 +136,15 @@ impl<'r> DirectoryRestore<'r> {
         if flock(&target.fd, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK) {
             return Err(conflict(&target, "is the target of another running restore"));
         }
-        let mut report = self.report(job, "restored");
         target.remove(STAGING)?;
         let installed = self.stage(job, &target).and_then(|staged| {
             check_target(&target, job.options.in_place)?;
-            install(&staged, &target, &mut report)
+            let mut report = self.report(job, "restored");
+            install(&staged, &target, &mut report).map(|()| report)
         });
-        installed.and(target.remove(STAGING))?;
+        let removed = target.remove(STAGING);
+        let mut report = installed?;
+        removed?;
         // A directory that was already in use keeps its owner: it may contain unrelated files.
         target.finish(self.owner.filter(|_| self.is_empty))?;
         // This also covers the parent directories that were created.
@@ -187,9 +193,13 @@ impl<'r> DirectoryRestore<'r> {
             dir.finish(self.owner)?;
             if let Some(program) = self.program.as_ref().filter(|_| shard.aof_parts > 0) {
                 // With `appendonly no` a server reads only dump.rdb.
-                Server::start(program, &dir, shard, Purpose::Temporary, &job.options.cancel)?
-                    .connection
-                    .save()?;
+                let mut server =
+                    Server::start(program, &dir, shard, Purpose::Temporary, &job.options.cancel)?;
+                server.connection.save()?;
+                if self.backup.increment.is_some() {
+                    self.backup.replayed_keys.set(Some(server.keys));
+                }
+                drop(server);
                 dir.make_private(RDB_FILE)?;
                 dir.remove(SOCKET)?;
                 dir.remove(LOG)?;

@@ -78,7 +78,7 @@ pub(super) fn restore(
         let message = format!("no key matches the pattern; {expired} keys of the snapshot have expired");
         return Err(RedisError::new(ErrorKind::NotFound, message).into());
     }
-    let mut notes = backup.manifest.notes();
+    let mut notes = backup.notes();
     if skipped > 0 {
         notes.push(format!(
             "{skipped} keys already exist and were not changed; --replace overwrites them"

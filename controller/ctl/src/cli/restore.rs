@@ -167,8 +167,8 @@ pub(crate) struct FindArgs {
 /// WAL; of SOURCE@SNAPSHOT the end of that backup.
 #[derive(Debug, Default, Args)]
 pub(crate) struct TargetArgs {
-    /// Restore to a point in time, given with a time zone. Files and Redis use the newest snapshot at that time;
-    /// PostgreSQL recovers every transaction committed by then.
+    /// Restore to a point in time, given with a time zone. PostgreSQL and continuous Redis sources recover every change
+    /// up to that time; other sources use the newest snapshot at that time.
     #[arg(long, value_name = "TIME", group = "target")]
     pub(crate) at: Option<String>,
     /// Recover to the end of this transaction.
@@ -183,12 +183,13 @@ pub(crate) struct TargetArgs {
     /// Recover to the end of the backup; the default for SOURCE@SNAPSHOT.
     #[arg(long, group = "target", help_heading = "PostgreSQL")]
     pub(crate) immediate: bool,
-    /// Recover to the end of the WAL; the default for SOURCE.
+    /// Recover to the end of the WAL or of a Redis replication stream; the default for SOURCE.
     #[arg(long, group = "target", help_heading = "PostgreSQL")]
     pub(crate) latest: bool,
     /// Recover even if some WAL cannot be used; the restored copy then lacks those changes. This covers WAL that may
     /// still be in an agent's spool, WAL after a corrupt record, and unarchived WAL of the replaced cluster that
-    /// follows a gap, is on a newer timeline or diverges from the archive.
+    /// follows a gap, is on a newer timeline or diverges from the archive. For Redis, accept a target in a gap or in a
+    /// period whose times are uncertain.
     #[arg(long, help_heading = "PostgreSQL")]
     pub(crate) accept_loss: bool,
     /// Skip the free-space check, for example on a compressing file system.

@@ -10,12 +10,13 @@ use crate::{
     error::{Result, fault, invalid, lift},
     output::{self, Format, Row, bytes, short_time, time},
 };
-use holdfast_client::restore::{LocalRestore, partial_warning};
+use holdfast_client::restore::{LocalRestore, RedisReplay, partial_warning, requested_replay};
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, VaultId, message};
 use holdfast_net::{Fault, kit::RecoveryKit};
 use holdfast_restore::{
     Cause, RecoveredSnapshot, Recovery, Snapshot,
     postgres::{DATA, RecoverTo, RecoveryTarget},
+    redis::position_of,
     shown,
 };
 use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError, is_world_accessible, marker_hint};
@@ -132,8 +133,12 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
     findings::warn_refused(recovery.refused());
     let found = found.map_err(|error| findings::explain(&recovery, wanted, lift(error)))?;
     findings::warn_gaps(&recovery.missing_roots(), Some(&found.root().clear.source));
-    let recover_to = recover_to(args, target, &recovery, &found)?;
-    let request = restore::by_kind::Request::from(args);
+    let replay = redis_replay(args, &recovery, &found).await?;
+    let recover_to = match replay {
+        Some(_) => None,
+        None => recover_to(args, target, &recovery, &found)?,
+    };
+    let request = restore::by_kind::Request::from(args).replaying(replay);
     if let Some(restore) = request.prepare_with_recovery(&found, recover_to.as_ref()).await? {
         return restore.run_locally().await;
     }
@@ -148,6 +153,29 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<()> {
         message!("{warning}");
     }
     restore::here(&local, &args.files, args.output.output).await
+}
+
+/// The commands to replay after a snapshot of a continuous Redis source, if a target is given.
+async fn redis_replay(
+    args: &RecoverArgs,
+    recovery: &Recovery,
+    snapshot: &Snapshot,
+) -> Result<Option<RedisReplay>> {
+    let is_whole = restore::request::file_options(&args.files, &args.target).is_whole();
+    if !is_whole || position_of(snapshot).await.map_err(lift)?.is_none() {
+        return Ok(None);
+    }
+    let Some(options) = requested_replay(&restore::request::recovery_options(&args.target))? else {
+        message!(
+            "note: restoring only the snapshot; use --latest or --at TIME to replay the commands after it"
+        );
+        return Ok(None);
+    };
+    if options.until.is_none() && !options.accept_loss {
+        findings::check_later_roots(recovery, snapshot)?;
+    }
+    let streams = recovery.journal(snapshot).streams();
+    Ok(Some(RedisReplay { options, streams }))
 }
 
 fn is_postgres(snapshot: &Snapshot) -> bool {

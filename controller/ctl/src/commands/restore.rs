@@ -28,7 +28,9 @@ use crate::{
     rows::ClusterReportRow,
 };
 use confirm::Origin;
-use holdfast_client::restore::{LocalRestore, Work, beside_tail, prepare, prepare_without_keys, select};
+use holdfast_client::restore::{
+    LocalRestore, Work, beside_tail, prepare, prepare_without_keys, select, select_replay,
+};
 use holdfast_core::message;
 use holdfast_restore::RestoreOptions;
 use report::{Removals, finish};
@@ -40,6 +42,16 @@ pub(super) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreA
         git::check_kind(&args.git, None)?;
         redis::reject_options(&args.redis)?;
         return on_agent::run(cluster, &restore, &plan, args).await;
+    }
+    if let Some((base, replay)) = select_replay(cluster, &request).await?
+        && let Some(restore) = by_kind::Request::from(&*args)
+            .replaying(Some(replay))
+            .prepare(&base)?
+    {
+        return match &args.agent {
+            Some(agent) => restore.run_on_agent(cluster, agent).await,
+            None => restore.run_locally().await,
+        };
     }
     let chosen = select(cluster, &mut request).await?;
     // A time that selected the snapshot is not a recovery target.

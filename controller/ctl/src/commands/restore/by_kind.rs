@@ -16,6 +16,7 @@ use crate::{
     output::{self, Format},
     progress::Ticker,
 };
+use holdfast_client::restore::RedisReplay;
 use holdfast_core::{ErrorKind, Name, message};
 use holdfast_proto::v1;
 use holdfast_restore::{
@@ -46,6 +47,7 @@ pub(in super::super) struct Request<'a> {
     delete: bool,
     dump: &'a DumpArgs,
     format: Format,
+    replay: Option<RedisReplay>,
 }
 
 impl<'a> From<&'a RestoreArgs> for Request<'a> {
@@ -61,6 +63,7 @@ impl<'a> From<&'a RestoreArgs> for Request<'a> {
             delete: args.delete,
             dump: &args.dump,
             format: args.output.output,
+            replay: None,
         }
     }
 }
@@ -78,11 +81,17 @@ impl<'a> From<&'a RecoverArgs> for Request<'a> {
             delete: false,
             dump: &args.dump,
             format: args.output.output,
+            replay: None,
         }
     }
 }
 
 impl<'a> Request<'a> {
+    /// Adds the commands that follow a Redis snapshot.
+    pub(in super::super) fn replaying(self, replay: Option<RedisReplay>) -> Self {
+        Self { replay, ..self }
+    }
+
     /// Returns `None` if the snapshot is restored as files or as a PostgreSQL cluster.
     pub(in super::super) fn prepare(self, snapshot: &'a Snapshot) -> Result<Option<KindRestore<'a>>> {
         git::check_kind(self.git, snapshot.root().sealed.source_kind())?;
@@ -100,8 +109,8 @@ impl<'a> Request<'a> {
                 Ok("{}".into()),
             ),
             holdfast_redis::KIND => (
-                Box::new(redis::restorer(self.redis, self.target)?),
-                redis::agent_options(self.redis, self.target),
+                Box::new(redis::restorer(self.redis, self.target, self.replay.as_ref())?),
+                redis::agent_options(self.redis, self.target, self.replay.as_ref()),
             ),
             holdfast_dump::KIND | holdfast_kubernetes::KIND if self.to.is_some() => {
                 return redis::reject_options(self.redis).map(|()| None);
@@ -129,6 +138,10 @@ impl<'a> Request<'a> {
                 .with_hint("upgrade holdfastctl, or use --layout files"));
             }
         };
+        let mut recovery = request::recovery_options(self.target);
+        if self.replay.is_some() {
+            (recovery.at, recovery.latest) = (None, false);
+        }
         let inapplicable = [
             (
                 "--into-command",
@@ -149,10 +162,7 @@ impl<'a> Request<'a> {
                 "a Kubernetes option",
                 kind.as_str() != holdfast_kubernetes::KIND && *self.kubernetes != KubernetesArgs::default(),
             ),
-            (
-                "a recovery target",
-                request::recovery_options(self.target).has_target()?,
-            ),
+            ("a recovery target", recovery.has_target()?),
         ];
         if let Some((option, _)) = inapplicable.iter().find(|(_, is_given)| *is_given) {
             return Err(invalid(format!("{option} does not apply to a {kind} snapshot")));

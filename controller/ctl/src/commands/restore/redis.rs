@@ -4,12 +4,17 @@ use crate::{
     cli::{RedisArgs, TargetArgs},
     error::{Result, invalid, io, lift_display},
 };
+use holdfast_client::restore::RedisReplay;
 use holdfast_redis::InstanceConfig;
 use holdfast_restore::redis::{KeySelection, Options, RedisRestorer, installed_programs};
 use std::path::PathBuf;
 
 /// The restorer for this machine.
-pub(super) fn restorer(args: &RedisArgs, target: &TargetArgs) -> Result<RedisRestorer> {
+pub(super) fn restorer(
+    args: &RedisArgs,
+    target: &TargetArgs,
+    replay: Option<&RedisReplay>,
+) -> Result<RedisRestorer> {
     if args.into.is_some() && args.keys.is_none() {
         return Err(
             invalid("--into requires --keys for a Redis snapshot").with_hint("--keys '*' restores all keys")
@@ -23,7 +28,8 @@ pub(super) fn restorer(args: &RedisArgs, target: &TargetArgs) -> Result<RedisRes
     };
     let (password_file, tls_ca_file) = (absolute(&args.password_file)?, absolute(&args.tls_ca_file)?);
     Ok(RedisRestorer {
-        options: options(args, target)?,
+        options: options(args, target, replay)?,
+        streams: replay.map(|replay| replay.streams.clone()),
         into: args.into.clone().map(|url| InstanceConfig {
             url,
             password_file,
@@ -41,14 +47,18 @@ pub(super) fn restorer(args: &RedisArgs, target: &TargetArgs) -> Result<RedisRes
 }
 
 /// The options for an agent, as JSON.
-pub(super) fn agent_options(args: &RedisArgs, target: &TargetArgs) -> Result<String> {
+pub(super) fn agent_options(
+    args: &RedisArgs,
+    target: &TargetArgs,
+    replay: Option<&RedisReplay>,
+) -> Result<String> {
     if args.password_file.is_some() || args.tls_ca_file.is_some() || args.server_program.is_some() {
         return Err(invalid(
             "--password-file, --tls-ca-file and --server-program cannot be used with --agent",
         )
         .with_hint("set them in agent.toml on that host"));
     }
-    serde_json::to_string(&options(args, target)?).map_err(lift_display)
+    serde_json::to_string(&options(args, target, replay)?).map_err(lift_display)
 }
 
 /// Fails if Redis options were given for another type of restore.
@@ -66,10 +76,11 @@ pub(super) fn reject_options(args: &RedisArgs) -> Result<()> {
     Ok(())
 }
 
-fn options(args: &RedisArgs, target: &TargetArgs) -> Result<Options> {
+fn options(args: &RedisArgs, target: &TargetArgs, replay: Option<&RedisReplay>) -> Result<Options> {
     let database = args.database.as_deref().map(str::parse).transpose();
     Ok(Options {
         start: target.start,
+        replay: replay.map(|replay| replay.options),
         keys: KeySelection {
             pattern: args.keys.clone().unwrap_or_default(),
             database: database.map_err(|_| invalid("--database must be a number for a Redis snapshot"))?,

@@ -1,0 +1,143 @@
+//! One attachment to a Redis server: threads that read its replication link, sample its state and watch Sentinel.
+
+use holdfast_core::{ErrorKind, UnixMillis};
+use holdfast_redis::{
+    Address, Client, RedisError,
+    link::Link,
+    upstream::{self, Monitor, Sample},
+};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread::park_timeout,
+    time::{Duration, Instant},
+};
+use tokio::sync::mpsc;
+
+/// Largest record.
+const READ_LEN: usize = 256 << 10;
+/// Events that may wait for the journal. Beyond that, the server buffers the stream.
+const EVENTS_MAX: usize = 16;
+/// Pause after a short read, so that a busy server does not yield one record per command.
+const READ_PAUSE: Duration = Duration::from_millis(2);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a server may fail to answer while its link stays open.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+const SENTINEL_INTERVAL: Duration = Duration::from_secs(1);
+/// While the primary is followed instead of a replica, every so many Sentinel queries look for one.
+const REPLICA_SEARCH_PERIOD: u32 = 10;
+
+pub(super) enum Event {
+    Bytes(Vec<u8>),
+    /// A sample, with the times just before it was taken.
+    Sampled(Box<Sample>, UnixMillis, Instant),
+    /// Another server must be selected, for this reason.
+    Ended(RedisError),
+}
+
+/// Dropping it stops the threads and closes their connections.
+pub(super) struct Attachment {
+    pub events: mpsc::Receiver<Event>,
+    sender: mpsc::Sender<Event>,
+    cancel: Arc<AtomicBool>,
+}
+
+impl Attachment {
+    pub fn new() -> Self {
+        let (sender, events) = mpsc::channel(EVENTS_MAX);
+        Self {
+            events,
+            sender,
+            cancel: Arc::default(),
+        }
+    }
+
+    /// The flag that cancels the calls of this attachment's client.
+    pub fn cancel_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.cancel)
+    }
+
+    pub fn read(&self, mut link: Link) -> Result<(), RedisError> {
+        let mut buffer = vec![0; READ_LEN];
+        let mut is_drained = false;
+        self.repeat(move || {
+            if is_drained {
+                park_timeout(READ_PAUSE);
+            }
+            let len = link.read(&mut buffer)?;
+            // TLS delivers at most 16 KiB at a time.
+            is_drained = len < 4096;
+            Ok((len > 0).then(|| Event::Bytes(buffer[..len].to_vec())))
+        })
+    }
+
+    pub fn sample(
+        &self,
+        client: Client,
+        mut monitor: Monitor,
+        now: impl Fn() -> UnixMillis + Send + 'static,
+    ) -> Result<(), RedisError> {
+        let (mut pause, mut answered_at) = (Duration::ZERO, Instant::now());
+        self.repeat(move || {
+            park_timeout(std::mem::replace(&mut pause, SAMPLE_INTERVAL));
+            let (instant, time) = (Instant::now(), now());
+            match monitor.sample(&client) {
+                Ok(sample) => {
+                    answered_at = Instant::now();
+                    Ok(Some(Event::Sampled(Box::new(sample), time, instant)))
+                }
+                // The link of a server that has died may still hold its last commands.
+                Err(_) if answered_at.elapsed() < SILENCE_MAX => Ok(None),
+                Err(error) => Err(error),
+            }
+        })
+    }
+
+    pub fn watch_sentinel(
+        &self,
+        client: Client,
+        primary: Address,
+        seeks_replica: bool,
+    ) -> Result<(), RedisError> {
+        let mut round = 0;
+        self.repeat(move || {
+            park_timeout(SENTINEL_INTERVAL);
+            round = (round + 1) % REPLICA_SEARCH_PERIOD;
+            if upstream::has_moved(&client, &primary, seeks_replica && round == 0) {
+                let message = "Sentinel names another server to follow";
+                return Err(RedisError::new(ErrorKind::Unavailable, message));
+            }
+            Ok(None)
+        })
+    }
+
+    /// Calls `step` on a new thread until it fails or the attachment is dropped.
+    fn repeat(
+        &self,
+        mut step: impl FnMut() -> Result<Option<Event>, RedisError> + Send + 'static,
+    ) -> Result<(), RedisError> {
+        let sender = self.sender.clone();
+        let work = move || {
+            while !sender.is_closed() {
+                // A send fails only if the attachment was dropped.
+                match step() {
+                    Ok(Some(event)) => drop(sender.blocking_send(event)),
+                    Ok(None) => {}
+                    Err(error) => return drop(sender.blocking_send(Event::Ended(error))),
+                }
+            }
+        };
+        std::thread::Builder::new()
+            .name("redis-follower".into())
+            .spawn(work)?;
+        Ok(())
+    }
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        self.cancel.store(true, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,85 @@
+//! What the follower of a source shares with its backups, so that they can tell whether a snapshot is a base of its stream.
+
+use holdfast_core::{StreamId, StreamPosition};
+use holdfast_redis::{RedisError, history::History, manifest::Position};
+use parking_lot::Mutex;
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::{Duration, Instant},
+};
+use tokio::sync::watch;
+
+/// How long a backup waits for the follower to attach, and later for the journal to reach the snapshot.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) struct Bases {
+    /// It is updated before any byte is appended under a new replication ID.
+    history: Mutex<Option<History>>,
+    durable: watch::Receiver<Option<StreamPosition>>,
+    is_attached: AtomicBool,
+    /// A snapshot was not a base, so the stream may have none.
+    is_wanted: AtomicBool,
+}
+
+impl Bases {
+    pub fn new(history: Option<History>, durable: watch::Receiver<Option<StreamPosition>>) -> Self {
+        Self {
+            history: Mutex::new(history),
+            durable,
+            is_attached: AtomicBool::new(false),
+            is_wanted: AtomicBool::new(false),
+        }
+    }
+
+    pub fn attached(&self, history: &History) {
+        *self.history.lock() = Some(history.clone());
+        self.is_attached.store(true, Ordering::SeqCst);
+    }
+
+    pub fn detached(&self) {
+        self.is_attached.store(false, Ordering::SeqCst);
+    }
+
+    pub fn is_attached(&self) -> bool {
+        self.is_attached.load(Ordering::SeqCst)
+    }
+
+    /// Whether a snapshot has failed to become a base since the last call.
+    pub fn take_request(&self) -> bool {
+        self.is_wanted.swap(false, Ordering::SeqCst)
+    }
+
+    /// Waits until the journal durably contains the position, and returns its stream. Before that, a failover could still discard
+    /// commands that the snapshot contains.
+    pub fn locate(&self, position: &Position, cancel: &AtomicBool) -> Result<Option<StreamId>, RedisError> {
+        let stream = wait_for(cancel, || {
+            let durable = (*self.durable.borrow())?;
+            let history = self.history.lock();
+            let is_base = history.as_ref().is_some_and(|history| {
+                history.stream == durable.stream && history.contains(&position.id, position.offset)
+            });
+            (is_base && durable.offset >= position.offset).then_some(durable.stream)
+        })?;
+        self.is_wanted.store(stream.is_none(), Ordering::SeqCst);
+        Ok(stream)
+    }
+}
+
+/// Blocks until `look` finds something, for at most [`WAIT_MAX`].
+pub(super) fn wait_for<T>(
+    cancel: &AtomicBool,
+    mut look: impl FnMut() -> Option<T>,
+) -> Result<Option<T>, RedisError> {
+    let started = Instant::now();
+    loop {
+        let found = look();
+        if found.is_some() || started.elapsed() >= WAIT_MAX {
+            return Ok(found);
+        }
+        if cancel.load(Ordering::Relaxed) {
+            return Err(RedisError::cancelled());
+        }
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,183 @@
+//! Selects the base and the replay for a point-in-time recovery of a continuous Redis source.
+
+use super::{RecoveryOptions, RestoreRequest};
+use crate::{
+    address::{At, parse_at},
+    cluster::{Cluster, pages, wire_source},
+    data::Opener,
+    error::{Result, fault, invalid, lift},
+    rows::SnapshotRow,
+    streams::open_streams,
+};
+use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
+use holdfast_proto::v1;
+use holdfast_restore::{
+    Snapshot, StreamReader,
+    postgres::Generation,
+    redis::{ReplayOptions, exact_time, position_of},
+};
+
+/// Most snapshots that are opened in search of a base.
+const TRIED_MAX: usize = 32;
+
+/// The commands to replay after a Redis snapshot.
+#[derive(Debug, Clone)]
+pub struct RedisReplay {
+    pub options: ReplayOptions,
+    pub streams: StreamReader,
+}
+
+/// The replay that `--at` or `--latest` requests, if any.
+pub fn requested_replay(recovery: &RecoveryOptions) -> Result<Option<ReplayOptions>> {
+    let until = match recovery.at.as_deref().map(parse_at).transpose()? {
+        Some(At::Time(time)) => Some(time),
+        Some(At::Snapshot(_)) => return Ok(None),
+        None if !recovery.latest => return Ok(None),
+        Some(At::Latest) | None => None,
+    };
+    if recovery.exclusive || recovery.implied_target().is_some() {
+        return Err(invalid(
+            "--exclusive, --action and --timeline do not apply to a redis snapshot",
+        ));
+    }
+    Ok(Some(ReplayOptions {
+        until,
+        accept_loss: recovery.accept_loss,
+        ..ReplayOptions::default()
+    }))
+}
+
+/// Returns `None` if the request restores a snapshot alone.
+pub async fn select_replay(
+    cluster: &Cluster,
+    request: &RestoreRequest,
+) -> Result<Option<(Snapshot, RedisReplay)>> {
+    let (address, recovery) = (&request.address, &request.recovery);
+    let is_named = matches!(address.at, At::Snapshot(_));
+    let has_target = recovery.at.is_some() || recovery.latest;
+    if !request.files.is_whole() || (is_named && !has_target) {
+        return Ok(None);
+    }
+    let Some(mut rows) = snapshots_if_continuous(cluster, &address.source).await? else {
+        return Ok(None);
+    };
+    let options = match (requested_replay(recovery)?, address.at) {
+        (Some(options), At::Latest | At::Snapshot(_)) => options,
+        (None, At::Latest | At::Time(_)) if !has_target => ReplayOptions {
+            until: match address.at {
+                At::Time(time) => Some(time),
+                _ => None,
+            },
+            accept_loss: recovery.accept_loss,
+            ..ReplayOptions::default()
+        },
+        _ => return Ok(None),
+    };
+    let is_later = |row: &SnapshotRow| options.until.is_some_and(|target| row.finished_millis > target);
+    let later_bases = rows.iter().filter(|row| is_later(row) && row.position.is_some());
+    let options = ReplayOptions {
+        next_base: later_bases.map(|row| row.finished_millis).min(),
+        ..options
+    };
+    if is_named {
+        rows = vec![cluster.resolve(address).await?];
+    } else {
+        rows.retain(|row| !is_later(row));
+    }
+    let Some(newest) = rows.first() else {
+        return Ok(None);
+    };
+    let generation = Generation::of_snapshot(newest.sequence);
+    let streams = open_streams(cluster, &address.source, newest.vault, Some(generation)).await?;
+    let opener = Opener::new(cluster).await?;
+    let base = if is_named {
+        Some(opener.open(newest).await?)
+    } else {
+        find_base(cluster, &opener, &rows, &streams, &options).await?
+    };
+    let Some(base) = base else {
+        return Ok(None);
+    };
+    if request.agent.is_some() {
+        super::agent::refuse_local(request)?;
+    }
+    Ok(Some((base, RedisReplay { options, streams })))
+}
+
+/// The complete snapshots, newest first, of a Redis source that is or was continuous.
+async fn snapshots_if_continuous(cluster: &Cluster, source: &SourceRef) -> Result<Option<Vec<SnapshotRow>>> {
+    let sources = pages(|after| async {
+        let request = v1::ListRequest { after, limit: 0 };
+        let answer = cluster.control().list_sources(request).await?.into_inner();
+        Ok((answer.sources, answer.next))
+    })
+    .await?;
+    let wanted = Some(wire_source(source));
+    let is_continuous = match sources.into_iter().find(|found| found.r#ref == wanted) {
+        Some(found) => match found
+            .spec
+            .filter(|spec| spec.kind == holdfast_restore::redis::KIND)
+        {
+            Some(spec) => !spec.journal.is_empty(),
+            None => return Ok(None),
+        },
+        None => false,
+    };
+    let mut rows = cluster.snapshots(Some(source), false).await?;
+    if !is_continuous && rows.iter().all(|row| row.position.is_none()) {
+        return Ok(None);
+    }
+    if let Some(newest) = rows.first() {
+        let context = &cluster.context;
+        context.note_head(&source.to_string(), newest.sequence, &cluster.notices)?;
+    }
+    rows.retain(|row| row.state == "visible" && !row.partial);
+    Ok(Some(rows))
+}
+
+/// The newest base, unless its stream ends before the newest snapshot. `rows` is not empty. The signed manifests decide, because
+/// a rebuilt catalog has no positions.
+async fn find_base(
+    cluster: &Cluster,
+    opener: &Opener<'_>,
+    rows: &[SnapshotRow],
+    streams: &StreamReader,
+    options: &ReplayOptions,
+) -> Result<Option<Snapshot>> {
+    let (newest, mut was_continuous) = (&rows[0], false);
+    let mut started_at: UnixMillis = 0;
+    for (index, row) in rows.iter().take(TRIED_MAX).enumerate() {
+        let snapshot = opener.open(row).await?;
+        let position = position_of(&snapshot).await.map_err(lift)?;
+        if index == 0 {
+            (was_continuous, started_at) = (position.is_some(), snapshot.root().clear.started_at);
+        }
+        let span = position.and_then(|position| streams.span_at(position.in_journal()?));
+        if span.is_some_and(|span| index == 0 || span.last_time >= started_at) {
+            return Ok(Some(snapshot));
+        }
+        // An earlier stream ends earlier still.
+        if span.is_some() || streams.spans().iter().all(|span| span.last_time < started_at) {
+            break;
+        }
+    }
+    let (source, finished) = (&newest.source, exact_time(newest.finished_millis));
+    if options.until.is_some() && was_continuous && !options.accept_loss {
+        let next = options.next_base.map(exact_time);
+        let next = next.map_or_else(String::new, |time| {
+            format!("; the next recoverable time is {time}")
+        });
+        let text = format!(
+            "the stored replication stream of {source} does not cover the target; the last snapshot before it finished at \
+             {finished}{next}"
+        );
+        let hint = format!("to restore that snapshot, specify {source}@{}", newest.id);
+        return Err(fault(ErrorKind::NotFound, text).with_hint(hint));
+    }
+    if was_continuous {
+        cluster.notices.warn(format!(
+            "no stored commands follow the snapshot of {finished}, so later changes are not restored"
+        ));
+    }
+    Ok(None)
+}

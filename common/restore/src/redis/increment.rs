@@ -1,0 +1,278 @@
+//! Point-in-time recovery: writes the commands that follow a snapshot as an AOF increment.
+
+use crate::{
+    RestoreError, Result, Snapshot, StreamReader,
+    restorer::{Report, RestoreJob},
+};
+use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, StreamRange, UnixMillis, count_of};
+use holdfast_redis::{
+    RedisError,
+    history::History,
+    manifest::{self, Manifest, Position},
+    replay::{Replay, Replayed, Shortfall},
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    cell::{Cell, RefCell},
+    io::Write,
+    sync::atomic::Ordering,
+};
+
+/// The counter of a [`Report`] with the time before which every command was restored.
+pub const RECOVERED_UNTIL: &str = "recovered_until_ms";
+
+/// How far the replication stream is replayed after the snapshot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ReplayOptions {
+    /// The target time; `None` replays the whole stream.
+    pub until: Option<UnixMillis>,
+    /// Restore an earlier state instead of refusing a target that cannot be reached.
+    pub accept_loss: bool,
+    /// The caller does not know whether the snapshot is a base. If it is not, it is restored alone, unless that would miss
+    /// `until` for a continuous source.
+    pub if_possible: bool,
+    /// When the first base after the target finished. A refusal suggests this time.
+    pub next_base: Option<UnixMillis>,
+}
+
+/// A snapshot's position in the replication stream. Only Redis snapshots of continuous sources have one.
+///
+/// # Errors
+/// If the snapshot's manifest cannot be read.
+pub async fn position_of(snapshot: &Snapshot) -> Result<Option<Position>> {
+    let kind = snapshot.root().sealed.source_kind();
+    if kind.is_none_or(|kind| kind.as_str() != holdfast_redis::KIND) {
+        return Ok(None);
+    }
+    let this = snapshot.clone();
+    snapshot
+        .reader()
+        .blocking(move |opener| {
+            let bytes = this.read_small(opener, manifest::PATH.as_bytes(), manifest::LEN_MAX)?;
+            Ok(Manifest::parse(&bytes.unwrap_or_default())?.position().cloned())
+        })
+        .await
+}
+
+/// A time with milliseconds, in a form that `--at` accepts.
+#[must_use]
+pub fn exact_time(time: UnixMillis) -> String {
+    let millis = i64::try_from(time).ok();
+    let parsed = millis.and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
+    parsed.map_or_else(|| time.to_string(), |at| format!("{at:.3}"))
+}
+
+/// A validated replay.
+pub(super) struct Increment {
+    streams: StreamReader,
+    position: Position,
+    start: StreamPosition,
+    span: StreamRange,
+    options: ReplayOptions,
+    /// Set by [`Self::write`], with the time of the last record that was read.
+    replayed: Cell<Option<(Replayed, UnixMillis)>>,
+    notes: RefCell<Vec<String>>,
+}
+
+/// What follows the snapshot.
+pub(super) enum Continuation {
+    Increment(Box<Increment>),
+    /// Nothing, with a note that explains why.
+    Nothing(Option<String>),
+}
+
+impl Increment {
+    pub fn plan(
+        job: &RestoreJob<'_>,
+        manifest: &Manifest,
+        streams: Option<&StreamReader>,
+        options: ReplayOptions,
+    ) -> Result<Continuation> {
+        let finished_at = job.snapshot.root().clear.finished_at;
+        if options.until.is_some_and(|target| target < finished_at) {
+            let message = format!(
+                "the snapshot finished at {}, after the target; choose an earlier snapshot",
+                exact_time(finished_at)
+            );
+            return Err(RedisError::new(ErrorKind::Invalid, message).into());
+        }
+        let position = manifest.position();
+        let start = position.and_then(Position::in_journal);
+        let span = start
+            .zip(streams)
+            .and_then(|(start, streams)| streams.span_at(start));
+        let reason = match (position, start, span, streams) {
+            (Some(position), Some(start), Some(span), Some(streams)) => {
+                return Ok(Continuation::Increment(Box::new(Self {
+                    streams: streams.clone(),
+                    position: position.clone(),
+                    start,
+                    span,
+                    options,
+                    replayed: Cell::default(),
+                    notes: RefCell::new(Vec::from_iter(streams.tail_warning())),
+                })));
+            }
+            (None, ..) if options.if_possible => return Ok(Continuation::Nothing(None)),
+            (None, ..) => "the snapshot was taken without `continuous: true`",
+            (_, None, ..) => "the snapshot is not on the history of the stored replication stream",
+            _ => "the commands that follow the snapshot have expired or are not in this store",
+        };
+        if options.accept_loss || (options.if_possible && options.until.is_none()) {
+            let note = format!("no commands were replayed: {reason}");
+            return Ok(Continuation::Nothing(Some(note)));
+        }
+        let message =
+            format!("cannot replay commands: {reason}; use --accept-loss to restore only the snapshot");
+        Err(RedisError::new(ErrorKind::NotFound, message).into())
+    }
+
+    /// An upper bound of the increment's size.
+    pub fn len_max(&self) -> u64 {
+        let is_after_target = |entry: &StreamRange| {
+            entry.stream == self.start.stream
+                && self.options.until.is_some_and(|target| entry.last_time > target)
+        };
+        let last = self.streams.entries().find(is_after_target);
+        last.map_or(self.span.end, |entry| entry.end)
+            .saturating_sub(self.start.offset)
+    }
+
+    /// Writes the commands, and returns the length to which the caller must truncate them.
+    pub fn write(&self, job: &mut RestoreJob<'_>, file: &mut dyn Write) -> Result<u64> {
+        let (mut output, started_at) = (Vec::new(), job.snapshot.root().clear.started_at);
+        let mut replay = Replay::new(
+            self.position.database,
+            started_at,
+            self.options.until,
+            &mut output,
+        )?;
+        let mut records = self.streams.read(self.start);
+        let (mut needs_more, mut is_verified, mut last_time) = (true, false, started_at);
+        loop {
+            file.write_all(&output).map_err(|source| RestoreError::Io {
+                doing: "write",
+                what: "the AOF increment".into(),
+                source,
+            })?;
+            job.options.progress.add_bytes(output.len() as u64);
+            output.clear();
+            if !needs_more {
+                break;
+            }
+            if job.options.cancel.load(Ordering::Relaxed) {
+                return Err(RedisError::cancelled().into());
+            }
+            let batch = match records.next_blocking(job.opener) {
+                Ok(Some(batch)) => batch,
+                Ok(None) => break,
+                Err(error) => {
+                    self.tolerate(error)?;
+                    break;
+                }
+            };
+            if !is_verified
+                && batch.range().end > self.start.offset
+                && let Some(cursor) = batch.cursor()
+            {
+                self.verify_history(cursor)?;
+                is_verified = true;
+            }
+            last_time = batch.range().last_time;
+            for record in batch.records() {
+                needs_more = needs_more && replay.push(record.time, record.bytes, &mut output)?;
+            }
+        }
+        let replayed = replay.finish();
+        self.check_target(&replayed)?;
+        self.replayed.set(Some((replayed, last_time)));
+        Ok(replayed.increment.len)
+    }
+
+    /// With `accept_loss`, replay ends where the journal is incomplete.
+    fn tolerate(&self, error: RestoreError) -> Result<()> {
+        let is_lost = matches!(error, RestoreError::Stream(_)) || error.kind() == ErrorKind::Corrupt;
+        if !(is_lost && self.options.accept_loss) {
+            return Err(error);
+        }
+        self.notes
+            .borrow_mut()
+            .push(format!("replay ended early: {error}"));
+        Ok(())
+    }
+
+    /// The backup has checked this, but a stream whose end was lost with a controller may have continued differently.
+    fn verify_history(&self, cursor: &[u8]) -> Result<()> {
+        if History::decode(cursor)?.contains(&self.position.id, self.position.offset) {
+            return Ok(());
+        }
+        let message = "the snapshot is not on the history of the stored replication stream; restore it alone, or replay from \
+                       an earlier snapshot";
+        Err(RedisError::new(ErrorKind::Conflict, message).into())
+    }
+
+    fn check_target(&self, replayed: &Replayed) -> Result<()> {
+        let has_successor = self.streams.ids().last() > Some(&self.start.stream);
+        let (reason, before, after) = match replayed.shortfall {
+            None if self.options.until.is_none() && has_successor => {
+                let note =
+                    "a full resynchronisation ended this stream; later changes require a newer snapshot";
+                self.notes.borrow_mut().push(note.into());
+                return Ok(());
+            }
+            None => return Ok(()),
+            Some(Shortfall::Uncertain(before, after)) => (
+                "the target is in a period whose commands arrived late, so their times are uncertain",
+                before,
+                Some(after),
+            ),
+            Some(Shortfall::Ends(before)) if has_successor => (
+                "the target is in a gap that a full resynchronisation left",
+                before,
+                self.options.next_base,
+            ),
+            Some(Shortfall::Ends(before)) => (
+                "the target is after the end of the stored replication stream",
+                before,
+                self.options.next_base,
+            ),
+        };
+        let before = exact_time(before);
+        if self.options.accept_loss {
+            let note = format!("{reason}; changes after {before} may be missing");
+            self.notes.borrow_mut().push(note);
+            return Ok(());
+        }
+        let nearest = match after {
+            Some(after) => format!("times are {before} and {}", exact_time(after)),
+            None => format!("time is {before}"),
+        };
+        let message = format!(
+            "{reason}; the nearest recoverable {nearest}; use --accept-loss to restore what had arrived by the target"
+        );
+        Err(RedisError::new(ErrorKind::NotFound, message).into())
+    }
+
+    /// Adds the result of [`Self::write`] to a report.
+    pub fn describe(&self, report: &mut Report, dry_run: bool) {
+        let Some((replayed, last_time)) = self.replayed.get() else {
+            return;
+        };
+        let until = self.options.until.unwrap_or(last_time);
+        report.summary += &format!(
+            "; {} {} up to {}",
+            if dry_run { "would replay" } else { "replayed" },
+            count_of(replayed.increment.writes, "command"),
+            exact_time(match replayed.shortfall {
+                Some(Shortfall::Ends(end) | Shortfall::Uncertain(end, _)) => end,
+                None => until,
+            })
+        );
+        report.notes.extend(self.notes.take());
+        report.counts.extend([
+            ("commands_replayed", replayed.increment.writes),
+            (RECOVERED_UNTIL, replayed.complete_until),
+        ]);
+    }
+}

@@ -1,0 +1,90 @@
+//! A client that numbers its writes and records when it sent them.
+
+use holdfast_core::now;
+use holdfast_integration::{harness::redis::Client, wait};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread::JoinHandle,
+    time::Duration,
+};
+
+/// The database that receives the writes.
+const DATABASE: u32 = 3;
+/// The agent knows the controller's clock only up to the delay of a message.
+const CLOCK_ERROR_MS: u64 = 250;
+
+/// For each write, the times at which it was sent and acknowledged.
+#[derive(Default)]
+pub(super) struct Record(Vec<(u64, u64)>);
+
+impl Record {
+    /// Checks that a server has exactly the first writes: all up to `complete_until`, and none after `target`.
+    pub fn assert_matches(&self, server: &Client, complete_until: u64, target: u64) {
+        let found = writes(server);
+        let before = |time: u64| {
+            self.0
+                .iter()
+                .filter(|(_, acked)| acked + CLOCK_ERROR_MS < time)
+                .count()
+        };
+        let sent = self.0.iter().filter(|(sent, _)| *sent <= target + CLOCK_ERROR_MS);
+        let allowed = before(complete_until)..=sent.count();
+        assert!(
+            allowed.contains(&found),
+            "{found} writes at {target}, not {allowed:?}"
+        );
+    }
+
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+}
+
+/// The number of writes on a server. They must be consecutive, and each must be a whole transaction.
+pub(super) fn writes(server: &Client) -> usize {
+    let list: Vec<usize> = server.query(&format!("SELECT {DATABASE}; LRANGE list 0 -1"));
+    let counter: Option<usize> = server.query(&format!("SELECT {DATABASE}; GET counter"));
+    assert!(
+        list.iter().copied().eq(0..counter.unwrap_or(0)),
+        "{counter:?} {list:?}"
+    );
+    list.len()
+}
+
+pub(super) struct Load {
+    stop: Arc<AtomicBool>,
+    thread: JoinHandle<Record>,
+}
+
+impl Load {
+    /// Continues after the server's last write. Writes that a failover has discarded are removed from the record.
+    pub fn start(server: &Client, mut record: Record) -> Self {
+        record.0.truncate(writes(server));
+        let (mut connection, stop) = (server.connect(), Arc::new(AtomicBool::new(false)));
+        redis::cmd("SELECT").arg(DATABASE).exec(&mut connection).unwrap();
+        let is_stopped = Arc::clone(&stop);
+        let thread = std::thread::spawn(move || {
+            while !is_stopped.load(Ordering::Relaxed) {
+                let (mut transaction, sent) = (redis::pipe(), now());
+                transaction.atomic().rpush("list", record.count());
+                transaction.publish("news", "message").incr("counter", 1);
+                // A primary that is demoted closes its connections.
+                if transaction.exec(&mut connection).is_err() {
+                    break;
+                }
+                record.0.push((sent, now()));
+                wait::pause_for(Duration::from_millis(2));
+            }
+            record
+        });
+        Self { stop, thread }
+    }
+
+    pub fn stop(self) -> Record {
+        self.stop.store(true, Ordering::Relaxed);
+        self.thread.join().unwrap()
+    }
+}
