@@ -197,6 +197,8 @@ impl StreamMirror {
         let roster = self.copy.view.roster()?;
         let member = roster.as_ref().and_then(|roster| roster.member(id));
         let member = member.ok_or_else(|| Error::refused(ErrorKind::Unavailable, "not a member"))?;
+        // It may have been unreachable when the tenure began.
+        self.adopt_newer(id).await?;
         // Before the listing: every later append, to an old or a new tail, includes the member.
         {
             let mut joined = self.joined.lock();
@@ -337,7 +339,9 @@ impl StreamMirror {
         };
         for theirs in self.list(member).await? {
             let tail = self.copy.tails.entry(&tail_id(&theirs.name)?)?;
-            if !tail.state().has(theirs.version) {
+            let _order = tail.order.lock().await;
+            // Once it was opened in this tenure, another copy can only have additional frames that were never acknowledged.
+            if tail.version().tenure < self.tenure && !tail.state().has(theirs.version) {
                 self.adopt(&tail, member, &theirs).await?;
             }
         }

@@ -12,6 +12,7 @@ mod recovery_plans;
 mod repair;
 mod shop;
 mod sites;
+mod stream_tail;
 
 use holdfast_integration::{
     harness::{Cluster, entries, restored_root},

@@ -119,6 +119,7 @@ async fn lists(connection: &Connection) -> Vec<String> {
 async fn refusals(connection: &Connection, target: &Target, own: SnapshotId) -> Vec<(String, Code, String)> {
     let mut control = ControlServiceClient::new(connection.clone());
     let mut data = DataServiceClient::new(connection.clone());
+    let mut streams = v1::stream_service_client::StreamServiceClient::new(connection.clone());
     let source_of = |agent: &str| {
         Some(v1::SourceRef {
             agent: agent.into(),
@@ -187,6 +188,7 @@ async fn refusals(connection: &Connection, target: &Target, own: SnapshotId) -> 
         data.fetch(FetchRequest { vault: target.vault.as_bytes().to_vec().into() });
         data.find_journal(FindJournalRequest { source: source() });
         data.browse_journal(BrowseJournalRequest { source: source() });
+        streams.read_stream_tail(ReadStreamTailRequest { source: source() });
     }
     errors
 }

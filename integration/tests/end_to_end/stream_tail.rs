@@ -1,0 +1,156 @@
+//! The stream tail on a single controller: durability, fencing, damage and deletion.
+
+pub(crate) mod client;
+
+use client::{Client, DOCUMENT, SOURCE, stored, tail_files};
+use holdfast_integration::{
+    harness::{Cluster, Options},
+    powercut::{Model, PowerCut, Survival},
+    seed, wait,
+};
+use holdfast_repo::tail::TailFile;
+use std::{collections::BTreeSet, fs};
+use tonic::Code;
+
+/// Without FUSE, the controller is only killed.
+#[test]
+fn acknowledged_frames_survive_a_power_cut() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut power = PowerCut::mount(Model::new(), dir.path()).ok();
+    println!("power cuts are simulated: {}", power.is_some());
+    let store = dir.path().join("store");
+    fs::create_dir(&store).unwrap();
+    fs::File::open(dir.path()).unwrap().sync_all().unwrap();
+    let mut cluster = Cluster::start_with(Options {
+        store_dir: Some(store),
+        ..Options::default()
+    });
+    let client = Client::with_source(&mut cluster);
+    let mut next = 0;
+    for round in 0..if seed::long() { 30 } else { 3 } {
+        let mut writer = client.open(cluster.address(), true).unwrap();
+        writer.send(next..next + 600);
+        let mut acknowledged = 0;
+        while acknowledged <= round * 150 % 600 {
+            acknowledged = writer.next_acknowledgement().unwrap();
+        }
+        let disk = power
+            .as_ref()
+            .map(|power| power.with(|model| model.after(Survival::Nothing)));
+        cluster.kill_controller();
+        if let Some(disk) = disk {
+            drop(power.take());
+            power = Some(PowerCut::mount(disk, dir.path()).unwrap());
+        }
+        cluster.start_controller(None);
+        cluster.wait_ready();
+        let (found, problem) = client.try_read(cluster.address(), None).unwrap();
+        assert!(
+            found.len() as u64 >= next + acknowledged,
+            "{} of {next} + {acknowledged}",
+            found.len()
+        );
+        next = found.len() as u64;
+        assert_eq!((found, problem), ((0..next).collect(), String::new()));
+    }
+}
+
+#[test]
+fn only_the_current_writer_appends_and_a_reset_keeps_the_old_tail() {
+    let mut cluster = Cluster::start();
+    let (client, stranger) = (
+        Client::with_source(&mut cluster),
+        Client::of_agent(&mut cluster, "web1"),
+    );
+    let address = cluster.address();
+    client.assert_has(address, 0..0);
+    let mut first = client.open(address, false).unwrap();
+    first.append(0..10).unwrap();
+    let mut second = first.rival();
+    assert_eq!(
+        first.append(100..101).unwrap_err().code(),
+        Code::FailedPrecondition
+    );
+    second.append(10..20).unwrap();
+    second.send_bytes(vec![7; 10]);
+    assert_eq!(
+        second.next_acknowledgement().unwrap_err().code(),
+        Code::InvalidArgument
+    );
+    client.assert_has(address, 0..20);
+    assert_eq!(
+        stranger.try_read(address, None).unwrap_err().code(),
+        Code::NotFound
+    );
+    assert!(stranger.open(address, false).is_err());
+
+    // A secondary store receives only pages.
+    let copy = cluster.dir().join("copy");
+    fs::create_dir(&copy).unwrap();
+    let mut third = client.open(address, true).unwrap();
+    cluster.apply(&format!(
+        "kind: Store\nname: copy\nsite: standby\nlocation: {}\n---\nkind: Policy\nname: both\nafter: [standby]\n---\n\
+         {DOCUMENT}policy: both\n",
+        copy.display()
+    ));
+    let refusal = third.append(100..101).unwrap_err();
+    assert!(
+        refusal.message().contains("cannot be streamed synchronously"),
+        "{refusal}"
+    );
+    cluster.apply(DOCUMENT);
+
+    let mut fourth = client.open(address, false).unwrap();
+    let _ = cluster.ctl(["journal", "reset", SOURCE]).ok();
+    assert_eq!(
+        fourth.append(100..101).unwrap_err().code(),
+        Code::FailedPrecondition
+    );
+    client.append(address, 20..30);
+    client.assert_has(address, 20..30);
+    let (closed, _) = client.try_read(address, Some(0)).unwrap();
+    assert_eq!(closed, (0..20).collect::<BTreeSet<_>>());
+}
+
+#[test]
+fn a_damaged_tail_is_reported_and_a_deleted_source_leaves_none() {
+    let mut cluster = Cluster::start();
+    let client = Client::with_source(&mut cluster);
+    let (address, store) = (&cluster.address().to_owned(), cluster.store_dir());
+    let mut writer = client.open(address, false).unwrap();
+    for number in 0..10 {
+        writer.append(number..number + 1).unwrap();
+    }
+    cluster.kill_controller();
+    let path = tail_files(&store).remove(0);
+    let mut bytes = fs::read(&path).unwrap();
+    let end = TailFile::decode(&bytes).unwrap().len as usize;
+    bytes[end * 3 / 4] ^= 1;
+    fs::write(&path, bytes).unwrap();
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    let (found, problem) = client.try_read(address, None).unwrap();
+    let kept = found.len() as u64;
+    assert!(
+        (1..10).contains(&kept) && problem.contains("damaged"),
+        "{found:?}: {problem}"
+    );
+    let status = cluster.ctl(["status"]).text();
+    assert!(status.contains(&problem), "{status}");
+    client.append(address, kept..20);
+    client.assert_has(address, 0..20);
+
+    fs::remove_file(&path).unwrap();
+    let (found, problem) = client.try_read(address, None).unwrap();
+    assert!(
+        found.is_empty() && problem.contains("damaged"),
+        "{found:?}: {problem}"
+    );
+
+    client.append(address, 0..5);
+    assert_eq!(stored(&store).len(), 5);
+    let _ = cluster.ctl(["delete", "source", SOURCE]).ok();
+    wait::until("the tail to be deleted", || {
+        tail_files(&store).is_empty().then_some(())
+    });
+}
