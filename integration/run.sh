@@ -17,7 +17,7 @@ Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED repeats a seeded test r
              HOLDFAST_BENCH_ROUNDS (3), HOLDFAST_BENCH_SCALE (1.0), HOLDFAST_BENCH_DIR, HOLDFAST_BENCH_JSON,
              HOLDFAST_BENCH_MINUTES (60: no round is begun that would end later), HOLDFAST_BENCH_TOOLS,
              HOLDFAST_BENCH_PIPELINE (as in level=1,workers=3: the agent's settings) and HOLDFAST_BENCH_DATA
-             (tree,image,text; also many; or copies, daily, dump, git, plan, postgres, redis, replay or load alone) change the bench.
+             (tree,image,text; also many; or copies, daily, dump, git, plan, postgres, redis, replay, streaming or load alone) change the bench.
              The tool holdfast-cluster has three controllers; holdfast-baseline runs the programs in HOLDFAST_BENCH_BASELINE.
              HOLDFAST_SCREENSHOTS names a directory for the screenshots that --long takes of the console in Chromium.
              HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all) change the fuzzing.

@@ -29,6 +29,7 @@ mod timeline_end;
 mod told;
 
 pub use archives::Archives;
+pub(crate) use archives::is_spooled;
 pub(crate) use caller::{check as check_caller, user_name};
 pub use client::{Fetch, Push, fetch, push};
 pub use server::serve;

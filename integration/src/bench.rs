@@ -19,3 +19,4 @@ pub mod report;
 pub mod run;
 mod sets;
 mod source;
+pub mod streaming;

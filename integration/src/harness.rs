@@ -20,6 +20,7 @@ mod postgres;
 mod process;
 mod receiver;
 pub mod redis;
+pub mod streaming;
 pub mod transfers;
 
 pub use archiving::Archiving;

@@ -2,12 +2,12 @@
 
 mod findings;
 
-pub use findings::Finding;
-
 use super::{
     cluster_config::ClusterConfig,
+    finding::Finding,
     server::{About, Server, Tablespace, Unfit},
     session::{Session, column},
+    stream,
     take::Order,
 };
 use crate::{
@@ -17,6 +17,7 @@ use crate::{
     wal::{check_caller, user_name},
 };
 use findings::{Facts, Pushes, WalSpace, findings};
+use holdfast_core::SourceRef;
 use holdfast_postgres::{Layout, Place};
 use std::{
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
@@ -45,6 +46,10 @@ pub struct Asked<'a> {
     pub cluster: &'a ClusterConfig,
     /// All of the configuration.
     pub config: &'a Config,
+    /// The source's full name.
+    pub full_name: &'a SourceRef,
+    /// Its streaming mode; empty if it is not streamed.
+    pub streaming: &'a str,
 }
 
 /// Finds what is wrong.
@@ -63,6 +68,7 @@ pub async fn check(order: &Order, asked: Asked<'_>) -> Result<Vec<Finding>> {
     if has_rights {
         let server = about.server(&session).await?;
         found.extend(findings(&facts(&session, &server, asked).await?));
+        found.extend(stream::check(&session, &order.settings, asked.full_name, asked.streaming).await?);
     }
     Ok(found)
 }
@@ -86,6 +92,7 @@ async fn facts(session: &Session, server: &Server, asked: Asked<'_>) -> Result<F
         program: std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/usr/bin/holdfast-agent")),
         data_directory: server.data_directory.clone(),
         is_standby: server.is_standby,
+        is_streamed: !asked.streaming.is_empty(),
         archive_mode: column::<&str>(&row, 0)?.to_owned(),
         pushes: Pushes::of(command),
         program_is_there: findings::program_of(command).is_none_or(|program| program.exists()),

@@ -28,7 +28,7 @@ const CANCEL_LOOK: Duration = Duration::from_millis(100);
 /// Longest wait for the server to take the wish to end a query.
 const CANCEL_PATIENCE: Duration = Duration::from_secs(2);
 /// Where servers listen unless told.
-const DEFAULT_PORT: u16 = 5432;
+pub(super) const DEFAULT_PORT: u16 = 5432;
 /// Settings of roles and databases that would end a session or query of ours, as far as the server knows them; and
 /// nothing is found by a path that others may write to.
 const SETTINGS: &str = "SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN \
@@ -217,7 +217,7 @@ fn failure(action: &'static str, error: &tokio_postgres::Error) -> AgentError {
 }
 
 /// By the classes of SQLSTATE.
-fn kind_of(code: &SqlState) -> ErrorKind {
+pub(super) fn kind_of(code: &SqlState) -> ErrorKind {
     match code.code().as_bytes() {
         [b'2', b'8', ..] | b"42501" => ErrorKind::Denied,
         b"57014" => ErrorKind::Interrupted,

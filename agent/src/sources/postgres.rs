@@ -3,15 +3,16 @@
 mod left_behind;
 
 use super::{
-    interface::{Capture, SourceKind},
+    interface::{Capture, Follower, SourceKind},
     writer::{Pass, SnapshotWriter},
 };
 use crate::{
     engine::Outcome,
     error::Result,
     files::Selection,
+    follow::FollowerContext,
     jobs::{JobContext, Phase},
-    postgres::{self, Held, Looked, Order, Part, Passes, Taken},
+    postgres::{self, Held, Looked, Order, Part, Passes, Taken, WalFollower},
 };
 use async_trait::async_trait;
 use holdfast_core::SourceRef;
@@ -47,6 +48,8 @@ impl SourceKind for Postgres {
             name,
             cluster: postgres::cluster_of(config, own, source, &spec.cluster)?,
             config,
+            full_name: source,
+            streaming: &spec.streaming,
         };
         let found = postgres::check(&order, asked).await?;
         let findings = found.into_iter().map(|finding| {
@@ -54,6 +57,21 @@ impl SourceKind for Postgres {
             CheckFinding { what, why, fix }
         });
         Ok(findings.collect())
+    }
+
+    fn follower(&self) -> Option<Box<dyn Follower>> {
+        Some(Box::new(WalFollower::of(&self.0)?))
+    }
+}
+
+#[async_trait]
+impl Follower for WalFollower {
+    async fn run(&self, context: &FollowerContext) -> Result<()> {
+        self.follow(context).await
+    }
+
+    async fn clean_up(&self, context: &FollowerContext) -> Result<()> {
+        self.remove(context).await
     }
 }
 

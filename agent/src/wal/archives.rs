@@ -225,6 +225,12 @@ impl Archives {
     }
 }
 
+/// Whether a file waits in the source's spool.
+pub(crate) fn is_spooled(state: &State, source: &SourceRef, file: holdfast_postgres::WalFile) -> bool {
+    let spool = state.dir().join(SPOOLS).join(state.local_name(source));
+    spool.join(file.to_string()).exists()
+}
+
 /// Logs what somebody should look at: at once when it is new, and then now and again.
 fn say(source: &SourceRef, waiting: &Waiting, said: &mut Said) {
     let alerts = waiting.alerts();

@@ -8,7 +8,7 @@
 )]
 
 use holdfast_integration::bench::{
-    copies, daily, dump, git, load, postgres, recovery_plan, redis, replay, run,
+    copies, daily, dump, git, load, postgres, recovery_plan, redis, replay, run, streaming,
 };
 use std::{path::PathBuf, time::Duration};
 
@@ -63,6 +63,9 @@ fn main() -> anyhow::Result<()> {
     }
     if plan.data.iter().any(|name| name == "load") {
         return load::run(&plan);
+    }
+    if plan.data.iter().any(|name| name == "streaming") {
+        return streaming::run(&plan);
     }
     if plan.data.iter().any(|name| name == "replay") {
         return replay::run(&plan);

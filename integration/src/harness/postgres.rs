@@ -64,6 +64,12 @@ impl Server {
         Self::init_with(base, name, Path::new(PROGRAMS), &[])
     }
 
+    /// The same with WAL segments of 1 MiB.
+    #[must_use]
+    pub fn init_small(base: &Path, name: &str) -> Self {
+        Self::init_with(base, name, Path::new(PROGRAMS), &["--wal-segsize=1"])
+    }
+
     /// The same with the programs of any version, and more options for `initdb`.
     #[must_use]
     pub fn init_with(base: &Path, name: &str, programs: &Path, options: &[&str]) -> Self {

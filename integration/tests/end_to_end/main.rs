@@ -83,6 +83,7 @@ mod wal_is_never_lost;
 mod wal_recoverable;
 mod wal_reset;
 mod wal_spool;
+mod wal_streaming;
 mod wal_unfinished;
 // Only builds with debug assertions have a clock that tests can move.
 #[cfg(debug_assertions)]

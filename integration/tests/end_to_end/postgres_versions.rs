@@ -1,4 +1,4 @@
-//! Every supported version of PostgreSQL: check, backup, WAL, a point in time, the end of the WAL, a test restore.
+//! Every supported version of PostgreSQL: check, backup, WAL, a point in time, the end of the WAL, a test restore, streaming.
 //!
 //! `integration/run.sh --long` installs the versions other than 15 as `$HOLDFAST_POSTGRES_DIR/VERSION/bin`, and runs their tests.
 
@@ -69,6 +69,11 @@ fn works(major: u32) {
         job["test"]["verdict"] == "ok" && job["test"]["rows"] == 3,
         "{job:#}"
     );
+
+    world.set_streaming("async", "");
+    server.execute("INSERT INTO t VALUES (4)");
+    world.wait_streamed();
+    assert_eq!(rows("streamed", &["restore", SOURCE]), 4);
     world.server.stop();
 }
 

@@ -1,5 +1,6 @@
 //! What is wrong with a server and its host, each with the line that mends it. Pure.
 
+use crate::postgres::finding::Finding;
 use holdfast_core::count_of;
 use std::{
     path::{Path, PathBuf},
@@ -16,17 +17,6 @@ const FREE_MIN_PERCENT: u64 = 10;
 const SLOTS_MORE: i64 = 10;
 /// Where `wal push` looks for the agent unless told.
 const DEFAULT_SOCKET: &str = "/run/holdfast/agent.sock";
-
-/// Something that is wrong.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
-    /// What it concerns: a setting, a path, a right.
-    pub what: String,
-    /// Why that is wrong.
-    pub why: String,
-    /// What to type, and where.
-    pub fix: String,
-}
 
 /// Room where the WAL lies, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,6 +49,8 @@ pub struct Facts {
     pub data_directory: PathBuf,
     /// It replays another server's WAL.
     pub is_standby: bool,
+    /// The agent streams its WAL, so `archive_command` is optional.
+    pub is_streamed: bool,
     /// `archive_mode`.
     pub archive_mode: String,
     /// What `archive_command` does, if it is one of ours.
@@ -125,7 +117,9 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     let mut found = Found::default();
     reading(facts, &mut found);
     settings(facts, &mut found);
-    archiving(facts, &mut found);
+    if !facts.is_streamed || (facts.archive_mode != "off" && facts.pushes.is_some()) {
+        archiving(facts, &mut found);
+    }
     if let Some(WalSpace { free, all }) = facts.wal_space
         && free.saturating_mul(100) < all.saturating_mul(FREE_MIN_PERCENT)
     {
@@ -280,7 +274,10 @@ fn archiving(facts: &Facts, found: &mut Found) {
 
 /// Whether the archiver works, and keeps up.
 fn progress(facts: &Facts, line: &str, found: &mut Found) {
-    if !facts.is_standby && (facts.archive_timeout.is_zero() || facts.archive_timeout > ARCHIVE_AGE_MAX) {
+    if !facts.is_standby
+        && !facts.is_streamed
+        && (facts.archive_timeout.is_zero() || facts.archive_timeout > ARCHIVE_AGE_MAX)
+    {
         found.add(
             "archive_timeout",
             format!(
@@ -293,7 +290,7 @@ fn progress(facts: &Facts, line: &str, found: &mut Found) {
             "ALTER SYSTEM SET archive_timeout = '5min';\nSELECT pg_reload_conf();",
         );
     }
-    if !facts.follows_failovers && (facts.is_standby || facts.slots_used > 0) {
+    if !facts.follows_failovers && (facts.is_standby || facts.slots_used > i64::from(facts.is_streamed)) {
         found.add(
             "recovery_target_timeline",
             "it is not latest: as a standby, this server does not follow a failover",
@@ -412,6 +409,7 @@ mod tests {
             program: "/usr/bin/holdfast-agent".into(),
             data_directory: "/srv/pg data".into(),
             is_standby: false,
+            is_streamed: false,
             archive_mode: "on".into(),
             pushes: Pushes::of(COMMAND),
             program_is_there: true,

@@ -1,0 +1,364 @@
+//! Receives the WAL of one timeline over one connection, stores it, and confirms what is durable.
+//!
+//! Bytes of the server's current segment become stream records. A finished segment is archived as a file before anything after
+//! it is read, so the journal never has a hole. If the server has already finished a segment, only the file is stored.
+
+use super::{
+    connection::{Replication, failure, refusal, unavailable},
+    segment_file::SegmentFile,
+};
+use crate::{
+    error::{AgentError, Result},
+    follow::{FollowerContext, FollowerState},
+    journal::{APPEND_MAX, StreamWriter},
+};
+use holdfast_core::{
+    Clock as _, ErrorKind, HasKind as _, SourceRef, StreamId, StreamPosition, SystemClock, UnixMillis,
+};
+use holdfast_postgres::{Leg, Lsn, ServerMessage, WalFile};
+use std::{path::Path, pin::pin, time::Duration};
+use tokio::{
+    sync::watch,
+    time::{Instant, MissedTickBehavior},
+};
+
+/// The interval of status updates, and of heartbeats on an idle server.
+const TICK: Duration = Duration::from_secs(1);
+/// The agent disconnects when storage makes no progress for this long, because a server that shuts down waits for it.
+const STALL: Duration = Duration::from_secs(10);
+/// The longest silence of a server that is asked for a reply every second.
+const SILENCE: Duration = Duration::from_secs(60);
+/// The shortest interval of replies without progress. A server that shuts down asks again as soon as it has one.
+const REPLY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The journal's end inside a segment. The server's WAL must match before anything is stored or confirmed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Overlap {
+    pub end: Lsn,
+    /// The hash of the segment up to `end`, from the stream's cursor.
+    pub digest: Option<[u8; 32]>,
+}
+
+/// What lasts from one connection to the next.
+pub(super) struct Progress {
+    pub overlap: Option<Overlap>,
+    /// Everything before it is durable.
+    pub confirmed: Lsn,
+    /// Where the slot stood at the start. Confirming less would move it back.
+    pub slot_start: Lsn,
+    /// The end of the server's WAL, as last reported.
+    pub server_end: Lsn,
+    /// Every commit up to this time was received.
+    pub complete_at: Option<UnixMillis>,
+}
+
+/// Why a connection ended without a failure.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Ended {
+    /// The timeline ended at this segment boundary, or archiving took too long to stay connected.
+    At(Lsn),
+    /// The server no longer has the segment that starts here.
+    Removed(Lsn),
+    /// The slot is in use, usually by the previous connection.
+    SlotBusy,
+}
+
+/// One running `START_REPLICATION`.
+pub(super) struct Receiver<'a> {
+    pub context: &'a FollowerContext,
+    pub writer: &'a StreamWriter,
+    pub durable: watch::Receiver<Option<StreamPosition>>,
+    pub progress: &'a mut Progress,
+    pub connection: Replication,
+    pub leg: Leg,
+    pub file: SegmentFile,
+    /// The server's `pg_wal`.
+    pub wal_dir: &'a Path,
+    /// When the last status update was sent.
+    pub replied: Instant,
+}
+
+impl Receiver<'_> {
+    /// Streams until the connection should be replaced.
+    pub async fn run(mut self) -> Result<Ended> {
+        let ended = self.receive().await;
+        self.connection.close().await;
+        ended
+    }
+
+    async fn receive(&mut self) -> Result<Ended> {
+        let mut ticks = tokio::time::interval_at(Instant::now() + TICK, TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let writer = self.writer;
+        let mut failed = pin!(writer.failed());
+        let (mut heard, mut stored) = (Instant::now(), Instant::now());
+        let mut has_started = false;
+        loop {
+            tokio::select! {
+                biased;
+                error = &mut failed => return Err(error),
+                Ok(()) = self.durable.changed() => {
+                    stored = Instant::now();
+                    if self.note_durable() {
+                        self.reply(false).await?;
+                    }
+                }
+                _ = ticks.tick() => {
+                    if *self.durable.borrow() >= writer.position() {
+                        stored = Instant::now();
+                    }
+                    if stored.elapsed() > STALL {
+                        return Err(stalled());
+                    }
+                    if heard.elapsed() > SILENCE {
+                        return Err(failure(ErrorKind::Timeout, "the server stopped responding"));
+                    }
+                    if has_started {
+                        self.reply(true).await?;
+                        self.report();
+                    }
+                }
+                message = self.connection.receive() => {
+                    let message = message?;
+                    let was_confirmed = self.progress.confirmed;
+                    if let Some(ended) = self.handle(ServerMessage::parse(&message)?).await? {
+                        return Ok(ended);
+                    }
+                    heard = Instant::now();
+                    if self.progress.confirmed > was_confirmed {
+                        stored = heard;
+                    }
+                    if !std::mem::replace(&mut has_started, true) {
+                        // The keepalive that follows gives an idle server its first heartbeat.
+                        self.reply(true).await?;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn handle(&mut self, message: ServerMessage<'_>) -> Result<Option<Ended>> {
+        match message {
+            ServerMessage::Wal {
+                start,
+                server_end,
+                sent_at,
+                bytes,
+            } => {
+                if start != self.file.end() {
+                    let expected = self.file.end();
+                    return Err(unavailable(format!(
+                        "the server sent WAL at {start} instead of {expected}"
+                    )));
+                }
+                self.progress.server_end = self.progress.server_end.max(server_end);
+                self.store(bytes, sent_at).await
+            }
+            ServerMessage::Keepalive {
+                sent_end,
+                sent_at,
+                wants_reply,
+            } => {
+                if sent_end == self.file.end() && self.is_current() && self.progress.overlap.is_none() {
+                    self.align(sent_end).await?;
+                    let time = self.time(sent_at);
+                    self.writer.heartbeat_at(time);
+                }
+                if wants_reply && self.replied.elapsed() >= REPLY_INTERVAL {
+                    self.reply(false).await?;
+                }
+                Ok(None)
+            }
+            ServerMessage::Error { code, text } => {
+                let (error, next) = (refusal(&code, text), self.file.segment().start());
+                match error.kind() {
+                    ErrorKind::NotFound => Ok(Some(Ended::Removed(next))),
+                    // object_in_use
+                    _ if code == "55006" => Ok(Some(Ended::SlotBusy)),
+                    _ => Err(error),
+                }
+            }
+            ServerMessage::Done => Err(unavailable(
+                "the server ended the stream, usually because it is shutting down",
+            )),
+            _ => Ok(None),
+        }
+    }
+
+    async fn store(&mut self, mut bytes: &[u8], sent_at: UnixMillis) -> Result<Option<Ended>> {
+        while !bytes.is_empty() {
+            let start = self.file.end();
+            let known = self
+                .progress
+                .overlap
+                .map(|overlap| overlap.end.0.saturating_sub(start.0));
+            let len = self.file.missing().min(known.unwrap_or(u64::MAX));
+            let (piece, rest) = bytes.split_at(bytes.len().min(APPEND_MAX).min(len as usize));
+            bytes = rest;
+            self.file.push(piece);
+            if let Some(overlap) = self.progress.overlap {
+                self.compare(overlap).await?;
+            } else if self.file.segment().holds(self.progress.server_end) && self.file.missing() > 0 {
+                self.align(start).await?;
+                let (time, cursor) = (self.time(sent_at), self.file.digest());
+                let append = self.writer.append_at(time, piece, Some(&cursor));
+                tokio::time::timeout(STALL, append)
+                    .await
+                    .map_err(|_| stalled())??;
+            }
+            self.file.write().await?;
+            if self.file.missing() == 0
+                && let Some(ended) = self.archive().await?
+            {
+                return Ok(Some(ended));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Once the journal's end has been received again, checks that both have the same WAL.
+    async fn compare(&mut self, overlap: Overlap) -> Result<()> {
+        if self.file.end() < overlap.end {
+            return Ok(());
+        }
+        if overlap.digest.is_some_and(|digest| digest != self.file.digest()) {
+            let what = format!("its WAL in {} differs from the journal", self.file.segment());
+            return Err(diverged(&self.context.source, &what));
+        }
+        self.progress.overlap = None;
+        self.note_durable();
+        self.reply(false).await
+    }
+
+    /// Archives the finished segment, and confirms it.
+    async fn archive(&mut self) -> Result<Option<Ended>> {
+        let (writer, path, end) = (self.writer, self.file.path().to_owned(), self.file.end());
+        let name = WalFile::Segment(self.file.segment());
+        self.file.copy_time(self.wal_dir).await?;
+        let mut archived = pin!(writer.archive(name, &path));
+        let is_connected = tokio::select! {
+            result = &mut archived => {
+                result?;
+                true
+            }
+            _ = tokio::time::timeout(STALL, self.keep_alive()) => false,
+        };
+        if !is_connected {
+            self.connection.close().await;
+            archived.await?;
+        }
+        tracing::debug!(source = %self.context.source, file = %name, "archived streamed WAL");
+        self.progress.confirmed = self.progress.confirmed.max(end);
+        if is_connected {
+            self.reply(false).await?;
+        }
+        if !is_connected || self.leg.to == Some(end) {
+            return Ok(Some(Ended::At(end)));
+        }
+        self.file.advance()?;
+        Ok(None)
+    }
+
+    /// Confirms earlier records while a segment is archived. It returns only if the connection fails.
+    async fn keep_alive(&mut self) {
+        loop {
+            tokio::select! {
+                Ok(()) = self.durable.changed() => {}
+                () = tokio::time::sleep(TICK) => {}
+            }
+            self.note_durable();
+            if self.reply(false).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Moves the writer to `at`, after a timeline switch or after segments that were stored only as files.
+    async fn align(&mut self, at: Lsn) -> Result<()> {
+        let position = self.position(at);
+        if self.writer.position() == Some(position) {
+            return Ok(());
+        }
+        if at != self.file.segment().start() {
+            return Err(AgentError::Internal(format!(
+                "the WAL stream would have a hole before {at}"
+            )));
+        }
+        let switch = self.writer.switch(position, None);
+        tokio::time::timeout(STALL, switch).await.map_err(|_| stalled())?
+    }
+
+    /// Takes over what the controllers have acknowledged, and returns whether that is progress.
+    fn note_durable(&mut self) -> bool {
+        let durable = *self.durable.borrow();
+        // The journal's end counts only once the server has sent the same bytes again.
+        // A segment's end counts only once it is archived.
+        let received = self.position(self.leg.from)..=self.position(self.file.end());
+        let segment = self.file.segment();
+        match durable.filter(|durable| received.contains(durable) && segment.holds(Lsn(durable.offset))) {
+            Some(durable) if durable.offset > self.progress.confirmed.0 => {
+                self.progress.confirmed = Lsn(durable.offset);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    async fn reply(&mut self, wants_reply: bool) -> Result<()> {
+        let confirmed = Some(self.progress.confirmed).filter(|end| *end >= self.progress.slot_start);
+        self.replied = Instant::now();
+        self.connection
+            .confirm(confirmed.unwrap_or(Lsn::ZERO), wants_reply)
+            .await
+    }
+
+    /// Whether all of the server's WAL has been received.
+    fn is_current(&self) -> bool {
+        self.leg.to.is_none() && self.file.end() >= self.progress.server_end
+    }
+
+    /// The time up to which every commit has been received, by the controllers' clock.
+    fn time(&mut self, sent_at: UnixMillis) -> UnixMillis {
+        // The server shares this host's clock. Its message may have waited in the socket.
+        let age = SystemClock.wall().saturating_sub(sent_at);
+        let sent = self.writer.now().saturating_sub(age);
+        if self.is_current() {
+            self.progress.complete_at = Some(sent);
+        }
+        self.progress.complete_at.unwrap_or(sent)
+    }
+
+    fn position(&self, at: Lsn) -> StreamPosition {
+        StreamPosition {
+            stream: StreamId(u64::from(self.leg.timeline.get())),
+            offset: at.0,
+        }
+    }
+
+    fn report(&self) {
+        let lag = self.progress.server_end.bytes_since(self.file.end());
+        self.context.report(|report| {
+            report.state = FollowerState::Streaming;
+            report.lag_bytes = lag.unwrap_or(0);
+            report.detail = format!("timeline {}", self.leg.timeline);
+        });
+    }
+}
+
+/// The error for a server whose history differs from the journal's.
+pub(super) fn diverged(source: &SourceRef, what: &str) -> AgentError {
+    failure(
+        ErrorKind::Conflict,
+        format!(
+            "the server was rolled back or is a copy: {what}. If this is the correct server, stop any others and run \
+             `holdfastctl journal reset {source}`"
+        ),
+    )
+}
+
+fn stalled() -> AgentError {
+    failure(
+        ErrorKind::Timeout,
+        "the controllers are not acknowledging WAL; the agent has disconnected from the server, whose slot retains it",
+    )
+}

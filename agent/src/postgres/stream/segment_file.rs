@@ -1,0 +1,125 @@
+//! The segment that is being received, in a private file.
+//!
+//! The file is never synced: after a restart, the segment is received again from its start.
+
+use crate::{
+    error::{AgentError, Result},
+    journal::blocking,
+};
+use holdfast_postgres::{Lsn, Segment};
+use std::{
+    fs::{self, File},
+    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+/// Bytes that are collected before a write, so that a commit never waits for the local disk.
+const BUFFER_LEN: usize = 1 << 20;
+
+/// The received prefix of one segment.
+pub(super) struct SegmentFile {
+    path: PathBuf,
+    file: Arc<File>,
+    segment: Segment,
+    written: u64,
+    buffer: Vec<u8>,
+    hasher: blake3::Hasher,
+}
+
+impl SegmentFile {
+    /// Creates an empty file for `segment`.
+    pub fn create(path: PathBuf, segment: Segment) -> Result<Self> {
+        let mut options = File::options();
+        options.write(true).create(true).truncate(true).mode(0o600);
+        let file = options.open(&path).map_err(AgentError::io("create", &path))?;
+        Ok(Self {
+            path,
+            file: Arc::new(file),
+            segment,
+            written: 0,
+            buffer: Vec::new(),
+            hasher: blake3::Hasher::new(),
+        })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub fn segment(&self) -> Segment {
+        self.segment
+    }
+
+    /// The position after the last received byte.
+    pub fn end(&self) -> Lsn {
+        Lsn(self.segment.start().0 + self.written + self.buffer.len() as u64)
+    }
+
+    /// Bytes that the segment still lacks.
+    pub fn missing(&self) -> u64 {
+        u64::from(self.segment.size().bytes()) - self.written - self.buffer.len() as u64
+    }
+
+    /// The hash of the received bytes.
+    pub fn digest(&self) -> [u8; 32] {
+        *self.hasher.finalize().as_bytes()
+    }
+
+    /// Adds at most [`Self::missing`] bytes.
+    pub fn push(&mut self, bytes: &[u8]) {
+        self.hasher.update(bytes);
+        self.buffer.extend_from_slice(bytes);
+    }
+
+    /// Writes the buffer if it is full or the segment is complete.
+    pub async fn write(&mut self) -> Result<()> {
+        if self.buffer.len() < BUFFER_LEN && self.missing() > 0 {
+            return Ok(());
+        }
+        let (file, buffer, offset) = (
+            Arc::clone(&self.file),
+            std::mem::take(&mut self.buffer),
+            self.written,
+        );
+        let written = blocking(move || Ok(file.write_all_at(&buffer, offset).map(|()| buffer))).await?;
+        self.buffer = written.map_err(AgentError::io("write", &self.path))?;
+        self.written += self.buffer.len() as u64;
+        self.buffer.clear();
+        Ok(())
+    }
+
+    /// Copies the modification time of the server's file in `wal_dir`. It becomes the latest recoverable time, and is long
+    /// before now if the agent is catching up.
+    pub async fn copy_time(&self, wal_dir: &Path) -> Result<()> {
+        let (file, original) = (Arc::clone(&self.file), wal_dir.join(self.segment.to_string()));
+        let path = self.path.clone();
+        blocking(
+            move || match fs::metadata(original).and_then(|about| about.modified()) {
+                Ok(time) => file
+                    .set_modified(time)
+                    .map_err(AgentError::io("set the time of", &path)),
+                // The server has just recycled it.
+                Err(_) => Ok(()),
+            },
+        )
+        .await
+    }
+
+    /// Reuses the file for the following segment.
+    pub fn advance(&mut self) -> Result<()> {
+        let next = self.segment.next();
+        self.segment =
+            next.ok_or_else(|| AgentError::Invalid("the WAL has reached its last segment".into()))?;
+        self.written = 0;
+        self.hasher.reset();
+        Ok(())
+    }
+}
+
+impl Drop for SegmentFile {
+    fn drop(&mut self) {
+        // It contains unencrypted WAL.
+        let _ = fs::remove_file(&self.path);
+    }
+}

@@ -1,0 +1,102 @@
+//! pgbench with synchronous WAL streaming to one controller, compared with `pg_receivewal --synchronous`.
+
+use super::{place::Place, run::Plan, source};
+use crate::{
+    harness::{
+        Cluster, Output, Process, Server,
+        archiving::{SOURCE, attach},
+        streaming::SLOT,
+    },
+    wait,
+};
+use anyhow::Context as _;
+use std::path::Path;
+
+/// pgbench's scale factor and the seconds of one measurement, at scale 1.
+const BRANCHES: f64 = 20.0;
+const SECONDS: f64 = 30.0;
+const CLIENTS: &str = "--client=8";
+const PEER: &str = "pg_receivewal";
+const NAMES: &str = "synchronous_standby_names";
+
+/// Runs the benchmark and prints one table row per round.
+///
+/// # Errors
+/// If pgbench prints no rate.
+pub fn run(plan: &Plan) -> anyhow::Result<()> {
+    let place = Place::take(plan, 4 << 30, 0)?;
+    let base = place.dir.join("pg");
+    Server::make_dir(&base);
+    let mut server = Server::init(&base, "main");
+    server.configure(
+        "shared_buffers = '512MB'\nmax_wal_size = '2GB'\ncheckpoint_timeout = '1h'\nautovacuum = off",
+    );
+    server.start();
+    let mut init = server.client("pgbench");
+    init.args(["--initialize", "--quiet"]);
+    init.arg(format!("--scale={}", ((BRANCHES * plan.scale) as u32).max(8)));
+    let _ = Output::of(init).ok();
+    let mut cluster = source::start_cluster(&place.dir);
+    let _ = attach(&mut cluster, &server, &base);
+    let seconds = ((SECONDS * plan.scale) as u32).max(2);
+    println!("| pg_receivewal, transactions/s | Holdfast, transactions/s | ratio |\n| --- | --- | --- |");
+    for round in 0..plan.rounds {
+        let theirs = || with_peer(&server, &base.join(format!("received{round}")), seconds);
+        let ours = || with_agent(&server, &cluster, seconds);
+        let (theirs, ours) = if round.is_multiple_of(2) {
+            (theirs()?, ours()?)
+        } else {
+            let ours = ours()?;
+            (theirs()?, ours)
+        };
+        println!("| {theirs:.0} | {ours:.0} | {:.2} |", ours / theirs);
+    }
+    server.stop();
+    Ok(())
+}
+
+fn with_peer(server: &Server, dir: &Path, seconds: u32) -> anyhow::Result<f64> {
+    Server::make_dir(dir);
+    let mut command = server.client(PEER);
+    command.args(["--synchronous", "--directory"]).arg(dir);
+    let receiver = Process::start(PEER, command, None);
+    let rate = rate(server, PEER, seconds);
+    receiver.kill();
+    std::fs::remove_dir_all(dir)?;
+    rate
+}
+
+fn with_agent(server: &Server, cluster: &Cluster, seconds: u32) -> anyhow::Result<f64> {
+    // A new generation, so that the agent neither catches up on the peer's WAL nor takes a backup.
+    let _ = cluster.ctl(["journal", "reset", SOURCE, "--no-backup"]);
+    server.execute("CHECKPOINT");
+    cluster.apply(&format!(
+        "kind: Source\nname: {SOURCE}\npostgres: {{streaming: sync}}\n"
+    ));
+    let rate = rate(server, SLOT, seconds);
+    cluster.apply(&format!("kind: Source\nname: {SOURCE}\npostgres: {{}}\n"));
+    wait::until("the agent to drop its slot", || {
+        (server.number("SELECT count(*) FROM pg_replication_slots") == 0).then_some(())
+    });
+    rate
+}
+
+/// Transactions per second while every commit waits for `receiver`.
+fn rate(server: &Server, receiver: &str, seconds: u32) -> anyhow::Result<f64> {
+    server.set(NAMES, receiver);
+    // Every measurement starts with the same full-page writes.
+    server.execute("CHECKPOINT");
+    let ready = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync' AND state = 'streaming'";
+    wait::until("the receiver to be synchronous", || {
+        (server.number(ready) == 1).then_some(())
+    });
+    let mut command = server.client("pgbench");
+    command.args([CLIENTS, "--jobs=2", "--protocol=prepared"]);
+    command.arg(format!("--time={seconds}"));
+    let report = Output::of(command).ok().text();
+    server.set(NAMES, "");
+    let rate = report
+        .lines()
+        .find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
+    rate.with_context(|| format!("pgbench printed no rate:\n{report}"))
+}
