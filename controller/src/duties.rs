@@ -1,5 +1,6 @@
 //! The duties of the leader.
 
+mod base_backups;
 mod collect;
 mod group_retention;
 mod groups;
@@ -12,6 +13,7 @@ mod tell;
 mod test_restores;
 mod tick;
 
+pub use base_backups::BaseBackups;
 pub use collect::Collect;
 pub use group_retention::GroupExpiry;
 pub use groups::Groups;

@@ -1,6 +1,7 @@
 //! What `/metrics` shows of a controller: of the catalog whenever it is asked, of stores and problems as it was looked last.
 
 mod drills;
+mod streams;
 
 use crate::{
     catalog::{
@@ -107,6 +108,7 @@ impl Gauges {
         if let Some(report) = &*self.report.lock() {
             gauges.extend(of_report(report));
             gauges.extend(of_copies(report));
+            gauges.extend(streams::gauges(&report.streams));
         }
         Ok(gauges)
     }
@@ -206,12 +208,12 @@ fn of_report(report: &Report) -> Vec<Gauge> {
         ),
         gauge(
             "source_recoverable_timestamp_seconds",
-            "Latest time to which a PostgreSQL source can be recovered",
+            "Latest time to which a source with a journal can be recovered",
             of_archives(|found| found.until / 1000),
         ),
         gauge(
             "source_recovery_limited",
-            "1 while new commits of a PostgreSQL source are not becoming recoverable",
+            "1 while new changes to a source with a journal are not becoming recoverable",
             of_archives(|found| u64::from(!found.remedy.is_empty())),
         ),
         gauge(

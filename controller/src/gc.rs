@@ -25,8 +25,8 @@ pub use takeover::{GenuineRoot, OldVault, TAKEOVER, Takeover};
 
 use crate::{
     catalog::{
-        Actor, CatalogView, Command, Queries, Reply,
-        model::{Now, SnapshotState, Vault},
+        Actor, CatalogView, Command, Queries, Reply, keys,
+        model::{JournalMode, Now, SnapshotState, Source, Streaming, Vault},
         split::Split,
     },
     error::{Error, Result},
@@ -191,7 +191,12 @@ impl Gc {
 
     /// Begins while nothing writes, or, where something does, beside it.
     async fn begin(&self, actor: Actor, options: GcOptions) -> Result<(u64, GcOptions)> {
-        let mut beside = options.beside;
+        // An exclusive run stops all streams, which blocks synchronous commits and can force Redis to resynchronise.
+        let sources: Vec<Source> = self.catalog.view().all(&[keys::SOURCE])?;
+        let must_not_pause = sources.iter().filter(|source| source.is_followed()).any(|source| {
+            source.streaming() == Some(Streaming::Sync) || source.journal_mode() == Some(JournalMode::Continuous)
+        });
+        let mut beside = options.beside || (must_not_pause && !options.discard_unknown);
         loop {
             let command = if beside {
                 Command::GcBeginBeside

@@ -1,7 +1,9 @@
 //! What is wrong, asked by `status`, by messages to people and by metrics alike: one list, so that none of them says something else.
 
 mod cluster;
+mod coverage;
 mod drills;
+mod follower;
 mod groups;
 mod hooks;
 mod keys;
@@ -12,11 +14,14 @@ mod recovery;
 mod roots;
 mod sites;
 mod sources;
+mod span_cache;
 mod standbys;
+mod streams;
 mod unlisted;
 
 pub(crate) use cluster::{CLOCK_OFFSET_MAX_MS, MESSAGES};
 pub use protection::Protection;
+pub use span_cache::SpanCache;
 
 use crate::{
     catalog::{CatalogView, Queries as _, model::JobState},
@@ -159,8 +164,10 @@ pub struct Report {
     pub counts: Counts,
     /// What is wrong; what breaks a promise first.
     pub concerns: Vec<Concern>,
-    /// How far each PostgreSQL source could be recovered.
+    /// How far each source with a journal could be recovered.
     pub recoverable: Vec<v1::Recoverable>,
+    /// The followed sources.
+    pub streams: Vec<v1::SourceStream>,
 }
 
 impl Report {
@@ -224,6 +231,8 @@ pub struct Health {
     pub board: Board,
     /// The controllers.
     pub member: Arc<LocalMember>,
+    /// The spans of journals, as far as they have been read.
+    pub spans: SpanCache,
 }
 
 impl Health {
@@ -262,6 +271,7 @@ impl Health {
             .concerns
             .extend(members::concerns(&self.member.statuses(), min_copies));
         report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
+        self.leftovers(&view, scope, &mut report.concerns)?;
         standbys::add(&view, &*self.fleet, scope, &mut report)?;
         report.concerns.extend(recovery::concerns(&Surroundings {
             view: &view,

@@ -14,14 +14,14 @@ use crate::{
     data::{Data, DataParts, Streams},
     drills::Drills,
     duties::{
-        Channels, Collect, GroupExpiry, Groups, Retention, RootScrub, Schedules, Scrub, StreamRetention,
+        BaseBackups, Channels, Collect, GroupExpiry, Groups, Retention, RootScrub, Schedules, Scrub, StreamRetention,
         Tell, TestRestores, Tick, log_clock_steps,
     },
     duty::{Board, Duty, carry_out},
     error::{Error, Result},
     gauges,
     gc::Gc,
-    health::Health,
+    health::{Health, SpanCache},
     index::sync,
     ingest::Ingest,
     jobs::{Hub, dispatch, lose_jobs_without_agent},
@@ -196,6 +196,7 @@ async fn assemble(
     let board = Board::default();
     let node = (member.id(), config.address().to_owned());
     let health = Health {
+        spans: SpanCache::default(),
         member: Arc::clone(member),
         sites: Arc::clone(&sites),
         catalog: catalog.clone(),
@@ -213,6 +214,7 @@ async fn assemble(
             store: Arc::clone(&store),
         }),
         Box::new(Schedules::new(hub.clone())),
+        Box::new(BaseBackups::new(health.clone())),
         Box::new(Retention::default()),
         Box::new(StreamRetention::default()),
         Box::new(Groups::new(hub.clone())),

@@ -10,6 +10,7 @@ mod policy;
 mod site;
 mod source;
 mod store;
+mod stream;
 mod tables;
 
 pub(crate) use agent::AgentRow;
@@ -21,6 +22,7 @@ pub(crate) use policy::{FateRow, PolicyRow, ScheduleRow, TaskRow};
 pub(crate) use site::SiteRow;
 pub(crate) use source::SourceRow;
 pub(crate) use store::{Rule, StoreRow};
+pub(crate) use stream::{StreamDescription, StreamRow};
 
 pub(crate) use holdfast_client::rows::*;
 

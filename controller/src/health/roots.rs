@@ -9,7 +9,7 @@ use crate::{
     },
     error::Result,
 };
-use holdfast_core::{SnapshotId, count_of, limits};
+use holdfast_core::{SnapshotId, count_of, is_range_entry, limits};
 use holdfast_store::ObjectName;
 use std::collections::HashSet;
 
@@ -47,11 +47,17 @@ pub(super) fn damage(view: &CatalogView, source: &Source, concerns: &mut Vec<Con
     }
     if let Some(newest) = pages.last() {
         let text = format!(
-            "recovery cannot pass WAL page {} because its root object is corrupt or missing{}",
+            "recovery cannot pass {} page {} because its root object is corrupt or missing{}",
+            if source.spec.is_some() { "journal" } else { "WAL" },
             newest.id,
             others(pages.len(), "other page")
         );
         let ids = pages.iter().map(|page| page.id).collect();
+        if source.is_journal_only() {
+            let remedy = "later records are not affected, and this warning ends when the page expires";
+            concerns.push(concern("old page", newest, text, remedy.into()));
+            return Ok(());
+        }
         concerns.push(match remedy_for_pages(view, source, &ids)? {
             Some(remedy) => concern("page", newest, text, remedy).broken(),
             None => {
@@ -84,7 +90,7 @@ fn remedy_for_pages(
         let files = view.journal_files(name, source.generation(), after.as_deref(), limits::LIST_PAGE)?;
         for file in files.items.iter().filter(|file| pages.contains(&file.page)) {
             // Later backups need a timeline's history too.
-            if segment_of(&file.name).is_none() {
+            if segment_of(&file.name).is_none() && !is_range_entry(&file.name) {
                 return Ok(Some(format!("run `holdfastctl journal reset {name}`")));
             }
             is_needed |= file.at >= since;

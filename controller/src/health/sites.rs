@@ -2,12 +2,12 @@
 
 use super::{Concern, Health, Report, members, protection::Copies};
 use crate::{
-    catalog::{CatalogView, Queries as _, model::Snapshot},
+    catalog::{CatalogView, Queries as _, model::{Snapshot, Source}, ranges::RangeQueries as _},
     cluster::MemberStatus,
     error::Result,
     sites::{Demand, Placement, ReplicaReport, rule},
 };
-use holdfast_core::{Name, UnixMillis, VaultId, count_of};
+use holdfast_core::{Name, SnapshotId, UnixMillis, VaultId, count_of};
 use holdfast_policy::{Policy, words};
 use holdfast_store::ObjectKind;
 use std::collections::HashMap;
@@ -31,19 +31,48 @@ impl Storage {
         policy: Option<&Policy>,
         newest: Option<&Snapshot>,
     ) -> Result<Copies> {
+        let Some(newest) = newest else {
+            let fault = self.primary_fault.clone();
+            return Ok(fault.map_or_else(|| Copies::Awaited("there is no snapshot to copy".into()), Copies::Failing));
+        };
+        self.vault_copies(view, policy, newest.vault, |stores| {
+            let is_copied = |snapshot: &Snapshot| {
+                (!snapshot.partial || newest.partial) && has_root(stores, snapshot.vault, snapshot.id)
+            };
+            Ok(view.find_snapshot(&newest.source, is_copied)?.is_some())
+        })
+    }
+
+    /// The same for a source without snapshots. Secondary stores receive its pages, but not its tail.
+    pub fn journal_copies(&self, view: &CatalogView, policy: Option<&Policy>, source: &Source) -> Result<Copies> {
+        let host = &source.source.agent;
+        let Some(agent) = view.agent(host)?.or(view.deleted_agent(host)?) else {
+            return Ok(Copies::Awaited("it has no host".into()));
+        };
+        self.vault_copies(view, policy, agent.vault, |stores| {
+            let page = view.first_range_page(source)?;
+            Ok(page.is_some_and(|page| has_root(stores, agent.vault, page)))
+        })
+    }
+
+    /// `has_first_copy` says whether any of a site's working stores has data of the source.
+    fn vault_copies(
+        &self,
+        view: &CatalogView,
+        policy: Option<&Policy>,
+        vault: VaultId,
+        has_first_copy: impl Fn(&[&ReplicaReport]) -> Result<bool>,
+    ) -> Result<Copies> {
         if let Some(fault) = &self.primary_fault {
             return Ok(Copies::Failing(fault.clone()));
         }
-        let Some(newest) = newest else {
-            return Ok(Copies::Awaited("there is no snapshot to copy".into()));
-        };
-        if let Some(lacks @ 1..) = self.lacking.get(&newest.vault).copied() {
+        if let Some(lacks @ 1..) = self.lacking.get(&vault).copied() {
             return Ok(Copies::Failing(format!(
                 "the primary store lacks {} of its vault",
                 count_of(lacks, "object")
             )));
         }
-        if !view.damaged_packs(Some(newest.vault))?.is_empty() {
+        if !view.damaged_packs(Some(vault))?.is_empty() {
             return Ok(Copies::Failing("its vault has corrupt or missing packs".into()));
         }
         let mut copies = Copies::Complete;
@@ -66,7 +95,7 @@ impl Storage {
                     && (store.status.error.is_empty() || (store.is_away && store.document.removable))
                     && store
                         .lags
-                        .get(&newest.vault)
+                        .get(&vault)
                         .is_none_or(|lag| *lag <= policy.max_lag_ms())
             };
             let stores: Vec<_> = self.stores.iter().filter(is_current).collect();
@@ -75,19 +104,17 @@ impl Storage {
                     "site {site} has no working store within max_lag"
                 )));
             }
-            let is_copied = |snapshot: &Snapshot| {
-                let root = ObjectKind::Root(snapshot.vault, snapshot.id);
-                (!snapshot.partial || newest.partial)
-                    && stores.iter().any(|store| {
-                        store.lags.contains_key(&snapshot.vault) && !store.missing_roots.contains(&root)
-                    })
-            };
-            if view.find_snapshot(&newest.source, is_copied)?.is_none() {
+            if !has_first_copy(&stores)? {
                 copies = Copies::Awaited(format!("waiting for the first copy at site {site}"));
             }
         }
         Ok(copies)
     }
+}
+
+fn has_root(stores: &[&ReplicaReport], vault: VaultId, id: SnapshotId) -> bool {
+    let root = ObjectKind::Root(vault, id);
+    stores.iter().any(|store| store.lags.contains_key(&vault) && !store.missing_roots.contains(&root))
 }
 
 impl Health {

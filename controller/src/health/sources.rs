@@ -1,7 +1,7 @@
 //! What is wrong with sources: no backup in time, not all of it, WAL that waits.
 
 use super::{
-    Concern, Counts, HOUR_MS, Health, Report, SourceHealth, protection::Evidence, roots, sites::Storage,
+    Concern, Counts, HOUR_MS, Health, Protection, Report, SourceHealth, protection::{Copies, Evidence}, roots, sites::Storage,
 };
 use crate::{
     catalog::{
@@ -59,6 +59,7 @@ impl Health {
                         .extend(self.recoverable(source, &mut report.concerns)?);
                     self.queues(source, &mut report.concerns);
                 }
+                let waiting = self.stream(view, source, now, report)?;
                 let of_copies = report.concerns[..earlier]
                     .iter()
                     .filter(|concern| concern.source.as_ref() == Some(&source.source));
@@ -73,19 +74,27 @@ impl Health {
                             Err(wait @ Wait::Double(_)) => Some(wait.to_string()),
                             _ => None,
                         });
-                let copies = storage.copies(
-                    view,
-                    policy.map(|used| &used.policy),
-                    newest_restorable(view, source)?.as_ref(),
-                )?;
-                let evidence = Evidence::read(view, source, outlook.as_ref(), copies, defect)?;
-                count(source, &evidence, now, &mut report.counts);
-                report
-                    .concerns
-                    .splice(first..first, shortfalls(source, &evidence, now));
-                report
-                    .sources
-                    .insert(source.source.clone(), self.judge(source, &evidence, now));
+                let mut health = if source.is_journal_only() || source.is_deleted() {
+                    let policy = view.source_plan(&source.source)?.and_then(|plan| policies.get(&plan.policy));
+                    let copies = storage.journal_copies(view, policy.map(|used| &used.policy), source)?;
+                    self.judge_journal(view, source, (defect, copies), report)?
+                } else {
+                    let copies = storage.copies(
+                        view,
+                        policy.map(|used| &used.policy),
+                        newest_restorable(view, source)?.as_ref(),
+                    )?;
+                    let evidence = Evidence::read(view, source, outlook.as_ref(), copies, defect)?;
+                    count(source, &evidence, now, &mut report.counts);
+                    report
+                        .concerns
+                        .splice(first..first, shortfalls(source, &evidence, now));
+                    self.judge(source, &evidence, now)
+                };
+                if let (Protection::Protected | Protection::Manual, Some(reason)) = (health.state, waiting) {
+                    (health.state, health.reason) = (Protection::Pending, reason);
+                }
+                report.sources.insert(source.source.clone(), health);
                 for concern in &mut report.concerns[first..] {
                     concern.source = Some(source.source.clone());
                 }
@@ -111,6 +120,35 @@ impl Health {
             is_observed,
             restorable_at: evidence.saved_at,
         }
+    }
+
+    /// The verdict on a source that takes no snapshots: a current journal with its copies protects it.
+    fn judge_journal(
+        &self,
+        view: &CatalogView,
+        source: &Source,
+        (defect, copies): (Option<String>, Copies),
+        report: &mut Report,
+    ) -> Result<SourceHealth> {
+        let name = source.source.to_string();
+        let found = report.recoverable.last().filter(|found| found.source == name);
+        let restorable_at = found.map(|found| found.until);
+        let (state, reason) = match (defect, copies) {
+            _ if source.is_deleted() => (Protection::Retired, "it was deleted".into()),
+            _ if view.is_retired(source)? => (Protection::Retired, "all its hosts were deleted".into()),
+            (Some(reason), _) | (None, Copies::Failing(reason)) => (Protection::AtRisk, reason),
+            _ if restorable_at.is_none() => (Protection::Pending, "waiting for its first record".into()),
+            (None, Copies::Awaited(reason)) => (Protection::Pending, reason),
+            (None, Copies::Complete) => (Protection::Protected, String::new()),
+        };
+        report.counts.sources += 1;
+        report.counts.in_time += u64::from(state == Protection::Protected);
+        Ok(SourceHealth {
+            is_observed: state == Protection::Retired || source.agents().any(|agent| self.fleet.is_connected(agent)),
+            state,
+            reason,
+            restorable_at,
+        })
     }
 
     /// WAL that waits elsewhere, and what keeps it there. As the agents last said: asking each of them would take its time.

@@ -8,15 +8,16 @@ use crate::{
     error::{Result, fault, invalid, lift_display},
     output::{self, Format, Row},
     rows::{
-        AgentRow, JobRow, JournalDescription, MemberRow, ScheduleRow, SnapshotRow, TaskRow, TimelineRow,
+        AgentRow, JobRow, JournalDescription, MemberRow, ScheduleRow, SnapshotRow, StreamDescription, TaskRow, TimelineRow,
         VaultRow,
     },
     selector::resolve_id,
 };
 pub(super) use holdfast_client::journal::{Journal, journal, journal_summary};
-use holdfast_core::{ErrorKind, SourceRef, message};
+use holdfast_core::{ErrorKind, SourceRef, is_range_entry, message};
 use holdfast_proto::v1;
 use holdfast_restore::postgres::{Generation, contents};
+use serde::Serialize;
 use std::{io::IsTerminal as _, time::Duration};
 
 /// How often `--watch` looks.
@@ -72,6 +73,15 @@ pub(super) async fn describe(cluster: &Cluster, args: &DescribeArgs) -> Result<(
         return output::print(&query.timelines(cluster, args.output).await?);
     }
     output::print(&query.show(cluster, args.kind, args.output).await?)
+}
+
+/// A journal's description, with that of its streams.
+#[derive(Serialize)]
+struct WithStreams<T> {
+    #[serde(flatten)]
+    journal: T,
+    #[serde(flatten)]
+    streams: Option<StreamDescription>,
 }
 
 struct Query<'a> {
@@ -150,10 +160,28 @@ impl Query<'_> {
     }
 
     async fn journal(&self, cluster: &Cluster, format: Format) -> Result<String> {
-        output::rows(&self.journal_of(cluster).await?.files, format)
+        if let Some(streams) = self.streams(cluster).await?.filter(|streams| !streams.is_wal()) {
+            return output::rows(&streams.periods, format);
+        }
+        let mut files = self.journal_of(cluster).await?.files;
+        files.retain(|file| !is_range_entry(&file.name));
+        output::rows(&files, format)
+    }
+
+    /// The streams of the source's current journal.
+    async fn streams(&self, cluster: &Cluster) -> Result<Option<StreamDescription>> {
+        let address = self.journal_address()?;
+        let streams = StreamDescription::of(&journal_summary(cluster, &address.source).await?);
+        // A PostgreSQL snapshot may belong to an earlier journal.
+        Ok(streams.filter(|streams| address.at == At::Latest || !streams.is_wal()))
     }
 
     async fn timelines(&self, cluster: &Cluster, format: Format) -> Result<String> {
+        let streams = self.streams(cluster).await?;
+        if streams.as_ref().is_some_and(|streams| !streams.is_wal()) {
+            let journal = serde_json::json!({"kind": "StreamJournal"});
+            return output::value(&WithStreams { journal, streams }, format);
+        }
         let journal = self.journal_of(cluster).await?;
         let files = journal.files.iter().map(|file| (file.name.as_str(), file.bytes));
         let deleted = journal
@@ -163,17 +191,21 @@ impl Query<'_> {
         let timelines = contents(files, deleted);
         let timelines = timelines.map_err(lift_display)?;
         let rows: Vec<TimelineRow> = timelines.into_iter().map(TimelineRow::from).collect();
-        let described = JournalDescription::new(&rows, &journal.tails);
-        output::value(&described, format)
+        let journal = JournalDescription::new(&rows, &journal.tails);
+        output::value(&WithStreams { journal, streams }, format)
     }
 
-    /// The current journal of a source; of `SOURCE@SNAPSHOT` the one that this snapshot recovers through.
-    async fn journal_of(&self, cluster: &Cluster) -> Result<Journal> {
+    fn journal_address(&self) -> Result<Address> {
         let name = self.name.ok_or_else(|| {
             invalid("a source name is required to show a journal")
                 .with_hint("holdfastctl get journal AGENT/SOURCE")
         })?;
-        let address: Address = name.parse()?;
+        name.parse()
+    }
+
+    /// The current journal of a source; of `SOURCE@SNAPSHOT` the one that this snapshot recovers through.
+    async fn journal_of(&self, cluster: &Cluster) -> Result<Journal> {
+        let address = self.journal_address()?;
         let generation = match address.at {
             At::Latest => None,
             _ => Some(Generation::of_snapshot(cluster.resolve(&address).await?.sequence)),

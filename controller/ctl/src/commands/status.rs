@@ -8,7 +8,7 @@ use crate::{
     cluster::{Cluster, retry},
     error::{Result, fault, lift},
     output::{self, Format, bytes, time},
-    rows::{MemberRow, Rule, SiteRow, StoreRow, id, optional_id},
+    rows::{MemberRow, Rule, SiteRow, StoreRow, StreamRow, id, optional_id},
 };
 use holdfast_core::{Clock as _, ClusterId, ErrorKind, StoreId, SystemClock};
 use holdfast_net::Fault;
@@ -16,6 +16,9 @@ use holdfast_policy::words;
 use holdfast_proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
+
+/// Followed sources that are listed without `-o wide`.
+const STREAMS_SHOWN: usize = 10;
 
 /// The cluster's state in its stable JSON form.
 #[derive(Debug, Serialize)]
@@ -69,8 +72,10 @@ pub(crate) struct Status {
     scrubbed_at: Option<String>,
     /// How many of the warnings, which are first, say that data is not protected as promised.
     broken: u64,
-    /// Of each PostgreSQL source that has a snapshot.
+    /// Of each PostgreSQL source that has a snapshot, and of each other followed source that has data.
     pub(crate) recoverable: Vec<Recoverable>,
+    /// The followed sources, those with a problem first.
+    pub(crate) streams: Vec<StreamRow>,
     #[serde(skip)]
     oldest_millis: u64,
     #[serde(skip)]
@@ -198,7 +203,7 @@ impl TryFrom<v1::StatusResponse> for Status {
             tested_at,
             scrubbed_at,
             recoverable,
-            streams: _,
+            streams,
             broken,
         } = wire;
         Ok(Self {
@@ -240,6 +245,7 @@ impl TryFrom<v1::StatusResponse> for Status {
             scrubbed_millis: scrubbed_at,
             broken,
             recoverable: recoverable.into_iter().map(Recoverable::from).collect(),
+            streams: streams.into_iter().map(StreamRow::from).collect(),
             oldest_millis: oldest_at,
             tested_millis: tested_at,
         })
@@ -364,6 +370,11 @@ fn text(s: &Status, is_wide: bool) -> String {
     text.extend(s.copies.iter().map(StoreRow::line));
     text.push_str(&s.rule_3_2_1_1_0.lines());
     text.extend(s.standbys.iter().map(Standby::line));
+    let shown = if is_wide { usize::MAX } else { STREAMS_SHOWN };
+    text.extend(s.streams.iter().take(shown).map(StreamRow::line));
+    if s.streams.len() > shown {
+        text.push_str(&format!("stream     and {} more; see -o wide\n", s.streams.len() - shown));
+    }
     text.push_str(&format!(
         "agents     {} of {} connected\n\
          sources    {} ({} without a snapshot, {} without a schedule)\n\
@@ -391,7 +402,10 @@ fn text(s: &Status, is_wide: bool) -> String {
                 .unwrap_or_default();
             text.push_str(&format!("{state:<10} {source}{reason}\n"));
         }
-        for found in &s.recoverable {
+        let is_listed = |found: &&Recoverable| {
+            s.streams.iter().any(|stream| stream.source == found.source && stream.kind != "postgres")
+        };
+        for found in s.recoverable.iter().filter(|found| !is_listed(found)) {
             text.push_str(&format!("postgres   {}: {}\n", found.source, found.text));
         }
         text.push_str(&format!(

@@ -8,13 +8,13 @@ use super::{
     page::Page,
     paging::Paged,
     query,
-    timeline::{self, Period, Timeline},
+    timeline::{self, Archive, Timeline},
 };
 use crate::{
     cluster::{Cluster, job_id, request_id, retry, wire_source},
     commands::status,
     error::{Result, fault},
-    rows::{FateRow, PolicyRow, ScheduleRow, SnapshotRow},
+    rows::{FateRow, PolicyRow, ScheduleRow, SnapshotRow, SourceRow, StreamDescription},
 };
 use axum::{Form, extract::Query};
 use holdfast_core::{ErrorKind, SourceRef, format_size};
@@ -26,6 +26,7 @@ const PAGE_SIZE: usize = 10;
 /// Snapshots in the size and duration charts.
 const CHARTED_MAX: usize = 60;
 const JOBS_SHOWN: usize = 5;
+const PERIODS_SHOWN: usize = 20;
 
 #[derive(Deserialize)]
 pub(super) struct Selection {
@@ -48,7 +49,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
         schedule(cluster, name),
         retention_plan(cluster, name),
         policies(cluster),
-        archived(cluster, name, source.has_journal()),
+        archived(cluster, &source),
     );
     let (snapshots, text) = (snapshots?, name.to_string());
     let known = status.as_ref().ok();
@@ -56,7 +57,12 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
     let recoverable = known.and_then(|status| status.recoverable.iter().find(|found| found.source == text));
     let until = recoverable.and_then(|found| format::millis(found.until.as_deref()?));
     let now = known.map_or_else(format::now, |status| status.now_millis);
-    let timeline = Timeline::new(&snapshots, archived.as_deref().unwrap_or_default(), until, now);
+    let (archive, streams) = archived.as_ref().ok().map(|(archive, streams)| (archive, streams.as_ref())).unzip();
+    let streams = streams.flatten();
+    let timeline = Timeline::new(&snapshots, archive.unwrap_or(&Archive::default()), until, now);
+    let periods = streams.iter().flat_map(|streams| streams.periods.iter().rev().take(PERIODS_SHOWN));
+    let periods = Value::from(Serde(periods.collect::<Vec<_>>()));
+    let streams = Value::from(Serde(streams));
 
     let chart = |value: fn(&SnapshotRow) -> Option<u64>, show: fn(u64) -> String| {
         let charted = snapshots.iter().take(CHARTED_MAX).rev();
@@ -77,6 +83,9 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
         source => Value::from(Serde(&source)),
         verdict => Value::from(Serde(verdict)),
         recoverable => Value::from(Serde(recoverable)),
+        streams,
+        periods,
+        is_journal_only => source.is_journal_only,
         timeline => Value::from(Serde(timeline)),
         sizes => chart(|row| Some(row.stats.as_ref()?.bytes), format_size),
         durations => chart(duration, format::duration),
@@ -147,13 +156,22 @@ async fn policies(cluster: &Cluster) -> Result<Vec<PolicyRow>> {
         .collect()
 }
 
-async fn archived(cluster: &Cluster, source: &SourceRef, has_journal: bool) -> Result<Vec<Period>> {
-    if !has_journal {
-        return Ok(Vec::new());
+async fn archived(cluster: &Cluster, source: &SourceRow) -> Result<(Archive, Option<StreamDescription>)> {
+    let mut archive = Archive::default();
+    if !source.has_journal() && !source.is_followed {
+        // PostgreSQL is recoverable to the end of its backup, even without a journal.
+        archive.wal = Some(Vec::new());
+        return Ok((archive, None));
     }
-    timeline::archived_periods(
-        &holdfast_client::journal::journal(cluster, source, None)
-            .await?
-            .files,
-    )
+    let summary = holdfast_client::journal::journal_summary(cluster, &source.name).await?;
+    let streams = StreamDescription::of(&summary);
+    if let Some(coverage) = &summary.coverage {
+        archive.streamed = coverage.periods.iter().map(|period| (period.from, period.to)).collect();
+        archive.gaps = coverage.gaps.iter().map(|gap| (gap.from, gap.to)).collect();
+    }
+    if streams.as_ref().is_none_or(StreamDescription::is_wal) {
+        let journal = holdfast_client::journal::journal(cluster, &source.name, None).await?;
+        archive.wal = Some(timeline::archived_periods(&journal.files)?);
+    }
+    Ok((archive, streams))
 }

@@ -1,4 +1,4 @@
-//! A source's snapshots, archived WAL and recoverable range on one time axis.
+//! A source's snapshots, archived WAL, recoverable periods and gaps on one time axis.
 
 use super::chart::{Axis, Tick};
 use crate::{
@@ -16,7 +16,17 @@ const MARKS_MAX: usize = 500;
 const SEGMENT_NAME_LEN: usize = 24;
 
 /// The first and last time of a period.
-pub(super) type Period = (UnixMillis, UnixMillis);
+type Period = (UnixMillis, UnixMillis);
+
+/// What a source's journal holds.
+#[derive(Default)]
+pub(super) struct Archive {
+    /// The periods of consecutive WAL segments; none unless it is the journal of PostgreSQL.
+    pub(super) wal: Option<Vec<Period>>,
+    /// The periods that the stream of any other kind covers.
+    pub(super) streamed: Vec<Period>,
+    pub(super) gaps: Vec<Period>,
+}
 
 #[derive(Serialize)]
 pub(super) struct Timeline {
@@ -26,7 +36,8 @@ pub(super) struct Timeline {
     /// Snapshots that are older than the axis.
     omitted: usize,
     archived: Vec<Band>,
-    recoverable: Option<Band>,
+    recoverable: Vec<Band>,
+    gaps: Vec<Band>,
 }
 
 #[derive(Serialize)]
@@ -50,13 +61,14 @@ impl Timeline {
     /// from its newest complete snapshot.
     pub(super) fn new(
         snapshots: &[SnapshotRow],
-        archived: &[Period],
+        archive: &Archive,
         until: Option<UnixMillis>,
         now: UnixMillis,
     ) -> Self {
         let drawn = &snapshots[..snapshots.len().min(MARKS_MAX)];
         let times = || drawn.iter().map(|snapshot| snapshot.finished_millis);
-        let axis = Axis::new(times().min().unwrap_or(now), times().fold(now, u64::max));
+        let first_period = archive.streamed.first().map(|(from, _)| *from);
+        let axis = Axis::new(times().min().or(first_period).unwrap_or(now), times().fold(now, u64::max));
         let band = |(from, to): Period| Band {
             x: axis.x(from),
             // Wide enough to be seen.
@@ -65,7 +77,11 @@ impl Timeline {
             to,
         };
         let base = snapshots.iter().find(|snapshot| !snapshot.partial);
-        let recoverable = base.map(|base| base.finished_millis).zip(until);
+        let replayed = base.map(|base| base.finished_millis).zip(until);
+        let replayed = replayed.filter(|(from, to)| archive.wal.is_some() && from <= to);
+        let bands = |periods: &[Period]| -> Vec<Band> {
+            periods.iter().copied().filter(|(_, to)| axis.x(*to) > 0.0).map(band).collect()
+        };
         let marks = drawn.iter().rev().map(|snapshot| Mark {
             x: axis.x(snapshot.finished_millis),
             id: snapshot.id,
@@ -77,13 +93,9 @@ impl Timeline {
             now_x: axis.x(now),
             marks: marks.collect(),
             omitted: snapshots.len() - drawn.len(),
-            archived: archived
-                .iter()
-                .copied()
-                .filter(|(_, to)| axis.x(*to) > 0.0)
-                .map(band)
-                .collect(),
-            recoverable: recoverable.filter(|(from, to)| from <= to).map(band),
+            archived: bands(archive.wal.as_deref().unwrap_or_default()),
+            recoverable: replayed.map(band).into_iter().chain(bands(&archive.streamed)).collect(),
+            gaps: bands(&archive.gaps),
         }
     }
 }

@@ -44,6 +44,12 @@ pub(crate) struct SourceRow {
     pub(crate) is_synchronous: bool,
     #[serde(skip)]
     latest_millis: u64,
+    /// It has a stream and no snapshots.
+    #[serde(skip)]
+    pub(crate) is_journal_only: bool,
+    /// An agent records it continuously.
+    #[serde(skip)]
+    pub(crate) is_followed: bool,
 }
 
 /// A source's journal.
@@ -120,6 +126,9 @@ impl TryFrom<v1::Source> for SourceRow {
             kept_until,
         } = wire;
         let is_synchronous = postgres.as_ref().is_some_and(|spec| spec.streaming == "sync");
+        let is_journal_only = spec.as_ref().is_some_and(|spec| spec.journal == "only");
+        let is_followed = spec.as_ref().is_some_and(|spec| !spec.journal.is_empty())
+            || postgres.as_ref().is_some_and(|spec| !spec.streaming.is_empty());
         let (kind, members) = match (spec, postgres) {
             (Some(spec), _) => (spec.kind, spec.members),
             (None, Some(postgres)) => ("postgres".into(), postgres.members),
@@ -143,6 +152,8 @@ impl TryFrom<v1::Source> for SourceRow {
             document_text: document,
             is_synchronous,
             latest_millis: latest_at,
+            is_journal_only,
+            is_followed,
         })
     }
 }

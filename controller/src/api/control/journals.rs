@@ -65,6 +65,10 @@ impl Control {
                 .collect();
             answer.closed = closed.iter().map(closed_to_wire).collect();
             answer.recoverable = self.health.recoverable(&source, &mut Vec::new())?;
+            if generation == current {
+                let until = answer.recoverable.as_ref().map(|found| found.until);
+                answer.coverage = self.health.coverage(&source, until)?;
+            }
         }
         Ok(answer)
     }

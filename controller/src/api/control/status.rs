@@ -17,6 +17,8 @@ const WARNINGS_MAX: usize = 50;
 /// Most sources listed in one answer, and the longest reason in bytes. Together they stay well below the message limit.
 const SOURCES_MAX: usize = 5000;
 const REASON_MAX: usize = 800;
+/// Most followed sources listed in one answer.
+const STREAMS_MAX: usize = 1000;
 
 impl Control {
     pub(super) async fn status(&self, actor: Actor, _: v1::StatusRequest) -> Result<v1::StatusResponse> {
@@ -33,7 +35,10 @@ impl Control {
             counts,
             concerns,
             recoverable,
+            mut streams,
         } = report;
+        streams.sort_by_key(|stream| stream.state == "streaming");
+        streams.truncate(STREAMS_MAX);
         let mut sources: Vec<_> = sources.into_iter().collect();
         sources.sort_by_key(|(_, health)| health.state);
         let protection = sources
@@ -100,7 +105,7 @@ impl Control {
             tested_at: counts.tested_at,
             scrubbed_at: counts.scrubbed_at,
             recoverable,
-            streams: Vec::new(),
+            streams,
             broken: concerns.iter().filter(|concern| concern.is_broken).count() as u64,
         })
     }

@@ -1,0 +1,156 @@
+//! Followed sources, and the periods that their streams cover.
+
+use super::text;
+use crate::output::{Row, bytes, short_time, time};
+use holdfast_policy::words;
+use holdfast_proto::v1;
+use serde::Serialize;
+
+/// The state of a followed source.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct StreamRow {
+    pub(crate) source: String,
+    pub(crate) kind: String,
+    agent: Option<String>,
+    state: String,
+    synchronous: bool,
+    /// Includes what is only in the controllers' tail.
+    recoverable_until: Option<String>,
+    lag_ms: u64,
+    lag_bytes: u64,
+    /// WAL that the replication slot retains on the server.
+    retained_bytes: u64,
+    detail: Option<String>,
+    #[serde(skip)]
+    recoverable_millis: u64,
+}
+
+impl From<v1::SourceStream> for StreamRow {
+    fn from(wire: v1::SourceStream) -> Self {
+        let v1::SourceStream {
+            source,
+            kind,
+            agent,
+            state,
+            lag_ms,
+            lag_bytes,
+            retained_bytes,
+            is_synchronous,
+            detail,
+            recoverable_until,
+        } = wire;
+        Self {
+            source,
+            kind,
+            agent: text(agent),
+            state,
+            synchronous: is_synchronous,
+            recoverable_until: time(recoverable_until),
+            lag_ms,
+            lag_bytes,
+            retained_bytes,
+            detail: text(detail),
+            recoverable_millis: recoverable_until,
+        }
+    }
+}
+
+impl StreamRow {
+    /// Its line in `status`.
+    pub(crate) fn line(&self) -> String {
+        let mode = if self.synchronous { ", synchronous" } else { "" };
+        let backlog = match self.lag_bytes {
+            0 => String::new(),
+            lag => format!(", {} behind", bytes(lag)),
+        };
+        let reach = match self.recoverable_millis {
+            0 => "nothing is recoverable yet".into(),
+            until => format!("recoverable until {}", short_time(until)),
+        };
+        format!("stream     {}: {}{mode}{backlog}; {reach}\n", self.source, self.state)
+    }
+}
+
+/// A period in which a stream is complete, or a gap in it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct PeriodRow {
+    /// `recoverable` or `gap`.
+    state: &'static str,
+    from: Option<String>,
+    to: Option<String>,
+    /// Why there is a gap.
+    reason: Option<String>,
+    #[serde(skip)]
+    millis: (u64, u64),
+}
+
+impl PeriodRow {
+    /// Periods and gaps, oldest first.
+    pub(crate) fn all(coverage: &v1::JournalCoverage) -> Vec<Self> {
+        let row = |state, from, to, reason| Self {
+            state,
+            from: time(from),
+            to: time(to),
+            reason,
+            millis: (from, to),
+        };
+        let periods = coverage.periods.iter().map(|period| row("recoverable", period.from, period.to, None));
+        let gaps = coverage.gaps.iter().map(|gap| row("gap", gap.from, gap.to, Some(gap.reason.clone())));
+        let mut rows: Vec<Self> = periods.chain(gaps).collect();
+        rows.sort_by_key(|row| row.millis);
+        rows
+    }
+}
+
+impl Row for PeriodRow {
+    const LIST: &'static str = "JournalPeriodList";
+    const COLUMNS: &'static [&'static str] = &["STATE", "FROM", "TO", "DURATION", "REASON"];
+    const NARROW: usize = 5;
+
+    fn name(&self) -> String {
+        format!("{}/{}", short_time(self.millis.0), short_time(self.millis.1))
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let (from, to) = self.millis;
+        vec![
+            self.state.into(),
+            short_time(from),
+            short_time(to),
+            words(to.saturating_sub(from)),
+            super::or_dash(&self.reason),
+        ]
+    }
+}
+
+/// What `describe journal` shows of a journal's streams.
+#[derive(Debug, Serialize)]
+pub(crate) struct StreamDescription {
+    /// Absent if the source is no longer followed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stream: Option<StreamRow>,
+    /// For PostgreSQL, only the gaps that an agent reported.
+    pub(crate) periods: Vec<PeriodRow>,
+    /// Retention has deleted the records up to this time.
+    expired_until: Option<String>,
+    /// Bytes that are only on the controllers, and not yet in a page.
+    tail_bytes: u64,
+}
+
+impl StreamDescription {
+    /// The streams of a journal; none if it has only WAL files.
+    pub(crate) fn of(summary: &v1::ListJournalResponse) -> Option<Self> {
+        let coverage = summary.coverage.as_ref()?;
+        Some(Self {
+            stream: coverage.stream.clone().map(StreamRow::from),
+            periods: PeriodRow::all(coverage),
+            expired_until: summary.expired.and_then(|expired| time(expired.until)),
+            tail_bytes: coverage.tail_bytes,
+        })
+    }
+
+    /// Whether the journal also has WAL files.
+    pub(crate) fn is_wal(&self) -> bool {
+        self.stream.as_ref().is_some_and(|stream| stream.kind == "postgres")
+    }
+}

@@ -1,0 +1,95 @@
+//! Starts a backup when a followed source's stream cannot be replayed on any of its snapshots.
+
+use crate::{
+    catalog::{
+        Command, Queries as _, keys,
+        model::{JobWork, Source},
+    },
+    duty::{Duty, Leading, Next},
+    error::{Error, Result},
+    health::Health,
+};
+use holdfast_core::{ErrorKind, JobId, SourceRef, UnixMillis};
+use std::{collections::HashMap, time::Duration};
+
+/// How often the duty checks the followed sources.
+const LOOK: Duration = Duration::from_secs(1);
+/// The pause after a source's first such backup. It doubles with each further one, up to the maximum.
+const PAUSE_MS: u64 = 10_000;
+const PAUSE_MAX_MS: u64 = 3600 * 1000;
+
+/// Starts the backups that streams need.
+pub struct BaseBackups {
+    health: Health,
+    /// When each source's last such backup was started, and the pause that follows it.
+    started: HashMap<SourceRef, (UnixMillis, u64)>,
+}
+
+impl BaseBackups {
+    /// The duty over the followers that `health` observes.
+    #[must_use]
+    pub fn new(health: Health) -> Self {
+        Self {
+            health,
+            started: HashMap::new(),
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl Duty for BaseBackups {
+    fn name(&self) -> &'static str {
+        "base backups"
+    }
+
+    async fn step(&mut self, leading: &Leading) -> Result<Next> {
+        let (view, now) = (leading.view(), leading.now());
+        self.started.retain(|_, (at, _)| now.abs_diff(*at) < 2 * PAUSE_MAX_MS);
+        let sources: Vec<Source> = view.all(&[keys::SOURCE])?;
+        let mut begun = Vec::new();
+        for source in sources {
+            let name = &source.source;
+            let last = self.started.get(name).copied();
+            let is_paused = last.is_some_and(|(at, pause)| now.abs_diff(at) < pause);
+            if is_paused || source.active_job.is_some() || source.open_session.is_some() {
+                continue;
+            }
+            let Some(agent) = self.health.agent_for_base(&view, &source)? else {
+                continue;
+            };
+            let job = JobId::generate();
+            let command = match view.source_plan(name)? {
+                // As a run of the policy, its snapshot expires. Repeating the planned time leaves the schedule unchanged.
+                Some(plan) => Command::RunPlanned {
+                    job,
+                    source: name.clone(),
+                    agent,
+                    planned: plan.planned,
+                },
+                None => Command::CreateJob {
+                    job,
+                    work: JobWork::Backup,
+                    source: name.clone(),
+                    agent,
+                },
+            };
+            match leading.propose(command).await {
+                Ok(_) => {
+                    let pause = last.map_or(PAUSE_MS, |(_, pause)| PAUSE_MAX_MS.min(2 * pause));
+                    self.started.insert(name.clone(), (now, pause));
+                    tracing::info!(source = %name, "starting a backup, because the stream has no base");
+                    begun.push(name.to_string());
+                }
+                Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
+                    tracing::debug!(source = %name, %refusal, "a base backup is waiting");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(if begun.is_empty() {
+            Next::idle(LOOK)
+        } else {
+            Next::did(LOOK, format!("started the backup of {}", begun.join(", ")))
+        })
+    }
+}

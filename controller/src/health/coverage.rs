@@ -1,0 +1,181 @@
+//! Which times a journal's streams cover: a pure function of spans, snapshot positions and reported gaps.
+
+use crate::catalog::ranges::Span;
+use holdfast_core::{StreamPosition, UnixMillis};
+
+/// Most periods, and most gaps, that are returned: the newest ones.
+const LISTED_MAX: usize = 1000;
+const NO_BASE: &str = "the stream was interrupted, and no later backup had finished";
+const NOT_STORED: &str = "the stream was interrupted, or a page is damaged";
+
+/// A snapshot on which a stream can be replayed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Base {
+    pub position: StreamPosition,
+    pub finished_at: UnixMillis,
+}
+
+/// A period in which every time can be restored or read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Period {
+    pub from: UnixMillis,
+    pub to: UnixMillis,
+}
+
+/// A period for which data is missing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Gap {
+    pub from: UnixMillis,
+    pub to: UnixMillis,
+    pub reason: String,
+}
+
+/// Periods and gaps, both oldest first.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Coverage {
+    pub periods: Vec<Period>,
+    pub gaps: Vec<Gap>,
+    /// The newest span has no snapshot to start from, so new records are of no use.
+    pub lacks_base: bool,
+}
+
+impl Coverage {
+    /// `spans` are sorted. `bases` is `None` for a stream that is read without a snapshot. `reported` are the gaps that an
+    /// agent noticed at the source, which offsets do not show.
+    pub fn of(spans: &[Span], bases: Option<&[Base]>, reported: &[Gap]) -> Self {
+        let period = |span: &Span| {
+            let from = match bases {
+                None => span.first_time,
+                Some(bases) => {
+                    let within = bases.iter().filter(|base| span.contains(base.position));
+                    within.map(|base| base.finished_at).min()?
+                }
+            };
+            Some(Period {
+                from,
+                to: span.range.last_time.max(from),
+            })
+        };
+        let mut periods: Vec<Period> = spans.iter().filter_map(period).collect();
+        periods.sort_by_key(|period| period.from);
+        periods.dedup_by(|next, known| {
+            let overlaps = next.from <= known.to;
+            if overlaps {
+                known.to = known.to.max(next.to);
+            }
+            overlaps
+        });
+        let unusable = spans.last().filter(|span| period(span).is_none());
+        let starts = periods.iter().skip(1).map(|next| next.from);
+        let starts = starts.chain(unusable.map(|span| span.range.last_time));
+        let reason = if bases.is_some() { NO_BASE } else { NOT_STORED };
+        let mut gaps: Vec<Gap> = periods
+            .iter()
+            .zip(starts)
+            .filter(|(period, next)| period.to < *next)
+            .map(|(period, next)| Gap {
+                from: period.to,
+                to: next,
+                reason: reason.into(),
+            })
+            .collect();
+        let first = periods.first().map_or(0, |period| period.from);
+        for gap in reported.iter().filter(|gap| gap.from <= gap.to && first <= gap.to) {
+            periods = periods.into_iter().flat_map(|period| period.without(gap)).collect();
+            match gaps.iter_mut().find(|known| known.from <= gap.to && gap.from <= known.to) {
+                Some(known) => {
+                    (known.from, known.to) = (known.from.min(gap.from), known.to.max(gap.to));
+                    known.reason.clone_from(&gap.reason);
+                }
+                None => gaps.push(gap.clone()),
+            }
+        }
+        gaps.sort_by_key(|gap| gap.from);
+        periods.drain(..periods.len().saturating_sub(LISTED_MAX));
+        gaps.drain(..gaps.len().saturating_sub(LISTED_MAX));
+        Self {
+            periods,
+            gaps,
+            lacks_base: unusable.is_some(),
+        }
+    }
+}
+
+impl Period {
+    /// The parts before and after a gap.
+    fn without(self, gap: &Gap) -> impl Iterator<Item = Self> + use<> {
+        let before = Self {
+            to: self.to.min(gap.from),
+            ..self
+        };
+        let after = Self {
+            from: self.from.max(gap.to),
+            ..self
+        };
+        [before, after].into_iter().filter(|part| part.from <= part.to)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::{StreamId, StreamRange};
+
+    fn span(stream: u64, (start, end): (u64, u64), (first_time, last_time): (u64, u64)) -> Span {
+        let range = StreamRange {
+            stream: StreamId(stream),
+            start,
+            end,
+            last_time,
+        };
+        Span { range, first_time }
+    }
+
+    fn base(stream: u64, offset: u64, finished_at: u64) -> Base {
+        let position = StreamPosition {
+            stream: StreamId(stream),
+            offset,
+        };
+        Base { position, finished_at }
+    }
+
+    type Times = Vec<(u64, u64)>;
+
+    fn times(coverage: &Coverage) -> (Times, Times) {
+        (
+            coverage.periods.iter().map(|period| (period.from, period.to)).collect(),
+            coverage.gaps.iter().map(|gap| (gap.from, gap.to)).collect(),
+        )
+    }
+
+    #[test]
+    fn a_span_counts_from_its_first_snapshot() {
+        let spans = [span(1, (10, 50), (100, 200)), span(2, (7, 90), (230, 400))];
+        // The second lies before its stream, and the third in a stream that is gone.
+        let mut bases = vec![base(1, 20, 120), base(2, 5, 225), base(0, 20, 50)];
+        let without = Coverage::of(&spans, Some(&bases), &[]);
+        assert_eq!(times(&without), (vec![(120, 200)], vec![(200, 400)]));
+        assert!(without.lacks_base);
+        bases.extend([base(2, 90, 390), base(2, 30, 260)]);
+        let with = Coverage::of(&spans, Some(&bases), &[]);
+        assert_eq!(times(&with), (vec![(120, 200), (260, 400)], vec![(200, 260)]));
+        assert!(!with.lacks_base);
+        assert_eq!(Coverage::of(&[], Some(&bases), &[]), Coverage::default());
+    }
+
+    #[test]
+    fn a_hole_and_a_reported_gap_interrupt_a_stream_without_snapshots() {
+        let spans = [span(1, (0, 50), (100, 200)), span(1, (60, 90), (250, 400))];
+        let reported = [(10, 20), (190, 210), (300, 310)].map(|(from, to)| Gap {
+            from,
+            to,
+            reason: "rotated".into(),
+        });
+        let coverage = Coverage::of(&spans, None, &reported);
+        assert_eq!(
+            times(&coverage),
+            (vec![(100, 190), (250, 300), (310, 400)], vec![(190, 250), (300, 310)])
+        );
+        assert!(coverage.gaps.iter().all(|gap| gap.reason == "rotated"));
+    }
+}

@@ -1,0 +1,152 @@
+//! Decides from the agents' reports whether a followed source is being recorded.
+
+use holdfast_core::{Name, UnixMillis, format_size};
+use holdfast_policy::words;
+use holdfast_proto::v1::FollowerReport;
+
+/// A stream lags when its last durable record or heartbeat is older than this, or when more than this waits at the source.
+const LAG_MAX_MS: u64 = 60_000;
+const LAG_MAX_BYTES: u64 = 256 << 20;
+/// Time for a follower to start, and then to catch up, before that counts as a problem.
+const START_MS: u64 = 60_000;
+
+/// What is known about the followers of one source.
+pub(super) struct Followers {
+    /// The connected agents of the source, with their reports.
+    pub agents: Vec<(Name, Option<FollowerReport>)>,
+    /// The time of the last record that the controllers have; 0 if there is none.
+    pub stored_at: UnixMillis,
+    /// When the source's settings last changed.
+    pub changed_at: UnixMillis,
+}
+
+/// Whether new data is being recorded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Standing {
+    Current,
+    /// Not yet, for this reason, which is expected to pass.
+    Waiting(String),
+    /// No: the reason and the remedy.
+    Failing(String, &'static str),
+}
+
+impl Followers {
+    /// The follower that is closest to recording the source.
+    pub fn leading(&self) -> Option<(&Name, &FollowerReport)> {
+        let reports = self.agents.iter().filter_map(|(agent, report)| Some((agent, report.as_ref()?)));
+        reports.max_by_key(|(_, report)| {
+            let states = ["standby", "starting", "failed", "streaming"];
+            (states.iter().position(|state| *state == report.state), report.durable_at)
+        })
+    }
+
+    /// The age of the last durable record or heartbeat, or of the settings if there is none.
+    pub fn lag_ms(&self, now: UnixMillis) -> u64 {
+        let reported = self.leading().map_or(0, |(_, report)| report.durable_at);
+        now.saturating_sub(match reported.max(self.stored_at) {
+            0 => self.changed_at,
+            at => at,
+        })
+    }
+
+    /// The state's name in the API, and what it means for protection.
+    pub fn judge(&self, now: UnixMillis) -> (&'static str, Standing) {
+        let is_recent = |since: UnixMillis| now.saturating_sub(since) < START_MS;
+        let stopped = |why: String, remedy| Standing::Failing(format!("new data is not being recorded: {why}"), remedy);
+        let starting = ("starting", Standing::Waiting("its stream is starting".into()));
+        let Some((agent, report)) = self.leading() else {
+            return match self.agents.first() {
+                None => ("offline", stopped("no agent is connected".into(), "start its agent")),
+                Some(_) if is_recent(self.changed_at) => starting,
+                Some((agent, _)) => (
+                    "missing",
+                    stopped(format!("agent {agent} does not follow the source"), "upgrade the agent"),
+                ),
+            };
+        };
+        let lag_ms = self.lag_ms(now);
+        let has_data = report.durable_at.max(self.stored_at) > 0;
+        match report.state.as_str() {
+            "streaming" if has_data && lag_ms <= LAG_MAX_MS && report.lag_bytes <= LAG_MAX_BYTES => {
+                ("streaming", Standing::Current)
+            }
+            // A follower that keeps restarting would otherwise never be late.
+            "streaming" | "starting"
+                if is_recent(report.state_since) && (lag_ms <= LAG_MAX_MS || is_recent(self.changed_at)) =>
+            {
+                starting
+            }
+            "streaming" => {
+                let text = format!(
+                    "its stream is behind: the last durable record is {} old, and {} wait at the source",
+                    words(lag_ms),
+                    format_size(report.lag_bytes)
+                );
+                ("lagging", Standing::Failing(text, "check the network, and the load on the agent and the controllers"))
+            }
+            "standby" => (
+                "standby",
+                stopped("no connected member follows the source".into(), "start the agent on the primary server's host"),
+            ),
+            state => {
+                let why = report.problems.first().cloned();
+                let why = why.unwrap_or_else(|| format!("agent {agent} has not started the stream yet"));
+                let state = if state == "starting" { "starting" } else { "failed" };
+                (state, stopped(why, "see the agent's log"))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: UnixMillis = 10 * START_MS;
+
+    fn report(state: &str, durable_at: UnixMillis) -> Option<FollowerReport> {
+        Some(FollowerReport {
+            state: state.into(),
+            durable_at,
+            ..FollowerReport::default()
+        })
+    }
+
+    fn judge(reports: Vec<Option<FollowerReport>>, changed_at: UnixMillis) -> (&'static str, &'static str) {
+        let followers = Followers {
+            agents: reports.into_iter().map(|report| ("db1".parse().unwrap(), report)).collect(),
+            stored_at: 0,
+            changed_at,
+        };
+        match followers.judge(NOW) {
+            (state, Standing::Current) => (state, "current"),
+            (state, Standing::Waiting(_)) => (state, "waiting"),
+            (state, Standing::Failing(..)) => (state, "failing"),
+        }
+    }
+
+    #[test]
+    fn only_a_follower_with_recent_durable_data_is_current() {
+        let backlog = report("streaming", NOW).map(|report| FollowerReport {
+            lag_bytes: LAG_MAX_BYTES + 1,
+            ..report
+        });
+        for (reports, expected) in [
+            (vec![], ("offline", "failing")),
+            (vec![None], ("missing", "failing")),
+            (vec![report("streaming", NOW - 1000)], ("streaming", "current")),
+            (vec![report("streaming", NOW - LAG_MAX_MS - 1)], ("lagging", "failing")),
+            (vec![report("streaming", 0)], ("lagging", "failing")),
+            (vec![backlog], ("lagging", "failing")),
+            (vec![report("starting", NOW)], ("starting", "failing")),
+            (vec![report("failed", NOW), report("standby", 0)], ("failed", "failing")),
+            (vec![report("standby", NOW), None], ("standby", "failing")),
+            (vec![report("failed", 0), report("streaming", NOW)], ("streaming", "current")),
+            (vec![report("future", NOW)], ("failed", "failing")),
+        ] {
+            assert_eq!(judge(reports, 0), expected);
+        }
+        assert_eq!(judge(vec![None], NOW - 1000), ("starting", "waiting"));
+        assert_eq!(judge(vec![], NOW - 1000), ("offline", "failing"));
+    }
+}

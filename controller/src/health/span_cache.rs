@@ -1,0 +1,86 @@
+//! Remembers the spans of each journal, so that a health check reads only the range entries that are new.
+
+use crate::{
+    catalog::{
+        CatalogView,
+        model::{ExpiredRanges, Source},
+        ranges::{RangeQueries as _, Span, add_range},
+    },
+    error::Result,
+};
+use holdfast_core::{SnapshotId, SourceRef, StreamRange, UnixMillis};
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
+
+/// Most journals that are remembered; beyond that, the cache starts again.
+const JOURNALS_MAX: usize = 100_000;
+
+/// The spans of journals that hold only streams. Clones share their content.
+#[derive(Clone, Default)]
+pub struct SpanCache(Arc<Mutex<HashMap<SourceRef, Known>>>);
+
+/// Any change to these can remove data from the spans.
+#[derive(Clone, PartialEq, Eq)]
+struct Version {
+    created_at: UnixMillis,
+    expired: Option<ExpiredRanges>,
+    damaged: BTreeSet<SnapshotId>,
+}
+
+#[derive(Clone)]
+struct Known {
+    version: Version,
+    entries: u64,
+    last: Option<StreamRange>,
+    spans: Vec<Span>,
+}
+
+impl SpanCache {
+    /// The same as [`crate::catalog::ranges::RangeQueries::spans`].
+    pub(super) fn spans(&self, view: &CatalogView, source: &Source) -> Result<Vec<Span>> {
+        let Some(journal) = &source.journal else {
+            return Ok(Vec::new());
+        };
+        let empty = Known {
+            version: Version {
+                created_at: source.created_at,
+                expired: journal.expired,
+                damaged: view.damaged_pages(&source.source)?,
+            },
+            entries: 0,
+            last: None,
+            spans: Vec::new(),
+        };
+        let cached = self.0.lock().get(&source.source).cloned();
+        let cached = cached.filter(|known| known.version == empty.version);
+        let known = match cached.map(|known| known.update(view, source)).transpose()? {
+            // An import can add entries before the last one.
+            Some(known) if known.entries >= journal.files => known,
+            _ => empty.update(view, source)?,
+        };
+        let (spans, mut journals) = (known.spans.clone(), self.0.lock());
+        if journals.len() >= JOURNALS_MAX {
+            journals.clear();
+        }
+        journals.insert(source.source.clone(), known);
+        Ok(spans)
+    }
+}
+
+impl Known {
+    fn update(mut self, view: &CatalogView, source: &Source) -> Result<Self> {
+        let after = self.last;
+        view.each_range(source, after, |range, file| {
+            self.entries += 1;
+            self.last = Some(range);
+            if !self.version.damaged.contains(&file.page) {
+                add_range(&mut self.spans, range, self.version.expired);
+            }
+            true
+        })?;
+        Ok(self)
+    }
+}

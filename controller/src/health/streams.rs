@@ -1,0 +1,311 @@
+//! The health of followed sources: their followers, and the times that their streams cover.
+
+use super::{
+    Concern, DAY_MS, Health, Report,
+    coverage::{Base, Coverage, Gap},
+    follower::{Followers, Standing},
+};
+use crate::{
+    catalog::{
+        CatalogView, Queries as _, keys,
+        model::{Agent, JobState, Source, Streaming},
+        ranges::add_range,
+    },
+    error::Result,
+    scope::Scope,
+};
+use holdfast_core::{Name, SourceRef, StreamRange, UnixMillis};
+use holdfast_policy::words;
+use holdfast_proto::v1;
+
+/// How long a new stream may wait for its backup to start.
+const BASE_WAIT_MS: u64 = 10 * 60_000;
+/// Longest detail of a follower in `status`, in bytes.
+const DETAIL_MAX: usize = 200;
+
+/// Everything that is known about the streams of one source.
+struct Streams {
+    followers: Followers,
+    /// For PostgreSQL, it has only the reported gaps.
+    coverage: Coverage,
+    /// When the newest stream began.
+    restarted_at: UnixMillis,
+    /// When the newest complete snapshot started and finished.
+    backup: Option<(UnixMillis, UnixMillis)>,
+    tail_bytes: u64,
+    tail_problem: Option<String>,
+}
+
+impl Streams {
+    /// The latest time that a source other than PostgreSQL can be restored to, or read up to.
+    fn until(&self) -> Option<UnixMillis> {
+        let streamed = self.coverage.periods.last().map(|period| period.to);
+        streamed.max(self.backup.map(|(_, finished_at)| finished_at))
+    }
+}
+
+impl Health {
+    /// Adds a followed source's state and concerns to the report. Returns why it is not protected yet, if it is waiting.
+    pub(super) fn stream(
+        &self,
+        view: &CatalogView,
+        source: &Source,
+        now: UnixMillis,
+        report: &mut Report,
+    ) -> Result<Option<String>> {
+        if !source.is_followed() || view.is_retired(source)? {
+            return Ok(None);
+        }
+        let (name, streams) = (&source.source, self.streams(view, source)?);
+        let about = |kind: &str, text: &str| Concern::new(format!("{kind} {name}"), name.to_string(), text);
+        let (standing, mut waiting) = (streams.followers.judge(now).1, None);
+        let mut limit = None;
+        match standing {
+            Standing::Current => {}
+            Standing::Waiting(reason) => waiting = Some(reason),
+            Standing::Failing(text, remedy) => {
+                report.concerns.push(about("stream", &text).broken().helps(remedy));
+                limit = Some(("stream-stopped", remedy.to_owned()));
+            }
+        }
+        if streams.coverage.lacks_base {
+            let job = source.active_job.map(|job| view.job(job)).transpose()?.flatten();
+            let is_expected = job.is_some_and(|job| job.state == JobState::Running)
+                || now.saturating_sub(streams.restarted_at) < BASE_WAIT_MS;
+            let remedy = format!("take a backup: `holdfastctl backup run {name}`");
+            if is_expected && view.shortfall(name)?.error.is_none() {
+                waiting = Some("waiting for the backup that its stream starts from".into());
+            } else {
+                let text = "new data cannot be recovered, because no backup belongs to its current stream";
+                report.concerns.push(about("base", text).broken().helps(&remedy));
+            }
+            limit = limit.or(Some(("no-base", remedy)));
+        }
+        if let Some(problem) = &streams.tail_problem {
+            report.concerns.push(about("tail", problem).broken());
+        }
+        let is_failing = limit.as_ref().is_some_and(|(reason, _)| *reason == "stream-stopped");
+        report.concerns.extend(reported(name, &streams.followers, is_failing));
+        // An open gap is reported as a missing base.
+        let mut gaps = streams.coverage.gaps.iter();
+        if let Some(gap) = gaps.next_back().filter(|gap| now.saturating_sub(gap.to) < DAY_MS)
+            && !streams.coverage.lacks_base
+        {
+            let text = format!(
+                "its stream has a gap of {} that ended {} ago: {}",
+                words(gap.to.saturating_sub(gap.from)),
+                words(now.saturating_sub(gap.to)),
+                gap.reason
+            );
+            report.concerns.push(Concern {
+                since: gap.to,
+                ..about("gap", &text).helps(format!("see `holdfastctl describe journal {name}`"))
+            });
+        }
+        let until = match source.postgres {
+            Some(_) => {
+                let found = report.recoverable.last().filter(|found| found.source == name.to_string());
+                found.map(|found| found.until)
+            }
+            None => {
+                let until = streams.until();
+                report.recoverable.extend(until.map(|until| recoverable(name, until, limit, now)));
+                until
+            }
+        };
+        report.streams.push(summary(source, &streams, until, now));
+        Ok(waiting)
+    }
+
+    /// The periods and gaps of a source's current journal; none if it has no streams. For PostgreSQL, `until` is the
+    /// latest recoverable time.
+    pub(crate) fn coverage(&self, source: &Source, until: Option<UnixMillis>) -> Result<Option<v1::JournalCoverage>> {
+        if !source.is_followed() && !source.has_stream_journal() {
+            return Ok(None);
+        }
+        let streams = self.streams(&self.catalog.view(), source)?;
+        let until = if source.postgres.is_some() { until } else { streams.until() };
+        let stream = source.is_followed().then(|| summary(source, &streams, until, self.catalog.now()));
+        let Coverage { periods, gaps, .. } = streams.coverage;
+        let periods = periods.into_iter().map(|period| v1::CoveredPeriod {
+            from: period.from,
+            to: period.to,
+        });
+        let gaps = gaps.into_iter().map(|Gap { from, to, reason }| v1::CoverageGap { from, to, reason });
+        Ok(Some(v1::JournalCoverage {
+            periods: periods.collect(),
+            gaps: gaps.collect(),
+            stream,
+            tail_bytes: streams.tail_bytes,
+        }))
+    }
+
+    /// The agent that should back a source up now, because its stream is of no use without a new snapshot.
+    pub(crate) fn agent_for_base(&self, view: &CatalogView, source: &Source) -> Result<Option<Name>> {
+        if !source.is_followed() || source.is_journal_only() {
+            return Ok(None);
+        }
+        let streams = self.streams(view, source)?;
+        let Some((agent, report)) = streams.followers.leading() else {
+            return Ok(None);
+        };
+        let started_at = streams.backup.map_or(0, |(started_at, _)| started_at);
+        // For other kinds, the snapshots' positions show whether one fits, also after the agent has restarted.
+        let is_needed = match source.postgres {
+            Some(_) => report.needs_backup_since > started_at,
+            None => streams.coverage.lacks_base,
+        };
+        Ok((is_needed && report.state == "streaming").then(|| agent.clone()))
+    }
+
+    /// Followers that cannot release what they hold at a source that is no longer followed, such as a replication slot.
+    pub(super) fn leftovers(&self, view: &CatalogView, scope: &Scope, concerns: &mut Vec<Concern>) -> Result<()> {
+        let agents: Vec<Agent> = view.all(&[keys::AGENT])?;
+        for agent in agents.iter().filter(|agent| scope.has_vault(agent.vault)) {
+            let reports = self.fleet.queues(&agent.name).into_iter().flat_map(|report| report.followers);
+            for report in reports.filter(|report| report.state == "removing") {
+                let text = format!(
+                    "cannot clean up after the stream of {}: {}",
+                    report.source,
+                    report.problems.first().map_or("the attempt has not finished", String::as_str)
+                );
+                let key = format!("leftover {} {}", agent.name, report.source);
+                concerns.push(Concern::new(key, format!("agent {}", agent.name), text));
+            }
+        }
+        Ok(())
+    }
+
+    fn streams(&self, view: &CatalogView, source: &Source) -> Result<Streams> {
+        let name = &source.source;
+        // In this order, data that moves on from an agent to the tail, or from there to a page, is not missed.
+        let connected = source.agents().filter(|agent| self.fleet.is_connected(agent));
+        let agents: Vec<_> = connected.map(|agent| (agent.clone(), self.follower(agent, name))).collect();
+        let tail = self.member.stream_tail(name, source.generation());
+        let current = view.source(name)?;
+        let source = current.as_ref().unwrap_or(source);
+        let mut spans = match source.postgres {
+            Some(_) => Vec::new(),
+            None => self.spans.spans(view, source)?,
+        };
+        let expired = source.journal.as_ref().and_then(|journal| journal.expired);
+        let mut stored_at = spans.iter().map(|span| span.range.last_time).max().unwrap_or(0);
+        for range in tail.iter().flat_map(|tail| &tail.ranges) {
+            stored_at = stored_at.max(range.last_time);
+            if source.postgres.is_none() {
+                let range = StreamRange {
+                    stream: range.stream,
+                    start: range.start,
+                    end: range.end,
+                    last_time: range.last_time,
+                };
+                add_range(&mut spans, range, expired);
+            }
+        }
+        let (mut bases, mut backup) = (Vec::new(), None);
+        let damaged = view.damaged_roots(name)?;
+        view.find_snapshot(name, |snapshot| {
+            if snapshot.partial || damaged.iter().any(|damage| damage.id == snapshot.id) {
+                return false;
+            }
+            backup.get_or_insert((snapshot.started_at, snapshot.finished_at));
+            bases.extend(snapshot.position.map(|position| Base {
+                position,
+                finished_at: snapshot.finished_at,
+            }));
+            // For PostgreSQL, the newest snapshot is enough.
+            source.postgres.is_some()
+        })?;
+        let reports = agents.iter().filter_map(|(_, report)| report.as_ref());
+        let reported: Vec<Gap> = reports
+            .flat_map(|report| &report.gaps)
+            .map(|gap| Gap {
+                from: gap.from,
+                to: gap.to,
+                reason: gap.reason.clone(),
+            })
+            .collect();
+        let bases = (!source.is_journal_only()).then_some(bases.as_slice());
+        Ok(Streams {
+            coverage: Coverage::of(&spans, bases, &reported),
+            restarted_at: spans.last().map_or(0, |span| span.range.stream.0),
+            followers: Followers {
+                agents,
+                stored_at,
+                changed_at: source.changed_at,
+            },
+            backup,
+            tail_bytes: tail.as_ref().map_or(0, |tail| tail.bytes),
+            tail_problem: tail.and_then(|tail| tail.problem),
+        })
+    }
+
+    fn follower(&self, agent: &Name, source: &SourceRef) -> Option<v1::FollowerReport> {
+        let (name, mut reports) = (source.to_string(), self.fleet.queues(agent)?.followers.into_iter());
+        reports.find(|report| report.source == name && report.state != "removing")
+    }
+}
+
+/// The problems and warnings of each follower. If the stream has stopped, its cause is already reported.
+fn reported(name: &SourceRef, followers: &Followers, has_stopped: bool) -> Vec<Concern> {
+    let (leader, mut concerns) = (followers.leading().map(|(agent, _)| agent), Vec::new());
+    for (agent, report) in &followers.agents {
+        let Some(report) = report else { continue };
+        let subject = if *agent == name.agent {
+            name.to_string()
+        } else {
+            format!("{name} at {agent}")
+        };
+        let concern = |kind: &str, number: usize, text: &str| {
+            Concern::new(format!("stream {kind} {name} {agent} {number}"), &subject, text)
+        };
+        let is_leader = leader == Some(agent);
+        let skipped = usize::from(is_leader && has_stopped && report.state == "failed");
+        for (number, text) in report.problems.iter().enumerate().skip(skipped) {
+            // A member whose server is down does not affect the stream of another one.
+            concerns.push(Concern {
+                is_broken: is_leader || report.state != "failed",
+                ..concern("problem", number, text)
+            });
+        }
+        let warnings = report.warnings.iter().enumerate();
+        concerns.extend(warnings.map(|(number, text)| concern("warning", number, text)));
+    }
+    concerns
+}
+
+/// `limit` is the reason why new data is not becoming recoverable, and its remedy.
+fn recoverable(name: &SourceRef, until: UnixMillis, limit: Option<(&str, String)>, now: UnixMillis) -> v1::Recoverable {
+    let (reason, remedy) = limit.unwrap_or(("end-of-stream", String::new()));
+    let cause = match reason {
+        "stream-stopped" => ", because its stream has stopped or is behind",
+        "no-base" => ", because no backup belongs to its current stream",
+        _ => "",
+    };
+    v1::Recoverable {
+        source: name.to_string(),
+        until,
+        reason: reason.into(),
+        text: format!("recoverable until {} ago{cause}", words(now.saturating_sub(until))),
+        remedy,
+    }
+}
+
+fn summary(source: &Source, streams: &Streams, until: Option<UnixMillis>, now: UnixMillis) -> v1::SourceStream {
+    let followers = &streams.followers;
+    let (agent, report) = followers.leading().unzip();
+    let detail = report.map_or("", |report| report.detail.as_str());
+    v1::SourceStream {
+        source: source.source.to_string(),
+        kind: source.spec.as_ref().map_or("postgres", |spec| spec.kind.as_str()).into(),
+        agent: agent.map(ToString::to_string).unwrap_or_default(),
+        state: followers.judge(now).0.into(),
+        lag_ms: followers.lag_ms(now),
+        lag_bytes: report.map_or(0, |report| report.lag_bytes),
+        retained_bytes: report.map_or(0, |report| report.retained_bytes),
+        is_synchronous: source.streaming() == Some(Streaming::Sync)
+            && report.is_some_and(|report| report.is_synchronous),
+        detail: holdfast_core::escape(&detail[..detail.floor_char_boundary(DETAIL_MAX)]),
+        recoverable_until: until.unwrap_or_default(),
+    }
+}
