@@ -193,9 +193,13 @@ impl Gc {
     async fn begin(&self, actor: Actor, options: GcOptions) -> Result<(u64, GcOptions)> {
         // An exclusive run stops all streams, which blocks synchronous commits and can force Redis to resynchronise.
         let sources: Vec<Source> = self.catalog.view().all(&[keys::SOURCE])?;
-        let must_not_pause = sources.iter().filter(|source| source.is_followed()).any(|source| {
-            source.streaming() == Some(Streaming::Sync) || source.journal_mode() == Some(JournalMode::Continuous)
-        });
+        let must_not_pause = sources
+            .iter()
+            .filter(|source| source.is_followed())
+            .any(|source| {
+                source.streaming() == Some(Streaming::Sync)
+                    || source.journal_mode() == Some(JournalMode::Continuous)
+            });
         let mut beside = options.beside || (must_not_pause && !options.discard_unknown);
         loop {
             let command = if beside {

@@ -14,8 +14,8 @@ use crate::{
     data::{Data, DataParts, Streams},
     drills::Drills,
     duties::{
-        BaseBackups, Channels, Collect, GroupExpiry, Groups, Retention, RootScrub, Schedules, Scrub, StreamRetention,
-        Tell, TestRestores, Tick, log_clock_steps,
+        BaseBackups, Channels, Collect, GroupExpiry, Groups, Retention, RootScrub, Schedules, Scrub,
+        StreamRetention, Tell, TestRestores, Tick, log_clock_steps,
     },
     duty::{Board, Duty, carry_out},
     error::{Error, Result},

@@ -64,3 +64,25 @@ tests:
             exp_annotations:
               summary: "Controller ctl3 is unreachable or lacks data"
               description: "The cluster tolerates one failure fewer. See: holdfastctl cluster members"
+  # A stream stops after an hour, and its slot then retains 1 GiB more every five minutes.
+  - interval: 5m
+    input_series:
+      - {series: 'holdfast_source_stream_up{source="db1/main"}', values: '1x12 0x12'}
+      - {series: 'holdfast_source_stream_retained_bytes{source="db1/main"}', values: '0x12 0+1073741824x12'}
+    alert_rule_test:
+      - {eval_time: 60m, alertname: HoldfastStreamStopped}
+      - eval_time: 80m
+        alertname: HoldfastStreamStopped
+        exp_alerts:
+          - exp_labels: {severity: critical, source: db1/main}
+            exp_annotations:
+              summary: "The stream of db1/main has stopped or is behind"
+              description: "New data may not be recoverable. See: holdfastctl status"
+      - {eval_time: 80m, alertname: HoldfastSlotRetainsWal}
+      - eval_time: 120m
+        alertname: HoldfastSlotRetainsWal
+        exp_alerts:
+          - exp_labels: {severity: warning, source: db1/main}
+            exp_annotations:
+              summary: "The replication slot of db1/main retains over 4 GiB of WAL"
+              description: "It may fill the server's disk. See: holdfastctl check db1/main"

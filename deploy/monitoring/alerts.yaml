@@ -16,6 +16,20 @@ groups:
         annotations:
           summary: "Backup problems that need attention: {{ $value }}"
           description: "See: holdfastctl status"
+      - alert: HoldfastStreamStopped
+        expr: holdfast_source_stream_up == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The stream of {{ $labels.source }} has stopped or is behind"
+          description: "New data may not be recoverable. See: holdfastctl status"
+      - alert: HoldfastSlotRetainsWal
+        expr: holdfast_source_stream_retained_bytes > 4 * 1024 * 1024 * 1024
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replication slot of {{ $labels.source }} retains over 4 GiB of WAL"
+          description: "It may fill the server's disk. See: holdfastctl check {{ $labels.source }}"
       - alert: HoldfastStoreFillsUp
         expr: predict_linear(holdfast_store_free_bytes[3d], 14 * 86400) < holdfast_store_reserve_bytes
         for: 6h

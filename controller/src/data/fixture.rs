@@ -364,9 +364,8 @@ impl World {
             system_id: 7,
         };
         let opened = self.data.open_a_journal(&peer("web1"), request).await.unwrap();
-        let id = opened.session.as_ref().unwrap().session.as_ref();
-        let session = self.catalog.view().session(id.try_into().unwrap());
-        (opened, session.unwrap().unwrap())
+        let id = opened.session.as_ref().unwrap().session[..].try_into().unwrap();
+        (opened, self.catalog.view().session(id).unwrap().unwrap())
     }
 
     /// The root of a journal's next page.

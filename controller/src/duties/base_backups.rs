@@ -44,7 +44,8 @@ impl Duty for BaseBackups {
 
     async fn step(&mut self, leading: &Leading) -> Result<Next> {
         let (view, now) = (leading.view(), leading.now());
-        self.started.retain(|_, (at, _)| now.abs_diff(*at) < 2 * PAUSE_MAX_MS);
+        self.started
+            .retain(|_, (at, _)| now.abs_diff(*at) < 2 * PAUSE_MAX_MS);
         let sources: Vec<Source> = view.all(&[keys::SOURCE])?;
         let mut begun = Vec::new();
         for source in sources {

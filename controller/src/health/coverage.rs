@@ -80,9 +80,18 @@ impl Coverage {
             })
             .collect();
         let first = periods.first().map_or(0, |period| period.from);
-        for gap in reported.iter().filter(|gap| gap.from <= gap.to && first <= gap.to) {
-            periods = periods.into_iter().flat_map(|period| period.without(gap)).collect();
-            match gaps.iter_mut().find(|known| known.from <= gap.to && gap.from <= known.to) {
+        for gap in reported
+            .iter()
+            .filter(|gap| gap.from <= gap.to && first <= gap.to)
+        {
+            periods = periods
+                .into_iter()
+                .flat_map(|period| period.without(gap))
+                .collect();
+            match gaps
+                .iter_mut()
+                .find(|known| known.from <= gap.to && gap.from <= known.to)
+            {
                 Some(known) => {
                     (known.from, known.to) = (known.from.min(gap.from), known.to.max(gap.to));
                     known.reason.clone_from(&gap.reason);
@@ -136,14 +145,21 @@ mod tests {
             stream: StreamId(stream),
             offset,
         };
-        Base { position, finished_at }
+        Base {
+            position,
+            finished_at,
+        }
     }
 
     type Times = Vec<(u64, u64)>;
 
     fn times(coverage: &Coverage) -> (Times, Times) {
         (
-            coverage.periods.iter().map(|period| (period.from, period.to)).collect(),
+            coverage
+                .periods
+                .iter()
+                .map(|period| (period.from, period.to))
+                .collect(),
             coverage.gaps.iter().map(|gap| (gap.from, gap.to)).collect(),
         )
     }
@@ -174,7 +190,10 @@ mod tests {
         let coverage = Coverage::of(&spans, None, &reported);
         assert_eq!(
             times(&coverage),
-            (vec![(100, 190), (250, 300), (310, 400)], vec![(190, 250), (300, 310)])
+            (
+                vec![(100, 190), (250, 300), (310, 400)],
+                vec![(190, 250), (300, 310)]
+            )
         );
         assert!(coverage.gaps.iter().all(|gap| gap.reason == "rotated"));
     }

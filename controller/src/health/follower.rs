@@ -33,10 +33,16 @@ pub(super) enum Standing {
 impl Followers {
     /// The follower that is closest to recording the source.
     pub fn leading(&self) -> Option<(&Name, &FollowerReport)> {
-        let reports = self.agents.iter().filter_map(|(agent, report)| Some((agent, report.as_ref()?)));
+        let reports = self
+            .agents
+            .iter()
+            .filter_map(|(agent, report)| Some((agent, report.as_ref()?)));
         reports.max_by_key(|(_, report)| {
             let states = ["standby", "starting", "failed", "streaming"];
-            (states.iter().position(|state| *state == report.state), report.durable_at)
+            (
+                states.iter().position(|state| *state == report.state),
+                report.durable_at,
+            )
         })
     }
 
@@ -52,15 +58,22 @@ impl Followers {
     /// The state's name in the API, and what it means for protection.
     pub fn judge(&self, now: UnixMillis) -> (&'static str, Standing) {
         let is_recent = |since: UnixMillis| now.saturating_sub(since) < START_MS;
-        let stopped = |why: String, remedy| Standing::Failing(format!("new data is not being recorded: {why}"), remedy);
+        let stopped =
+            |why: String, remedy| Standing::Failing(format!("new data is not being recorded: {why}"), remedy);
         let starting = ("starting", Standing::Waiting("its stream is starting".into()));
         let Some((agent, report)) = self.leading() else {
             return match self.agents.first() {
-                None => ("offline", stopped("no agent is connected".into(), "start its agent")),
+                None => (
+                    "offline",
+                    stopped("no agent is connected".into(), "start its agent"),
+                ),
                 Some(_) if is_recent(self.changed_at) => starting,
                 Some((agent, _)) => (
                     "missing",
-                    stopped(format!("agent {agent} does not follow the source"), "upgrade the agent"),
+                    stopped(
+                        format!("agent {agent} does not follow the source"),
+                        "upgrade the agent",
+                    ),
                 ),
             };
         };
@@ -82,11 +95,20 @@ impl Followers {
                     words(lag_ms),
                     format_size(report.lag_bytes)
                 );
-                ("lagging", Standing::Failing(text, "check the network, and the load on the agent and the controllers"))
+                (
+                    "lagging",
+                    Standing::Failing(
+                        text,
+                        "check the network, and the load on the agent and the controllers",
+                    ),
+                )
             }
             "standby" => (
                 "standby",
-                stopped("no connected member follows the source".into(), "start the agent on the primary server's host"),
+                stopped(
+                    "no connected member follows the source".into(),
+                    "start the agent on the primary server's host",
+                ),
             ),
             state => {
                 let why = report.problems.first().cloned();
@@ -114,7 +136,10 @@ mod tests {
 
     fn judge(reports: Vec<Option<FollowerReport>>, changed_at: UnixMillis) -> (&'static str, &'static str) {
         let followers = Followers {
-            agents: reports.into_iter().map(|report| ("db1".parse().unwrap(), report)).collect(),
+            agents: reports
+                .into_iter()
+                .map(|report| ("db1".parse().unwrap(), report))
+                .collect(),
             stored_at: 0,
             changed_at,
         };
@@ -135,13 +160,22 @@ mod tests {
             (vec![], ("offline", "failing")),
             (vec![None], ("missing", "failing")),
             (vec![report("streaming", NOW - 1000)], ("streaming", "current")),
-            (vec![report("streaming", NOW - LAG_MAX_MS - 1)], ("lagging", "failing")),
+            (
+                vec![report("streaming", NOW - LAG_MAX_MS - 1)],
+                ("lagging", "failing"),
+            ),
             (vec![report("streaming", 0)], ("lagging", "failing")),
             (vec![backlog], ("lagging", "failing")),
             (vec![report("starting", NOW)], ("starting", "failing")),
-            (vec![report("failed", NOW), report("standby", 0)], ("failed", "failing")),
+            (
+                vec![report("failed", NOW), report("standby", 0)],
+                ("failed", "failing"),
+            ),
             (vec![report("standby", NOW), None], ("standby", "failing")),
-            (vec![report("failed", 0), report("streaming", NOW)], ("streaming", "current")),
+            (
+                vec![report("failed", 0), report("streaming", NOW)],
+                ("streaming", "current"),
+            ),
             (vec![report("future", NOW)], ("failed", "failing")),
         ] {
             assert_eq!(judge(reports, 0), expected);

@@ -2,7 +2,11 @@
 
 use super::{Concern, Health, Report, members, protection::Copies};
 use crate::{
-    catalog::{CatalogView, Queries as _, model::{Snapshot, Source}, ranges::RangeQueries as _},
+    catalog::{
+        CatalogView, Queries as _,
+        model::{Snapshot, Source},
+        ranges::RangeQueries as _,
+    },
     cluster::MemberStatus,
     error::Result,
     sites::{Demand, Placement, ReplicaReport, rule},
@@ -33,7 +37,10 @@ impl Storage {
     ) -> Result<Copies> {
         let Some(newest) = newest else {
             let fault = self.primary_fault.clone();
-            return Ok(fault.map_or_else(|| Copies::Awaited("there is no snapshot to copy".into()), Copies::Failing));
+            return Ok(fault.map_or_else(
+                || Copies::Awaited("there is no snapshot to copy".into()),
+                Copies::Failing,
+            ));
         };
         self.vault_copies(view, policy, newest.vault, |stores| {
             let is_copied = |snapshot: &Snapshot| {
@@ -44,7 +51,12 @@ impl Storage {
     }
 
     /// The same for a source without snapshots. Secondary stores receive its pages, but not its tail.
-    pub fn journal_copies(&self, view: &CatalogView, policy: Option<&Policy>, source: &Source) -> Result<Copies> {
+    pub fn journal_copies(
+        &self,
+        view: &CatalogView,
+        policy: Option<&Policy>,
+        source: &Source,
+    ) -> Result<Copies> {
         let host = &source.source.agent;
         let Some(agent) = view.agent(host)?.or(view.deleted_agent(host)?) else {
             return Ok(Copies::Awaited("it has no host".into()));
@@ -114,7 +126,9 @@ impl Storage {
 
 fn has_root(stores: &[&ReplicaReport], vault: VaultId, id: SnapshotId) -> bool {
     let root = ObjectKind::Root(vault, id);
-    stores.iter().any(|store| store.lags.contains_key(&vault) && !store.missing_roots.contains(&root))
+    stores
+        .iter()
+        .any(|store| store.lags.contains_key(&vault) && !store.missing_roots.contains(&root))
 }
 
 impl Health {

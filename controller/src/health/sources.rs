@@ -1,7 +1,10 @@
 //! What is wrong with sources: no backup in time, not all of it, WAL that waits.
 
 use super::{
-    Concern, Counts, HOUR_MS, Health, Protection, Report, SourceHealth, protection::{Copies, Evidence}, roots, sites::Storage,
+    Concern, Counts, HOUR_MS, Health, Protection, Report, SourceHealth,
+    protection::{Copies, Evidence},
+    roots,
+    sites::Storage,
 };
 use crate::{
     catalog::{
@@ -75,7 +78,9 @@ impl Health {
                             _ => None,
                         });
                 let mut health = if source.is_journal_only() || source.is_deleted() {
-                    let policy = view.source_plan(&source.source)?.and_then(|plan| policies.get(&plan.policy));
+                    let policy = view
+                        .source_plan(&source.source)?
+                        .and_then(|plan| policies.get(&plan.policy));
                     let copies = storage.journal_copies(view, policy.map(|used| &used.policy), source)?;
                     self.judge_journal(view, source, (defect, copies), report)?
                 } else {
@@ -144,7 +149,8 @@ impl Health {
         report.counts.sources += 1;
         report.counts.in_time += u64::from(state == Protection::Protected);
         Ok(SourceHealth {
-            is_observed: state == Protection::Retired || source.agents().any(|agent| self.fleet.is_connected(agent)),
+            is_observed: state == Protection::Retired
+                || source.agents().any(|agent| self.fleet.is_connected(agent)),
             state,
             reason,
             restorable_at,

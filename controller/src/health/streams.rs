@@ -14,7 +14,7 @@ use crate::{
     error::Result,
     scope::Scope,
 };
-use holdfast_core::{Name, SourceRef, StreamRange, UnixMillis};
+use holdfast_core::{Name, SourceRef, UnixMillis};
 use holdfast_policy::words;
 use holdfast_proto::v1;
 
@@ -64,7 +64,9 @@ impl Health {
             Standing::Current => {}
             Standing::Waiting(reason) => waiting = Some(reason),
             Standing::Failing(text, remedy) => {
-                report.concerns.push(about("stream", &text).broken().helps(remedy));
+                report
+                    .concerns
+                    .push(about("stream", &text).broken().helps(remedy));
                 limit = Some(("stream-stopped", remedy.to_owned()));
             }
         }
@@ -84,8 +86,12 @@ impl Health {
         if let Some(problem) = &streams.tail_problem {
             report.concerns.push(about("tail", problem).broken());
         }
-        let is_failing = limit.as_ref().is_some_and(|(reason, _)| *reason == "stream-stopped");
-        report.concerns.extend(reported(name, &streams.followers, is_failing));
+        let is_failing = limit
+            .as_ref()
+            .is_some_and(|(reason, _)| *reason == "stream-stopped");
+        report
+            .concerns
+            .extend(reported(name, &streams.followers, is_failing));
         // An open gap is reported as a missing base.
         let mut gaps = streams.coverage.gaps.iter();
         if let Some(gap) = gaps.next_back().filter(|gap| now.saturating_sub(gap.to) < DAY_MS)
@@ -104,12 +110,17 @@ impl Health {
         }
         let until = match source.postgres {
             Some(_) => {
-                let found = report.recoverable.last().filter(|found| found.source == name.to_string());
+                let found = report
+                    .recoverable
+                    .last()
+                    .filter(|found| found.source == name.to_string());
                 found.map(|found| found.until)
             }
             None => {
                 let until = streams.until();
-                report.recoverable.extend(until.map(|until| recoverable(name, until, limit, now)));
+                report
+                    .recoverable
+                    .extend(until.map(|until| recoverable(name, until, limit, now)));
                 until
             }
         };
@@ -119,19 +130,31 @@ impl Health {
 
     /// The periods and gaps of a source's current journal; none if it has no streams. For PostgreSQL, `until` is the
     /// latest recoverable time.
-    pub(crate) fn coverage(&self, source: &Source, until: Option<UnixMillis>) -> Result<Option<v1::JournalCoverage>> {
+    pub(crate) fn coverage(
+        &self,
+        source: &Source,
+        until: Option<UnixMillis>,
+    ) -> Result<Option<v1::JournalCoverage>> {
         if !source.is_followed() && !source.has_stream_journal() {
             return Ok(None);
         }
         let streams = self.streams(&self.catalog.view(), source)?;
-        let until = if source.postgres.is_some() { until } else { streams.until() };
-        let stream = source.is_followed().then(|| summary(source, &streams, until, self.catalog.now()));
+        let until = if source.postgres.is_some() {
+            until
+        } else {
+            streams.until()
+        };
+        let stream = source
+            .is_followed()
+            .then(|| summary(source, &streams, until, self.catalog.now()));
         let Coverage { periods, gaps, .. } = streams.coverage;
         let periods = periods.into_iter().map(|period| v1::CoveredPeriod {
             from: period.from,
             to: period.to,
         });
-        let gaps = gaps.into_iter().map(|Gap { from, to, reason }| v1::CoverageGap { from, to, reason });
+        let gaps = gaps
+            .into_iter()
+            .map(|Gap { from, to, reason }| v1::CoverageGap { from, to, reason });
         Ok(Some(v1::JournalCoverage {
             periods: periods.collect(),
             gaps: gaps.collect(),
@@ -159,15 +182,27 @@ impl Health {
     }
 
     /// Followers that cannot release what they hold at a source that is no longer followed, such as a replication slot.
-    pub(super) fn leftovers(&self, view: &CatalogView, scope: &Scope, concerns: &mut Vec<Concern>) -> Result<()> {
+    pub(super) fn leftovers(
+        &self,
+        view: &CatalogView,
+        scope: &Scope,
+        concerns: &mut Vec<Concern>,
+    ) -> Result<()> {
         let agents: Vec<Agent> = view.all(&[keys::AGENT])?;
         for agent in agents.iter().filter(|agent| scope.has_vault(agent.vault)) {
-            let reports = self.fleet.queues(&agent.name).into_iter().flat_map(|report| report.followers);
+            let reports = self
+                .fleet
+                .queues(&agent.name)
+                .into_iter()
+                .flat_map(|report| report.followers);
             for report in reports.filter(|report| report.state == "removing") {
                 let text = format!(
                     "cannot clean up after the stream of {}: {}",
                     report.source,
-                    report.problems.first().map_or("the attempt has not finished", String::as_str)
+                    report
+                        .problems
+                        .first()
+                        .map_or("the attempt has not finished", String::as_str)
                 );
                 let key = format!("leftover {} {}", agent.name, report.source);
                 concerns.push(Concern::new(key, format!("agent {}", agent.name), text));
@@ -180,7 +215,9 @@ impl Health {
         let name = &source.source;
         // In this order, data that moves on from an agent to the tail, or from there to a page, is not missed.
         let connected = source.agents().filter(|agent| self.fleet.is_connected(agent));
-        let agents: Vec<_> = connected.map(|agent| (agent.clone(), self.follower(agent, name))).collect();
+        let agents: Vec<_> = connected
+            .map(|agent| (agent.clone(), self.follower(agent, name)))
+            .collect();
         let tail = self.member.stream_tail(name, source.generation());
         let current = view.source(name)?;
         let source = current.as_ref().unwrap_or(source);
@@ -193,13 +230,7 @@ impl Health {
         for range in tail.iter().flat_map(|tail| &tail.ranges) {
             stored_at = stored_at.max(range.last_time);
             if source.postgres.is_none() {
-                let range = StreamRange {
-                    stream: range.stream,
-                    start: range.start,
-                    end: range.end,
-                    last_time: range.last_time,
-                };
-                add_range(&mut spans, range, expired);
+                add_range(&mut spans, range.range(), expired);
             }
         }
         let (mut bases, mut backup) = (Vec::new(), None);
@@ -241,7 +272,10 @@ impl Health {
     }
 
     fn follower(&self, agent: &Name, source: &SourceRef) -> Option<v1::FollowerReport> {
-        let (name, mut reports) = (source.to_string(), self.fleet.queues(agent)?.followers.into_iter());
+        let (name, mut reports) = (
+            source.to_string(),
+            self.fleet.queues(agent)?.followers.into_iter(),
+        );
         reports.find(|report| report.source == name && report.state != "removing")
     }
 }
@@ -275,7 +309,12 @@ fn reported(name: &SourceRef, followers: &Followers, has_stopped: bool) -> Vec<C
 }
 
 /// `limit` is the reason why new data is not becoming recoverable, and its remedy.
-fn recoverable(name: &SourceRef, until: UnixMillis, limit: Option<(&str, String)>, now: UnixMillis) -> v1::Recoverable {
+fn recoverable(
+    name: &SourceRef,
+    until: UnixMillis,
+    limit: Option<(&str, String)>,
+    now: UnixMillis,
+) -> v1::Recoverable {
     let (reason, remedy) = limit.unwrap_or(("end-of-stream", String::new()));
     let cause = match reason {
         "stream-stopped" => ", because its stream has stopped or is behind",
@@ -286,18 +325,30 @@ fn recoverable(name: &SourceRef, until: UnixMillis, limit: Option<(&str, String)
         source: name.to_string(),
         until,
         reason: reason.into(),
-        text: format!("recoverable until {} ago{cause}", words(now.saturating_sub(until))),
+        text: format!(
+            "recoverable until {} ago{cause}",
+            words(now.saturating_sub(until))
+        ),
         remedy,
     }
 }
 
-fn summary(source: &Source, streams: &Streams, until: Option<UnixMillis>, now: UnixMillis) -> v1::SourceStream {
+fn summary(
+    source: &Source,
+    streams: &Streams,
+    until: Option<UnixMillis>,
+    now: UnixMillis,
+) -> v1::SourceStream {
     let followers = &streams.followers;
     let (agent, report) = followers.leading().unzip();
     let detail = report.map_or("", |report| report.detail.as_str());
     v1::SourceStream {
         source: source.source.to_string(),
-        kind: source.spec.as_ref().map_or("postgres", |spec| spec.kind.as_str()).into(),
+        kind: source
+            .spec
+            .as_ref()
+            .map_or("postgres", |spec| spec.kind.as_str())
+            .into(),
         agent: agent.map(ToString::to_string).unwrap_or_default(),
         state: followers.judge(now).0.into(),
         lag_ms: followers.lag_ms(now),

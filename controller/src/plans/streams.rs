@@ -226,3 +226,6 @@ fn age(older: &Snapshot, newer: &Snapshot) -> u64 {
     };
     finished(newer).since(finished(older))
 }
+
+#[cfg(test)]
+mod tests;

@@ -75,6 +75,7 @@ mod restores_give_no_rights;
 mod resume_resends_little;
 mod source_contract;
 mod strangers_cost_little;
+mod stream_retention;
 mod stream_tail;
 mod third_party_clients;
 mod visible_snapshot_restores_bit_for_bit;

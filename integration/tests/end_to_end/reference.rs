@@ -99,6 +99,8 @@ fn metrics_are_current() {
          steps: [{name: db, restore: {source: db1/main, agent: db1, to: /srv/pg}}]\n",
     );
     let _ = cluster.ctl(["plan", "drill", "shop"]).ok();
+    // Its follower fails, which is enough for a sample of each metric.
+    cluster.apply_redis("db1/cache", "continuous: true");
     let config = cluster.controller_config();
     fs::write(
         &config,
@@ -122,9 +124,17 @@ fn metrics_are_current() {
             "member_up",
             "source_overdue_seconds",
             "source_recovery_limited",
+            "source_stream_up",
         ],
     );
-    let agent = scrape(agent, &["agent_jobs_ended_total", "agent_wal_ready_bytes"]);
+    let agent = scrape(
+        agent,
+        &[
+            "agent_jobs_ended_total",
+            "agent_stream_failures_total",
+            "agent_wal_ready_bytes",
+        ],
+    );
     let text = format!(
         "## Controller\n\n{}\n## Agent\n\n{}",
         metric_table(&controller),

@@ -8,8 +8,8 @@ use crate::{
     error::{Result, fault, invalid, lift_display},
     output::{self, Format, Row},
     rows::{
-        AgentRow, JobRow, JournalDescription, MemberRow, ScheduleRow, SnapshotRow, StreamDescription, TaskRow, TimelineRow,
-        VaultRow,
+        AgentRow, JobRow, JournalDescription, MemberRow, ScheduleRow, SnapshotRow, StreamDescription,
+        TaskRow, TimelineRow, VaultRow,
     },
     selector::resolve_id,
 };

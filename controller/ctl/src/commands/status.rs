@@ -373,7 +373,10 @@ fn text(s: &Status, is_wide: bool) -> String {
     let shown = if is_wide { usize::MAX } else { STREAMS_SHOWN };
     text.extend(s.streams.iter().take(shown).map(StreamRow::line));
     if s.streams.len() > shown {
-        text.push_str(&format!("stream     and {} more; see -o wide\n", s.streams.len() - shown));
+        text.push_str(&format!(
+            "stream     and {} more; see -o wide\n",
+            s.streams.len() - shown
+        ));
     }
     text.push_str(&format!(
         "agents     {} of {} connected\n\
@@ -403,7 +406,9 @@ fn text(s: &Status, is_wide: bool) -> String {
             text.push_str(&format!("{state:<10} {source}{reason}\n"));
         }
         let is_listed = |found: &&Recoverable| {
-            s.streams.iter().any(|stream| stream.source == found.source && stream.kind != "postgres")
+            s.streams
+                .iter()
+                .any(|stream| stream.source == found.source && stream.kind != "postgres")
         };
         for found in s.recoverable.iter().filter(|found| !is_listed(found)) {
             text.push_str(&format!("postgres   {}: {}\n", found.source, found.text));

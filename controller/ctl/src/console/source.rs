@@ -57,10 +57,16 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
     let recoverable = known.and_then(|status| status.recoverable.iter().find(|found| found.source == text));
     let until = recoverable.and_then(|found| format::millis(found.until.as_deref()?));
     let now = known.map_or_else(format::now, |status| status.now_millis);
-    let (archive, streams) = archived.as_ref().ok().map(|(archive, streams)| (archive, streams.as_ref())).unzip();
+    let (archive, streams) = archived
+        .as_ref()
+        .ok()
+        .map(|(archive, streams)| (archive, streams.as_ref()))
+        .unzip();
     let streams = streams.flatten();
     let timeline = Timeline::new(&snapshots, archive.unwrap_or(&Archive::default()), until, now);
-    let periods = streams.iter().flat_map(|streams| streams.periods.iter().rev().take(PERIODS_SHOWN));
+    let periods = streams
+        .iter()
+        .flat_map(|streams| streams.periods.iter().rev().take(PERIODS_SHOWN));
     let periods = Value::from(Serde(periods.collect::<Vec<_>>()));
     let streams = Value::from(Serde(streams));
 
@@ -166,7 +172,11 @@ async fn archived(cluster: &Cluster, source: &SourceRow) -> Result<(Archive, Opt
     let summary = holdfast_client::journal::journal_summary(cluster, &source.name).await?;
     let streams = StreamDescription::of(&summary);
     if let Some(coverage) = &summary.coverage {
-        archive.streamed = coverage.periods.iter().map(|period| (period.from, period.to)).collect();
+        archive.streamed = coverage
+            .periods
+            .iter()
+            .map(|period| (period.from, period.to))
+            .collect();
         archive.gaps = coverage.gaps.iter().map(|gap| (gap.from, gap.to)).collect();
     }
     if streams.as_ref().is_none_or(StreamDescription::is_wal) {

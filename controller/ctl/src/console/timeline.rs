@@ -68,7 +68,10 @@ impl Timeline {
         let drawn = &snapshots[..snapshots.len().min(MARKS_MAX)];
         let times = || drawn.iter().map(|snapshot| snapshot.finished_millis);
         let first_period = archive.streamed.first().map(|(from, _)| *from);
-        let axis = Axis::new(times().min().or(first_period).unwrap_or(now), times().fold(now, u64::max));
+        let axis = Axis::new(
+            times().min().or(first_period).unwrap_or(now),
+            times().fold(now, u64::max),
+        );
         let band = |(from, to): Period| Band {
             x: axis.x(from),
             // Wide enough to be seen.
@@ -80,7 +83,12 @@ impl Timeline {
         let replayed = base.map(|base| base.finished_millis).zip(until);
         let replayed = replayed.filter(|(from, to)| archive.wal.is_some() && from <= to);
         let bands = |periods: &[Period]| -> Vec<Band> {
-            periods.iter().copied().filter(|(_, to)| axis.x(*to) > 0.0).map(band).collect()
+            periods
+                .iter()
+                .copied()
+                .filter(|(_, to)| axis.x(*to) > 0.0)
+                .map(band)
+                .collect()
         };
         let marks = drawn.iter().rev().map(|snapshot| Mark {
             x: axis.x(snapshot.finished_millis),
@@ -94,7 +102,11 @@ impl Timeline {
             marks: marks.collect(),
             omitted: snapshots.len() - drawn.len(),
             archived: bands(archive.wal.as_deref().unwrap_or_default()),
-            recoverable: replayed.map(band).into_iter().chain(bands(&archive.streamed)).collect(),
+            recoverable: replayed
+                .map(band)
+                .into_iter()
+                .chain(bands(&archive.streamed))
+                .collect(),
             gaps: bands(&archive.gaps),
         }
     }

@@ -67,7 +67,10 @@ impl StreamRow {
             0 => "nothing is recoverable yet".into(),
             until => format!("recoverable until {}", short_time(until)),
         };
-        format!("stream     {}: {}{mode}{backlog}; {reach}\n", self.source, self.state)
+        format!(
+            "stream     {}: {}{mode}{backlog}; {reach}\n",
+            self.source, self.state
+        )
     }
 }
 
@@ -94,8 +97,14 @@ impl PeriodRow {
             reason,
             millis: (from, to),
         };
-        let periods = coverage.periods.iter().map(|period| row("recoverable", period.from, period.to, None));
-        let gaps = coverage.gaps.iter().map(|gap| row("gap", gap.from, gap.to, Some(gap.reason.clone())));
+        let periods = coverage
+            .periods
+            .iter()
+            .map(|period| row("recoverable", period.from, period.to, None));
+        let gaps = coverage
+            .gaps
+            .iter()
+            .map(|gap| row("gap", gap.from, gap.to, Some(gap.reason.clone())));
         let mut rows: Vec<Self> = periods.chain(gaps).collect();
         rows.sort_by_key(|row| row.millis);
         rows
@@ -151,6 +160,8 @@ impl StreamDescription {
 
     /// Whether the journal also has WAL files.
     pub(crate) fn is_wal(&self) -> bool {
-        self.stream.as_ref().is_some_and(|stream| stream.kind == "postgres")
+        self.stream
+            .as_ref()
+            .is_some_and(|stream| stream.kind == "postgres")
     }
 }

@@ -27,6 +27,7 @@ mod protection;
 mod requests;
 mod restores;
 mod roster;
+mod streams;
 mod test_restores;
 mod tokens;
 
