@@ -443,6 +443,10 @@ run_tests() {
     need_pgbouncer
     need_redis
     need sqlite3 sqlite3
+    need logrotate logrotate
+    need zstd zstd
+    need xz xz-utils
+    need /lib/systemd/systemd-journal-remote systemd-journal-remote
     if [ "$mode" = long ]; then
         # Unlike mariadb-server, these packages install no system service.
         need /usr/sbin/mariadbd mariadb-server-core

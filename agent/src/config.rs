@@ -5,7 +5,7 @@ use crate::{
     engine::Levels,
     error::{AgentError, Result},
     postgres::ClusterConfig,
-    sources::{CommandConfig, HooksConfig},
+    sources::{CommandConfig, HooksConfig, JournaldConfig},
 };
 use holdfast_core::{Name, limits::SEGMENT_CHUNKS_MAX};
 use holdfast_net::{client::with_port, settings, telemetry::TelemetryConfig};
@@ -78,6 +78,9 @@ pub struct Config {
     /// Kubernetes clusters that may be backed up, by name.
     #[serde(default)]
     pub kubernetes: BTreeMap<Name, holdfast_kubernetes::ClusterConfig>,
+    /// Whether log sources may read the systemd journal, and from where.
+    #[serde(default)]
+    pub journald: JournaldConfig,
     /// Where servers on this host push and fetch their WAL; nowhere unless named.
     pub socket: Option<PathBuf>,
     /// Logs, traces, metrics.
@@ -181,6 +184,7 @@ impl Config {
             .chain(&self.restore_targets)
             .chain([&self.state_dir])
             .chain(&self.socket)
+            .chain(&self.journald.directory)
             .chain(&self.scratch);
         if let Some(relative) = dirs.into_iter().find(|path| !path.is_absolute()) {
             return Err(format!("{} is not an absolute path", relative.display()));

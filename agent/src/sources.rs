@@ -7,6 +7,7 @@ mod git;
 pub(crate) mod hooks;
 mod interface;
 mod kubernetes;
+mod logs;
 mod postgres;
 mod postgres_dump;
 mod redis;
@@ -15,6 +16,7 @@ mod writer;
 pub(crate) use command::config::check_environment;
 pub use command::config::{CommandConfig, HooksConfig, Interval};
 pub use interface::{Capture, Follower, SourceKind};
+pub use logs::JournaldConfig;
 pub use writer::SnapshotWriter;
 
 use crate::{
@@ -77,6 +79,7 @@ pub(crate) fn open(work: Work) -> Result<Box<dyn SourceKind>> {
             holdfast_restore::git::KIND => Box::new(git::Git(parse(&spec.settings)?)),
             holdfast_restore::command::KIND => Box::new(command::Command::new(parse(&spec.settings)?)),
             holdfast_redis::KIND => Box::new(redis::Redis(parse(&spec.settings)?)),
+            holdfast_logs::KIND => Box::new(logs::Logs::new(parse(&spec.settings)?)?),
             holdfast_dump::KIND => Box::new(postgres_dump::PostgresDump(parse(&spec.settings)?)),
             holdfast_kubernetes::KIND => Box::new(kubernetes::Kubernetes(parse(&spec.settings)?)),
             kind => return Err(unsupported(kind)),

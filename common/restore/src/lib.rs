@@ -29,6 +29,7 @@ pub mod git;
 mod journal;
 pub mod kubernetes;
 pub mod latest;
+pub mod logs;
 mod path;
 pub mod pattern;
 mod place;

@@ -12,6 +12,7 @@ mod forced;
 mod groups;
 mod keys;
 mod kubernetes;
+mod logs;
 mod members;
 mod plan;
 mod restore;
@@ -30,6 +31,7 @@ pub(crate) use fleet::{AddressCommand, DeleteKind};
 pub(crate) use forced::{ForceArgs, FormerMemberArgs};
 pub(crate) use keys::{KeyArgs, KeyCommand};
 pub(crate) use kubernetes::{ExistingPolicy, KubernetesArgs};
+pub(crate) use logs::{LogFormat, LogsArgs};
 pub(crate) use members::{AddMembersArgs, ClusterCommand};
 pub(crate) use plan::{FollowArgs, PlanCommand, RunPlanArgs};
 pub(crate) use restore::{
@@ -172,6 +174,11 @@ pub(crate) enum Command {
         /// File within the snapshot.
         path: OsString,
     },
+    /// Print the lines of a log source, or write them to files.
+    ///
+    /// Gaps are reported on standard error. Exits with 3 if lines of the requested range may be missing.
+    #[command(after_help = examples::LOGS)]
+    Logs(LogsArgs),
     /// Check stored data for corruption, or test a restore.
     ///
     /// By default, checks that the stored objects are complete. Exits with 4 if problems are found.

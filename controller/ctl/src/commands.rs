@@ -24,6 +24,7 @@ mod init;
 pub(crate) mod job;
 mod journal;
 mod key;
+mod logs;
 mod manual;
 mod members;
 mod notify;
@@ -84,7 +85,16 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Recover(args) if args.rebuild.rebuild => {
             recover::rebuild::run(context::directory(config_dir)?, &args).await
         }
+        Command::Recover(args)
+            if args
+                .snapshot
+                .as_ref()
+                .is_some_and(|text| text.parse::<SourceRef>().is_ok()) =>
+        {
+            logs::recover(&args).await
+        }
         Command::Recover(args) => recover::run(&args).await,
+        Command::Logs(args) if args.from.is_some() => logs::run_from_store(&args).await,
         Command::Completion { shell } => manual::completion(shell),
         Command::Man(args) => manual::man(&args),
 
@@ -154,6 +164,9 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         // What is written wrong is said before anyone is asked.
         Command::Restore(mut args) => {
             let (cluster, address) = locate(config_dir, &args.source).await?;
+            if logs::is_log_source(&cluster, &address.source).await {
+                return logs::restore(&cluster, &address, &args).await;
+            }
             restore::run(&cluster, address, &mut args).await
         }
         Command::Ls {
@@ -165,6 +178,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             let (cluster, address) = locate(config_dir, &source).await?;
             browse::ls(&cluster, &address, path.as_deref(), recursive, output.output).await
         }
+        Command::Logs(args) => logs::run(&connect(config_dir).await?, &args).await,
         Command::Find(args) => find::run(&connect(config_dir).await?, &args).await,
         Command::Cat { source, path } => {
             let (cluster, address) = locate(config_dir, &source).await?;

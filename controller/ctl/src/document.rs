@@ -56,6 +56,9 @@ pub struct SourceDocument {
     /// A Kubernetes source's settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     kubernetes: Option<holdfast_kubernetes::Settings>,
+    /// A log source's settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    logs: Option<holdfast_logs::Settings>,
     /// Resource limits for its jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
@@ -88,6 +91,8 @@ struct Spec {
     git: Option<holdfast_restore::git::Settings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     kubernetes: Option<holdfast_kubernetes::Settings>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    logs: Option<holdfast_logs::Settings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
 }
@@ -128,6 +133,7 @@ enum Protected<'d> {
     Redis(&'d holdfast_redis::Settings),
     Git(&'d holdfast_restore::git::Settings),
     Kubernetes(&'d holdfast_kubernetes::Settings),
+    Logs(&'d holdfast_logs::Settings),
 }
 
 impl SourceDocument {
@@ -156,17 +162,19 @@ impl SourceDocument {
             below
                 .and_then(|spec| spec.kubernetes.as_ref())
                 .map(Protected::Kubernetes),
+            self.logs.as_ref().map(Protected::Logs),
+            below.and_then(|spec| spec.logs.as_ref()).map(Protected::Logs),
         ];
         let mut found = all.into_iter().flatten();
         match (found.next(), found.next()) {
             (Some(protected), None) => Ok(protected),
             (None, _) => Err(
-                invalid(format!("source {}: one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes` and `command` is required", self.name)).with_hint(
+                invalid(format!("source {}: one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes`, `logs` and `command` is required", self.name)).with_hint(
                     "add, for example, `files: {roots: [/srv/uploads]}`, `postgres: {}` or `redis: {}`",
                 ),
             ),
             (Some(_), Some(_)) => Err(invalid(format!(
-                "source {}: only one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes` and `command` may be set, and only once, at the top level or under `spec`",
+                "source {}: only one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes`, `logs` and `command` may be set, and only once, at the top level or under `spec`",
                 self.name
             ))
             .with_hint("a host can have several sources; write one document for each")),
@@ -220,6 +228,12 @@ impl SourceDocument {
                     .and_then(|()| serde_json::to_string(settings).map_err(lift_display))?,
                 members: Vec::new(),
                 journal: if settings.continuous { "continuous" } else { "" }.into(),
+            }),
+            Protected::Logs(settings) => SourceSpec::Other(v1::SourceSpec {
+                kind: holdfast_logs::KIND.into(),
+                settings: serde_json::to_string(settings).map_err(lift_display)?,
+                members: Vec::new(),
+                journal: "only".into(),
             }),
             Protected::Git(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_restore::git::KIND.into(),
@@ -278,6 +292,7 @@ impl SourceDocument {
             redis: None,
             git: None,
             kubernetes: None,
+            logs: None,
             limits: self.limits()?.cloned(),
             policy: self.policy.clone(),
             spec: None,
@@ -290,6 +305,7 @@ impl SourceDocument {
             Protected::Redis(settings) => normal.redis = Some(settings.clone()),
             Protected::Git(settings) => normal.git = Some(settings.clone()),
             Protected::Kubernetes(settings) => normal.kubernetes = Some(settings.clone()),
+            Protected::Logs(settings) => normal.logs = Some(settings.clone()),
         }
         Ok(normal)
     }
@@ -331,6 +347,11 @@ impl SourceDocument {
             settings
                 .check()
                 .map_err(|error| invalid(format!("source {}: {error}", self.name)))?;
+        }
+        if let Protected::Logs(settings) = self.protected()? {
+            settings
+                .check()
+                .map_err(|why| invalid(format!("source {}: {why}", self.name)))?;
         }
         self.wire_limits().map(|_| ())
     }

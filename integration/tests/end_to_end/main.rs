@@ -35,6 +35,7 @@ mod kill_everywhere;
 mod kubernetes;
 mod limits_hold;
 mod lines_break;
+mod logs;
 mod memory_bound;
 mod metrics;
 mod no_secret_leaks;

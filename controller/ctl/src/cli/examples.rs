@@ -171,6 +171,13 @@ examples! {
         "# Recreate a lost context",
         "holdfastctl admin renew --kit kit.txt --address ctl1.example.com --admin admin",
     ]
+    LOGS: [
+        "holdfastctl logs web1/logs --since 2h --file access.log",
+        "holdfastctl logs web1/logs --since 2027-03-01T12:00Z --until 2027-03-01T13:00Z",
+        "holdfastctl logs web1/logs --since 7d --to /tmp/logs",
+        "# Without a controller",
+        "holdfastctl logs web1/logs --from /mnt/store --kit kit.txt",
+    ]
     RECOVER: [
         "holdfastctl recover --from /mnt/store --kit kit.txt --list",
         "holdfastctl recover --from /mnt/store --kit kit.txt SNAPSHOT --to /restored",

@@ -6,7 +6,10 @@ use clap::Command;
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Setup commands", &["setup", "init", "token", "apply", "delete"]),
     ("Backup commands", &["backup", "check", "job", "journal"]),
-    ("Restore commands", &["restore", "ls", "find", "cat", "diff"]),
+    (
+        "Restore commands",
+        &["restore", "ls", "find", "cat", "diff", "logs"],
+    ),
     (
         "Monitoring commands",
         &[

@@ -285,7 +285,7 @@ pub(crate) struct RecoverArgs {
     pub(crate) list: bool,
     #[command(flatten)]
     pub(crate) rebuild: super::disaster::RebuildArgs,
-    /// Snapshot to restore.
+    /// Snapshot to restore, or AGENT/SOURCE of a log source.
     #[arg(required_unless_present_any = ["list", "rebuild"], requires = "destination")]
     pub(crate) snapshot: Option<String>,
     /// Directory to restore to.

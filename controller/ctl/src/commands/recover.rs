@@ -22,6 +22,7 @@ use holdfast_restore::{
 use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError, is_world_accessible, marker_hint};
 use serde::Serialize;
 use std::{
+    collections::BTreeSet,
     io::IsTerminal as _,
     path::{Path, PathBuf},
     sync::Arc,
@@ -247,7 +248,7 @@ async fn read(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Recovery> {
     Ok(recovery)
 }
 
-async fn open_store(args: &RecoverArgs, kit: &RecoveryKit) -> Result<Arc<dyn Store>> {
+pub(super) async fn open_store(args: &RecoverArgs, kit: &RecoveryKit) -> Result<Arc<dyn Store>> {
     let Some(file) = &args.credentials else {
         return open_directory(&args.from);
     };
@@ -280,6 +281,16 @@ async fn list(recovery: &Recovery, format: Format) -> Result<()> {
         row.incomplete = gaps.as_ref().is_ok_and(|gaps| gaps.incomplete.contains(&row.id));
     }
     output::print(&output::rows(&rows, format)?)?;
+    let with_snapshots = |source: &SourceRef| rows.iter().any(|row| row.source == *source);
+    let journals = recovery.journals().into_iter().map(|journal| journal.source);
+    for source in journals
+        .filter(|source| !with_snapshots(source))
+        .collect::<BTreeSet<_>>()
+    {
+        message!(
+            "note: {source} has a journal and no snapshots; to recover a log source, specify it instead of a snapshot"
+        );
+    }
     // Scripts hear nothing of a store that is whole.
     let is_whole = gaps.as_ref().is_ok_and(|gaps| *gaps == Default::default());
     if let Some(at) = recovery

@@ -15,7 +15,7 @@ use serde::Serialize;
 pub(crate) struct SourceRow {
     pub(crate) name: SourceRef,
     /// For example `files`, `postgres` or `redis`.
-    kind: String,
+    pub(crate) kind: String,
     /// Agents that back it up and archive for it beside its own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     members: Vec<String>,

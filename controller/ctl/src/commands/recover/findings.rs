@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 /// Warnings of one kind that are printed.
 const WARNINGS_MAX: usize = 20;
 
-pub(super) fn warn_refused(refused: &[Refused]) {
+pub(in super::super) fn warn_refused(refused: &[Refused]) {
     warn(
         refused
             .iter()

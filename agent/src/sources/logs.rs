@@ -1,0 +1,55 @@
+//! The source kind `logs`, which has a journal and no snapshots.
+
+mod check;
+mod decoder;
+mod disk;
+mod follower;
+mod journald;
+mod scan;
+
+pub use journald::JournaldConfig;
+
+use super::{
+    Follower,
+    interface::{Capture, SourceKind},
+    writer::blocking,
+};
+use crate::{
+    error::{AgentError, Result},
+    jobs::JobContext,
+};
+use async_trait::async_trait;
+use holdfast_core::SourceRef;
+use holdfast_logs::Settings;
+use holdfast_proto::v1::CheckFinding;
+
+pub(super) struct Logs(Settings);
+
+impl Logs {
+    pub(super) fn new(settings: Settings) -> Result<Self> {
+        settings.check().map_err(AgentError::Invalid)?;
+        Ok(Self(settings))
+    }
+}
+
+#[async_trait]
+impl SourceKind for Logs {
+    async fn prepare(&self, _: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
+        Err(AgentError::Invalid(format!(
+            "{source} is stored continuously and has no snapshots; read it with `holdfastctl logs {source}`"
+        )))
+    }
+
+    async fn check(&self, context: &JobContext, _: &SourceRef) -> Result<Vec<CheckFinding>> {
+        let scanner = scan::Scanner::new(&self.0, &context.config, context.state.dir());
+        let mut findings = blocking(move || Ok(check::files(&scanner))).await?;
+        if self.0.journald.is_some() {
+            findings.extend(check::journal(&context.config.journald).await);
+        }
+        Ok(findings)
+    }
+
+    fn follower(&self) -> Option<Box<dyn Follower>> {
+        Some(Box::new(follower::LogFollower(self.0.clone())))
+    }
+}

@@ -1,0 +1,190 @@
+//! The tracker's access to real files. Recent files stay open, so that they can be finished after their deletion.
+
+use super::{
+    decoder::Decoder,
+    scan::{Scan, Scanner, describe, is_missing},
+};
+use holdfast_logs::{Encoding, File, FileKey, Files, ReadError, Role, SETTLE_TIME, Stamp};
+use holdfast_restore::shown;
+use std::{
+    collections::HashMap,
+    fs, io,
+    os::unix::fs::FileExt as _,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+use tokio_util::sync::CancellationToken;
+
+/// The longest time for which a deleted file stays open and occupies its space.
+pub(super) const HOLD_MAX: Duration = Duration::from_secs(300);
+/// Most files that stay open. Others are opened for each read.
+const OPEN_MAX: usize = 256;
+/// A read of at most this length only identifies a file, and does not replace the current decoder.
+const PROBE_MAX: usize = 4096;
+
+struct Held {
+    file: fs::File,
+    log: Vec<u8>,
+    name: Vec<u8>,
+    detached_at: Option<Instant>,
+}
+
+pub(super) struct Disk {
+    scanner: Scanner,
+    stop: CancellationToken,
+    paths: HashMap<FileKey, PathBuf>,
+    held: HashMap<FileKey, Held>,
+    decoder: Option<Decoder>,
+}
+
+impl Disk {
+    pub fn new(scanner: Scanner, stop: CancellationToken) -> Self {
+        Self {
+            scanner,
+            stop,
+            paths: HashMap::new(),
+            held: HashMap::new(),
+            decoder: None,
+        }
+    }
+
+    /// Lists the files, including open ones without a name. Also returns the logs of which a file was closed while in use.
+    pub fn scan(&mut self, is_followed: &dyn Fn(&[u8]) -> bool) -> (Scan, Vec<Vec<u8>>) {
+        let mut scan = self.scanner.scan(is_followed);
+        self.paths = std::mem::take(&mut scan.paths);
+        let is_listed = |stamp: Stamp| {
+            scan.listing
+                .logs
+                .values()
+                .flatten()
+                .any(|file| file.stamp == stamp)
+        };
+        self.decoder = self.decoder.take().filter(|decoder| is_listed(decoder.stamp));
+        let mut abandoned = Vec::new();
+        self.held.retain(|key, held| {
+            if self.paths.contains_key(key) {
+                held.detached_at = None;
+                return true;
+            }
+            let Ok(metadata) = held.file.metadata() else {
+                return false;
+            };
+            let file = describe(held.name.clone(), Role::Detached, &metadata);
+            if held.detached_at.get_or_insert_with(Instant::now).elapsed() >= HOLD_MAX {
+                abandoned.extend((file.idle < SETTLE_TIME).then(|| held.log.clone()));
+                return false;
+            }
+            scan.listing.logs.entry(held.log.clone()).or_default().push(file);
+            true
+        });
+        (scan, abandoned)
+    }
+
+    /// Closes every file.
+    pub fn release_all(&mut self) {
+        self.held.clear();
+        self.decoder = None;
+    }
+
+    fn open(&self, file: &File) -> Result<fs::File, ReadError> {
+        let path = self.paths.get(&file.key).ok_or(ReadError::Changed)?;
+        let opened = self.scanner.open(path).map_err(|error| {
+            if is_missing(&error) {
+                ReadError::Changed
+            } else {
+                ReadError::Failed(error.to_string())
+            }
+        })?;
+        let metadata = opened.metadata().map_err(failed(file))?;
+        let found = describe(Vec::new(), file.role, &metadata);
+        if (found.key, found.stamp.inode) != (file.key, file.stamp.inode) {
+            return Err(ReadError::Changed);
+        }
+        Ok(opened)
+    }
+
+    fn with_plain<T>(
+        &self,
+        file: &File,
+        work: impl FnOnce(&fs::File) -> io::Result<T>,
+    ) -> Result<T, ReadError> {
+        match self.held.get(&file.key) {
+            Some(held) => work(&held.file).map_err(failed(file)),
+            None => work(&self.open(file)?).map_err(failed(file)),
+        }
+    }
+
+    fn decode(&self, file: &File) -> Result<Decoder, ReadError> {
+        Decoder::new(self.open(file)?, file.encoding, file.stamp, self.stop.clone()).map_err(failed(file))
+    }
+}
+
+impl Files for Disk {
+    fn read(&mut self, file: &File, offset: u64, len: usize) -> Result<Vec<u8>, ReadError> {
+        if file.encoding == Encoding::Plain {
+            return self.with_plain(file, |opened| read_at(opened, offset, len));
+        }
+        let current = self
+            .decoder
+            .take_if(|decoder| decoder.stamp == file.stamp && decoder.start <= offset);
+        let is_kept = current.is_some() || len > PROBE_MAX;
+        let mut decoder = match current {
+            Some(decoder) => decoder,
+            None => self.decode(file)?,
+        };
+        let bytes = decoder.read_at(offset, len).map_err(failed(file))?;
+        if is_kept && bytes.len() == len {
+            self.decoder = Some(decoder);
+        }
+        Ok(bytes)
+    }
+
+    fn content_len(&mut self, file: &File) -> Result<u64, ReadError> {
+        if file.encoding == Encoding::Plain {
+            return self.with_plain(file, |opened| Ok(opened.metadata()?.len()));
+        }
+        self.decode(file)?.content_len().map_err(failed(file))
+    }
+
+    fn hold(&mut self, log: &[u8], file: &File) {
+        if let Some(held) = self.held.get_mut(&file.key) {
+            log.clone_into(&mut held.log);
+        } else if self.held.len() < OPEN_MAX
+            && let Ok(opened) = self.open(file)
+        {
+            let held = Held {
+                file: opened,
+                log: log.to_vec(),
+                name: file.name.clone(),
+                detached_at: None,
+            };
+            self.held.insert(file.key, held);
+        }
+    }
+
+    fn release(&mut self, file: &File) {
+        self.held.remove(&file.key);
+    }
+}
+
+fn read_at(file: &fs::File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+    let (mut buffer, mut filled) = (vec![0; len], 0);
+    while filled < len {
+        match file.read_at(&mut buffer[filled..], offset + filled as u64) {
+            Ok(0) => break,
+            Ok(count) => filled += count,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    buffer.truncate(filled);
+    Ok(buffer)
+}
+
+/// Errors that do not come from the operating system come from a decoder.
+fn failed(file: &File) -> impl FnOnce(io::Error) -> ReadError {
+    move |error| match error.raw_os_error() {
+        Some(_) => ReadError::Failed(format!("read {}: {error}", shown(&file.name))),
+        None => ReadError::Damaged,
+    }
+}

@@ -1,0 +1,218 @@
+//! Appends new log data to the source's stream, each record together with the positions after it.
+
+use super::{
+    super::{Follower, writer::blocking},
+    disk::{Disk, HOLD_MAX},
+    journald::Journal,
+    scan::Scanner,
+};
+use crate::{
+    error::{AgentError, Result},
+    follow::{FollowerContext, FollowerState, Gap},
+    journal::{StreamWriter, WriterOptions},
+};
+use async_trait::async_trait;
+use holdfast_core::{StreamId, StreamPosition, UnixMillis, count_of};
+use holdfast_logs::{Event, FILES_MAX, FormatError, GapReason, PAUSE_MIN_MS, Round, Settings, Tracker};
+use holdfast_restore::shown;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until, timeout};
+
+/// How often the files are checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time that the journal gets between two rounds while files have a backlog.
+const BUSY_INTERVAL: Duration = Duration::from_millis(2);
+/// How often positions are stored that changed without new data.
+const CURSOR_INTERVAL: Duration = Duration::from_secs(5);
+/// Most gaps of one round that are reported to the controllers. The stream records all of them.
+const REPORTED_GAPS_MAX: usize = 8;
+
+pub(super) struct LogFollower(pub Settings);
+
+#[async_trait]
+impl Follower for LogFollower {
+    async fn run(&self, context: &FollowerContext) -> Result<()> {
+        tokio::select! {
+            biased;
+            () = context.stop.cancelled() => Ok(()),
+            result = self.open_and_follow(context) => result,
+        }
+    }
+}
+
+impl LogFollower {
+    async fn open_and_follow(&self, context: &FollowerContext) -> Result<()> {
+        let options = WriterOptions {
+            take_over: true,
+            ..WriterOptions::default()
+        };
+        let (writer, resume) = context.open_writer(options).await?;
+        if resume.is_none() {
+            let stream = StreamId(writer.now());
+            writer.switch(StreamPosition { stream, offset: 0 }, None).await?;
+        }
+        let (cursor, time) = resume
+            .map(|resume| (resume.cursor, resume.time))
+            .unwrap_or_default();
+        let scanner = Scanner::new(&self.0, &context.config, context.state.dir());
+        let mut tracker = Tracker::resume(&cursor, time).map_err(unreadable)?;
+        tracker.retain(|log| scanner.selects(log));
+        let journald = self.0.journald.as_ref();
+        let mut session = Session {
+            context,
+            writer: writer.clone(),
+            journal: journald.map(|settings| Journal::new(settings, &context.config.journald)),
+            cursor,
+            cursor_at: Instant::now(),
+        };
+        let disk = Disk::new(scanner, context.stop.clone());
+        tokio::select! {
+            error = writer.failed() => Err(error),
+            result = session.follow(tracker, disk, time) => result,
+        }
+    }
+}
+
+struct Session<'a> {
+    context: &'a FollowerContext,
+    writer: StreamWriter,
+    journal: Option<Journal>,
+    /// The cursor that was appended last, and when.
+    cursor: Vec<u8>,
+    cursor_at: Instant,
+}
+
+impl Session<'_> {
+    /// `stopped_at` is the time of the stream's last record, or 0.
+    async fn follow(&mut self, mut tracker: Tracker, mut disk: Disk, stopped_at: UnixMillis) -> Result<()> {
+        let (mut previous, mut journal_read_at) = (None, stopped_at);
+        loop {
+            let now = self.writer.now();
+            let mut round = Round::default();
+            let since = previous.unwrap_or(stopped_at);
+            if since > 0 && (previous.is_none() || now.saturating_sub(since) >= PAUSE_MIN_MS) {
+                Event::Resumed { since }.encode(&mut round.record);
+            }
+            previous = Some(now);
+            let (mut problems, mut warnings);
+            (tracker, disk, round, problems, warnings) = blocking(move || {
+                let (scan, abandoned) = disk.scan(&|log| tracker.follows(log));
+                for log in abandoned {
+                    round.add_gap(&log, GapReason::Abandoned, since);
+                }
+                tracker.advance(&mut disk, &scan.listing, now, &mut round);
+                Ok((tracker, disk, round, scan.problems, scan.warnings))
+            })
+            .await?;
+            self.store(&round, &tracker, &mut disk).await?;
+            problems.append(&mut round.errors);
+            if round.refused > 0 {
+                problems.push(format!(
+                    "skipped {} because a source can follow at most {FILES_MAX}; split the source",
+                    count_of(round.refused, "file")
+                ));
+            }
+
+            let deadline = Instant::now()
+                + if round.has_more {
+                    BUSY_INTERVAL
+                } else {
+                    POLL_INTERVAL
+                };
+            let mut is_behind = round.has_more;
+            if let Some(journal) = &mut self.journal {
+                let entries = journal
+                    .collect(&mut tracker.journal_cursor, journal_read_at, deadline)
+                    .await;
+                problems.extend(journal.problem.clone());
+                warnings.extend(journal.warning());
+                if !entries.record.is_empty() {
+                    journal_read_at = now;
+                }
+                is_behind |= entries.has_more;
+                self.store(&entries, &tracker, &mut disk).await?;
+            }
+            if !is_behind && problems.is_empty() {
+                self.writer.heartbeat_at(now);
+            }
+            let journal = if self.journal.is_some() {
+                " and the systemd journal"
+            } else {
+                ""
+            };
+            self.context.report(|report| {
+                report.state = FollowerState::Streaming;
+                report.lag_bytes = round.backlog;
+                report.detail = format!("{}{journal}", count_of(tracker.log_count(), "log"));
+                (report.problems, report.warnings) = (problems, warnings);
+            });
+            if self.journal.is_none() {
+                sleep_until(deadline).await;
+            }
+        }
+    }
+
+    async fn store(&mut self, round: &Round, tracker: &Tracker, disk: &mut Disk) -> Result<()> {
+        if round.record.is_empty() && self.cursor_at.elapsed() < CURSOR_INTERVAL {
+            return Ok(());
+        }
+        self.report_gaps(round).await?;
+        let cursor = tracker.cursor().map_err(unreadable)?;
+        let has_moved = cursor != self.cursor;
+        let writer = self.writer.clone();
+        let append = async {
+            if !round.record.is_empty() {
+                writer
+                    .append(&round.record, has_moved.then_some(cursor.as_slice()))
+                    .await?;
+            } else if has_moved {
+                writer.set_cursor(&cursor).await?;
+            }
+            Ok::<(), AgentError>(())
+        };
+        {
+            let mut append = std::pin::pin!(append);
+            if let Ok(result) = timeout(HOLD_MAX, &mut append).await {
+                result?;
+            } else {
+                // The controllers are unreachable and the buffer is full. Deleted files must not fill the disk meanwhile.
+                disk.release_all();
+                self.journal.iter_mut().for_each(Journal::pause);
+                append.await?;
+            }
+        }
+        (self.cursor, self.cursor_at) = (cursor, Instant::now());
+        Ok(())
+    }
+
+    async fn report_gaps(&self, round: &Round) -> Result<()> {
+        let to = self.writer.now();
+        let losses = round
+            .gaps
+            .iter()
+            .filter(|gap| gap.reason.is_loss() && gap.reason != GapReason::Oversized);
+        let gaps: Vec<Gap> = losses
+            .take(REPORTED_GAPS_MAX)
+            .map(|gap| Gap {
+                from: if gap.since == 0 { to } else { gap.since },
+                to,
+                reason: format!("{}: {}", shown(&gap.log), gap.reason.description()),
+            })
+            .collect();
+        if gaps.is_empty() {
+            return Ok(());
+        }
+        let context = self.context.clone();
+        blocking(move || {
+            for gap in gaps {
+                context.report_gap(gap);
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+fn unreadable(error: FormatError) -> AgentError {
+    AgentError::Invalid(format!("{error}; upgrade the agent"))
+}

@@ -1,0 +1,227 @@
+//! Follows the systemd journal through `journalctl`.
+
+use holdfast_logs::{
+    Event, GapReason, JournaldSettings, Round,
+    journald::{self, Entry},
+};
+use holdfast_restore::logs::PathFilter;
+use parking_lot::Mutex;
+use serde::Deserialize;
+use std::{
+    io::{self, BufReader, Read as _},
+    path::PathBuf,
+    process::{Child, Command, Stdio},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until, timeout_at},
+};
+
+/// A record is finished at this length. One more entry still fits into 1 MiB.
+const RECORD_LEN: usize = 512 << 10;
+/// Entries between the reading thread and the follower, each of up to 256 KiB.
+const QUEUE_LEN: usize = 16;
+/// The longest cursor that is accepted. journald's have about 130 bytes.
+const CURSOR_MAX: usize = 1024;
+/// Most bytes that are kept of the messages of `journalctl`.
+pub(super) const STDERR_MAX: usize = 500;
+/// The pause before `journalctl` is started again.
+const RESTART_DELAY: Duration = Duration::from_secs(5);
+
+pub(super) const NOT_ALLOWED: &str = "reading the systemd journal is not allowed on this host; set `allow = true` under [journald] in agent.toml";
+
+/// The `[journald]` section of `agent.toml`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct JournaldConfig {
+    /// Whether log sources may read the journal.
+    pub allow: bool,
+    /// A directory of journal files to read instead of the system's journal.
+    pub directory: Option<PathBuf>,
+}
+
+impl JournaldConfig {
+    /// A `journalctl` command that exports every entry.
+    pub(super) fn command(&self) -> Command {
+        let mut command = Command::new("journalctl");
+        command
+            .env_clear()
+            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        // Without --merge, --follow shows only the current boot.
+        command.args(["--output=export", "--all", "--merge", "--no-pager"]);
+        if let Some(directory) = &self.directory {
+            command.arg("--directory").arg(directory);
+        }
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        command
+    }
+}
+
+pub(super) struct Journal {
+    config: JournaldConfig,
+    /// Units are filtered here, so that the cursor keeps moving while the selected units are silent.
+    units: PathFilter,
+    process: Option<Process>,
+    restart_at: Instant,
+    /// Why no entries are being read.
+    pub problem: Option<String>,
+}
+
+impl Journal {
+    pub fn new(settings: &JournaldSettings, config: &JournaldConfig) -> Self {
+        let patterns = settings.units.iter().map(|unit| {
+            let suffix = if unit.contains(['.', '*', '?']) {
+                ""
+            } else {
+                ".service"
+            };
+            format!("{}{suffix}", unit.replace('\\', "\\\\"))
+        });
+        let patterns: Vec<String> = patterns.collect();
+        Self {
+            config: config.clone(),
+            units: PathFilter::new(patterns.iter().map(String::as_bytes)),
+            process: None,
+            restart_at: Instant::now(),
+            problem: None,
+        }
+    }
+
+    /// What `journalctl` has printed on standard error, such as a lack of permissions.
+    pub fn warning(&self) -> Option<String> {
+        let text = self.process.as_ref()?.stderr.lock().clone();
+        (!text.is_empty()).then(|| format!("journalctl: {text}"))
+    }
+
+    /// Stops `journalctl`, which keeps deleted journal files open while its output is not read.
+    pub fn pause(&mut self) {
+        self.process = None;
+    }
+
+    /// Collects entries until the deadline or until the record is full, and advances the cursor past them.
+    ///
+    /// `since` is when the journal was last read.
+    pub async fn collect(&mut self, cursor: &mut Option<String>, since: u64, deadline: Instant) -> Round {
+        let mut round = Round::default();
+        if self.process.is_none() && Instant::now() >= self.restart_at {
+            let started = if self.config.allow {
+                Process::start(&self.config, cursor.clone())
+                    .map_err(|error| format!("cannot run journalctl: {error}"))
+            } else {
+                Err(NOT_ALLOWED.to_owned())
+            };
+            match started {
+                Ok(process) => self.process = Some(process),
+                Err(problem) => self.fail(problem),
+            }
+        }
+        while let Some(process) = &mut self.process {
+            let Ok(received) = timeout_at(deadline, process.entries.recv()).await else {
+                if process.started.elapsed() >= RESTART_DELAY {
+                    self.problem = None;
+                }
+                return round;
+            };
+            let next = received.as_ref().and_then(cursor_of);
+            let (Some(entry), Some(next)) = (received, next) else {
+                let problem = format!(
+                    "journalctl stopped or its output is invalid. {}",
+                    process.stderr.lock()
+                );
+                self.fail(problem);
+                break;
+            };
+            self.problem = None;
+            match process.first.take() {
+                Some(first) if first == next => continue,
+                Some(_) => round.add_gap(journald::NAME, GapReason::Vacuumed, since),
+                None => {}
+            }
+            *cursor = Some(next);
+            if self.units.is_empty() || journald::units(&entry.bytes).any(|unit| self.units.matches(unit)) {
+                Event::Journal(&entry.bytes).encode(&mut round.record);
+                if entry.is_shortened {
+                    round.add_gap(journald::NAME, GapReason::Oversized, since);
+                }
+            }
+            if round.record.len() >= RECORD_LEN || Instant::now() >= deadline {
+                round.has_more = !process.entries.is_empty() || round.record.len() >= RECORD_LEN;
+                return round;
+            }
+        }
+        sleep_until(deadline).await;
+        round
+    }
+
+    fn fail(&mut self, problem: String) {
+        self.process = None;
+        self.problem = Some(problem);
+        self.restart_at = Instant::now() + RESTART_DELAY;
+    }
+}
+
+fn cursor_of(entry: &Entry) -> Option<String> {
+    let cursor = journald::field(&entry.bytes, "__CURSOR").filter(|cursor| cursor.len() <= CURSOR_MAX)?;
+    String::from_utf8(cursor.to_vec()).ok()
+}
+
+/// A running `journalctl`. It is killed when this is dropped.
+struct Process {
+    child: Child,
+    started: Instant,
+    entries: mpsc::Receiver<Entry>,
+    stderr: Arc<Mutex<String>>,
+    /// The entry at which it was started. If another one comes first, entries were deleted.
+    first: Option<String>,
+}
+
+impl Process {
+    fn start(config: &JournaldConfig, cursor: Option<String>) -> io::Result<Self> {
+        let mut command = config.command();
+        command.args(["--follow", "--no-tail"]);
+        command.args(cursor.as_ref().map(|cursor| format!("--cursor={cursor}")));
+        let (sender, entries) = mpsc::channel(QUEUE_LEN);
+        let mut process = Self {
+            child: command.spawn()?,
+            started: Instant::now(),
+            entries,
+            stderr: Arc::default(),
+            first: cursor,
+        };
+        let (Some(stdout), Some(mut stderr)) = (process.child.stdout.take(), process.child.stderr.take())
+        else {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        };
+        let messages = Arc::clone(&process.stderr);
+        std::thread::Builder::new().spawn(move || {
+            let mut buffer = [0; STDERR_MAX];
+            while let Ok(len @ 1..) = stderr.read(&mut buffer) {
+                let mut messages = messages.lock();
+                if messages.len() < STDERR_MAX {
+                    messages.push_str(&String::from_utf8_lossy(&buffer[..len]).replace('\n', " "));
+                }
+            }
+        })?;
+        std::thread::Builder::new().spawn(move || {
+            let mut stdout = BufReader::new(stdout);
+            while let Ok(Some(entry)) = journald::read_entry(&mut stdout) {
+                if sender.blocking_send(entry).is_err() {
+                    break;
+                }
+            }
+        })?;
+        Ok(process)
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}

@@ -1,0 +1,363 @@
+//! Finds the files of a log source, and opens them within the limits of `agent.toml`.
+
+use crate::{
+    config::Config,
+    error::{AgentError, Result},
+    files::{is_pseudo, open_allowed},
+};
+use holdfast_core::{now, unix_millis};
+use holdfast_logs::{File, FileKey, Listing, Role, Settings, Stamp, names::log_name, names::split_encoding};
+use holdfast_restore::{
+    join_path,
+    logs::PathFilter,
+    names,
+    pattern::{Pattern, Reached, is_pattern},
+    shown,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    ffi::OsStr,
+    fs::{self, FileType, Metadata},
+    io,
+    os::{
+        fd::OwnedFd,
+        unix::{
+            ffi::{OsStrExt as _, OsStringExt as _},
+            fs::{DirEntryExt as _, MetadataExt as _},
+        },
+    },
+    path::{Path, PathBuf},
+    time::{Duration, UNIX_EPOCH},
+};
+
+/// Most directory entries that one scan reads.
+const ENTRIES_MAX: usize = 50_000;
+/// Most problems and most warnings of one scan.
+const MESSAGES_MAX: usize = 8;
+/// How often a directory that is changing is listed in one scan.
+const ATTEMPTS_MAX: usize = 3;
+
+/// The result of one scan.
+#[derive(Default)]
+pub(super) struct Scan {
+    pub listing: Listing,
+    /// Where the listed files are.
+    pub paths: HashMap<FileKey, PathBuf>,
+    /// Reasons why logs are not being stored.
+    pub problems: Vec<String>,
+    pub warnings: Vec<String>,
+    entries_read: usize,
+}
+
+impl Scan {
+    fn skip(&mut self, dir: &[u8], problem: Option<String>) {
+        self.listing.skipped.push(join_path(dir, b""));
+        if self.problems.len() < MESSAGES_MAX {
+            self.problems.extend(problem);
+        }
+    }
+
+    fn warn(&mut self, warning: String) {
+        if self.warnings.len() < MESSAGES_MAX {
+            self.warnings.push(warning);
+        }
+    }
+}
+
+/// The names in a directory, with their inode numbers and types.
+type Entries = BTreeMap<Vec<u8>, (u64, FileType)>;
+
+/// A directory's path as the patterns spell it, and its real path.
+type Directory = (Vec<u8>, PathBuf);
+
+/// A file that belongs to a log.
+struct Member {
+    name: Vec<u8>,
+    log: Vec<u8>,
+    metadata: Metadata,
+}
+
+pub(super) struct Scanner {
+    /// The directories in which the patterns begin.
+    roots: BTreeSet<Vec<u8>>,
+    patterns: Vec<Pattern>,
+    files: PathFilter,
+    exclude: PathFilter,
+    olddir: Option<PathBuf>,
+    allow: Vec<PathBuf>,
+    /// The agent's own state, which holds its keys.
+    state_dir: PathBuf,
+}
+
+impl Scanner {
+    pub fn new(settings: &Settings, config: &Config, state_dir: &Path) -> Self {
+        let files = || settings.files.iter().map(String::as_bytes);
+        let roots = files().map(|pattern| {
+            let mut parts = names(pattern);
+            parts.pop();
+            let fixed = parts.iter().take_while(|part| !is_pattern(part));
+            fixed.fold(b"/".to_vec(), |path, part| join_path(&path, part))
+        });
+        Self {
+            roots: roots.collect(),
+            patterns: files().map(Pattern::new).collect(),
+            files: PathFilter::new(files()),
+            exclude: PathFilter::new(settings.exclude.iter().map(String::as_bytes)),
+            olddir: settings.olddir.as_ref().map(PathBuf::from),
+            allow: config.allow.clone(),
+            state_dir: state_dir.canonicalize().unwrap_or_else(|_| state_dir.to_owned()),
+        }
+    }
+
+    /// Whether the settings include a log.
+    pub fn selects(&self, log: &[u8]) -> bool {
+        self.files.matches(log) && !self.exclude.matches(log)
+    }
+
+    /// Lists the files. `is_followed` tells whether a log's path is already known.
+    pub fn scan(&self, is_followed: &dyn Fn(&[u8]) -> bool) -> Scan {
+        let (mut scan, mut visited) = (Scan::default(), BTreeSet::new());
+        for root in &self.roots {
+            let mut pending = match self.open_dir(Path::new(OsStr::from_bytes(root))) {
+                Ok((_, real)) => vec![(root.clone(), real)],
+                Err(error) if is_missing(&error) => {
+                    scan.warn(format!("the directory {} does not exist", shown(root)));
+                    scan.skip(root, None);
+                    continue;
+                }
+                Err(error) => {
+                    scan.skip(root, Some(error.to_string()));
+                    continue;
+                }
+            };
+            while let Some((dir, real)) = pending.pop() {
+                if real.starts_with(&self.state_dir) || !visited.insert(dir.clone()) {
+                    continue;
+                }
+                match self.visit(&mut scan, &dir, &real, is_followed) {
+                    Ok(Some(below)) => pending.extend(below),
+                    Ok(None) => scan.skip(&dir, None),
+                    Err(error) if is_missing(&error) => {}
+                    Err(error) => scan.skip(&dir, Some(error.to_string())),
+                }
+            }
+        }
+        if !self.roots.is_empty() && scan.paths.is_empty() && scan.listing.skipped.is_empty() {
+            scan.warn("no file matches the patterns".into());
+        }
+        scan
+    }
+
+    /// Opens a listed file. Its directory is checked again, because it may have been replaced since the listing.
+    pub fn open(&self, path: &Path) -> Result<fs::File> {
+        let (dir, _) = self.open_dir(path.parent().unwrap_or(path))?;
+        let name = path.file_name().unwrap_or_default();
+        holdfast_fs::open_file(&dir, name.as_bytes()).map_err(AgentError::io("open", path))
+    }
+
+    fn open_dir(&self, path: &Path) -> Result<(OwnedFd, PathBuf)> {
+        let (dir, real) = open_allowed(path, &self.allow)?;
+        if real.starts_with(&self.state_dir) || is_pseudo(&dir) {
+            return Err(AgentError::NotAllowed(format!(
+                "{} is the agent's state directory or a pseudo file system",
+                path.display()
+            )));
+        }
+        Ok((dir, real))
+    }
+
+    /// Adds the files of one directory, and returns the subdirectories to visit; `None` if it kept changing.
+    fn visit(
+        &self,
+        scan: &mut Scan,
+        dir: &[u8],
+        real: &Path,
+        is_followed: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Option<Vec<Directory>>> {
+        let parts = names(dir);
+        let reached: Vec<(&Pattern, Reached)> = self
+            .patterns
+            .iter()
+            .map(|pattern| {
+                (
+                    pattern,
+                    parts
+                        .iter()
+                        .fold(pattern.start(), |at, part| pattern.next(&at, part)),
+                )
+            })
+            .filter(|(_, at)| at.is_alive())
+            .collect();
+        let is_wanted = |name: &[u8]| {
+            reached
+                .iter()
+                .any(|(pattern, at)| pattern.next(at, name).is_match())
+        };
+        let exists =
+            |entries: &Entries, log: &[u8]| entries.contains_key(log) || is_followed(&join_path(dir, log));
+        let log_of = |entries: &Entries, name: &[u8]| {
+            let log = log_name(name, is_wanted, |log| exists(entries, log))?;
+            let is_excluded = [name, &log]
+                .iter()
+                .any(|name| self.exclude.matches(&join_path(dir, name)));
+            (!is_excluded).then_some(log)
+        };
+        let Some((entries, members)) = list(scan, real, &log_of)? else {
+            return Ok(None);
+        };
+        add(scan, dir, real, members, true);
+        // Files move into this directory, so listing it last cannot miss one.
+        let olddir = self
+            .olddir
+            .as_ref()
+            .map(|olddir| self.open_dir(&real.join(olddir)));
+        match olddir {
+            Some(Ok((_, olddir))) => {
+                let rotated =
+                    |_: &Entries, name: &[u8]| log_of(&entries, name).filter(|log| exists(&entries, log));
+                let Some((_, members)) = list(scan, &olddir, &rotated)? else {
+                    return Ok(None);
+                };
+                add(scan, dir, &olddir, members, false);
+            }
+            Some(Err(error)) if !is_missing(&error) => return Err(error),
+            _ => {}
+        }
+        let mut below = Vec::new();
+        for (name, (_, kind)) in entries.iter().filter(|(_, (_, kind))| !kind.is_file()) {
+            let (path, real) = (join_path(dir, name), real.join(OsStr::from_bytes(name)));
+            if !reached
+                .iter()
+                .any(|(pattern, at)| pattern.next(at, name).is_alive())
+                || self.exclude.matches(&path)
+            {
+                continue;
+            }
+            if kind.is_dir() {
+                below.push((path, real));
+            } else if kind.is_symlink() && real.is_dir() {
+                scan.warn(format!("the symbolic link {} is not followed", shown(&path)));
+            }
+        }
+        Ok(Some(below))
+    }
+}
+
+/// Lists a directory until two listings agree, since one that overlaps a rotation can miss a file.
+fn list(
+    scan: &mut Scan,
+    dir: &Path,
+    log_of: &dyn Fn(&Entries, &[u8]) -> Option<Vec<u8>>,
+) -> Result<Option<(Entries, Vec<Member>)>> {
+    let room = ENTRIES_MAX.saturating_sub(scan.entries_read);
+    let read = || read_entries(dir, room).map_err(AgentError::io("list", dir));
+    let mut entries = read()?;
+    scan.entries_read += entries.len();
+    for _ in 0..ATTEMPTS_MAX {
+        let (mut members, mut has_changed) = (Vec::new(), false);
+        for (name, _) in entries.iter().filter(|(_, (_, kind))| !kind.is_dir()) {
+            let Some(log) = log_of(&entries, name) else {
+                continue;
+            };
+            let path = dir.join(OsStr::from_bytes(name));
+            match fs::symlink_metadata(&path) {
+                Ok(metadata) => members.push(Member {
+                    name: name.clone(),
+                    log,
+                    metadata,
+                }),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => has_changed = true,
+                Err(error) => return Err(AgentError::io("inspect", &path)(error)),
+            }
+        }
+        let again = read()?;
+        let differs = |name: &&Vec<u8>| entries.get(*name) != again.get(*name);
+        let mut changed = entries.keys().chain(again.keys()).filter(differs);
+        if !has_changed && changed.all(|name| log_of(&again, name).is_none()) {
+            return Ok(Some((entries, members)));
+        }
+        entries = again;
+    }
+    Ok(None)
+}
+
+fn read_entries(dir: &Path, room: usize) -> io::Result<Entries> {
+    let mut entries = Entries::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entries.len() == room {
+            return Err(io::Error::other(format!(
+                "the patterns cover more than {ENTRIES_MAX} directory entries"
+            )));
+        }
+        match entry.file_type() {
+            Ok(kind) => {
+                entries.insert(entry.file_name().into_vec(), (entry.ino(), kind));
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(entries)
+}
+
+fn add(scan: &mut Scan, dir: &[u8], real: &Path, members: Vec<Member>, may_be_current: bool) {
+    for Member { name, log, metadata } in members {
+        let path = real.join(OsStr::from_bytes(&name));
+        if !metadata.is_file() {
+            let what = if metadata.is_symlink() {
+                "a symbolic link; use its target in `files`"
+            } else {
+                "not a regular file"
+            };
+            scan.warn(format!(
+                "{} is skipped: it is {what}",
+                shown(path.as_os_str().as_bytes())
+            ));
+            continue;
+        }
+        let role = if may_be_current && name == log {
+            Role::Current
+        } else {
+            Role::Rotated
+        };
+        let file = describe(name, role, &metadata);
+        // A file with several names is followed under the first.
+        if let std::collections::hash_map::Entry::Vacant(slot) = scan.paths.entry(file.key) {
+            slot.insert(path);
+            scan.listing
+                .logs
+                .entry(join_path(dir, &log))
+                .or_default()
+                .push(file);
+        }
+    }
+}
+
+/// A file as the tracker sees it.
+pub(super) fn describe(name: Vec<u8>, role: Role, metadata: &Metadata) -> File {
+    let nanos = |seconds: i64, nanos: i64| seconds.saturating_mul(1_000_000_000).saturating_add(nanos);
+    // The creation time tells a reused inode number apart. Unlike the device number, it survives a reboot.
+    let created = metadata
+        .created()
+        .ok()
+        .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let origin = created.map_or(metadata.dev(), |time| time.as_nanos() as u64);
+    let changed_at = nanos(metadata.ctime(), metadata.ctime_nsec()).unsigned_abs() / 1_000_000;
+    File {
+        key: (metadata.dev(), metadata.ino()),
+        encoding: split_encoding(&name).1,
+        name,
+        role,
+        stamp: Stamp {
+            inode: metadata.ino() ^ origin.wrapping_mul(0x9e37_79b9_7f4a_7c15),
+            size: metadata.len(),
+            modified: nanos(metadata.mtime(), metadata.mtime_nsec()),
+        },
+        idle: Duration::from_millis(unix_millis(now()).abs_diff(changed_at)),
+    }
+}
+
+pub(super) fn is_missing(error: &AgentError) -> bool {
+    matches!(error, AgentError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
+}

@@ -1,0 +1,121 @@
+//! One generation of a log: the bytes written between two rotations, whichever file holds them now.
+
+use crate::{
+    file::{Encoding, File, Files, ReadError, Role, Stamp},
+    position::Position,
+};
+use serde::{Deserialize, Serialize};
+use std::{ops::Range, time::Duration};
+
+/// Most bytes read at once.
+const CHUNK_LEN: usize = 256 << 10;
+/// How long an unfinished last line waits for its end.
+const PARTIAL_LINE_WAIT: Duration = Duration::from_secs(5);
+/// A file that starts with this many NUL bytes was truncated under a program that does not append.
+const HOLE_MIN: usize = 4096;
+
+/// The order of the fields is part of the stored cursor.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    pub position: Position,
+    /// The file that held the content when it was last seen.
+    pub stamp: Stamp,
+    /// That file had the log's own name.
+    pub is_current: bool,
+    /// That file has been read to its end.
+    pub is_drained: bool,
+    /// Nothing more is expected, so the file may disappear.
+    pub is_complete: bool,
+    /// The file repeats data that was stored from another file.
+    pub is_copy: bool,
+    is_in_hole: bool,
+    /// The file was drained and had settled when it was last seen by this process.
+    #[serde(skip)]
+    pub is_idle: bool,
+}
+
+/// The result of one read.
+pub(crate) struct Chunk {
+    buffer: Vec<u8>,
+    data: Range<usize>,
+    /// How far the position moved.
+    pub consumed: usize,
+}
+
+impl Chunk {
+    /// The bytes to store.
+    pub fn data(&self) -> &[u8] {
+        &self.buffer[self.data.clone()]
+    }
+}
+
+impl Entry {
+    pub fn new(position: Position) -> Self {
+        Self {
+            position,
+            ..Self::default()
+        }
+    }
+
+    /// Records that `file` holds the content.
+    pub fn move_to(&mut self, file: &File) {
+        if self.stamp != file.stamp {
+            self.is_drained = false;
+        }
+        self.stamp = file.stamp;
+        self.is_current = file.role == Role::Current;
+        self.is_drained |= file.encoding == Encoding::Unsupported;
+        self.settle(file);
+    }
+
+    /// Updates what follows from having read the file to its end.
+    pub fn settle(&mut self, file: &File) {
+        self.is_idle = self.is_drained && file.is_settled();
+        let is_final = self.is_complete || file.is_settled() || !file.is_plain();
+        self.is_complete = self.is_drained && !self.is_current && is_final;
+        if self.is_complete && file.role == Role::Rotated {
+            self.position.forget_prefix();
+        }
+    }
+
+    /// Reads the next bytes and advances past them. Nothing is consumed at the end or before an unfinished line.
+    pub fn read(&mut self, files: &mut dyn Files, file: &File) -> Result<Chunk, ReadError> {
+        let (start, window) = self.position.window();
+        // Rotated files are read to their real end and the current file only to its listed size. Lines then keep
+        // their order even if the writer switches files after the listing.
+        let listed = file.stamp.size.saturating_sub(self.position.offset);
+        let wanted = if self.is_current {
+            listed.min(CHUNK_LEN as u64) as usize
+        } else {
+            CHUNK_LEN
+        };
+        let mut buffer = files.read(file, start, window + wanted + 1)?;
+        let has_grown = buffer.len() > window + wanted;
+        buffer.truncate(window + wanted);
+        // The second test notices a truncation during the read.
+        if !self.position.precedes(&buffer) || (file.is_plain() && !self.position.is_in(files, file)?) {
+            return Err(ReadError::Changed);
+        }
+        let new = &buffer[window..];
+        let is_at_end = new.len() < CHUNK_LEN;
+        let is_line_awaited = self.is_current && (has_grown || file.idle < PARTIAL_LINE_WAIT);
+        let consumed = match new.iter().rposition(|byte| *byte == b'\n') {
+            _ if is_at_end && !is_line_awaited => new.len(),
+            Some(last) => last + 1,
+            None if is_at_end => 0,
+            None => new.len(),
+        };
+        let zeros = new[..consumed].iter().take_while(|byte| **byte == 0).count();
+        let is_hole = self.is_in_hole || (self.position.offset == 0 && zeros >= HOLE_MIN);
+        self.is_in_hole = is_hole && zeros == consumed;
+        self.is_drained = is_at_end && consumed == new.len();
+        self.position.advance(&buffer, consumed);
+        self.settle(file);
+        let first = window + if is_hole { zeros } else { 0 };
+        Ok(Chunk {
+            buffer,
+            data: first..window + consumed,
+            consumed,
+        })
+    }
+}

@@ -1,0 +1,31 @@
+//! Log sources: which bytes of which files to store next, and the format in which they are stored.
+//!
+//! This crate performs no I/O and reads no clock. The agent supplies listings and file content through [`Files`].
+
+#![forbid(unsafe_code)]
+#![cfg_attr(
+    test,
+    allow(
+        clippy::unwrap_used,
+        clippy::expect_used,
+        clippy::panic,
+        reason = "tests fail by panicking"
+    )
+)]
+
+mod entry;
+mod event;
+mod file;
+pub mod journald;
+mod lines;
+mod matching;
+pub mod names;
+mod position;
+mod settings;
+mod tracker;
+
+pub use event::{Event, FormatError, GapReason, events};
+pub use file::{Encoding, File, FileKey, Files, Listing, ReadError, Role, SETTLE_TIME, Stamp};
+pub use lines::{Line, Lines};
+pub use settings::{JournaldSettings, KIND, Settings};
+pub use tracker::{FILES_MAX, Gap, PAUSE_MIN_MS, Round, Tracker};

@@ -1,0 +1,444 @@
+//! Decides which file holds each known generation of a log, and which files are new.
+//!
+//! Rotation runs concurrently, so the order of the steps matters. Unknown files are compared with the current file
+//! before the current file is compared with its entry. A copy that no longer matches its original is then known to
+//! be complete, and the truncated original is never mistaken for the generation that was copied.
+
+use crate::{
+    entry::Entry,
+    event::GapReason,
+    file::{Encoding, File, Files, ReadError, Role, SETTLE_TIME, Stamp},
+    names,
+    position::Position,
+};
+use std::{cmp::Reverse, collections::BTreeSet};
+
+/// Equal content of this length identifies a current file even if its inode has changed.
+const DISTINCTIVE_LEN: u64 = 1024;
+
+/// What is remembered about a log between rounds. It is not stored.
+#[derive(Default)]
+pub(crate) struct Memory {
+    /// Entries whose file was not found. A later listing must confirm that.
+    missing: Vec<Stamp>,
+    /// The ends of compressed copies, which are expensive to find.
+    ends: Vec<(Stamp, Position)>,
+    /// Files left by an interrupted compression.
+    unfinished: Vec<Stamp>,
+}
+
+/// A log's entries after a listing.
+pub(crate) struct Matched {
+    /// Each entry with the index of its file, in reading order.
+    pub entries: Vec<(Entry, usize)>,
+    pub gaps: BTreeSet<GapReason>,
+    /// Files that got no entry, because there was no room.
+    pub refused: usize,
+}
+
+/// A file whose content is the start of another file's.
+struct Duplicate {
+    file: usize,
+    original: usize,
+    end: Position,
+}
+
+pub(crate) struct Matcher<'a> {
+    files: &'a mut dyn Files,
+    listed: &'a [File],
+    known: &'a [Entry],
+    memory: &'a mut Memory,
+    /// For each known entry, its file and its position in that file.
+    found: Vec<Option<(usize, Position)>>,
+}
+
+impl<'a> Matcher<'a> {
+    pub fn new(
+        files: &'a mut dyn Files,
+        listed: &'a [File],
+        known: &'a [Entry],
+        memory: &'a mut Memory,
+    ) -> Self {
+        Self {
+            files,
+            listed,
+            known,
+            memory,
+            found: vec![None; known.len()],
+        }
+    }
+
+    /// `is_watched` tells whether the log was matched a moment ago. The result has at most `room` entries more.
+    ///
+    /// # Errors
+    /// `Changed` or `Damaged` if a later listing is needed to decide.
+    pub fn run(mut self, is_watched: bool, room: usize) -> Result<Matched, ReadError> {
+        let listed = self.listed;
+        let is_listed = |stamp: &Stamp| listed.iter().any(|file| file.stamp == *stamp);
+        self.memory.ends.retain(|(stamp, _)| is_listed(stamp));
+        self.memory.unfinished.retain(is_listed);
+        self.match_inodes()?;
+        self.match_compressed()?;
+        let (candidates, duplicates) = self.classify()?;
+        self.match_content(&candidates)?;
+        self.match_current(candidates.is_empty())?;
+        self.match_shorter(&candidates)?;
+        self.confirm_missing()?;
+        let matched = self.finish(&candidates, duplicates, is_watched, room)?;
+        self.memory.missing.clear();
+        Ok(matched)
+    }
+
+    /// Finds files that are unchanged, renamed or detached.
+    fn match_inodes(&mut self) -> Result<(), ReadError> {
+        let (known, listed) = (self.known, self.listed);
+        for (index, entry) in known.iter().enumerate() {
+            let is_same = |file: &File| file.role != Role::Current && file.stamp.inode == entry.stamp.inode;
+            let Some(at) = listed.iter().position(is_same).filter(|at| self.is_free(*at)) else {
+                continue;
+            };
+            let file = &listed[at];
+            // Without content to compare, the inode of a rotated file may have been reused.
+            let is_identifiable =
+                entry.position.known_len() > 0 || entry.is_current || file.role == Role::Detached;
+            if file.stamp == entry.stamp
+                || (file.is_plain() && is_identifiable && !entry.is_copy && self.holds(at, entry)?)
+            {
+                self.assign(index, at);
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds files that were replaced by a compressed file with exactly the known content.
+    fn match_compressed(&mut self) -> Result<(), ReadError> {
+        let (known, listed) = (self.known, self.listed);
+        for index in self.unmatched() {
+            let entry = &known[index];
+            if entry.position.offset == 0 || listed.iter().any(|file| file.stamp.inode == entry.stamp.inode) {
+                continue;
+            }
+            for at in self.unknown() {
+                let file = &listed[at];
+                let is_same = match file.encoding {
+                    Encoding::Plain => false,
+                    _ if self.uncompressed_twin(file).is_some() => false,
+                    // logrotate gives a compressed file the modification time of its original.
+                    Encoding::Unsupported => entry.is_drained && file.stamp.modified == entry.stamp.modified,
+                    Encoding::Gzip | Encoding::Zstd => {
+                        let offset = entry.position.offset;
+                        let same = entry
+                            .position
+                            .is_in(self.files, file)
+                            .and_then(|is_in| Ok(is_in && self.files.read(file, offset, 1)?.is_empty()));
+                        if_intact(same, false)?
+                    }
+                };
+                if is_same {
+                    self.assign(index, at);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Separates unknown rotated files into candidates, oldest first, and duplicates. Unfinished files are in neither.
+    fn classify(&mut self) -> Result<(Vec<usize>, Vec<Duplicate>), ReadError> {
+        let listed = self.listed;
+        let (mut candidates, mut duplicates) = (Vec::new(), Vec::new());
+        for at in self.unknown() {
+            let file = &listed[at];
+            let twin = self.uncompressed_twin(file);
+            let is_unsupported = file.encoding == Encoding::Unsupported;
+            let is_unfinished = !file.is_settled() || self.memory.unfinished.contains(&file.stamp);
+            if file.stamp.size == 0 || (twin.is_some() && (is_unsupported || is_unfinished)) {
+                continue;
+            }
+            if is_unsupported {
+                let is_original = |other: &File| {
+                    other.role == Role::Detached && other.stamp.modified == file.stamp.modified
+                };
+                candidates.extend((!listed.iter().any(is_original)).then_some(at));
+                continue;
+            }
+            match self.as_duplicate(at, twin) {
+                Ok(Some(duplicate)) => duplicates.push(duplicate),
+                Err(ReadError::Damaged) if twin.is_some() => self.memory.unfinished.push(file.stamp),
+                Err(ReadError::Damaged) if !file.is_settled() => {}
+                Ok(None) | Err(ReadError::Damaged) => candidates.push(at),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok((candidates, duplicates))
+    }
+
+    fn as_duplicate(&mut self, at: usize, twin: Option<usize>) -> Result<Option<Duplicate>, ReadError> {
+        let listed = self.listed;
+        let file = &listed[at];
+        let start = Position::start(self.files, file)?;
+        for (original, other) in listed.iter().enumerate() {
+            let may_be_original = other.role != Role::Rotated || Some(original) == twin;
+            if !may_be_original || !start.is_in(self.files, other)? {
+                continue;
+            }
+            let end = match self.memory.ends.iter().find(|(stamp, _)| *stamp == file.stamp) {
+                Some((_, end)) => end.clone(),
+                None => {
+                    let end = Position::end(self.files, file)?;
+                    if !file.is_plain() {
+                        self.memory.ends.push((file.stamp, end.clone()));
+                    }
+                    end
+                }
+            };
+            if end.is_in(self.files, other)? {
+                return Ok(Some(Duplicate {
+                    file: at,
+                    original,
+                    end,
+                }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Finds copies and compressed files that continue a known content.
+    fn match_content(&mut self, candidates: &[usize]) -> Result<(), ReadError> {
+        let (known, listed) = (self.known, self.listed);
+        for index in self.unmatched() {
+            let entry = &known[index];
+            for &at in candidates {
+                let is_same = match listed[at].encoding {
+                    _ if !self.is_free(at) => false,
+                    _ if entry.is_copy && entry.stamp.inode != listed[at].stamp.inode => false,
+                    Encoding::Unsupported => {
+                        entry.is_complete && listed[at].stamp.modified == entry.stamp.modified
+                    }
+                    _ => entry.position.known_len() > 0 && self.holds(at, entry)?,
+                };
+                if is_same {
+                    self.assign(index, at);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// `trusts_stamp` is false if a copy was found, since the truncation may have followed the listing.
+    fn match_current(&mut self, trusts_stamp: bool) -> Result<(), ReadError> {
+        let (known, listed) = (self.known, self.listed);
+        let Some(at) = self.current() else { return Ok(()) };
+        let stamp = listed[at].stamp;
+        for index in self.unmatched() {
+            let entry = &known[index];
+            let is_plausible = entry.stamp.inode == stamp.inode
+                || (entry.is_current
+                    && (entry.position.offset >= DISTINCTIVE_LEN || entry.stamp.modified == stamp.modified));
+            if (trusts_stamp && entry.stamp == stamp) || (is_plausible && self.holds(at, entry)?) {
+                self.assign(index, at);
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds copies that lack the last lines which were read from their original.
+    fn match_shorter(&mut self, candidates: &[usize]) -> Result<(), ReadError> {
+        let (known, listed) = (self.known, self.listed);
+        // Little content is compared, so entries and copies are paired by age.
+        let mut unmatched = self.unmatched();
+        unmatched.sort_unstable();
+        for index in unmatched {
+            let entry = &known[index];
+            let latest = entry.stamp.modified.saturating_add(SETTLE_TIME.as_nanos() as i64);
+            for &at in candidates {
+                let file = &listed[at];
+                if !self.is_free(at) || file.encoding == Encoding::Unsupported || file.stamp.modified > latest
+                {
+                    continue;
+                }
+                let shorter = entry.position.in_shorter_copy(self.files, file);
+                if let Some(position) = if_finished(shorter, file, None)? {
+                    self.found[index] = Some((at, position));
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// A file may have been copied and truncated after the listing, so one listing does not prove a loss.
+    fn confirm_missing(&mut self) -> Result<(), ReadError> {
+        let mut result = Ok(());
+        for index in self.unmatched() {
+            let stamp = self.known[index].stamp;
+            if !self.memory.missing.contains(&stamp) {
+                self.memory.missing.push(stamp);
+                result = Err(ReadError::Changed);
+            }
+        }
+        result
+    }
+
+    fn finish(
+        &mut self,
+        candidates: &[usize],
+        duplicates: Vec<Duplicate>,
+        is_watched: bool,
+        room: usize,
+    ) -> Result<Matched, ReadError> {
+        let (known, listed) = (self.known, self.listed);
+        let new: Vec<usize> = candidates
+            .iter()
+            .copied()
+            .filter(|at| self.is_free(*at))
+            .collect();
+        let mut entries = Vec::new();
+        for (entry, found) in known.iter().zip(&self.found) {
+            if let Some((at, position)) = found {
+                let mut entry = entry.clone();
+                entry.position = position.clone();
+                entry.is_copy &= entry.stamp == listed[*at].stamp;
+                entries.push((entry, *at));
+            }
+        }
+        let mut added = new.clone();
+        added.extend(self.current().filter(|at| self.is_free(*at)));
+        let limit = known.len() + room;
+        let refused = (entries.len() + added.len()).saturating_sub(limit);
+        let mut gaps = self.gaps(new.len().saturating_sub(refused), is_watched);
+        entries.extend(added[refused..].iter().map(|at| (Entry::default(), *at)));
+        for (entry, at) in &mut entries {
+            let file = &listed[*at];
+            let is_unread = entry.position.known_len() == 0 && entry.stamp != file.stamp;
+            if is_unread && file.encoding == Encoding::Unsupported {
+                if !entry.is_complete {
+                    gaps.insert(GapReason::Unsupported);
+                }
+            } else if is_unread {
+                let start = Position::start(self.files, file);
+                entry.position = if_finished(start, file, Position::default())?;
+            } else if entry.is_complete && entry.stamp != file.stamp && file.is_plain() {
+                entry.position.recall_prefix(self.files, file)?;
+            }
+            entry.move_to(file);
+        }
+        // A duplicate that outlasts any rotation is remembered, so that it is not stored once its original is gone.
+        for Duplicate { file, original, end } in duplicates {
+            let is_stored =
+                |(entry, at): &(Entry, usize)| *at == original && entry.position.offset >= end.offset;
+            if listed[file].is_settled() && entries.len() < limit && entries.iter().any(is_stored) {
+                let mut entry = Entry::new(end);
+                (entry.stamp, entry.is_copy, entry.is_drained) = (listed[file].stamp, true, true);
+                entry.move_to(&listed[file]);
+                entries.push((entry, file));
+            }
+        }
+        entries.sort_by_key(|(entry, _)| entry.is_current);
+        Ok(Matched {
+            entries,
+            gaps,
+            refused,
+        })
+    }
+
+    /// What may have been lost, given the number of new rotated files.
+    fn gaps(&self, new: usize, is_watched: bool) -> BTreeSet<GapReason> {
+        let current = self.current();
+        let mut gaps = BTreeSet::new();
+        let mut has_survivor = false;
+        for (entry, found) in self.known.iter().zip(&self.found) {
+            let at = found.as_ref().map(|(at, _)| *at);
+            let is_empty = entry.position.known_len() == 0;
+            let kept_inode = current.is_some_and(|at| self.listed[at].stamp.inode == entry.stamp.inode);
+            if entry.is_current && kept_inode && (at != current || new > 0) {
+                gaps.insert(GapReason::Truncated);
+            }
+            match at.map(|at| self.listed[at].role) {
+                Some(Role::Rotated) => has_survivor = true,
+                Some(Role::Current) => has_survivor |= !is_empty,
+                Some(Role::Detached) => {}
+                None if entry.is_complete || (is_watched && entry.is_idle) => {}
+                None if is_empty && (!entry.is_current || new > 0) => {}
+                None => {
+                    gaps.insert(GapReason::Deleted);
+                }
+            }
+        }
+        // Rotation deletes the oldest files first. If no known file is left, newer ones may be gone as well.
+        if !self.known.is_empty() && !has_survivor && new > usize::from(is_watched) {
+            gaps.insert(GapReason::Deleted);
+        }
+        gaps
+    }
+
+    fn holds(&mut self, at: usize, entry: &Entry) -> Result<bool, ReadError> {
+        let file = &self.listed[at];
+        if_finished(entry.position.is_in(self.files, file), file, false)
+    }
+
+    fn assign(&mut self, index: usize, at: usize) {
+        self.found[index] = Some((at, self.known[index].position.clone()));
+    }
+
+    fn is_free(&self, at: usize) -> bool {
+        self.found.iter().flatten().all(|(taken, _)| *taken != at)
+    }
+
+    fn current(&self) -> Option<usize> {
+        self.listed.iter().position(|file| file.role == Role::Current)
+    }
+
+    /// Entries without a file. Those with more content come first, because they are less likely to match by chance.
+    fn unmatched(&self) -> Vec<usize> {
+        let mut indexes: Vec<usize> = (0..self.known.len())
+            .filter(|at| self.found[*at].is_none())
+            .collect();
+        indexes.sort_by_key(|at| Reverse(self.known[*at].position.known_len()));
+        indexes
+    }
+
+    /// Rotated files without an entry, oldest first.
+    fn unknown(&self) -> Vec<usize> {
+        let is_unknown = |at: &usize| self.listed[*at].role == Role::Rotated && self.is_free(*at);
+        let mut indexes: Vec<usize> = (0..self.listed.len()).filter(is_unknown).collect();
+        indexes.sort_by_cached_key(|at| {
+            let File { stamp, name, .. } = &self.listed[*at];
+            (
+                stamp.modified,
+                Reverse(names::rotation_number(name)),
+                name.clone(),
+            )
+        });
+        indexes
+    }
+
+    /// The file from which a compressed file is being made.
+    fn uncompressed_twin(&self, file: &File) -> Option<usize> {
+        let (plain, encoding) = names::split_encoding(&file.name);
+        let is_twin = |other: &File| other.role != Role::Detached && other.name == plain;
+        self.listed
+            .iter()
+            .position(is_twin)
+            .filter(|_| encoding != Encoding::Plain)
+    }
+}
+
+/// Replaces the result for a damaged file.
+fn if_intact<T>(result: Result<T, ReadError>, otherwise: T) -> Result<T, ReadError> {
+    match result {
+        Err(ReadError::Damaged) => Ok(otherwise),
+        result => result,
+    }
+}
+
+/// Like [`if_intact`], but keeps the error while the file may still be growing.
+fn if_finished<T>(result: Result<T, ReadError>, file: &File, otherwise: T) -> Result<T, ReadError> {
+    if file.is_settled() {
+        if_intact(result, otherwise)
+    } else {
+        result
+    }
+}

@@ -1,0 +1,98 @@
+//! The `logs` section of a Source document. `holdfastctl` and the agent validate it with this type.
+
+use serde::{Deserialize, Serialize};
+
+/// The name of this source kind in documents and the catalog.
+pub const KIND: &str = "logs";
+
+/// Most patterns or units in one list.
+const LIST_MAX: usize = 64;
+/// Longest pattern, directory or unit name.
+const TEXT_MAX: usize = 1024;
+
+/// Settings of a log source.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Settings {
+    /// Absolute patterns of the current log files. Their rotated copies are found automatically.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<String>,
+    /// Patterns of files to skip.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub exclude: Vec<String>,
+    /// Another directory with rotated files: absolute, or relative to each log's directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub olddir: Option<String>,
+    /// Follow the systemd journal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub journald: Option<JournaldSettings>,
+}
+
+/// Which entries of the systemd journal are stored.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct JournaldSettings {
+    /// Names or patterns of units. Without any, every entry is stored.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub units: Vec<String>,
+}
+
+impl Settings {
+    /// Validates the settings.
+    ///
+    /// # Errors
+    /// A description of the first mistake.
+    pub fn check(&self) -> Result<(), String> {
+        if self.files.is_empty() && self.journald.is_none() {
+            return Err("`logs` needs `files`, `journald: {}` or both".into());
+        }
+        let units = self.journald.as_ref().map_or(&[][..], |journald| &journald.units);
+        for (key, list) in [
+            ("files", self.files.as_slice()),
+            ("exclude", self.exclude.as_slice()),
+            ("olddir", self.olddir.as_slice()),
+            ("units", units),
+        ] {
+            if list.len() > LIST_MAX {
+                return Err(format!("`{key}` has more than {LIST_MAX} entries"));
+            }
+            for text in list {
+                if text.is_empty() || text.len() > TEXT_MAX || text.contains('\0') {
+                    return Err(format!("`{key}`: {text:?} is empty, too long or contains NUL"));
+                }
+                if text.split('/').any(|name| name == "." || name == "..") {
+                    return Err(format!("`{key}`: {text:?} contains `.` or `..`"));
+                }
+            }
+        }
+        let is_invalid = |pattern: &&String| !pattern.starts_with('/') || pattern.ends_with('/');
+        match self.files.iter().find(is_invalid) {
+            Some(pattern) => Err(format!(
+                "`files`: {pattern:?} is not an absolute pattern of files, such as /var/log/nginx/*.log"
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_are_absolute_and_name_files() {
+        let check = |pattern: &str| {
+            let files = vec![pattern.to_owned()];
+            Settings {
+                files,
+                ..Settings::default()
+            }
+            .check()
+        };
+        assert_eq!(check("/var/log/**/*.log"), Ok(()));
+        for invalid in ["", "app.log", "/var/log/", "/var/log/../../etc/*", "/a\0"] {
+            assert!(check(invalid).is_err(), "{invalid:?}");
+        }
+        assert!(Settings::default().check().is_err());
+    }
+}

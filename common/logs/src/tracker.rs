@@ -1,0 +1,306 @@
+//! The positions in all files of a source, and the rounds that advance them.
+
+use crate::{
+    entry::Entry,
+    event::{Event, FormatError, GapReason},
+    file::{File, Files, Listing, ReadError, Role},
+    matching::{Matcher, Memory},
+};
+use serde_bytes::{ByteBuf, Bytes};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+/// Most files of one source, rotated ones included. With [`NAMES_LEN_MAX`], it keeps the cursor below 256 KiB.
+pub const FILES_MAX: usize = 1000;
+/// A longer time between two rounds counts as a pause.
+pub const PAUSE_MIN_MS: u64 = 10_000;
+
+/// Most bytes in the paths of all logs.
+const NAMES_LEN_MAX: usize = 96 << 10;
+/// A round stops reading after this many bytes, which keeps its record below 1 MiB.
+const ROUND_LEN: usize = 512 << 10;
+const CURSOR_VERSION: u8 = 1;
+
+/// Data of a log that may be missing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Gap {
+    /// The log's path.
+    pub log: Vec<u8>,
+    /// What happened.
+    pub reason: GapReason,
+    /// When the log was last checked; 0 if never.
+    pub since: u64,
+}
+
+/// The result of one round. Its record must be stored atomically with the tracker's cursor.
+#[derive(Default)]
+pub struct Round {
+    /// The events to store.
+    pub record: Vec<u8>,
+    /// The gaps among them.
+    pub gaps: Vec<Gap>,
+    /// Descriptions of files that could not be read.
+    pub errors: Vec<String>,
+    /// Files that are not followed because of [`FILES_MAX`].
+    pub refused: usize,
+    /// An estimate of the bytes that remain to be read.
+    pub backlog: u64,
+    /// The round stopped early, so the next one should follow at once.
+    pub has_more: bool,
+    read_len: usize,
+}
+
+impl Round {
+    /// Records a gap.
+    pub fn add_gap(&mut self, log: &[u8], reason: GapReason, since: u64) {
+        Event::Gap { log, reason, since }.encode(&mut self.record);
+        self.gaps.push(Gap {
+            log: log.to_vec(),
+            reason,
+            since,
+        });
+    }
+}
+
+#[derive(Default)]
+struct Log {
+    entries: Vec<Entry>,
+    memory: Memory,
+    /// When this process last matched its files.
+    checked_at: Option<u64>,
+}
+
+/// Follows the files of one source.
+#[derive(Default)]
+pub struct Tracker {
+    /// The cursor of the last entry that was read from the systemd journal.
+    pub journal_cursor: Option<String>,
+    logs: BTreeMap<Vec<u8>, Log>,
+    /// When the stored cursor was last known to be current.
+    resumed_from: u64,
+    /// The log at which the next round starts to read.
+    next: Vec<u8>,
+}
+
+impl Tracker {
+    /// Continues from a stored cursor that was current at `time`. An empty cursor is the beginning.
+    ///
+    /// # Errors
+    /// If the cursor cannot be read.
+    pub fn resume(cursor: &[u8], time: u64) -> Result<Self, FormatError> {
+        let invalid = FormatError("position of the log source");
+        let (journal_cursor, logs): (Option<String>, Vec<(ByteBuf, Vec<Entry>)>) = match cursor.split_first()
+        {
+            None => (None, Vec::new()),
+            Some((&CURSOR_VERSION, rest)) => rmp_serde::from_slice(rest).map_err(|_| invalid)?,
+            Some(_) => return Err(invalid),
+        };
+        let logs = logs.into_iter().map(|(name, entries)| {
+            let log = Log {
+                entries,
+                ..Log::default()
+            };
+            (name.into_vec(), log)
+        });
+        Ok(Self {
+            journal_cursor,
+            logs: logs.collect(),
+            resumed_from: time,
+            next: Vec::new(),
+        })
+    }
+
+    /// The positions in their stored form.
+    ///
+    /// # Errors
+    /// If they cannot be encoded.
+    pub fn cursor(&self) -> Result<Vec<u8>, FormatError> {
+        let logs = self
+            .logs
+            .iter()
+            .map(|(name, log)| (Bytes::new(name), &log.entries));
+        let mut cursor = vec![CURSOR_VERSION];
+        rmp_serde::encode::write(&mut cursor, &(&self.journal_cursor, logs.collect::<Vec<_>>()))
+            .map_err(|_| FormatError("position of the log source"))?;
+        Ok(cursor)
+    }
+
+    /// The number of logs that are followed.
+    #[must_use]
+    pub fn log_count(&self) -> usize {
+        self.logs.len()
+    }
+
+    /// Whether a log is followed.
+    #[must_use]
+    pub fn follows(&self, log: &[u8]) -> bool {
+        self.logs.contains_key(log)
+    }
+
+    /// Forgets the logs that the source no longer selects, without reporting a gap.
+    pub fn retain(&mut self, is_selected: impl Fn(&[u8]) -> bool) {
+        self.logs.retain(|name, _| is_selected(name));
+    }
+
+    /// Matches the listed files with the known positions, and adds what is new to `round`.
+    pub fn advance(&mut self, files: &mut dyn Files, listing: &Listing, now: u64, round: &mut Round) {
+        self.follow_renames(files, listing);
+        let names: BTreeSet<Vec<u8>> = self.logs.keys().chain(listing.logs.keys()).cloned().collect();
+        let mut readable = Vec::new();
+        for name in names {
+            if listing.skipped.iter().any(|dir| name.starts_with(dir)) {
+                continue;
+            }
+            let listed = listing.logs.get(&name).map_or(&[][..], Vec::as_slice);
+            if let Some(assigned) = self.match_log(files, &name, listed, now, round) {
+                readable.push((name, assigned));
+            }
+        }
+        let first = readable.partition_point(|(name, _)| *name < self.next);
+        readable.rotate_left(first);
+        for (name, assigned) in readable {
+            self.read_log(files, &name, &assigned, now, round);
+        }
+    }
+
+    /// How many more files a log may have.
+    fn room(&self, name: &[u8]) -> usize {
+        if !self.follows(name) && self.logs.keys().map(Vec::len).sum::<usize>() + name.len() > NAMES_LEN_MAX {
+            return 0;
+        }
+        FILES_MAX.saturating_sub(self.logs.values().map(|log| log.entries.len()).sum())
+    }
+
+    /// Moves the entry of a file that was renamed to another log's name.
+    fn follow_renames(&mut self, files: &mut dyn Files, listing: &Listing) {
+        let mut by_inode = HashMap::new();
+        for (name, listed) in &listing.logs {
+            by_inode.extend(listed.iter().map(|file| (file.stamp.inode, (name, file))));
+        }
+        let mut moved = Vec::new();
+        for (name, log) in &mut self.logs {
+            let own = listing.logs.get(name).map_or(&[][..], Vec::as_slice);
+            log.entries.retain(|entry| {
+                let Some(&(other, file)) = by_inode.get(&entry.stamp.inode) else {
+                    return true;
+                };
+                let has_moved = other != name
+                    && own.iter().all(|file| file.stamp.inode != entry.stamp.inode)
+                    && (file.stamp == entry.stamp
+                        || (file.is_plain()
+                            && entry.position.known_len() > 0
+                            && entry.position.is_in(files, file) == Ok(true)));
+                if has_moved {
+                    moved.push((other, entry.clone()));
+                }
+                !has_moved
+            });
+        }
+        for (name, entry) in moved {
+            if self.room(name) > 0 {
+                self.logs.entry(name.clone()).or_default().entries.push(entry);
+            }
+        }
+    }
+
+    /// Returns the file of each entry, or `None` if the log must wait for another round.
+    fn match_log<'l>(
+        &mut self,
+        files: &mut dyn Files,
+        name: &[u8],
+        listed: &'l [File],
+        now: u64,
+        round: &mut Round,
+    ) -> Option<Vec<&'l File>> {
+        let room = self.room(name);
+        if room == 0 && !self.follows(name) {
+            round.refused += listed.len();
+            return None;
+        }
+        let mut log = self.logs.remove(name).unwrap_or_default();
+        let is_watched = log.checked_at.is_some_and(|at| now.abs_diff(at) < PAUSE_MIN_MS);
+        let result = Matcher::new(files, listed, &log.entries, &mut log.memory).run(is_watched, room);
+        let assigned = match result {
+            Ok(matched) => {
+                for reason in matched.gaps {
+                    round.add_gap(name, reason, log.checked_at.unwrap_or(self.resumed_from));
+                }
+                round.refused += matched.refused;
+                let (entries, indexes): (Vec<Entry>, Vec<usize>) = matched.entries.into_iter().unzip();
+                for (at, file) in listed.iter().enumerate() {
+                    if !indexes.contains(&at) {
+                        files.release(file);
+                    }
+                }
+                (log.entries, log.checked_at) = (entries, Some(now));
+                Some(indexes.into_iter().map(|at| &listed[at]).collect())
+            }
+            Err(ReadError::Failed(error)) => {
+                round.errors.push(error);
+                None
+            }
+            Err(ReadError::Changed | ReadError::Damaged) => None,
+        };
+        if !log.entries.is_empty() {
+            self.logs.insert(name.to_vec(), log);
+        }
+        assigned
+    }
+
+    /// Reads a log's files, oldest first, until the round is full.
+    fn read_log(
+        &mut self,
+        files: &mut dyn Files,
+        name: &[u8],
+        assigned: &[&File],
+        now: u64,
+        round: &mut Round,
+    ) {
+        let Some(log) = self.logs.get_mut(name) else {
+            return;
+        };
+        let mut is_blocked = false;
+        for (entry, file) in log.entries.iter_mut().zip(assigned) {
+            while !entry.is_drained && !is_blocked && !round.has_more {
+                if round.read_len.max(round.record.len()) >= ROUND_LEN {
+                    // Logs take turns, but a compressed file is finished first, because seeking in it is slow.
+                    self.next = name.to_vec();
+                    self.next.extend(file.is_plain().then_some(0));
+                    round.has_more = true;
+                    break;
+                }
+                match entry.read(files, file) {
+                    Ok(chunk) => {
+                        let bytes = chunk.data();
+                        if !bytes.is_empty() {
+                            Event::Data { log: name, bytes }.encode(&mut round.record);
+                        }
+                        round.read_len += chunk.consumed;
+                        is_blocked = chunk.consumed == 0 && !entry.is_drained;
+                    }
+                    Err(ReadError::Damaged) if file.is_settled() => {
+                        round.add_gap(name, GapReason::Damaged, now);
+                        entry.is_drained = true;
+                        entry.settle(file);
+                    }
+                    Err(error) => {
+                        if let ReadError::Failed(text) = error {
+                            round.errors.push(text);
+                        } else if file.role == Role::Current {
+                            // Forces a comparison of the content in the next round.
+                            entry.stamp.size = u64::MAX;
+                        }
+                        is_blocked = true;
+                    }
+                }
+            }
+            if !entry.is_drained {
+                round.backlog += file.stamp.size.saturating_sub(entry.position.offset);
+            }
+            if file.is_plain() && !entry.is_complete {
+                files.hold(name, file);
+            } else {
+                files.release(file);
+            }
+        }
+    }
+}

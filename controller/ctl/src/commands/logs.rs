@@ -1,0 +1,313 @@
+//! `logs`, and `restore` and `recover` for log sources.
+
+mod print;
+mod read;
+
+use super::{apply, get, recover as store, restore::request};
+use crate::{
+    address::{Address, At, lacks_zone, parse_time},
+    cli::{FilesArgs, LogFormat, LogsArgs, RecoverArgs, RestoreArgs, TargetArgs},
+    cluster::Cluster,
+    error::{Result, fault, invalid, lift, lift_display},
+    output::{self, Format, bytes, count_of},
+};
+use holdfast_core::{ErrorKind, SourceRef, UnixMillis, message, now, unix_millis};
+use holdfast_logs::journald;
+use holdfast_net::kit::RecoveryKit;
+use holdfast_restore::{
+    Recovery, StreamReader,
+    logs::{LogDirectory, PathFilter},
+    postgres::Generation,
+};
+use print::Printer;
+use read::{Query, Sink};
+use serde::Serialize;
+use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, path::Path};
+
+/// The file to which journal entries are restored.
+const JOURNAL_FILE: &[u8] = b"journald.export";
+
+/// The generations of a source's journal, oldest first.
+struct Stored {
+    source: SourceRef,
+    journals: Vec<StreamReader>,
+    /// The store is known to lack some of their pages.
+    is_incomplete: bool,
+}
+
+pub(super) async fn run(cluster: &Cluster, args: &LogsArgs) -> Result<()> {
+    let query = query_of(args)?;
+    let sources = apply::sources(cluster).await?;
+    match sources.iter().find(|row| row.name == args.source) {
+        Some(row) if row.kind == holdfast_logs::KIND => {}
+        Some(row) => {
+            return Err(invalid(format!(
+                "{} is a {} source, not a log source",
+                row.name, row.kind
+            )));
+        }
+        None => {
+            return Err(fault(
+                ErrorKind::NotFound,
+                format!("source {} does not exist", args.source),
+            )
+            .with_hint("holdfastctl get sources"));
+        }
+    }
+    deliver(open(cluster, &args.source).await?, &query, args).await
+}
+
+pub(super) async fn run_from_store(args: &LogsArgs) -> Result<()> {
+    let query = query_of(args)?;
+    let (Some(from), Some(kit)) = (&args.from, &args.kit) else {
+        return Err(invalid("--from and --kit are required"));
+    };
+    let kit = RecoveryKit::load(kit).map_err(lift)?;
+    let (recovery, _) = store::open(from, args.credentials.as_deref(), &kit).await?;
+    deliver(open_in_store(recovery, &args.source).await?, &query, args).await
+}
+
+/// False if the sources cannot be listed; the restore of a snapshot then reports the cause.
+pub(super) async fn is_log_source(cluster: &Cluster, source: &SourceRef) -> bool {
+    let sources = apply::sources(cluster).await.unwrap_or_default();
+    sources
+        .iter()
+        .any(|row| row.name == *source && row.kind == holdfast_logs::KIND)
+}
+
+pub(super) async fn restore(cluster: &Cluster, address: &Address, args: &RestoreArgs) -> Result<()> {
+    let mut query = restore_query(&args.files, &args.target)?;
+    match address.at {
+        At::Latest => {}
+        At::Time(time) => query.until = query.until.min(time),
+        At::Snapshot(_) => return Err(invalid("a log source has no snapshots")),
+    }
+    let (Some(to), None) = (&args.to, &args.agent) else {
+        return Err(
+            invalid("a log source can only be restored to a directory on this machine")
+                .with_hint("use --to without --agent"),
+        );
+    };
+    write(
+        open(cluster, &address.source).await?,
+        &query,
+        to,
+        args.output.output,
+    )
+    .await
+}
+
+pub(super) async fn recover(args: &RecoverArgs) -> Result<()> {
+    let source: SourceRef = args
+        .snapshot
+        .as_deref()
+        .unwrap_or_default()
+        .parse()
+        .map_err(lift_display)?;
+    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
+    let recovery = Recovery::open(store::open_store(args, &kit).await?, &kit)
+        .await
+        .map_err(lift)?;
+    store::findings::warn_refused(recovery.refused());
+    let stored = open_in_store(recovery, &source).await?;
+    let query = restore_query(&args.files, &args.target)?;
+    let to = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
+    write(stored, &query, to, args.output.output).await
+}
+
+async fn open(cluster: &Cluster, source: &SourceRef) -> Result<Stored> {
+    let agents = get::agents(cluster).await?;
+    let agent = agents.iter().find(|row| row.name == source.agent.as_str());
+    let vault = agent.map(|row| row.vault).ok_or_else(|| {
+        fault(
+            ErrorKind::NotFound,
+            format!("agent {} does not exist", source.agent),
+        )
+        .with_hint("read the logs from a store: add --from STORE --kit FILE")
+    })?;
+    let closed = get::journal_summary(cluster, source).await?.closed;
+    let closed = closed
+        .into_iter()
+        .map(|closed| Some(Generation(closed.generation)));
+    let mut journals = Vec::new();
+    for generation in closed.chain([None]) {
+        journals.push(holdfast_client::open_streams(cluster, source, vault, generation).await?);
+    }
+    Ok(Stored {
+        source: source.clone(),
+        journals,
+        is_incomplete: false,
+    })
+}
+
+async fn open_in_store(mut recovery: Recovery, source: &SourceRef) -> Result<Stored> {
+    let mut ids = recovery.journals();
+    ids.retain(|id| id.source == *source);
+    let has_snapshots = recovery.snapshots().iter().any(|found| found.source == *source);
+    if ids.is_empty() && !has_snapshots {
+        return Err(
+            fault(ErrorKind::NotFound, format!("this store has no logs of {source}"))
+                .with_hint("holdfastctl recover --from STORE --kit FILE --list"),
+        );
+    }
+    if has_snapshots {
+        return Err(
+            invalid(format!("{source} is not a log source; specify a snapshot ID"))
+                .with_hint("holdfastctl recover --from STORE --kit FILE --list"),
+        );
+    }
+    let mut journals = Vec::new();
+    for id in &ids {
+        if id.vault != ids[0].vault {
+            message!(
+                "warning: {source} also has logs in vault {}, which may be another host's",
+                id.vault
+            );
+        }
+        journals.push(recovery.streams(id).await.map_err(lift)?);
+    }
+    Ok(Stored {
+        source: source.clone(),
+        journals,
+        is_incomplete: recovery.missing_roots().pages.contains_key(source),
+    })
+}
+
+async fn deliver(stored: Stored, query: &Query, args: &LogsArgs) -> Result<()> {
+    if let Some(to) = &args.to {
+        let format = match args.output {
+            LogFormat::Json => Format::Json,
+            LogFormat::Text | LogFormat::Wide => Format::Table,
+        };
+        return write(stored, query, to, format).await;
+    }
+    let mut printer = Printer::new(args.output);
+    let outcome = read::run(&stored.journals, query, &mut printer).await;
+    let outcome = outcome.and_then(|gaps| printer.finish().map(|()| gaps));
+    if printer.is_closed() {
+        return Ok(());
+    }
+    verdict(&stored, outcome?)
+}
+
+#[derive(Serialize)]
+struct Written<'a> {
+    source: &'a SourceRef,
+    source_kind: &'static str,
+    files: u64,
+    bytes: u64,
+    gaps: u64,
+}
+
+struct Writer {
+    dir: LogDirectory,
+    len: u64,
+}
+
+impl Sink for Writer {
+    fn data(&mut self, log: &[u8], _: UnixMillis, data: &[u8]) -> Result<()> {
+        self.len += data.len() as u64;
+        self.dir.append(log, data).map_err(lift)
+    }
+
+    fn journal_entry(&mut self, time: UnixMillis, entry: &[u8]) -> Result<()> {
+        self.data(JOURNAL_FILE, time, entry)
+    }
+}
+
+async fn write(stored: Stored, query: &Query, to: &Path, format: Format) -> Result<()> {
+    let dir = LogDirectory::create(to).map_err(lift)?;
+    let mut writer = Writer { dir, len: 0 };
+    let gaps = read::run(&stored.journals, query, &mut writer).await?;
+    let written = Written {
+        source: &stored.source,
+        source_kind: holdfast_logs::KIND,
+        files: writer.dir.finish().map_err(lift)?,
+        bytes: writer.len,
+        gaps,
+    };
+    output::report_as(&written, format, || {
+        let (files, size) = (count_of(written.files, "file"), bytes(written.bytes));
+        format!(
+            "restored {files} ({size}) of {} to {}\n",
+            written.source,
+            to.display()
+        )
+    })?;
+    verdict(&stored, gaps)
+}
+
+fn verdict(stored: &Stored, gaps: u64) -> Result<()> {
+    let source = &stored.source;
+    let problem = match gaps {
+        0 if !stored.is_incomplete => return Ok(()),
+        0 => format!("this store lacks part of the journal of {source}"),
+        gaps => format!("the requested range of {source} has {}", count_of(gaps, "gap")),
+    };
+    Err(fault(
+        ErrorKind::Partial,
+        format!("{problem}; lines may be missing"),
+    ))
+}
+
+fn query_of(args: &LogsArgs) -> Result<Query> {
+    let query = Query {
+        since: args.since.as_deref().map(time).transpose()?.unwrap_or(0),
+        until: args
+            .until
+            .as_deref()
+            .map(time)
+            .transpose()?
+            .unwrap_or(UnixMillis::MAX),
+        files: filter(&args.files),
+    };
+    if query.since > query.until {
+        return Err(invalid("--since is later than --until"));
+    }
+    Ok(query)
+}
+
+fn restore_query(files: &FilesArgs, target: &TargetArgs) -> Result<Query> {
+    let mut recovery = request::recovery_options(target);
+    let until = recovery.at.take();
+    let is_unsupported = files.in_place
+        || files.dry_run
+        || files.strip_prefix.is_some()
+        || !files.tablespaces.is_empty()
+        || target.start
+        || recovery.has_target()?;
+    if is_unsupported {
+        return Err(invalid("only --to, --at and --path apply to a log source")
+            .with_hint("holdfastctl logs SOURCE --since TIME --until TIME --to DIR"));
+    }
+    Ok(Query {
+        since: 0,
+        until: until.as_deref().map(time).transpose()?.unwrap_or(UnixMillis::MAX),
+        files: filter(&files.paths),
+    })
+}
+
+/// A pattern also selects everything below a directory of that name.
+fn filter(patterns: &[OsString]) -> PathFilter {
+    let own = patterns.iter().map(|pattern| pattern.as_bytes().to_vec());
+    let below = own.clone().filter(|pattern| pattern != journald::NAME);
+    let below = below.map(|pattern| [pattern.as_slice(), b"/**"].concat());
+    let all: Vec<Vec<u8>> = own.chain(below).collect();
+    PathFilter::new(all.iter().map(Vec::as_slice))
+}
+
+/// Reads a time with a zone, or a duration before now.
+fn time(text: &str) -> Result<UnixMillis> {
+    if let Some(time) = parse_time(text) {
+        return Ok(u64::try_from(time.as_millisecond()).unwrap_or(0));
+    }
+    if lacks_zone(text) {
+        return Err(invalid(format!("{text:?} is ambiguous without a time zone"))
+            .with_hint("add a time zone, as in 2027-03-01T12:00:00Z"));
+    }
+    let ago = holdfast_policy::millis(text).ok_or_else(|| {
+        invalid(format!("{text:?} is neither a time nor a duration"))
+            .with_hint("use a value such as 2027-03-01T12:00:00Z or 2h")
+    })?;
+    Ok(unix_millis(now()).saturating_sub(ago))
+}

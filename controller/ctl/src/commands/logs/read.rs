@@ -1,0 +1,165 @@
+//! Reads a time range of a log source, one page at a time, and reports its gaps on standard error.
+
+use crate::{
+    error::{Result, fault, lift},
+    output::short_time,
+};
+use holdfast_core::{ErrorKind, HasKind as _, StreamId, UnixMillis, message, now, unix_millis};
+use holdfast_logs::{Event, events, journald};
+use holdfast_restore::{RestoreError, StreamError, StreamReader, logs::PathFilter, shown};
+
+/// Stored data that ends earlier than this before now is pointed out.
+const STALE_MS: u64 = 60_000;
+
+/// Which lines are wanted. Both times are inclusive.
+pub(super) struct Query {
+    pub since: UnixMillis,
+    pub until: UnixMillis,
+    /// Without patterns, every log is wanted.
+    pub files: PathFilter,
+}
+
+impl Query {
+    fn selects(&self, log: &[u8]) -> bool {
+        self.files.is_empty() || self.files.matches(log)
+    }
+}
+
+/// Receives the selected data in the order in which it was stored.
+pub(super) trait Sink {
+    fn data(&mut self, log: &[u8], time: UnixMillis, data: &[u8]) -> Result<()>;
+    fn journal_entry(&mut self, time: UnixMillis, entry: &[u8]) -> Result<()>;
+}
+
+/// Returns the number of gaps.
+pub(super) async fn run(journals: &[StreamReader], query: &Query, sink: &mut dyn Sink) -> Result<u64> {
+    let mut reading = Reading {
+        query,
+        sink,
+        gaps: 0,
+        has_matched: false,
+    };
+    for journal in journals {
+        for stream in journal.ids() {
+            reading.stream(journal, stream).await?;
+        }
+    }
+    let spans = journals.iter().flat_map(StreamReader::spans);
+    let end = spans.map(|span| span.last_time).max();
+    if end.is_none_or(|end| end < query.until)
+        && let Some(warning) = journals.last().and_then(StreamReader::tail_warning)
+    {
+        message!("warning: {warning}");
+    }
+    match end {
+        None => message!("note: nothing has been stored yet"),
+        Some(end) if end < query.until && end + STALE_MS < unix_millis(now()) => {
+            message!("note: the stored data ends at {}", short_time(end));
+        }
+        Some(_) if !reading.has_matched && !query.files.is_empty() => {
+            message!("note: no log that matches the pattern has lines in this range");
+        }
+        Some(_) => {}
+    }
+    Ok(reading.gaps)
+}
+
+struct Reading<'a> {
+    query: &'a Query,
+    sink: &'a mut dyn Sink,
+    gaps: u64,
+    has_matched: bool,
+}
+
+impl Reading<'_> {
+    async fn stream(&mut self, journal: &StreamReader, stream: StreamId) -> Result<()> {
+        let Query { since, until, .. } = *self.query;
+        let first = journal.spans().iter().find(|span| span.stream == stream);
+        if let Some(first) = first.filter(|first| first.start > 0 && journal.expired().is_none())
+            && let Ok(time) = journal.first_time(first).await
+            && since < time
+        {
+            self.missing_start(&format!(
+                "lines before {} have expired or are not in this store",
+                short_time(time)
+            ));
+        }
+        let mut records = journal.read_times(stream, since, UnixMillis::MAX);
+        loop {
+            match records.next().await {
+                Ok(None) => return Ok(()),
+                Ok(Some(batch)) => {
+                    for record in batch.records() {
+                        self.record(record.time, record.bytes)?;
+                        // The first record after the range tells whether the agent was paused at its end.
+                        if record.time > until {
+                            return Ok(());
+                        }
+                    }
+                }
+                Err(RestoreError::Stream(error @ StreamError::Expired(_))) => {
+                    self.missing_start(&error.to_string())
+                }
+                Err(RestoreError::Stream(StreamError::Gap(gap))) => {
+                    self.gap(&format!("stored data after {} is missing", short_time(gap.after)));
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => {
+                    self.gap(&error.to_string());
+                    records.skip_unreadable();
+                }
+                Err(error) => return Err(lift(error)),
+            }
+        }
+    }
+
+    fn record(&mut self, time: UnixMillis, record: &[u8]) -> Result<()> {
+        let query = self.query;
+        let is_inside = time <= query.until;
+        for event in events(record) {
+            match event.map_err(|error| fault(ErrorKind::Unsupported, error.to_string()))? {
+                Event::Data { log, bytes } if is_inside && query.selects(log) => {
+                    self.has_matched = true;
+                    self.sink.data(log, time, bytes)?;
+                }
+                Event::Journal(entry) if is_inside && query.selects(journald::NAME) => {
+                    self.has_matched = true;
+                    self.sink.journal_entry(time, entry)?;
+                }
+                Event::Gap { log, reason, since } if since <= query.until && query.selects(log) => {
+                    let period = match since {
+                        0 => format!("before {}", short_time(time)),
+                        since => format!("between {} and {}", short_time(since), short_time(time)),
+                    };
+                    let text = format!("{}, {period}: {}", shown(log), reason.description());
+                    if reason.is_loss() {
+                        self.gap(&text);
+                    } else {
+                        message!("note: {text}");
+                    }
+                }
+                Event::Resumed { since } if since <= query.until && (!is_inside || since < query.since) => {
+                    let (from, to) = (short_time(since), short_time(time));
+                    message!(
+                        "note: the agent was not reading from {from} to {to}; lines written meanwhile have times from {to} on"
+                    );
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Expired lines are a gap only if they were asked for.
+    fn missing_start(&mut self, text: &str) {
+        if self.query.since == 0 {
+            message!("note: {text}");
+        } else {
+            self.gap(text);
+        }
+    }
+
+    fn gap(&mut self, text: &str) {
+        self.gaps += 1;
+        message!("gap: {text}");
+    }
+}

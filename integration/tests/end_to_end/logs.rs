@@ -1,0 +1,207 @@
+//! Log sources: time ranges, unusual files, gaps, restores and recovery.
+
+mod journald;
+mod model;
+mod rotation;
+
+use holdfast_integration::{
+    harness::{Cluster, Output, restored_root},
+    wait,
+};
+use std::{
+    fs,
+    io::Write as _,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+const AGENT: &str = "web1";
+const SOURCE: &str = "web1/logs";
+
+/// A cluster whose agent may read the returned directory.
+fn start(sections: &str) -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::start();
+    cluster.add_agent_with(AGENT, Some("log"), sections);
+    let dir = cluster.dir().join("log");
+    (cluster, dir)
+}
+
+fn apply(cluster: &Cluster, settings: &str) {
+    cluster.apply(&format!("kind: Source\nname: {SOURCE}\nlogs: {{{settings}}}\n"));
+}
+
+fn logs(cluster: &Cluster, options: &str) -> Output {
+    cluster.ctl(["logs", SOURCE].into_iter().chain(options.split_whitespace()))
+}
+
+/// Waits until `logs` prints the text on either output.
+fn wait_for(cluster: &Cluster, options: &str, text: &str) -> Output {
+    wait::until(&format!("{text:?} in the logs"), || {
+        let output = logs(cluster, options);
+        (output.text().contains(text) || output.stderr.contains(text)).then_some(output)
+    })
+}
+
+fn append(path: &Path, bytes: &[u8]) {
+    let mut file = fs::File::options().create(true).append(true).open(path).unwrap();
+    file.write_all(bytes).unwrap();
+}
+
+fn shell(dir: &Path, script: &str) -> Output {
+    let mut command = Command::new("sh");
+    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap());
+    command.args(["-ec", script]).current_dir(dir).env("PATH", path);
+    Output::of(command).ok()
+}
+
+fn json_lines(output: &Output) -> Vec<serde_json::Value> {
+    let text = output.text();
+    text.lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect()
+}
+
+#[test]
+fn time_ranges_select_lines_and_outages_and_gaps_are_reported() {
+    let (mut cluster, dir) = start("");
+    for name in ["deleted", "packed", "app"] {
+        append(
+            &dir.join(format!("{name}.log")),
+            format!("{name} first\n").as_bytes(),
+        );
+    }
+    apply(&cluster, &format!("files: ['{}/*.log']", dir.display()));
+    wait_for(&cluster, "", "app first");
+    append(&dir.join("app.log"), b"second\n");
+    wait_for(&cluster, "", "second");
+
+    cluster.kill_agent(AGENT);
+    append(&dir.join("app.log"), b"during the outage\n");
+    shell(
+        &dir,
+        "echo lost >>deleted.log; rm deleted.log; echo lost >>packed.log; mv packed.log packed.log.1; xz packed.log.1",
+    );
+    cluster.start_agent(AGENT, None);
+    wait_for(&cluster, "", "during the outage");
+    wait_for(&cluster, "--file deleted.log", "gap: ");
+    wait_for(&cluster, "--file packed.log", "only gzip and zstd");
+    let all = logs(&cluster, "").expect_code(3);
+    assert_eq!(all.text().lines().count(), 5, "{all:?}");
+
+    let lines = json_lines(&logs(&cluster, "--file app.log -o json").ok());
+    let times: Vec<&str> = lines.iter().map(|line| line["time"].as_str().unwrap()).collect();
+    let [first, second, third] = times[..] else {
+        panic!("{lines:?}");
+    };
+    assert_eq!(lines[0]["file"], dir.join("app.log").to_str().unwrap());
+    let range = |options: String| logs(&cluster, &format!("--file app.log {options}")).ok();
+    assert_eq!(range(format!("--until {first}")).text(), "app first\n");
+    assert_eq!(
+        range(format!("--since {second} --until {second}")).text(),
+        "second\n"
+    );
+    let after = range(format!("--since {third}"));
+    assert_eq!(after.text(), "during the outage\n");
+    assert!(after.stderr.contains("was not reading"), "{after:?}");
+    assert_eq!(range("--since 1d".into()).text().lines().count(), 3);
+    assert_eq!(range("--until 1d".into()).text(), "");
+    let _ = logs(&cluster, "--since 2027-03-01").expect_code(2);
+    wait::until("the gap in the status", || {
+        let status = cluster.ctl(["status", "-o", "json"]);
+        status
+            .text()
+            .contains("deleted or truncated")
+            .then_some(())
+            .or_else(|| status.text().contains("only gzip and zstd").then_some(()))
+    });
+}
+
+#[test]
+fn any_bytes_are_restored_and_recovered_but_only_from_allowed_files() {
+    let (mut cluster, dir) = start("");
+    let long = vec![b'x'; 1_500_000];
+    let content = [&b"\0\xff\xfe\x1b[2J\r\n"[..], &long, b"\nunfinished"].concat();
+    append(&dir.join("odd.log"), &content);
+    append(&cluster.dir().join("secret.log"), b"secret\n");
+    shell(
+        &dir,
+        "mkfifo pipe.log; ln -s ../secret.log link.log; ln -s .. up; echo secret >debug.log",
+    );
+    let patterns = format!(
+        "'{}/**/*.log', '{}/secret.*'",
+        dir.display(),
+        cluster.dir().display()
+    );
+    apply(
+        &cluster,
+        &format!("files: ['{}/**/*.log'], exclude: [debug.log]", dir.display()),
+    );
+    assert!(wait_for(&cluster, "", "unfinished").ok().stdout == content);
+    let lines = json_lines(&logs(&cluster, "-o json").ok());
+    assert_eq!(lines[0]["line_hex"], "00fffe1b5b324a0d");
+    assert_eq!(lines.last().unwrap()["partial"], true);
+
+    // A new file in a new directory, which is deleted while its writer has it open.
+    fs::create_dir(dir.join("new")).unwrap();
+    let mut file = fs::File::create(dir.join("new/app.log")).unwrap();
+    file.write_all(b"before\n").unwrap();
+    wait_for(&cluster, "", "before");
+    fs::remove_file(dir.join("new/app.log")).unwrap();
+    file.write_all(b"after\n").unwrap();
+    wait_for(&cluster, "", "after");
+
+    let check_restored = |to: &str| {
+        let restored = restored_root(&dir.with_file_name(to), &dir);
+        assert!(fs::read(restored.join("odd.log")).unwrap() == content);
+        assert_eq!(
+            fs::read(restored.join("new/app.log")).unwrap(),
+            b"before\nafter\n"
+        );
+        assert_eq!(fs::read_dir(restored).unwrap().count(), 2);
+    };
+    let _ = cluster.ctl(["restore", SOURCE, "--to", "restored"]).ok();
+    check_restored("restored");
+    let _ = cluster
+        .ctl(["restore", SOURCE, "--to", "restored"])
+        .expect_code(11);
+
+    cluster.kill_agent(AGENT);
+    cluster.kill_controller();
+    let store = format!(
+        "--from {} --kit {}",
+        cluster.store_dir().display(),
+        cluster.kit().display()
+    );
+    let _ = cluster
+        .ctl(format!("recover {store} {SOURCE} --to recovered").split_whitespace())
+        .ok();
+    check_restored("recovered");
+    assert_eq!(
+        logs(&cluster, &format!("{store} --file app.log")).ok().text(),
+        "before\nafter\n"
+    );
+
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    cluster.start_agent(AGENT, None);
+    cluster.wait_connected(AGENT);
+    apply(&cluster, &format!("files: [{patterns}], journald: {{}}"));
+    let findings = cluster.ctl(["check", SOURCE]).expect_code(4).text();
+    for expected in [
+        "add it to `allow`",
+        "not a regular file",
+        "link.log",
+        "/up is not followed",
+        "[journald]",
+    ] {
+        assert!(
+            findings.contains(expected),
+            "{expected:?} is missing from {findings}"
+        );
+    }
+    assert!(
+        !logs(&cluster, "--file secret.log --file link.log")
+            .text()
+            .contains("secret")
+    );
+}

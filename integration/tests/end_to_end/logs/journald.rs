@@ -1,0 +1,82 @@
+//! The real `journalctl` reads a private journal directory.
+
+use super::{AGENT, apply, json_lines, logs, shell, start, wait_for};
+use std::{fs, ops::Range, path::Path};
+
+const REMOTE: &str = "/lib/systemd/systemd-journal-remote";
+
+#[test]
+fn entries_are_stored_once_across_boots_and_deleted_ones_are_a_gap() {
+    if !Path::new(REMOTE).exists() {
+        return println!("skipped: the journald test needs {REMOTE}");
+    }
+    let temporary = tempfile::tempdir().unwrap();
+    let work = temporary.path();
+    fs::create_dir(work.join("journal")).unwrap();
+    let directory = work.join("journal");
+    let (mut cluster, _) = start(&format!("[journald]\nallow = true\ndirectory = {directory:?}"));
+    write_boot(work, 0..10);
+    write_boot(work, 10..20);
+    apply(&cluster, "journald: {units: [app, 'db*']}");
+    wait_for(&cluster, "", "number 19");
+    let _ = cluster.ctl(["check", super::SOURCE]).ok();
+    write_boot(work, 20..30);
+    wait_for(&cluster, "", "number 28");
+    cluster.kill_agent(AGENT);
+    write_boot(work, 30..40);
+    write_boot(work, 40..50);
+    cluster.start_agent(AGENT, None);
+    let text = wait_for(&cluster, "", "number 49").ok().text();
+    assert!(
+        text.starts_with("2023-11-14T22:13:20.000Z host1 demo[7]: number 0\nsecond line\n"),
+        "{text}"
+    );
+    let entries = json_lines(&logs(&cluster, "--file journald -o json").ok());
+    let numbers = entries
+        .iter()
+        .map(|entry| entry["fields"]["NUMBER"].as_str().unwrap().parse().unwrap());
+    let expected: Vec<u64> = (0..50).filter(|number| number % 3 != 2).collect();
+    assert_eq!(numbers.collect::<Vec<u64>>(), expected);
+
+    let to = work.join("restored");
+    let _ = cluster.restore(super::SOURCE, &to).ok();
+    let script =
+        format!("{REMOTE} --output=copy.journal - <journald.export; journalctl --file copy.journal -o cat");
+    assert_eq!(
+        shell(&to, &script).text().matches("number").count(),
+        expected.len()
+    );
+
+    cluster.kill_agent(AGENT);
+    shell(work, "rm journal/*");
+    write_boot(work, 60..70);
+    cluster.start_agent(AGENT, None);
+    let output = wait_for(&cluster, "", "number 69").expect_code(3);
+    assert!(output.stderr.contains("gap: journald"), "{output:?}");
+    assert_eq!(output.text().matches("number 60").count(), 1);
+}
+
+/// Adds a journal file with its own boot ID. Every third entry belongs to a unit that is not selected.
+fn write_boot(work: &Path, numbers: Range<u64>) {
+    let (mut export, boot) = (Vec::new(), numbers.end);
+    for number in numbers {
+        let unit = ["app", "db@main", "other"][number as usize % 3];
+        let (time, message) = (
+            1_700_000_000_000_000 + number,
+            format!("number {number}\nsecond line"),
+        );
+        let fields = format!(
+            "__REALTIME_TIMESTAMP={time}\n__MONOTONIC_TIMESTAMP={}\n_BOOT_ID={boot:032}\n_HOSTNAME=host1\n\
+             _SYSTEMD_UNIT={unit}.service\nSYSLOG_IDENTIFIER=demo\n_PID=7\nNUMBER={number}\nMESSAGE\n",
+            number + 1
+        );
+        export.extend_from_slice(fields.as_bytes());
+        export.extend_from_slice(&(message.len() as u64).to_le_bytes());
+        export.extend_from_slice(format!("{message}\n\n").as_bytes());
+    }
+    fs::write(work.join("export"), export).unwrap();
+    shell(
+        work,
+        &format!("{REMOTE} --output={boot}.journal - <export; mv {boot}.journal journal/"),
+    );
+}

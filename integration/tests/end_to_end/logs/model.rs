@@ -1,0 +1,425 @@
+//! The tracker against a seeded model of a writer, logrotate and agent restarts.
+//!
+//! The writer and the rotation also advance between any two of the tracker's reads.
+
+use holdfast_integration::seed::{self, Rng};
+use holdfast_logs::{
+    Event, File, Files, GapReason, Listing, ReadError, Role, Round, Stamp, Tracker, events, names,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+const LOG: &str = "app.log";
+const PATH: &[u8] = b"/log/app.log";
+const ROUNDS: usize = 40;
+
+#[derive(Debug, Clone, Copy)]
+struct Setup {
+    is_copytruncate: bool,
+    /// The rotation number that is compressed, or 0.
+    compress_at: usize,
+    /// Only three rotated files are kept.
+    deletes: bool,
+    /// The writer reopens its file only after the compression.
+    reopens_late: bool,
+    reuses_inodes: bool,
+    /// The length of a line that starts every file.
+    banner: usize,
+}
+
+#[derive(Default)]
+struct Inode {
+    number: u64,
+    /// Decompressed.
+    data: Vec<u8>,
+    is_unfinished: bool,
+    modified: i64,
+    changed_at: u64,
+}
+
+enum Step {
+    Rename(String, String),
+    Delete(String),
+    Create(String),
+    /// Copies or compresses part of a file, and is repeated until it reaches the end.
+    Copy(String, String),
+    Truncate,
+    Reopen,
+}
+
+struct World {
+    setup: Setup,
+    rng: Rng,
+    now: u64,
+    ticks: i64,
+    inodes: Vec<Inode>,
+    names: BTreeMap<String, usize>,
+    /// The names at the time of the last listing.
+    listed: BTreeMap<String, usize>,
+    held: BTreeSet<usize>,
+    steps: VecDeque<Step>,
+    writer: usize,
+    /// The rest of a half-written line.
+    unwritten: Vec<u8>,
+    lines: usize,
+    rotations: usize,
+    is_quiet: bool,
+}
+
+#[test]
+fn every_line_is_stored_once_or_a_gap_is_recorded() {
+    let first = seed::of_run("log model");
+    let (mut rotations, mut losses) = (0, 0);
+    for case in 0..seed::count(600, 30_000) as u64 {
+        let (rotated, lost) = run(first + case);
+        rotations += rotated;
+        losses += usize::from(lost);
+    }
+    println!("{rotations} rotations; {losses} cases lost lines");
+    assert!(rotations > 1000 && losses > 0);
+}
+
+/// Returns the number of rotations, and whether lines were lost.
+fn run(seed: u64) -> (usize, bool) {
+    let mut world = World::new(seed);
+    let setup = world.setup;
+    let mut tracker = Tracker::default();
+    let mut stored = vec![world.round(&mut tracker)];
+    world.is_quiet = false;
+    for _ in 0..ROUNDS {
+        if world.rng.chance(0.15) {
+            // The last records had not become durable.
+            let kept = stored.len().saturating_sub(world.rng.index(3)).max(1);
+            stored.truncate(kept);
+            world.held.clear();
+            tracker = Tracker::resume(&stored[kept - 1].1, world.now).unwrap();
+            world.run_steps(200);
+        }
+        world.run_steps(10);
+        let may_stall = matches!(world.steps.front(), None | Some(Step::Copy(..)));
+        world.now += if may_stall && world.rng.chance(0.05) {
+            61_000
+        } else {
+            500
+        };
+        stored.push(world.round(&mut tracker));
+    }
+    while !world.steps.is_empty() || !world.unwritten.is_empty() {
+        world.step();
+    }
+    world.is_quiet = true;
+    for pause in [500, 500, 500, 61_000, 500, 500, 61_000, 500, 500] {
+        world.now += pause;
+        stored.push(world.round(&mut tracker));
+    }
+
+    let (mut data, mut gaps) = (Vec::new(), BTreeSet::new());
+    for event in stored.iter().flat_map(|(record, _)| events(record)) {
+        match event.unwrap() {
+            Event::Data { bytes, .. } => data.extend_from_slice(bytes),
+            Event::Gap { reason, .. } => {
+                gaps.insert(reason);
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+    let case = format!("HOLDFAST_SEED={seed} {setup:?} {gaps:?}");
+    let mut seen = BTreeSet::new();
+    for number in numbers(&data, &case) {
+        assert!(seen.insert(number), "line {number} was stored twice: {case}");
+    }
+    for inode in world.names.values() {
+        for number in numbers(&world.inodes[*inode].data, &case) {
+            assert!(
+                seen.contains(&number),
+                "line {number} is on disk but not stored: {case}"
+            );
+        }
+    }
+    let has_lost = seen.len() < world.lines;
+    let has_gap = gaps.iter().any(|reason| reason.is_loss());
+    let has_truncation = setup.is_copytruncate && gaps.contains(&GapReason::Truncated);
+    // What is written to a deleted file while the agent is stopped leaves no trace.
+    assert!(
+        !has_lost || has_gap || has_truncation || setup.reopens_late,
+        "silent loss: {case}"
+    );
+    assert!(
+        !has_gap || setup.deletes || setup.reopens_late,
+        "false alarm: {case}"
+    );
+    assert!(world.held.len() <= 1, "files stay open: {case}");
+    (world.rotations, has_lost)
+}
+
+fn numbers(data: &[u8], case: &str) -> Vec<usize> {
+    let lines = std::str::from_utf8(data).unwrap().lines();
+    let number = |line: &str| {
+        line.strip_prefix("line ")?
+            .trim_end_matches('.')
+            .parse::<usize>()
+            .ok()
+    };
+    lines
+        .filter(|line| line.is_empty() || line.bytes().any(|byte| byte != b'#'))
+        .map(|line| number(line).unwrap_or_else(|| panic!("torn line {line:?}: {case}")))
+        .collect()
+}
+
+impl World {
+    fn new(seed: u64) -> Self {
+        let mut rng = Rng::new(seed);
+        let (is_copytruncate, deletes) = (rng.chance(0.5), rng.chance(0.3));
+        let setup = Setup {
+            is_copytruncate,
+            compress_at: rng.index(3),
+            deletes,
+            reopens_late: !is_copytruncate && rng.chance(0.3),
+            // Without inodes or first lines to tell them apart, a deleted file can be mistaken for its successor.
+            reuses_inodes: !deletes && rng.chance(0.5),
+            banner: if deletes { 0 } else { [0, 20, 1500][rng.index(3)] },
+        };
+        let mut world = Self {
+            setup,
+            rng,
+            now: 1_000_000,
+            ticks: 0,
+            inodes: Vec::new(),
+            names: BTreeMap::new(),
+            listed: BTreeMap::new(),
+            held: BTreeSet::new(),
+            steps: VecDeque::new(),
+            writer: 0,
+            unwritten: Vec::new(),
+            lines: 0,
+            rotations: 0,
+            is_quiet: true,
+        };
+        world.create(LOG.into());
+        world.write();
+        world
+    }
+
+    /// Returns the record and the cursor of one round.
+    fn round(&mut self, tracker: &mut Tracker) -> (Vec<u8>, Vec<u8>) {
+        self.listed = self.names.clone();
+        let named = self.names.iter().map(|(name, inode)| {
+            self.describe(
+                name,
+                *inode,
+                if name == LOG { Role::Current } else { Role::Rotated },
+            )
+        });
+        let detached = self.held.iter().filter(|held| !self.is_named(**held));
+        let detached = detached.map(|inode| self.describe(LOG, *inode, Role::Detached));
+        let mut listing = Listing::default();
+        listing
+            .logs
+            .insert(PATH.to_vec(), named.chain(detached).collect());
+        let (mut round, now) = (Round::default(), self.now);
+        tracker.advance(self, &listing, now, &mut round);
+        (round.record, tracker.cursor().unwrap())
+    }
+
+    fn describe(&self, name: &str, index: usize, role: Role) -> File {
+        let inode = &self.inodes[index];
+        File {
+            key: (0, index as u64),
+            name: name.as_bytes().to_vec(),
+            role,
+            encoding: names::split_encoding(name.as_bytes()).1,
+            stamp: Stamp {
+                inode: inode.number,
+                size: inode.data.len() as u64,
+                modified: inode.modified,
+            },
+            idle: Duration::from_millis(self.now - inode.changed_at),
+        }
+    }
+
+    fn is_named(&self, inode: usize) -> bool {
+        self.names.values().any(|named| *named == inode)
+    }
+
+    fn run_steps(&mut self, most: usize) {
+        for _ in 0..self.rng.index(most + 1) {
+            self.step();
+        }
+    }
+
+    fn step(&mut self) {
+        if self.rng.chance(0.3) || !self.unwritten.is_empty() && self.rng.chance(0.5) {
+            return self.write();
+        }
+        match self.steps.pop_front() {
+            None if self.rng.chance(0.15) && !self.inodes[self.writer].data.is_empty() => {
+                self.plan_rotation()
+            }
+            None => {}
+            Some(Step::Rename(from, to)) => {
+                let inode = self.names.remove(&from).unwrap();
+                self.inodes[inode].changed_at = self.now;
+                self.names.insert(to, inode);
+            }
+            Some(Step::Delete(name)) => {
+                let inode = self.names.remove(&name).unwrap();
+                self.inodes[inode].changed_at = self.now;
+            }
+            Some(Step::Create(name)) => self.create(name),
+            Some(Step::Copy(from, to)) => {
+                if !self.copy(self.names[&from], self.names[&to], to.ends_with(".gz")) {
+                    self.steps.push_front(Step::Copy(from, to));
+                }
+            }
+            Some(Step::Truncate) => self.change(self.writer).data.clear(),
+            Some(Step::Reopen) if self.unwritten.is_empty() => self.writer = self.names[LOG],
+            Some(Step::Reopen) => self.steps.push_front(Step::Reopen),
+        }
+    }
+
+    fn write(&mut self) {
+        let setup = self.setup;
+        let mut bytes = std::mem::take(&mut self.unwritten);
+        if bytes.is_empty() {
+            if self.inodes[self.writer].data.is_empty() && setup.banner > 0 {
+                bytes = format!("{}\n", "#".repeat(setup.banner)).into_bytes();
+            }
+            let padding = ".".repeat([0, 30, 700][self.rng.index(3)]);
+            bytes.extend_from_slice(format!("line {}{padding}\n", self.lines).as_bytes());
+            self.lines += 1;
+            if !(setup.is_copytruncate || setup.deletes || setup.reopens_late) && self.rng.chance(0.2) {
+                let at = 1 + self.rng.index(bytes.len() - 1);
+                self.unwritten = bytes.split_off(at);
+            }
+        }
+        self.change(self.writer).data.extend(bytes);
+    }
+
+    fn change(&mut self, inode: usize) -> &mut Inode {
+        self.ticks += 1;
+        let inode = &mut self.inodes[inode];
+        (inode.modified, inode.changed_at) = (self.now as i64 * 1_000_000 + self.ticks, self.now);
+        inode
+    }
+
+    fn create(&mut self, name: String) {
+        let open = self.names.values().chain(&self.held).chain([&self.writer]);
+        let used: BTreeSet<u64> = open.filter_map(|at| Some(self.inodes.get(*at)?.number)).collect();
+        let index = self.inodes.len();
+        let lowest = if self.setup.reuses_inodes {
+            1
+        } else {
+            index as u64 + 1
+        };
+        self.inodes.push(Inode {
+            number: (lowest..u64::MAX).find(|number| !used.contains(number)).unwrap(),
+            is_unfinished: name.ends_with(".gz"),
+            ..Inode::default()
+        });
+        self.change(index);
+        self.names.insert(name, index);
+    }
+
+    /// Returns whether the copy is complete.
+    fn copy(&mut self, from: usize, to: usize, is_compressed: bool) -> bool {
+        let mut rest = self.inodes[from].data[self.inodes[to].data.len()..].to_vec();
+        let (is_last, modified) = (self.rng.chance(0.5), self.inodes[from].modified);
+        if !is_last {
+            rest.truncate(self.rng.index(rest.len() + 1));
+        }
+        let copy = self.change(to);
+        copy.data.extend(rest);
+        if is_last && is_compressed {
+            (copy.is_unfinished, copy.modified) = (false, modified);
+        }
+        is_last
+    }
+
+    /// The steps of logrotate, in its order.
+    fn plan_rotation(&mut self) {
+        let setup = self.setup;
+        let is_compressed = |number: usize| setup.compress_at > 0 && number >= setup.compress_at;
+        let name = |number: usize, gz: bool| format!("{LOG}.{number}{}", if gz { ".gz" } else { "" });
+        let compress = || {
+            let (plain, compressed) = (name(1, false), name(1, true));
+            [
+                Step::Create(compressed.clone()),
+                Step::Copy(plain.clone(), compressed),
+                Step::Delete(plain),
+            ]
+        };
+        let existing = self.names.len() - 1;
+        let steps = &mut self.steps;
+        if setup.compress_at == 2 && existing > 0 {
+            steps.extend(compress());
+        }
+        for number in (1..=existing).rev() {
+            let gz = is_compressed(number + 1);
+            steps.push_back(Step::Rename(name(number, gz), name(number + 1, gz)));
+        }
+        if setup.is_copytruncate {
+            steps.extend([
+                Step::Create(name(1, false)),
+                Step::Copy(LOG.into(), name(1, false)),
+                Step::Truncate,
+            ]);
+        } else {
+            steps.extend([Step::Rename(LOG.into(), name(1, false)), Step::Create(LOG.into())]);
+        }
+        steps.extend((!setup.reopens_late).then_some(Step::Reopen));
+        if setup.compress_at == 1 {
+            steps.extend(compress());
+        }
+        if setup.deletes && existing == 3 {
+            steps.push_back(Step::Delete(name(4, is_compressed(4))));
+        }
+        steps.extend(setup.reopens_late.then_some(Step::Reopen));
+        self.rotations += 1;
+    }
+
+    /// Lets the other processes run, then opens a file.
+    fn open(&mut self, file: &File) -> Result<&Inode, ReadError> {
+        if !self.is_quiet && self.rng.chance(0.1) {
+            self.run_steps(12);
+        }
+        let index = file.key.1 as usize;
+        let has_name =
+            |(name, inode): (&String, &usize)| *inode == index && self.listed.get(name) == Some(inode);
+        if self.held.contains(&index) || self.names.iter().any(has_name) {
+            Ok(&self.inodes[index])
+        } else {
+            Err(ReadError::Changed)
+        }
+    }
+}
+
+impl Files for World {
+    fn read(&mut self, file: &File, offset: u64, len: usize) -> Result<Vec<u8>, ReadError> {
+        let inode = self.open(file)?;
+        let rest = inode.data.get(offset as usize..).unwrap_or_default();
+        if inode.is_unfinished && rest.len() < len {
+            return Err(ReadError::Damaged);
+        }
+        Ok(rest[..len.min(rest.len())].to_vec())
+    }
+
+    fn content_len(&mut self, file: &File) -> Result<u64, ReadError> {
+        let inode = self.open(file)?;
+        if inode.is_unfinished {
+            return Err(ReadError::Damaged);
+        }
+        Ok(inode.data.len() as u64)
+    }
+
+    fn hold(&mut self, _: &[u8], file: &File) {
+        if self.open(file).is_ok() {
+            self.held.insert(file.key.1 as usize);
+        }
+    }
+
+    fn release(&mut self, file: &File) {
+        self.held.remove(&(file.key.1 as usize));
+    }
+}
