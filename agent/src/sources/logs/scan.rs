@@ -202,7 +202,7 @@ impl Scanner {
                 .any(|name| self.exclude.matches(&join_path(dir, name)));
             (!is_excluded).then_some(log)
         };
-        let Some((entries, members)) = list(scan, real, &log_of)? else {
+        let Some((entries, members)) = list(scan, real, log_of)? else {
             return Ok(None);
         };
         add(scan, dir, real, members, true);
@@ -215,7 +215,7 @@ impl Scanner {
             Some(Ok((_, olddir))) => {
                 let rotated =
                     |_: &Entries, name: &[u8]| log_of(&entries, name).filter(|log| exists(&entries, log));
-                let Some((_, members)) = list(scan, &olddir, &rotated)? else {
+                let Some((_, members)) = list(scan, &olddir, rotated)? else {
                     return Ok(None);
                 };
                 add(scan, dir, &olddir, members, false);
@@ -247,7 +247,7 @@ impl Scanner {
 fn list(
     scan: &mut Scan,
     dir: &Path,
-    log_of: &dyn Fn(&Entries, &[u8]) -> Option<Vec<u8>>,
+    log_of: impl Fn(&Entries, &[u8]) -> Option<Vec<u8>>,
 ) -> Result<Option<(Entries, Vec<Member>)>> {
     let room = ENTRIES_MAX.saturating_sub(scan.entries_read);
     let read = || read_entries(dir, room).map_err(AgentError::io("list", dir));
