@@ -94,7 +94,7 @@ impl Cover {
 
     fn is_expired(&self, range: &StreamRange) -> bool {
         self.expired.is_some_and(|ExpiredRanges { before, until }| {
-            (range.stream.0, range.end) <= (before.stream, before.offset) && range.last_time <= until
+            range.end_position() <= before && range.last_time <= until
         })
     }
 
@@ -236,7 +236,7 @@ mod tests {
             segments: vec![range(6, 1000, 2000, 0)],
             expired: Some(ExpiredRanges {
                 before: StreamPosition {
-                    stream: 2,
+                    stream: StreamId(2),
                     offset: 10,
                 },
                 until: 20,
