@@ -6,7 +6,6 @@ use crate::{
     one_store_and_the_kit::with_kit,
     redis::{SOURCE, assert_reports, ctl},
 };
-use holdfast_core::now;
 use holdfast_integration::{
     harness::{
         Cluster, Output,
@@ -15,7 +14,7 @@ use holdfast_integration::{
     seed::{self, Rng},
     wait,
 };
-use load::{Load, Record, writes};
+use load::{Load, Record, now, writes};
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 const BACKLOG: &str = "--repl-backlog-size 64mb";

@@ -1,6 +1,5 @@
 //! A client that numbers its writes and records when it sent them.
 
-use holdfast_core::now;
 use holdfast_integration::{harness::redis::Client, wait};
 use std::{
     sync::{
@@ -15,6 +14,10 @@ use std::{
 const DATABASE: u32 = 3;
 /// The agent knows the controller's clock only up to the delay of a message.
 const CLOCK_ERROR_MS: u64 = 250;
+
+pub(super) fn now() -> u64 {
+    holdfast_core::unix_millis(holdfast_core::now())
+}
 
 /// For each write, the times at which it was sent and acknowledged.
 #[derive(Default)]
