@@ -1,10 +1,10 @@
-//! The stream tail on a single controller: durability, fencing, damage and deletion.
+//! The stream tail on a single controller: durability, fencing, trimming, damage and deletion.
 
 pub(crate) mod client;
 
 use client::{Client, DOCUMENT, SOURCE, stored, tail_files};
 use holdfast_integration::{
-    harness::{Cluster, Options},
+    harness::{Archiving, Cluster, Options},
     powercut::{Model, PowerCut, Survival},
     seed, wait,
 };
@@ -152,5 +152,37 @@ fn a_damaged_tail_is_reported_and_a_deleted_source_leaves_none() {
     let _ = cluster.ctl(["delete", "source", SOURCE]).ok();
     wait::until("the tail to be deleted", || {
         tail_files(&store).is_empty().then_some(())
+    });
+}
+
+#[test]
+fn a_finished_segment_and_a_range_entry_trim_the_tail() {
+    let world = Archiving::start_streaming(Cluster::start(), "async", "");
+    let (server, store) = (&world.server, world.cluster.store_dir());
+    let has_bytes_before = |end: u64| {
+        let file = TailFile::decode(&fs::read(tail_files(&store).remove(0)).unwrap()).unwrap();
+        file.frames
+            .iter()
+            .any(|frame| !frame.range.is_empty() && frame.range.start < end)
+    };
+    // Repeated if the write happens to finish a segment.
+    let write = || {
+        wait::until("WAL in the tail", || {
+            server.execute("CREATE TABLE t (); DROP TABLE t");
+            world.wait_streamed();
+            let end = server.number("SELECT (pg_current_wal_flush_lsn() - '0/0')::bigint") as u64;
+            has_bytes_before(end).then_some(end)
+        })
+    };
+    let end = write();
+    server.execute("SELECT pg_switch_wal()");
+    wait::until("the segment to trim the tail", || {
+        (!has_bytes_before(end)).then_some(())
+    });
+
+    write();
+    let _ = world.cluster.agent_process("db1").terminate();
+    wait::until("the last page to trim the tail", || {
+        (!has_bytes_before(u64::MAX)).then_some(())
     });
 }
