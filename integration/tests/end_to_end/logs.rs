@@ -3,6 +3,7 @@
 mod journald;
 mod model;
 mod rotation;
+mod verification;
 
 use holdfast_integration::{
     harness::{Cluster, Output, restored_root},
