@@ -3,7 +3,7 @@
 
 use crate::redis::{assert_reports, ctl};
 use holdfast_integration::{
-    harness::{Cluster, Console, Options, entries, redis::Server},
+    harness::{Cluster, Options, console::Console, entries, redis::Server},
     wait,
 };
 use serde_json::Value;
