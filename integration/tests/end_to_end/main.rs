@@ -79,6 +79,7 @@ mod strangers_cost_little;
 mod stream_retention;
 mod stream_tail;
 mod third_party_clients;
+mod three_streams;
 mod visible_snapshot_restores_bit_for_bit;
 mod wal_archive;
 mod wal_is_never_lost;

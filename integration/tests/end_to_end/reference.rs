@@ -131,7 +131,7 @@ fn metrics_are_current() {
         agent,
         &[
             "agent_jobs_ended_total",
-            "agent_stream_failures_total",
+            "agent_stream_up",
             "agent_wal_ready_bytes",
         ],
     );
