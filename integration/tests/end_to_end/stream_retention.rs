@@ -179,7 +179,7 @@ fn a_redis_stream_gets_a_base_and_expires_up_to_the_base_of_the_window() {
         .cluster
         .add_redis_agent(&format!("[redis.main]\nurl = '{}'", server.url));
     world.cluster.apply(
-        "kind: Policy\nname: short\nkeep: {last: 1, recovery: 1d, manual: true}\n---\n\
+        "kind: Policy\nname: short\nkeep: {last: 1, at_least: 1, recovery: 1d, manual: true}\n---\n\
          kind: Source\nname: cache1/main\nredis: {continuous: true}\npolicy: short\n",
     );
     let snapshots = |world: &World| {
