@@ -77,7 +77,7 @@ impl GapReason {
         self != Self::Truncated
     }
 
-    /// The stable name in JSON.
+    /// A short name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

@@ -98,9 +98,9 @@ impl<'a> Matcher<'a> {
                 continue;
             };
             let file = &listed[at];
-            // Without content to compare, the inode of a rotated file may have been reused.
+            // The inode of an unread rotated file may have been reused by a copy with the same first lines.
             let is_identifiable =
-                entry.position.known_len() > 0 || entry.is_current || file.role == Role::Detached;
+                entry.position.offset > 0 || entry.is_current || file.role == Role::Detached;
             if file.stamp == entry.stamp
                 || (file.is_plain() && is_identifiable && !entry.is_copy && self.holds(at, entry)?)
             {
@@ -253,7 +253,11 @@ impl<'a> Matcher<'a> {
         for index in unmatched {
             let entry = &known[index];
             let latest = entry.stamp.modified.saturating_add(SETTLE_TIME.as_nanos() as i64);
-            for &at in candidates {
+            // The copy is the last one that was finished before the original's last write, if times were preserved.
+            let mut nearest = candidates.to_vec();
+            let earlier = nearest.partition_point(|at| listed[*at].stamp.modified <= entry.stamp.modified);
+            nearest[..earlier].reverse();
+            for at in nearest {
                 let file = &listed[at];
                 if !self.is_free(at) || file.encoding == Encoding::Unsupported || file.stamp.modified > latest
                 {
@@ -308,7 +312,7 @@ impl<'a> Matcher<'a> {
         added.extend(self.current().filter(|at| self.is_free(*at)));
         let limit = known.len() + room;
         let refused = (entries.len() + added.len()).saturating_sub(limit);
-        let mut gaps = self.gaps(new.len().saturating_sub(refused), is_watched);
+        let mut gaps = self.gaps(new.len().saturating_sub(refused), &duplicates, is_watched);
         entries.extend(added[refused..].iter().map(|at| (Entry::default(), *at)));
         for (entry, at) in &mut entries {
             let file = &listed[*at];
@@ -345,7 +349,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// What may have been lost, given the number of new rotated files.
-    fn gaps(&self, new: usize, is_watched: bool) -> BTreeSet<GapReason> {
+    fn gaps(&self, new: usize, duplicates: &[Duplicate], is_watched: bool) -> BTreeSet<GapReason> {
         let current = self.current();
         let mut gaps = BTreeSet::new();
         let mut has_survivor = false;
@@ -359,7 +363,9 @@ impl<'a> Matcher<'a> {
             match at.map(|at| self.listed[at].role) {
                 Some(Role::Rotated) => has_survivor = true,
                 Some(Role::Current) => has_survivor |= !is_empty,
-                Some(Role::Detached) => {}
+                Some(Role::Detached) => {
+                    has_survivor |= duplicates.iter().any(|copy| Some(copy.original) == at)
+                }
                 None if entry.is_complete || (is_watched && entry.is_idle) => {}
                 None if is_empty && (!entry.is_current || new > 0) => {}
                 None => {

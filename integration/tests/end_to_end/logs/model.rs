@@ -66,11 +66,14 @@ struct World {
     lines: usize,
     rotations: usize,
     is_quiet: bool,
+    /// What the tracker saw and stored, for the message of a failure.
+    history: Vec<String>,
 }
 
 #[test]
 fn every_line_is_stored_once_or_a_gap_is_recorded() {
-    let first = seed::of_run("log model");
+    let is_chosen = seed::long() || std::env::var_os("HOLDFAST_SEED").is_some();
+    let first = if is_chosen { seed::of_run("log model") } else { 0 };
     let (mut rotations, mut losses) = (0, 0);
     for case in 0..seed::count(600, 30_000) as u64 {
         let (rotated, lost) = run(first + case);
@@ -94,6 +97,7 @@ fn run(seed: u64) -> (usize, bool) {
             let kept = stored.len().saturating_sub(world.rng.index(3)).max(1);
             stored.truncate(kept);
             world.held.clear();
+            world.history.push(format!("restart after round {kept}"));
             tracker = Tracker::resume(&stored[kept - 1].1, world.now).unwrap();
             world.run_steps(200);
         }
@@ -125,7 +129,10 @@ fn run(seed: u64) -> (usize, bool) {
             other => panic!("{other:?}"),
         }
     }
-    let case = format!("HOLDFAST_SEED={seed} {setup:?} {gaps:?}");
+    let case = format!(
+        "HOLDFAST_SEED={seed} {setup:?} {gaps:?}\n{}",
+        world.history.join("\n")
+    );
     let mut seen = BTreeSet::new();
     for number in numbers(&data, &case) {
         assert!(seen.insert(number), "line {number} was stored twice: {case}");
@@ -196,6 +203,7 @@ impl World {
             lines: 0,
             rotations: 0,
             is_quiet: true,
+            history: Vec::new(),
         };
         world.create(LOG.into());
         world.write();
@@ -220,7 +228,24 @@ impl World {
             .insert(PATH.to_vec(), named.chain(detached).collect());
         let (mut round, now) = (Round::default(), self.now);
         tracker.advance(self, &listing, now, &mut round);
+        self.remember(&listing, &round);
         (round.record, tracker.cursor().unwrap())
+    }
+
+    fn remember(&mut self, listing: &Listing, round: &Round) {
+        let files = listing.logs.values().flatten().map(|file| {
+            let name = String::from_utf8_lossy(&file.name);
+            format!("{name}#{}/{}:{}", file.key.1, file.stamp.inode, file.stamp.size)
+        });
+        let stored = events(&round.record).flatten().map(|event| match event {
+            Event::Data { bytes, .. } => String::from_utf8_lossy(bytes)
+                .replace(['.', '#'], "")
+                .replace("\nline", ""),
+            Event::Gap { reason, .. } => reason.as_str().to_owned(),
+            Event::Journal(_) | Event::Resumed { .. } => String::new(),
+        });
+        let (files, stored) = (files.collect::<Vec<_>>().join(" "), stored.collect::<Vec<_>>());
+        self.history.push(format!("{}: {files} => {stored:?}", self.now));
     }
 
     fn describe(&self, name: &str, index: usize, role: Role) -> File {
