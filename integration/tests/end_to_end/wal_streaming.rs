@@ -83,8 +83,10 @@ fn set_hba(server: &Server, lines: &str) {
     wait_for(server, &format!("pg_conf_load_time() > '{before}'"));
 }
 
-fn delete_source(world: &Archiving) {
-    let _ = world.cluster.ctl(["delete", "source", SOURCE]).ok();
+fn stop_streaming(world: &Archiving) {
+    world.cluster.apply(&format!(
+        "kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true}}\n"
+    ));
 }
 
 fn assert_nothing_confirmed(server: &Server) {
@@ -95,7 +97,7 @@ fn assert_nothing_confirmed(server: &Server) {
 }
 
 #[test]
-fn a_server_without_archive_command_is_streamed_until_its_source_is_deleted() {
+fn a_server_without_archive_command_is_streamed_until_that_is_turned_off() {
     let mut world = Archiving::start_streaming(Cluster::start(), "async", "wal_keep_size = '64MB'");
     let server = &world.server;
     let found = findings(&world);
@@ -150,7 +152,7 @@ fn a_server_without_archive_command_is_streamed_until_its_source_is_deleted() {
     }
     assert_eq!(restored(&world, "copy", &[]), "ab");
 
-    delete_source(&world);
+    stop_streaming(&world);
     wait_for_no_slot(server);
 }
 
@@ -195,13 +197,10 @@ fn synchronous_commits_wait_for_the_controller_but_a_shutdown_does_not() {
     assert_eq!(restored(&world, "copy", &[]), "abc");
 
     // The agent does not change the server's settings, but says what to change.
-    let refused = world.cluster.ctl(["delete", "source", SOURCE]).expect_code(11);
-    assert!(refused.stderr.contains(NAMES), "{}", refused.stderr);
-    world.set_streaming("async", "");
-    wait_for_status(&world, "it matches the agent");
-    delete_source(&world);
+    stop_streaming(&world);
     wait_for_no_slot(&world.server);
-    wait_for_log(&world, "commits can wait indefinitely");
+    wait_for_status(&world, "commits can wait indefinitely");
+    assert!(subjects(&world).iter().any(|what| what == NAMES));
 }
 
 #[test]

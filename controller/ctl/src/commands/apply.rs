@@ -114,22 +114,6 @@ async fn check_run_after(cluster: &Cluster, documents: &[Document]) -> Result<()
     Ok(())
 }
 
-/// Refuses to delete a source whose server would then wait for the agent at every commit.
-async fn check_not_synchronous(cluster: &Cluster, source: &SourceRef) -> Result<()> {
-    if !sources(cluster)
-        .await?
-        .iter()
-        .any(|row| row.name == *source && row.is_synchronous)
-    {
-        return Ok(());
-    }
-    let text =
-        format!("source {source} is streamed synchronously, so deleting it would block the server's commits");
-    Err(fault(ErrorKind::Conflict, text).with_hint(
-        "remove the agent from synchronous_standby_names, and apply the source with `streaming: async` first",
-    ))
-}
-
 async fn put(cluster: &Cluster, document: &Document) -> Result<&'static str> {
     let (created, changed) = match document {
         Document::Source(source) => put_source(cluster, source).await?,
@@ -343,7 +327,6 @@ pub(super) async fn delete(
         DeleteKind::Plan => super::plan::delete(cluster, plan.insert(name.parse().map_err(invalid)?)).await?,
         DeleteKind::Source => {
             let known: SourceRef = name.parse().map_err(invalid)?;
-            check_not_synchronous(cluster, &known).await?;
             let request = v1::DeleteSourceRequest {
                 request_id: request_id(),
                 r#ref: Some(wire_source(&known)),

@@ -39,9 +39,6 @@ pub(crate) struct SourceRow {
     document: serde_json::Value,
     #[serde(skip)]
     pub(crate) document_text: String,
-    /// Its server's commits wait for the agent.
-    #[serde(skip)]
-    pub(crate) is_synchronous: bool,
     #[serde(skip)]
     latest_millis: u64,
     /// It has a stream and no snapshots.
@@ -125,10 +122,6 @@ impl TryFrom<v1::Source> for SourceRow {
             policy,
             kept_until,
         } = wire;
-        let is_synchronous = postgres.as_ref().is_some_and(|spec| spec.streaming == "sync");
-        let is_journal_only = spec.as_ref().is_some_and(|spec| spec.journal == "only");
-        let is_followed = spec.as_ref().is_some_and(|spec| !spec.journal.is_empty())
-            || postgres.as_ref().is_some_and(|spec| !spec.streaming.is_empty());
         let (kind, members) = match (spec, postgres) {
             (Some(spec), _) => (spec.kind, spec.members),
             (None, Some(postgres)) => ("postgres".into(), postgres.members),
@@ -150,7 +143,6 @@ impl TryFrom<v1::Source> for SourceRow {
             last_test: last_test.map(TestSummaryRow::try_from).transpose()?,
             document: serde_json::from_str(&document).unwrap_or_default(),
             document_text: document,
-            is_synchronous,
             latest_millis: latest_at,
             is_journal_only,
             is_followed,
