@@ -80,6 +80,10 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
     let _ = world.cluster.restore(SOURCE, &world.path("early")).ok();
     // A restart moves the WAL so far into a range entry. The rest stays in the tail.
     assert!(world.cluster.agent_process(AGENT).terminate().success());
+    let vault = entries(&world.cluster.store_dir().join("roots")).remove(0);
+    let snapshot = world.cluster.snapshots(SOURCE).remove(0);
+    let mut early_pages = entries(&vault);
+    early_pages.retain(|root| !root.ends_with(&snapshot));
     world.cluster.start_agent(AGENT, None);
     commit(&world.server, 3);
     let after_last = commit(&world.server, 4);
@@ -157,18 +161,13 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
     let store = world.cluster.store_dir();
     let recover = |name: &str, options: &[&str]| {
         let (from, to) = (store.to_str().unwrap(), world.path(name));
-        let listed = world.cluster.ctl([
-            "recover", "--kit", "kit.txt", "--from", from, "--list", "-o", "json",
-        ]);
-        let rows = listed.rows();
-        let id = rows[0]["id"].as_str().unwrap();
         let command = [
             "recover",
             "--kit",
             "kit.txt",
             "--from",
             from,
-            id,
+            &snapshot,
             "--latest",
             "--to",
             to.to_str().unwrap(),
@@ -178,7 +177,7 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
     let tail = entries(&store.join("tails")).remove(0);
     let mut bytes = fs::read(&tail).unwrap();
     bytes[100] ^= 1;
-    fs::write(&tail, bytes).unwrap();
+    fs::write(&tail, &bytes).unwrap();
     let refused = recover("damaged", &[]);
     assert!(
         refused.code != 0 && refused.stderr.contains("tail is damaged"),
@@ -186,6 +185,15 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
     );
     let accepted = recover("accepted", &["--accept-loss"]).ok();
     assert!(accepted.stderr.contains("is damaged"), "{accepted:?}");
+
+    // Nor does a hole before the tail.
+    bytes[100] ^= 1;
+    fs::write(&tail, bytes).unwrap();
+    for page in early_pages {
+        fs::remove_file(page).unwrap();
+    }
+    let refused = recover("hole", &[]).expect_code(10);
+    assert!(refused.stderr.contains(&segment), "{refused:?}");
 }
 
 #[test]
