@@ -499,11 +499,12 @@ fn bare_source(name: &SourceRef, history: &History<'_>, now: u64) -> Source {
                 kind: kind.clone(),
                 settings: "{}".into(),
                 members: Vec::new(),
-                // Pages without any snapshot must not look like a missed backup.
-                journal: history
-                    .iter()
-                    .all(|(found, _)| found.root.is_journal)
-                    .then_some(JournalMode::Only),
+                // Otherwise a restore would ignore the stream, and logs would look like a missed backup.
+                journal: match history.iter().filter(|(found, _)| found.root.is_journal).count() {
+                    0 => None,
+                    pages if pages == history.len() => Some(JournalMode::Only),
+                    _ => Some(JournalMode::Continuous),
+                },
             })
         }
         Some((_, newest)) if !newest.is_postgres => {

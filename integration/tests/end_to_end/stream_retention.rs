@@ -3,7 +3,7 @@
 
 use crate::redis::{assert_reports, ctl};
 use holdfast_integration::{
-    harness::{Cluster, Options, console::Console, entries, redis::Server},
+    harness::{Archiving, Cluster, Options, console::Console, entries, redis::Server},
     wait,
 };
 use serde_json::Value;
@@ -230,4 +230,47 @@ fn a_redis_stream_gets_a_base_and_expires_up_to_the_base_of_the_window() {
         &format!("restore cache1/main --at {time} --to {}", to.display()),
     )
     .ok();
+}
+
+#[test]
+fn streamed_wal_is_reported_as_recoverable_before_its_segment_is_finished() {
+    let World {
+        cluster,
+        source,
+        ahead,
+    } = World::start("db1/main");
+    let Archiving {
+        cluster,
+        mut server,
+        base: _base,
+    } = Archiving::start_streaming(cluster, "async", "");
+    let world = World {
+        cluster,
+        source,
+        ahead,
+    };
+    let _ = world.cluster.backup(source).ok();
+    let _ = server.query("CREATE TABLE orders AS SELECT 1 AS id");
+    let now = world.json("status")["now"].clone();
+    wait::until("the commit to be recoverable", || {
+        let stream = world.json("status")["streams"][0].clone();
+        (stream["state"] == "streaming" && stream["recoverable_until"].as_str() > now.as_str()).then_some(())
+    });
+    assert_eq!(world.journal()["stream"]["kind"], "postgres");
+    let files = ctl(&world.cluster, "get journal db1/main -o name").ok().text();
+    assert!(files.lines().all(|name| name.starts_with('0')), "{files}");
+    let page = Console::start(&world.cluster)
+        .get("/source?source=db1/main")
+        .expect(200);
+    assert!(
+        page.shows(&["Streaming", "Recoverable"])
+            .html()
+            .contains("class=\"recoverable\"")
+    );
+    server.kill();
+    wait::until("the stream to fail", || {
+        let status = world.json("status");
+        (status["streams"][0]["state"] == "failed" && status["protection"][0]["state"] == "at-risk")
+            .then_some(())
+    });
 }
