@@ -170,17 +170,18 @@ fn flushall_under_load_is_undone_by_every_kind_of_restore() {
     cluster.apply(&format!(
         "kind: RecoveryPlan\nname: undo\nsteps: [{{name: cache, restore: {{source: {SOURCE}, agent: {AGENT}, to: {dir:?}}}}}]\n"
     ));
-    let recovery_point = |line: &str| {
-        millis(
-            ctl(&cluster, line).ok().json()["recovery_point"]
-                .as_str()
-                .unwrap(),
-        )
-    };
-    let point = recovery_point(&format!("plan run undo --at {at} -o json"));
+    let run = ctl(&cluster, &format!("plan run undo --at {at} -o json"))
+        .ok()
+        .json();
+    let point = millis(run["recovery_point"].as_str().unwrap());
     assert!((target - 3500..=target).contains(&point), "{point} {target}");
     assert_eq!(Server::start(&dir, "").digest(), digest);
-    assert!(recovery_point("plan drill undo -o json") > flushed_at);
+    // The drill's recovery point is after FLUSHALL, so it has replayed the stream.
+    let drill = ctl(&cluster, "plan drill undo -o json").ok().json();
+    assert!(
+        drill["rpo"]["measured_ms"].as_u64().unwrap() < now() - flushed_at,
+        "{drill}"
+    );
     assert_reports(
         cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]),
         0,
