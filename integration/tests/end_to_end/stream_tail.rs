@@ -101,7 +101,7 @@ fn only_the_current_writer_appends_and_a_reset_keeps_the_old_tail() {
     cluster.apply(DOCUMENT);
 
     let mut fourth = client.open(address, false).unwrap();
-    let _ = cluster.ctl(["journal", "reset", SOURCE]).ok();
+    let _ = cluster.ctl(["journal", "reset", SOURCE, "--no-backup"]).ok();
     assert_eq!(
         fourth.append(100..101).unwrap_err().code(),
         Code::FailedPrecondition
