@@ -122,6 +122,9 @@ impl TryFrom<v1::Source> for SourceRow {
             policy,
             kept_until,
         } = wire;
+        let is_journal_only = spec.as_ref().is_some_and(|spec| spec.journal == "only");
+        let is_followed = spec.as_ref().is_some_and(|spec| !spec.journal.is_empty())
+            || postgres.as_ref().is_some_and(|spec| !spec.streaming.is_empty());
         let (kind, members) = match (spec, postgres) {
             (Some(spec), _) => (spec.kind, spec.members),
             (None, Some(postgres)) => ("postgres".into(), postgres.members),
