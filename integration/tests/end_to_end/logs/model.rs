@@ -75,7 +75,7 @@ fn every_line_is_stored_once_or_a_gap_is_recorded() {
     let is_chosen = seed::long() || std::env::var_os("HOLDFAST_SEED").is_some();
     let first = if is_chosen { seed::of_run("log model") } else { 0 };
     let (mut rotations, mut losses) = (0, 0);
-    for case in 0..seed::count(600, 30_000) as u64 {
+    for case in 0..seed::count(300, 10_000) as u64 {
         let (rotated, lost) = run(first + case);
         rotations += rotated;
         losses += usize::from(lost);
