@@ -80,9 +80,12 @@ impl<'a> Matcher<'a> {
         self.match_inodes()?;
         self.match_compressed()?;
         let (candidates, duplicates) = self.classify()?;
-        self.match_content(&candidates)?;
-        self.match_current(candidates.is_empty())?;
-        self.match_shorter(&candidates)?;
+        // An entry from which nothing was read matches any file with the same first lines, so it chooses last.
+        for is_read in [true, false] {
+            self.match_content(&candidates, is_read)?;
+            self.match_current(candidates.is_empty(), is_read)?;
+            self.match_shorter(&candidates, is_read)?;
+        }
         self.confirm_missing()?;
         let matched = self.finish(&candidates, duplicates, is_watched, room)?;
         self.memory.missing.clear();
@@ -204,9 +207,9 @@ impl<'a> Matcher<'a> {
     }
 
     /// Finds copies and compressed files that continue a known content.
-    fn match_content(&mut self, candidates: &[usize]) -> Result<(), ReadError> {
+    fn match_content(&mut self, candidates: &[usize], is_read: bool) -> Result<(), ReadError> {
         let (known, listed) = (self.known, self.listed);
-        for index in self.unmatched() {
+        for index in self.unmatched_that(is_read) {
             let entry = &known[index];
             for &at in candidates {
                 let is_same = match listed[at].encoding {
@@ -227,11 +230,13 @@ impl<'a> Matcher<'a> {
     }
 
     /// `trusts_stamp` is false if a copy was found, since the truncation may have followed the listing.
-    fn match_current(&mut self, trusts_stamp: bool) -> Result<(), ReadError> {
+    fn match_current(&mut self, trusts_stamp: bool, is_read: bool) -> Result<(), ReadError> {
         let (known, listed) = (self.known, self.listed);
-        let Some(at) = self.current() else { return Ok(()) };
+        let Some(at) = self.current().filter(|at| self.is_free(*at)) else {
+            return Ok(());
+        };
         let stamp = listed[at].stamp;
-        for index in self.unmatched() {
+        for index in self.unmatched_that(is_read) {
             let entry = &known[index];
             let is_plausible = entry.stamp.inode == stamp.inode
                 || (entry.is_current
@@ -245,10 +250,10 @@ impl<'a> Matcher<'a> {
     }
 
     /// Finds copies that lack the last lines which were read from their original.
-    fn match_shorter(&mut self, candidates: &[usize]) -> Result<(), ReadError> {
+    fn match_shorter(&mut self, candidates: &[usize], is_read: bool) -> Result<(), ReadError> {
         let (known, listed) = (self.known, self.listed);
         // Little content is compared, so entries and copies are paired by age.
-        let mut unmatched = self.unmatched();
+        let mut unmatched = self.unmatched_that(is_read);
         unmatched.sort_unstable();
         for index in unmatched {
             let entry = &known[index];
@@ -403,6 +408,12 @@ impl<'a> Matcher<'a> {
             .filter(|at| self.found[*at].is_none())
             .collect();
         indexes.sort_by_key(|at| Reverse(self.known[*at].position.known_len()));
+        indexes
+    }
+
+    fn unmatched_that(&self, is_read: bool) -> Vec<usize> {
+        let mut indexes = self.unmatched();
+        indexes.retain(|at| (self.known[*at].position.offset > 0) == is_read);
         indexes
     }
 
