@@ -5,6 +5,7 @@
 
 mod concerns;
 mod connection;
+mod fork;
 mod receiver;
 mod segment_file;
 mod slot;
@@ -19,6 +20,7 @@ use crate::{
 };
 use concerns::{Concerns, advice, concerns, finding, leftovers, summary};
 use connection::{Replication, unavailable};
+use fork::Fork;
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
 use holdfast_net::durable;
 use holdfast_postgres::{Lsn, ServerIdentity};
@@ -34,7 +36,7 @@ use transfer::{Transfer, superseded};
 const SYNCHRONOUS_POLL: Duration = Duration::from_secs(5);
 /// The same while streaming asynchronously.
 const POLL: Duration = Duration::from_secs(15);
-/// How often a standby is checked for a promotion.
+/// How often a standby or a restored copy is checked for becoming the primary.
 const STANDBY_POLL: Duration = Duration::from_secs(3);
 /// How often a server that is down is tried. Synchronous commits wait for the agent as soon as it starts.
 const DOWN_POLL: Duration = Duration::from_secs(1);
@@ -59,6 +61,7 @@ struct Memory {
     warnings: Vec<String>,
     problems: Vec<String>,
     retained: u64,
+    fork: Option<Fork>,
     /// The journal does not accept this server, so a slot would only fill its disk.
     is_refused: bool,
 }
@@ -84,6 +87,7 @@ impl WalFollower {
     /// Streams until the follower is stopped or something fails.
     pub async fn follow(&self, context: &FollowerContext) -> Result<()> {
         let run = self.prepare(context)?;
+        self.memory.lock().fork = Fork::load(&context.dir);
         run.publish();
         let work = async {
             let view = run.wait_for_primary().await?;
@@ -142,6 +146,13 @@ impl Run<'_> {
                     self.note(Concerns::default(), 0);
                     self.context
                         .report(|report| report.state = FollowerState::Standby);
+                    seen = Instant::now();
+                    sleep(STANDBY_POLL).await;
+                }
+                // Streaming a trial restore would make its timeline the journal's, and supersede the original.
+                Ok(view) if view.is_restored => {
+                    self.assess(&view);
+                    self.context.report(|report| report.state = FollowerState::Failed);
                     seen = Instant::now();
                     sleep(STANDBY_POLL).await;
                 }
@@ -212,9 +223,10 @@ impl Run<'_> {
     }
 
     fn publish(&self) {
-        let memory = self.follower.memory.lock();
+        let (memory, now) = (self.follower.memory.lock(), self.context.now());
+        let fork = memory.fork.as_ref().and_then(|fork| fork.warning(now));
         self.context.report(|report| {
-            report.warnings.clone_from(&memory.warnings);
+            report.warnings = fork.into_iter().chain(memory.warnings.iter().cloned()).collect();
             report.problems.clone_from(&memory.problems);
             report.retained_bytes = memory.retained;
         });
@@ -252,6 +264,17 @@ impl Run<'_> {
             size: view.segment_size,
             wal_dir: data.join("pg_wal"),
         };
+        // Saved first: once the new timeline is in the journal, the fork can no longer be detected.
+        if let Some(text) = transfer.abandoned() {
+            tracing::warn!(source = %self.context.source, "{text}");
+            let fork = Fork {
+                at: self.context.now(),
+                text,
+            };
+            fork.save(&self.context.dir)?;
+            self.follower.memory.lock().fork = Some(fork);
+            self.publish();
+        }
         transfer.run(connection).await
     }
 

@@ -83,7 +83,7 @@ pub use recovery::{
 };
 pub use relation_file::{Fork, RelationFile};
 pub use replication::{Authentication, ServerIdentity, ServerMessage, standby_status};
-pub use restored_settings::{Adjustments, adjust_settings};
+pub use restored_settings::{Adjustments, RESTORED_SETTING, adjust_settings};
 pub use segment::{Segment, SegmentSize, Segments};
 pub use settings::{SettingsFile, quote_setting};
 pub use standby_limits::LimitTooLow;

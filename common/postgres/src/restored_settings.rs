@@ -8,6 +8,8 @@ use crate::{
 /// What a copy must not do while its origin may still run: archive WAL into the origin's journal, and take the changes that
 /// publishers hold for the origin's subscriptions.
 const DETACHED: [(&str, &str); 2] = [("archive_mode", "off"), ("max_logical_replication_workers", "0")];
+/// Set to `on` in a restored primary. An agent does not stream such a server, because it may be only a trial.
+pub const RESTORED_SETTING: &str = "holdfast.restored";
 const SYNCHRONOUS: &str = "synchronous_standby_names";
 /// Recovery settings of all versions that do harm when another file has them. A service may start the server with files that the
 /// restore never saw, so each is always set.
@@ -69,6 +71,9 @@ pub fn adjust_settings(
         DETACHED
             .iter()
             .try_for_each(|(name, value)| auto.set(name, value))?;
+        auto.set(RESTORED_SETTING, "on")?;
+    } else {
+        auto.remove(|name| name == RESTORED_SETTING);
     }
     if adjustments.is_asynchronous {
         auto.set(SYNCHRONOUS, "")?;
@@ -107,6 +112,8 @@ mod tests {
         let cases = [
             (Primary, "", "", "archive_mode", Some("off")),
             (Standby, "", "", "archive_mode", None),
+            (Primary, "", "", RESTORED_SETTING, Some("on")),
+            (Standby, "", "holdfast.restored = on", RESTORED_SETTING, None),
             (Standby, "", "", "max_logical_replication_workers", None),
             (Primary, waits, "", SYNCHRONOUS, Some("")),
             (Primary, "", waits, SYNCHRONOUS, Some("")),

@@ -114,9 +114,9 @@ fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
         if matches!(job.work, JobWork::RestoreCluster(_)) {
             run.add_finding(Finding::new(
                 &subject,
-                "archiving and subscriptions are disabled in the restored cluster, so its new commits are not protected",
-                "if it replaces the original, run ALTER SYSTEM SET archive_mode = on and ALTER SYSTEM RESET \
-                 max_logical_replication_workers, restart it and take a backup",
+                "archiving and subscriptions are disabled in the restored cluster, as is WAL streaming, so its new commits are not protected",
+                "if it replaces the original, run ALTER SYSTEM SET archive_mode = on, ALTER SYSTEM RESET \
+                 max_logical_replication_workers and ALTER SYSTEM RESET holdfast.restored, restart it and take a backup",
                 false,
             ));
         }

@@ -152,8 +152,27 @@ fn a_server_without_archive_command_is_streamed_until_that_is_turned_off() {
     }
     assert_eq!(restored(&world, "copy", &[]), "ab");
 
+    // A trial restore in the server's place is not streamed, so the original can return.
+    let (data, aside) = (server.data().to_owned(), world.path("original"));
+    world.server.stop();
+    rustix::fs::rename(&data, &aside).unwrap();
+    let _ = world.cluster.restore(SOURCE, &data).ok();
+    world.server.start();
+    wait_for_status(&world, "the server is a restored copy");
+    assert_eq!(
+        world.server.number("SELECT count(*) FROM pg_replication_slots"),
+        0
+    );
+    world.server.stop();
+    fs::remove_dir_all(&data).unwrap();
+    rustix::fs::rename(&aside, &data).unwrap();
+    world.server.start();
+    write(&world.server, "c");
+    world.wait_streamed();
+    assert!(!world.kept().iter().any(|name| name.ends_with(".history")));
+
     stop_streaming(&world);
-    wait_for_no_slot(server);
+    wait_for_no_slot(&world.server);
 }
 
 #[test]
@@ -325,6 +344,12 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     wait_for_no_slot(&world.server);
     assert_nothing_confirmed(&world.server);
     world.server.stop();
+    world.cluster.kill_agent("db2");
+    wait::until("the agent to be gone", || {
+        (!world.cluster.is_connected("db2")).then_some(())
+    });
+    world.cluster.start_agent("db2", None);
+    wait_for_status(&world, "restore a copy with --timeline 1");
 
     let new = end_segment(&standby);
     write(&standby, "c");
@@ -333,7 +358,15 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     for name in [old.as_str(), new.as_str(), "00000002.history"] {
         assert!(kept.iter().any(|kept| kept == name), "{name} is not in {kept:?}");
     }
-    assert_eq!(restored(&world, "new", &[]), "abc");
+    let (copy, notes) = world.started_copy("new", &["restore", SOURCE]);
+    assert_eq!(
+        copy.query("SELECT string_agg(word, '' ORDER BY word) FROM t"),
+        "abc"
+    );
+    assert!(
+        notes.contains("omits the commits that only timeline 1 has"),
+        "{notes}"
+    );
     assert_eq!(restored(&world, "old", &["--timeline", "1"]), "axy");
 }
 

@@ -3,6 +3,7 @@
 use super::slot::{ServerView, Slot};
 use crate::postgres::finding::Finding;
 use holdfast_core::{count_of, format_size};
+use holdfast_postgres::RESTORED_SETTING;
 
 /// A slot that keeps up retains less than this many segments.
 const NORMAL_SEGMENTS: u64 = 2;
@@ -22,6 +23,13 @@ pub(super) struct Concerns {
 /// What needs attention while a source is streamed.
 pub(super) fn concerns(view: &ServerView, slot: &str, is_synchronous: bool) -> Concerns {
     let mut found = Concerns::default();
+    if view.is_restored {
+        found.problems.push(finding(
+            RESTORED_SETTING,
+            "the server is a restored copy, so it is not streamed",
+            format!("if it replaces the original, run:\nALTER SYSTEM RESET {RESTORED_SETTING};\nSELECT pg_reload_conf();"),
+        ));
+    }
     retention(view, slot, &mut found);
     if is_synchronous {
         synchronous(view, slot, &mut found);
@@ -210,6 +218,7 @@ mod tests {
             unsynchronised: 0,
             sync_state: Some("sync".into()),
             has_idle_archiver: false,
+            is_restored: false,
         }
     }
 

@@ -6,6 +6,7 @@ use crate::{
 };
 use bytes::{Bytes, BytesMut};
 use holdfast_core::{Clock as _, ErrorKind, HasKind as _, SystemClock};
+use holdfast_net::Fault;
 use holdfast_postgres::{
     Authentication, Leg, Lsn, ServerIdentity, ServerMessage, TimelineHistory, TimelineId, standby_status,
 };
@@ -230,7 +231,7 @@ async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// An error that the server reported. A missing WAL file is `NotFound`.
 pub(super) fn refusal(code: &str, text: String) -> AgentError {
-    let code = SqlState::from_code(code);
+    let (code, text) = (SqlState::from_code(code), format!("replication failed: {text}"));
     let is_missing = code == SqlState::UNDEFINED_FILE;
     failure(
         if is_missing {
@@ -243,11 +244,7 @@ pub(super) fn refusal(code: &str, text: String) -> AgentError {
 }
 
 pub(super) fn failure(kind: ErrorKind, message: impl Into<String>) -> AgentError {
-    AgentError::Server {
-        action: "stream WAL",
-        message: message.into(),
-        kind,
-    }
+    Fault::new(kind, message).into()
 }
 
 pub(super) fn unavailable(message: impl Into<String>) -> AgentError {

@@ -222,7 +222,10 @@ impl Receiver<'_> {
             return Ok(());
         }
         if overlap.digest.is_some_and(|digest| digest != self.file.digest()) {
-            let what = format!("its WAL in {} differs from the journal", self.file.segment());
+            let what = format!(
+                "the server's WAL in {} differs from the journal",
+                self.file.segment()
+            );
             return Err(diverged(&self.context.source, &what));
         }
         self.progress.overlap = None;
@@ -350,7 +353,7 @@ pub(super) fn diverged(source: &SourceRef, what: &str) -> AgentError {
     failure(
         ErrorKind::Conflict,
         format!(
-            "the server was rolled back or is a copy: {what}. If this is the correct server, stop any others and run \
+            "{what}. The server was rolled back or cloned. If it is the correct server, stop any others and run \
              `holdfastctl journal reset {source}`"
         ),
     )

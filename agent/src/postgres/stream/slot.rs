@@ -5,7 +5,7 @@ use crate::{
     postgres::session::{Session, column},
 };
 use holdfast_core::{ErrorKind, SourceRef};
-use holdfast_postgres::{Lsn, SegmentSize, StandbyNames};
+use holdfast_postgres::{Lsn, RESTORED_SETTING, SegmentSize, StandbyNames};
 use std::{path::PathBuf, sync::Arc, time::Duration};
 use tokio_postgres::{Config, Row};
 
@@ -61,6 +61,8 @@ pub(super) struct ServerView {
     pub sync_state: Option<String>,
     /// `archive_mode` is on, but there is neither a command nor a library.
     pub has_idle_archiver: bool,
+    /// It was restored, and nobody has returned it to production.
+    pub is_restored: bool,
 }
 
 impl ServerView {
@@ -84,7 +86,8 @@ impl ServerView {
              (SELECT count(*) FROM pg_db_role_setting, unnest(setconfig) AS setting \
              WHERE setting ~* '^synchronous_commit=(off|local|false|no|0)$'), r.sync_state, \
              current_setting('archive_mode') <> 'off' AND current_setting('archive_command') = '' \
-             AND coalesce(current_setting('archive_library', true), '') = '' \
+             AND coalesce(current_setting('archive_library', true), '') = '', \
+             coalesce(current_setting('{RESTORED_SETTING}', true), '') = 'on' \
              FROM (SELECT) AS server LEFT JOIN pg_replication_slots s ON s.slot_name = '{slot}' \
              LEFT JOIN pg_stat_replication r ON r.pid = s.active_pid"
         )
@@ -116,6 +119,7 @@ impl ServerView {
             unsynchronised: count(9)?.unwrap_or(0),
             sync_state: column(row, 10)?,
             has_idle_archiver: column(row, 11)?,
+            is_restored: column(row, 12)?,
         })
     }
 }

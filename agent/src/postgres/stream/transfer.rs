@@ -102,6 +102,24 @@ impl Transfer<'_> {
         }
     }
 
+    /// A warning if the journal ends with WAL that the server's timeline does not include.
+    pub fn abandoned(&self) -> Option<String> {
+        let position = self.resume.as_ref()?.position;
+        let old = TimelineId::new(u32::try_from(position.stream.0).ok()?)?;
+        let (end, new) = (Lsn(position.offset), self.identity.timeline);
+        let start = StreamStart::find((old, end), &self.history, self.identity.position, self.size);
+        if !matches!(start, StreamStart::Forks(_)) {
+            return None;
+        }
+        let mut branches = self.history.branches().iter();
+        let fork = branches.rfind(|branch| branch.timeline <= old)?.left_at;
+        Some(format!(
+            "the server's timeline {new} forked at {fork}, but timeline {old} was stored up to {end}. Any commits in \
+             between are missing from the server. To recover them before retention deletes them, restore a copy with \
+             --timeline {old}"
+        ))
+    }
+
     /// The first segment to request, and the part of it that the journal already has.
     fn start(&self) -> Result<(Lsn, Option<Overlap>)> {
         let (source, server) = (&self.context.source, self.identity);
@@ -124,16 +142,10 @@ impl Transfer<'_> {
                 let digest = resume.cursor.as_slice().try_into().ok();
                 Ok((from, overlaps.then_some(Overlap { end, digest })))
             }
-            StreamStart::Forks(from) => {
-                tracing::warn!(
-                    %source, %timeline, %end, server_timeline = %server.timeline,
-                    "the server's timeline forked before the journal's end; both branches are retained"
-                );
-                Ok((from, None))
-            }
+            StreamStart::Forks(from) => Ok((from, None)),
             StreamStart::RolledBack => {
                 let what = format!(
-                    "its WAL ends at {}, but the journal reaches {end}",
+                    "the server's WAL ends at {}, but the journal reaches {end}",
                     server.position
                 );
                 Err(diverged(source, &what))
@@ -150,7 +162,7 @@ impl Transfer<'_> {
             .is_empty();
         // The server may have finished and pushed it in the meantime.
         if is_archived && current.holds(connection.identify().await?.position) {
-            let what = format!("it is still writing {current}, but the journal reaches beyond it");
+            let what = format!("the server is still writing {current}, but the journal reaches beyond it");
             return Err(diverged(&self.context.source, &what));
         }
         Ok(())

@@ -73,8 +73,8 @@ pub(super) fn choose(
             let id = live.history.timeline();
             let notes = live.passed_over.iter().map(|other| Note {
                 text: format!(
-                    "this recovery follows timeline {id} and omits {}, which ran in parallel",
-                    probe.describe(*other, Lsn::ZERO)
+                    "this recovery follows timeline {id}, so it omits the commits that only timeline {other} has{}",
+                    probe.last_commit(*other).map_or_else(String::new, |last| format!("; the last one is from {}", time(last.at)))
                 ),
                 next: format!("to recover that timeline instead, use --timeline {other}"),
             });

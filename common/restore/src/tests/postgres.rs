@@ -211,7 +211,7 @@ impl World {
         assert_eq!(self.read("backup_label"), label().as_bytes());
         // It must touch nothing of its origin's: neither its archives nor its subscriptions.
         let settings = "# By ALTER SYSTEM\nwork_mem = '8MB'\narchive_mode = 'off'\nmax_logical_replication_workers = '0'\n\
-                        archive_cleanup_command = ''\n";
+                        holdfast.restored = 'on'\narchive_cleanup_command = ''\n";
         assert_eq!(self.read("postgresql.auto.conf"), settings.as_bytes());
         let map = format!("16384 {}\n", tablespace.display());
         assert_eq!(self.read("tablespace_map"), map.as_bytes());

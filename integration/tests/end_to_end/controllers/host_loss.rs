@@ -141,6 +141,7 @@ fn client(server: &Server, base: &Path, number: u64, rng: &mut Rng) -> Command {
 }
 
 fn restart_synchronous(server: &mut Server) {
+    server.execute("ALTER SYSTEM RESET holdfast.restored");
     server.execute("ALTER SYSTEM SET synchronous_standby_names = 'holdfast_db1_main'");
     server.stop();
     server.start();

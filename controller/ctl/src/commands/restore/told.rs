@@ -97,10 +97,10 @@ pub(super) fn describe(
              a test, set archive_mode = off and max_logical_replication_workers = 0, and restart it".into());
     } else if cluster.complete {
         lines.push(
-            "note: archiving and subscriptions are disabled in postgresql.auto.conf, so that the restored \
-             cluster cannot interfere with the original; if it replaces the original, run ALTER SYSTEM SET \
-             archive_mode = on and ALTER SYSTEM RESET max_logical_replication_workers, restart it and take a \
-             backup"
+            "note: archiving and subscriptions are disabled in postgresql.auto.conf, as is WAL streaming, so that the \
+             restored cluster cannot interfere with the original; if it replaces the original, run ALTER SYSTEM SET \
+             archive_mode = on, ALTER SYSTEM RESET max_logical_replication_workers and ALTER SYSTEM RESET \
+             holdfast.restored, restart it and take a backup"
                 .into(),
         );
     }
