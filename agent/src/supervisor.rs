@@ -130,7 +130,9 @@ impl Supervisor {
     fn spawn(&self, source: &SourceRef, settings: FollowedSource) -> Entry {
         let inner = &self.0;
         let dir = self.dir().join(inner.journals.state.local_name(source));
-        let followed = Followed::new(inner.journals.of(source), &dir);
+        let journal = inner.journals.of(source);
+        journal.note_follower();
+        let followed = Followed::new(journal, &dir);
         let (wanted, receiver) = watch::channel(Some(settings.clone()));
         let mut task = Task {
             followed: Arc::clone(&followed),

@@ -11,7 +11,7 @@ use crate::{
     state::State,
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, HasKind as _, HostLimits, SnapshotId, SourceRef};
+use holdfast_core::{ErrorKind, HasKind as _, HostLimits, SnapshotId, SourceRef, StreamPosition};
 use holdfast_net::{
     Fault,
     client::{ClientTls, ConnectOptions, Connection, connect_pool},
@@ -31,7 +31,11 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{sync::Mutex as AsyncMutex, time::Instant};
+use tokio::{
+    sync::{Mutex as AsyncMutex, watch},
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
 
 /// Connections to the controllers.
 const CONNECTIONS: usize = 2;
@@ -74,6 +78,8 @@ impl Journals {
                 turn: AsyncMutex::default(),
                 current: AsyncMutex::default(),
                 page_memory: Arc::clone(&self.page_memory),
+                is_followed: AtomicBool::new(false),
+                writer: Mutex::default(),
             })
         });
         Arc::clone(journal)
@@ -110,6 +116,15 @@ pub(crate) struct Journal {
     current: AsyncMutex<Option<Arc<Session>>>,
     /// Shared by all journals, so that only one range entry at a time needs working memory.
     pub(super) page_memory: Arc<AsyncMutex<()>>,
+    is_followed: AtomicBool,
+    /// The stream writer that was opened last.
+    pub(super) writer: Mutex<Option<WriterProgress>>,
+}
+
+/// What the WAL archive sees of a stream writer.
+pub(super) struct WriterProgress {
+    pub durable: watch::Receiver<Option<StreamPosition>>,
+    pub ended: CancellationToken,
 }
 
 /// A session that is in use for pages. Dropping it ends its uploads, and the next user opens a new session.
@@ -196,6 +211,23 @@ impl Drop for Upload {
 }
 
 impl Journal {
+    /// Records that the source has a follower. This lasts until the agent stops, because the streamed data outlives the follower.
+    pub fn note_follower(&self) {
+        self.is_followed.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the source has had a follower since the agent started.
+    pub fn is_followed(&self) -> bool {
+        self.is_followed.load(Ordering::Relaxed)
+    }
+
+    /// The durable end of the stream, while this agent has a writer open.
+    pub fn writer_position(&self) -> Option<StreamPosition> {
+        let writer = self.writer.lock();
+        let open = writer.as_ref().filter(|writer| !writer.ended.is_cancelled());
+        open.and_then(|writer| *writer.durable.borrow())
+    }
+
     /// The session in which the holder of [`Self::turn`] appends pages.
     pub async fn open<'a>(&self, turn: &'a mut Option<Opened>, system_id: u64) -> Result<&'a Session> {
         let open = match turn.take().filter(|open| open.0.serves(system_id)) {

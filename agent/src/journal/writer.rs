@@ -4,7 +4,7 @@ use super::{
     pages,
     resume::{self, Resume},
     sender::{self, Call},
-    session::{Journal, within},
+    session::{Journal, WriterProgress, within},
     shared::{Shared, WriterOptions, WriterStatus},
 };
 use crate::{
@@ -52,6 +52,10 @@ impl StreamWriter {
         spawn(&shared, async move { pages::run(&sealer).await });
         let resume = within(ADOPT_TIMEOUT, resume::adopt(&shared, &connection)).await?;
         shared.announce_durable();
+        *shared.journal.writer.lock() = Some(WriterProgress {
+            durable: writer.durable(),
+            ended: shared.ended.clone(),
+        });
         let sending = Arc::clone(&shared);
         spawn(&shared, async move { sender::run(&sending, call).await });
         Ok((writer, resume))

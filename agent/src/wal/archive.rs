@@ -6,6 +6,7 @@ mod judging;
 mod monitor;
 mod page_room;
 mod spooling;
+mod stream_check;
 mod unfinished;
 
 pub(super) use spooling::Spooling;
@@ -36,7 +37,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::time::Instant;
+use tokio::{sync::OnceCell, time::Instant};
 
 /// Files that the server has ready and that are taken along.
 const READY_MAX: usize = JOURNAL_PAGE_FILES - 1;
@@ -80,6 +81,10 @@ pub(super) struct Archive {
     is_away: AtomicBool,
     /// Where files wait for the controllers, if they may.
     spooling: Option<Spooling>,
+    /// Whether the journal has WAL from a time when the source was streamed.
+    was_streamed: OnceCell<bool>,
+    /// When a segment was last refused for differing from the streamed WAL, and the message.
+    refused: Mutex<Option<(Instant, String)>>,
 }
 
 impl Archive {
@@ -105,6 +110,8 @@ impl Archive {
             generation: AtomicU64::new(0),
             is_away: AtomicBool::new(false),
             spooling,
+            was_streamed: OnceCell::new(),
+            refused: Mutex::default(),
         }
     }
 
@@ -208,7 +215,10 @@ impl Archive {
                 }
                 Err(error) if error.kind().is_transient() && Instant::now() + PAUSE < deadline => {
                     tracing::info!(%error, source = %self.source, "cannot archive WAL yet; retrying");
+                    // The follower may be waiting to archive this segment.
+                    drop(turn);
                     tokio::time::sleep(PAUSE).await;
+                    turn = self.journal.turn.lock().await;
                 }
                 other => return other,
             }
@@ -262,7 +272,17 @@ impl Archive {
         let open = self.open(turn, files.cluster.system_id).await?;
         let names = batch.iter().map(|file| file.name.to_string()).collect();
         let known = self.journal.known(&open.connections[0], names).await?;
-        let new = self.judge(open, files, &known, batch).await?;
+        let mut new = self.judge(open, files, &known, batch).await?;
+        if !new.is_empty() && self.may_be_streamed(open).await? {
+            // Each segment is compared with the stream when the server pushes it.
+            new.retain(|at| *at == 0);
+            if let WalFile::Segment(segment) = batch[0].name
+                && !known.contains_key(&segment.to_string())
+                && !self.adds_to_stream(open, files, segment, &batch[0].file).await?
+            {
+                return Ok(());
+            }
+        }
         if new.is_empty() {
             return Ok(());
         }
@@ -287,6 +307,7 @@ impl Archive {
             // The journal was reset: it has none of these.
             self.ahead.lock().clear();
             *self.history.lock() = None;
+            *self.refused.lock() = None;
         }
         Ok(open)
     }

@@ -30,6 +30,8 @@ pub(super) struct Waiting {
     pub ready_age: Duration,
     /// Why nothing gets to the controllers, if so.
     pub trouble: Option<String>,
+    /// Why a segment that differs from the streamed WAL was refused.
+    pub refused: Option<String>,
 }
 
 /// Something that somebody should look at: its kind, which stays, and its words, which change.
@@ -53,6 +55,9 @@ impl Waiting {
         let why = trouble.map_or_else(String::new, |why| format!(": {why}"));
         let mut alerts = Vec::new();
         let mut alert = |kind, text| alerts.push(Alert { kind, text });
+        if let Some(refused) = &self.refused {
+            alert("divergent", refused.clone());
+        }
         if aside > 0 {
             alert(
                 "aside",

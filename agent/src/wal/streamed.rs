@@ -112,7 +112,7 @@ impl Streams<'_> {
     }
 
     /// The tail, and the range entries and history of one timeline.
-    async fn journal(&self, timeline: TimelineId) -> Result<Journal> {
+    pub async fn journal(&self, timeline: TimelineId) -> Result<Journal> {
         let tail = read_tail(self.connection()?, self.source, None)
             .await
             .map_err(lift)?;

@@ -8,6 +8,7 @@ use holdfast_integration::{
     },
     wait,
 };
+use rustix::process::{Pid, Signal, kill_process};
 use std::{fs, os::unix::fs::MetadataExt as _, process::Command};
 
 const NAMES: &str = "synchronous_standby_names";
@@ -28,6 +29,16 @@ fn restored(world: &Archiving, name: &str, options: &[&str]) -> String {
 fn end_segment(server: &Server) -> String {
     server.execute("SELECT pg_create_restore_point('filler')");
     server.query("SELECT pg_walfile_name(pg_switch_wal())")
+}
+
+/// Stops the server at once. Unlike a clean shutdown, this does not finish the segment.
+fn crash(server: &mut Server) {
+    let path = server.data().join("postmaster.pid");
+    let text = fs::read_to_string(&path).unwrap();
+    let pid = Pid::from_raw(text.lines().next().unwrap().parse().unwrap()).unwrap();
+    kill_process(pid, Signal::QUIT).unwrap();
+    wait::until("the server to stop", || (!path.exists()).then_some(()));
+    server.kill();
 }
 
 fn status(world: &Archiving) -> String {
@@ -417,4 +428,67 @@ fn a_server_with_another_history_is_refused_until_the_journal_is_reset() {
     write(&world.server, "z");
     world.wait_streamed();
     assert_eq!(restored(&world, "other-copy", &[]), "z");
+}
+
+#[test]
+fn a_pushed_segment_that_differs_from_the_stream_is_refused() {
+    let base = Server::base();
+    let server = Server::init_small(base.path(), "main");
+    let mut world = Archiving::start_on(
+        Cluster::start(),
+        base,
+        server,
+        "autovacuum = off",
+        "spool = \"32MiB\"",
+    );
+    world.set_streaming("sync", "");
+    world.server.execute(TABLE);
+    let _ = world.cluster.backup(SOURCE).ok();
+    world.archive_all();
+    write(&world.server, "a");
+    crash(&mut world.server);
+    for image in ["pushed", "spooled"] {
+        let mut copy = Command::new("cp");
+        copy.arg("-a").arg(world.server.data()).arg(world.path(image));
+        let _ = Output::of(copy).ok();
+    }
+    world.server.start();
+    write(&world.server, "b");
+    world.wait_streamed();
+    let roll_back = |world: &mut Archiving, image: &str| {
+        crash(&mut world.server);
+        fs::remove_dir_all(world.server.data()).unwrap();
+        rustix::fs::rename(world.path(image), world.server.data()).unwrap();
+        world.server.start();
+        write(&world.server, "x");
+        end_segment(&world.server)
+    };
+    let refusal = "differs from the streamed WAL";
+
+    let segment = roll_back(&mut world, "pushed");
+    wait_for_status(&world, refusal);
+    assert!(!world.kept().contains(&segment));
+    assert_nothing_confirmed(&world.server);
+    assert_eq!(restored(&world, "old", &[]), "ab");
+
+    // During an outage the segment enters the spool. It is compared later, even if streaming was turned off.
+    stop_streaming(&world);
+    wait_for_no_slot(&world.server);
+    world.cluster.kill_controller();
+    assert_eq!(roll_back(&mut world, "spooled"), segment);
+    world.wait_archived(&segment);
+    world.cluster.kill_agent(AGENT);
+    world.cluster.start_controller(None);
+    world.cluster.start_agent(AGENT, None);
+    wait_for_status(&world, "set aside");
+    assert!(!world.kept().contains(&segment));
+    fs::remove_dir_all(world.spool().join("aside")).unwrap();
+
+    let _ = world.cluster.ctl(["journal", "reset", SOURCE]).ok();
+    write(&world.server, "y");
+    world.archive_all();
+    world.wait_drained();
+    wait::until("the refusal to be cleared", || {
+        (!status(&world).contains(refusal)).then_some(())
+    });
 }

@@ -249,14 +249,41 @@ fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
     wait::until("the segment to be archived", || {
         world.kept().contains(&segment).then_some(())
     });
+
+    // A server that is promoted inside the next, unfinished segment archives its own timeline.
+    commit(&world.server, 6);
+    let unfinished = current_segment(&world.server);
+    let mut promoted = Server::at(&world.path("promoted"), &world.path("promoted.socket"));
+    let _ = world.cluster.restore(SOURCE, promoted.data()).ok();
+    commit(&world.server, 7);
+    let auto = promoted.data().join("postgresql.auto.conf");
+    let (restored, push) = (fs::read_to_string(&auto).unwrap(), command("push", "%p"));
+    fs::write(
+        auto,
+        format!("{restored}archive_mode = on\narchive_command = '{push}'\n"),
+    )
+    .unwrap();
+    promoted.start();
+    wait::until("the promotion", || {
+        (promoted.query("SELECT pg_is_in_recovery()") == "f").then_some(())
+    });
+    assert_eq!(last_row(&promoted), 6);
+    promoted.execute("INSERT INTO rows VALUES (8)");
+    let first = promoted.query("SELECT pg_walfile_name(pg_switch_wal())");
+    wait::until("the promoted server to archive", || {
+        world.kept().contains(&first).then_some(())
+    });
+    assert!(!world.kept().contains(&unfinished));
+    let status = world.cluster.ctl(["status", "-o", "json"]).text();
+    assert!(!status.contains("journal reset"), "{status}");
     let rows = world
         .cluster
         .ctl(["get", "journal", SOURCE, "-o", "json"])
         .ok()
         .rows();
     assert!(rows.iter().all(|row| row["divergent"] == 0), "{rows:?}");
-    let (copy, _) = world.started_copy("copy", &["restore", SOURCE]);
-    assert_eq!(last_row(&copy), 5);
+    let (copy, _) = world.started_copy("copy", &["restore", SOURCE, "--timeline", "1"]);
+    assert_eq!(last_row(&copy), 7);
 }
 
 fn is_ready(data: &Path, segment: &str) -> bool {

@@ -4,7 +4,9 @@
 //! content under its name, or that the disk has damaged and the server has no more, goes aside: it keeps nobody else waiting,
 //! and somebody has to look at it. What only cannot be read now is tried again.
 
-use super::{Archive, Spooling, TRIES, blocking, candidates, judging::is_listed};
+use super::{
+    Archive, PAUSE, Spooling, TRIES, blocking, candidates, judging::is_listed, stream_check::Verdict,
+};
 use crate::{
     error::{AgentError, Result},
     journal::{Opened, Session, is_over},
@@ -17,7 +19,8 @@ use crate::{
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_postgres::{SystemId, WalFile};
+use holdfast_net::Fault;
+use holdfast_postgres::{Segment, SegmentSize, SystemId, WalFile};
 use holdfast_proto::v1::JournalFile;
 use parking_lot::Mutex;
 use std::{
@@ -77,6 +80,8 @@ struct Sending {
 enum Stopped {
     /// This one could not be read.
     Unread(usize, AgentError),
+    /// A follower may still write the first one.
+    Streaming,
     Failed(AgentError),
 }
 
@@ -171,6 +176,11 @@ impl Archive {
         loop {
             match self.send_run(&mut turn, spooling, system_id, &run).await {
                 Ok(()) => return Ok(true),
+                Err(Stopped::Streaming) => {
+                    drop(turn);
+                    tokio::time::sleep(PAUSE).await;
+                    return Ok(true);
+                }
                 Err(Stopped::Unread(at, error)) => {
                     let Sending { name, held, .. } = &run[at];
                     return unread(&spooling.spool, name, held, error).map(|()| true);
@@ -214,7 +224,13 @@ impl Archive {
                 continue;
             }
             let Some(kept) = known.get(&file.name) else {
-                new.push(at);
+                match self.check_spooled(open, spooling, (at, file)).await? {
+                    Verdict::Store => new.push(at),
+                    Verdict::Redundant => self.sent(spooling, file)?,
+                    Verdict::Differs => self.refused(spooling, file)?,
+                    Verdict::Wait if new.is_empty() => return Err(Stopped::Streaming),
+                    Verdict::Wait => break,
+                }
                 continue;
             };
             let note = &file.spooled.note;
@@ -259,6 +275,43 @@ impl Archive {
             }
         }
         Ok(())
+    }
+
+    /// Compares a file whose name is not in the journal with the streamed WAL.
+    async fn check_spooled(
+        &self,
+        open: &Session,
+        spooling: &Spooling,
+        (at, file): (usize, &Sending),
+    ) -> std::result::Result<Verdict, Stopped> {
+        let size = SegmentSize::new(file.spooled.note.len);
+        let Ok(segment) = size.and_then(|size| Segment::parse(&file.name, size)) else {
+            return Ok(Verdict::Store);
+        };
+        if !self.may_be_streamed(open).await.map_err(Stopped::Failed)? {
+            return Ok(Verdict::Store);
+        }
+        if self.is_being_streamed(segment) {
+            return Ok(Verdict::Wait);
+        }
+        let own = self.fetch_spooled(&file.name).await;
+        let own = own.and_then(|own| {
+            own.ok_or_else(|| {
+                Fault::new(
+                    ErrorKind::NotFound,
+                    format!("{} is missing from the spool", file.name),
+                )
+                .into()
+            })
+        });
+        let own = own.map_err(|error| Stopped::Unread(at, error))?;
+        let files = match self.server_files(spooling).await {
+            Err(error) if error.kind() == ErrorKind::Io => return Err(Stopped::Failed(error)),
+            files => files.ok(),
+        };
+        self.check_stream(open, files, segment, own)
+            .await
+            .map_err(Stopped::Failed)
     }
 
     /// Whether all that counts of a segment is kept: see [`Self::ends_alike`].

@@ -13,7 +13,10 @@ use crate::{
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_postgres::{SystemId, TimelineHistory, WalFile};
 use holdfast_proto::v1::{PrimaryState, Queue};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
+
+/// How long a refused segment is reported. A server pushes it again every minute.
+const REFUSAL_REPORTED: Duration = Duration::from_secs(5 * 60);
 
 /// What was last seen of a server.
 #[derive(Default)]
@@ -138,7 +141,11 @@ impl Archive {
             let monitor = self.monitor.lock();
             (monitor.ready, monitor.trouble.clone())
         };
+        let refused = self.refused.lock().clone();
         Waiting {
+            refused: refused
+                .filter(|(at, _)| at.elapsed() < REFUSAL_REPORTED)
+                .map(|(_, text)| text),
             fill: spooling.map_or_else(Fill::default, |spooling| spooling.spool.fill()),
             dir: spooling.map_or_else(String::new, |s| s.spool.dir().display().to_string()),
             ready_files: ready.files,

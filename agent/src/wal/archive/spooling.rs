@@ -201,7 +201,11 @@ impl Archive {
         }
         let name = wanted.name.to_string();
         let known = self.in_journal(spooling, vec![name.clone()]).await;
-        if known.contains_key(&name) {
+        // A streamed source spools only during an outage, so that the server learns of a segment that differs from the stream.
+        let is_direct = self.journal.is_followed()
+            && spooling.is_reachable.load(Ordering::Relaxed)
+            && spooling.spool.is_drained();
+        if is_direct || known.contains_key(&name) {
             return Ok(Put::Straight);
         }
         let file = one(files, wanted.name).await?;
