@@ -32,6 +32,9 @@ pub(crate) struct Entry {
     /// The file was drained and had settled when it was last seen by this process.
     #[serde(skip)]
     pub is_idle: bool,
+    /// The content was copied from the current file, so its last line can only continue in the next generation.
+    #[serde(skip)]
+    is_cut_off: bool,
 }
 
 /// The result of one read.
@@ -62,6 +65,8 @@ impl Entry {
         if self.stamp != file.stamp {
             self.is_drained = false;
         }
+        self.is_cut_off = file.role == Role::Rotated
+            && (self.is_cut_off || (self.is_current && self.stamp.inode != file.stamp.inode));
         self.stamp = file.stamp;
         self.is_current = file.role == Role::Current;
         self.is_drained |= file.encoding == Encoding::Unsupported;
@@ -98,7 +103,8 @@ impl Entry {
         }
         let new = &buffer[window..];
         let is_at_end = new.len() < CHUNK_LEN;
-        let is_line_awaited = self.is_current && (has_grown || file.idle < PARTIAL_LINE_WAIT);
+        let is_line_awaited =
+            file.is_plain() && !self.is_cut_off && (has_grown || file.idle < PARTIAL_LINE_WAIT);
         let consumed = match new.iter().rposition(|byte| *byte == b'\n') {
             _ if is_at_end && !is_line_awaited => new.len(),
             Some(last) => last + 1,

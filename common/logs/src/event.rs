@@ -58,10 +58,12 @@ pub enum GapReason {
     Vacuumed = 6,
     /// A field of a journal entry was shortened or omitted.
     Oversized = 7,
+    /// The log's directory does not exist.
+    Unreachable = 8,
 }
 
 impl GapReason {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Truncated,
         Self::Deleted,
         Self::Unsupported,
@@ -69,6 +71,7 @@ impl GapReason {
         Self::Abandoned,
         Self::Vacuumed,
         Self::Oversized,
+        Self::Unreachable,
     ];
 
     /// False for a truncation, which is routine with `copytruncate` and usually loses nothing.
@@ -88,6 +91,7 @@ impl GapReason {
             Self::Abandoned => "abandoned",
             Self::Vacuumed => "vacuumed",
             Self::Oversized => "oversized",
+            Self::Unreachable => "unreachable",
         }
     }
 
@@ -96,11 +100,14 @@ impl GapReason {
     pub fn description(self) -> &'static str {
         match self {
             Self::Truncated => "the file was truncated; lines written just before that may be missing",
-            Self::Deleted => "a file was deleted or truncated before it was known to be read to its end",
+            Self::Deleted => {
+                "a file with possibly unread lines was deleted, truncated, excluded or given an unknown name"
+            }
             Self::Unsupported => "a rotated file could not be read, because only gzip and zstd are supported",
             Self::Damaged => "a compressed file could not be decoded",
             Self::Abandoned => "a program kept writing to a file that had been deleted or moved away",
             Self::Vacuumed => "the journal no longer has the last entry that was read",
+            Self::Unreachable => "the directory has disappeared, possibly with unread lines",
             Self::Oversized => "an entry was too large and was shortened",
         }
     }

@@ -78,6 +78,8 @@ pub struct Listing {
     pub logs: BTreeMap<Vec<u8>, Vec<File>>,
     /// Directories that could not be listed, each ending in `/`. The logs below them are left as they are.
     pub skipped: Vec<Vec<u8>>,
+    /// The skipped directories that do not exist. Their logs get a gap, but keep their positions in case they return.
+    pub missing: Vec<Vec<u8>>,
 }
 
 /// Why a file could not be read.

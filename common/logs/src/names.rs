@@ -32,6 +32,8 @@ pub fn log_name(
     let (plain, _) = split_encoding(name);
     let is_own_log = is_wanted(plain);
     match split_marker(plain) {
+        // Programs number their workers in the same way: `worker.1.log`.
+        Some(marked) if is_own_log && marked.is_numbered_inside => Some(plain.to_vec()),
         // `10.0.0.1` and `postgresql-2026-03-01.log` are logs of their own, unless the shorter name is in use.
         Some(marked)
             if is_wanted(&marked.log) && (marked.is_certain || !is_own_log || exists(&marked.log)) =>
@@ -63,6 +65,8 @@ struct Marked {
     number: u32,
     /// The name is unlikely to be anything but a rotated file.
     is_certain: bool,
+    /// A number stands before the extension.
+    is_numbered_inside: bool,
 }
 
 /// Removes a number or date from the end of a name, or from before its extension.
@@ -72,6 +76,7 @@ fn split_marker(name: &[u8]) -> Option<Marked> {
             log: log.to_vec(),
             number: 1,
             is_certain: true,
+            is_numbered_inside: false,
         });
     }
     if let Some((log, number)) = strip_marker(name) {
@@ -79,14 +84,16 @@ fn split_marker(name: &[u8]) -> Option<Marked> {
             log: log.to_vec(),
             number,
             is_certain: log.last().is_some_and(u8::is_ascii_alphabetic),
+            is_numbered_inside: false,
         });
     }
     let (stem, extension) = name.split_at(name.iter().rposition(|byte| *byte == b'.')?);
-    let (stem, number) = strip_marker(stem)?;
+    let (base, number) = strip_marker(stem)?;
     Some(Marked {
-        log: [stem, extension].concat(),
+        log: [base, extension].concat(),
         number,
         is_certain: false,
+        is_numbered_inside: stem.len() - base.len() <= 1 + NUMBER_DIGITS_MAX,
     })
 }
 
@@ -152,6 +159,8 @@ mod tests {
         for (name, log) in [
             ("10.0.0.1", "10.0.0.1"),
             ("worker-1.log", "worker-1.log"),
+            ("app.0.log", "app.0.log"),
+            ("app.1.log.2.gz", "app.1.log"),
             ("pg-2026-03-01.log.gz", "pg-2026-03-01.log"),
             ("app-2026-03-01.log", "app.log"),
             ("syslog.1", "syslog"),

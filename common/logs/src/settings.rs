@@ -9,6 +9,19 @@ pub const KIND: &str = "logs";
 const LIST_MAX: usize = 64;
 /// Longest pattern, directory or unit name.
 const TEXT_MAX: usize = 1024;
+const UNIT_TYPES: [&str; 11] = [
+    "service",
+    "socket",
+    "target",
+    "device",
+    "mount",
+    "automount",
+    "swap",
+    "timer",
+    "path",
+    "slice",
+    "scope",
+];
 
 /// Settings of a log source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +73,12 @@ impl Settings {
                 if text.is_empty() || text.len() > TEXT_MAX || text.contains('\0') {
                     return Err(format!("`{key}`: {text:?} is empty, too long or contains NUL"));
                 }
+                if key != "olddir" && has_unescaped_bracket(text) {
+                    return Err(format!(
+                        "`{key}`: {text:?} has brackets or braces, but only *, ? and ** are supported; list each \
+                         name, or put a backslash before a literal bracket"
+                    ));
+                }
                 if text.split('/').any(|name| name == "." || name == "..") {
                     return Err(format!("`{key}`: {text:?} contains `.` or `..`"));
                 }
@@ -73,6 +92,30 @@ impl Settings {
             None => Ok(()),
         }
     }
+}
+
+impl JournaldSettings {
+    /// The units as patterns. As for `journalctl --unit`, a name without a unit type is a service.
+    #[must_use]
+    pub fn patterns(&self) -> Vec<String> {
+        let patterns = self.units.iter().map(|unit| {
+            let has_type = unit
+                .rsplit_once('.')
+                .is_some_and(|(_, suffix)| UNIT_TYPES.contains(&suffix));
+            let suffix = if has_type || unit.contains(['*', '?']) {
+                ""
+            } else {
+                ".service"
+            };
+            format!("{}{suffix}", unit.replace('\\', "\\\\"))
+        });
+        patterns.collect()
+    }
+}
+
+fn has_unescaped_bracket(pattern: &str) -> bool {
+    let mut brackets = pattern.match_indices(['[', '{']);
+    brackets.any(|(at, _)| !pattern[..at].ends_with('\\'))
 }
 
 #[cfg(test)]
@@ -90,7 +133,15 @@ mod tests {
             .check()
         };
         assert_eq!(check("/var/log/**/*.log"), Ok(()));
-        for invalid in ["", "app.log", "/var/log/", "/var/log/../../etc/*", "/a\0"] {
+        for invalid in [
+            "",
+            "app.log",
+            "/{a,b}.log",
+            "/n[0-9].log",
+            "/var/log/",
+            "/var/log/../../etc/*",
+            "/a\0",
+        ] {
             assert!(check(invalid).is_err(), "{invalid:?}");
         }
         assert!(Settings::default().check().is_err());

@@ -67,6 +67,8 @@ struct Log {
     memory: Memory,
     /// When this process last matched its files.
     checked_at: Option<u64>,
+    /// Its directory is missing, and the gap has been recorded.
+    is_unreachable: bool,
 }
 
 /// Follows the files of one source.
@@ -147,6 +149,23 @@ impl Tracker {
         let names: BTreeSet<Vec<u8>> = self.logs.keys().chain(listing.logs.keys()).cloned().collect();
         let mut readable = Vec::new();
         for name in names {
+            if let Some(log) = self.logs.get_mut(&name) {
+                let is_unreachable = listing.missing.iter().any(|dir| name.starts_with(dir));
+                if is_unreachable && !log.is_unreachable {
+                    round.add_gap(
+                        &name,
+                        GapReason::Unreachable,
+                        log.checked_at.unwrap_or(self.resumed_from),
+                    );
+                }
+                log.is_unreachable = is_unreachable;
+                if is_unreachable && round.errors.is_empty() {
+                    let name = String::from_utf8_lossy(&name);
+                    round.errors.push(format!(
+                        "the directory of {name:?} has disappeared; restore it, or change `files`"
+                    ));
+                }
+            }
             if listing.skipped.iter().any(|dir| name.starts_with(dir)) {
                 continue;
             }
@@ -275,7 +294,10 @@ impl Tracker {
                             Event::Data { log: name, bytes }.encode(&mut round.record);
                         }
                         round.read_len += chunk.consumed;
-                        is_blocked = chunk.consumed == 0 && !entry.is_drained;
+                        // The end of an unfinished line is awaited without holding up the other files.
+                        if chunk.consumed == 0 {
+                            break;
+                        }
                     }
                     Err(ReadError::Damaged) if file.is_settled() => {
                         round.add_gap(name, GapReason::Damaged, now);

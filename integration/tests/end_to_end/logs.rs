@@ -111,10 +111,54 @@ fn time_ranges_select_lines_and_outages_and_gaps_are_reported() {
         let status = cluster.ctl(["status", "-o", "json"]);
         status
             .text()
-            .contains("deleted or truncated")
+            .contains("possibly unread lines")
             .then_some(())
             .or_else(|| status.text().contains("only gzip and zstd").then_some(()))
     });
+}
+
+#[test]
+fn numbered_logs_stay_separate_and_missing_files_are_reported() {
+    let (mut cluster, dir) = start("");
+    let current = dir.join("current");
+    fs::create_dir(&current).unwrap();
+    let patterns = format!("'{}/*.log', '{}/typo.log'", current.display(), dir.display());
+    apply(&cluster, &format!("files: [{patterns}]"));
+    let wait_for_status = |cluster: &Cluster, text: &str| {
+        let status = wait::until(text, || {
+            Some(cluster.ctl(["status"]).text()).filter(|status| status.contains(text))
+        });
+        assert!(!status.contains("everything is protected"), "{status}");
+    };
+    wait_for_status(&cluster, "nothing is being stored");
+
+    shell(
+        &current,
+        "printf 'half ' >worker.1.log; echo two >worker.2.log; echo main >worker.log",
+    );
+    wait_for(&cluster, "", "main");
+    append(&current.join("worker.1.log"), b"whole\n");
+    assert_eq!(
+        wait_for(&cluster, "--file worker.1.log", "whole").text(),
+        "half whole\n"
+    );
+    assert_eq!(logs(&cluster, "--file worker.log").ok().text(), "main\n");
+    let findings = cluster.ctl(["check", SOURCE]).expect_code(4).text();
+    assert!(
+        findings.contains("typo.log\" matches no regular file"),
+        "{findings}"
+    );
+
+    cluster.kill_agent(AGENT);
+    shell(&dir, "echo unread >>current/worker.log; mv current moved");
+    cluster.start_agent(AGENT, None);
+    let _ = wait_for(&cluster, "--file worker.log", "directory has disappeared").expect_code(3);
+    wait_for_status(&cluster, "nothing is being stored");
+    shell(&dir, "mv moved current");
+    assert_eq!(
+        wait_for(&cluster, "--file worker.log", "main\nunread").text(),
+        "main\nunread\n"
+    );
 }
 
 #[test]

@@ -15,7 +15,7 @@ const JOURNAL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) fn files(scanner: &Scanner) -> Vec<CheckFinding> {
     let scan = scanner.scan(&|_| false);
     let mut findings = Vec::new();
-    let access = "list the directory under `allow` in agent.toml, and let the agent's user read it";
+    let access = "check that the files exist, are under `allow` in agent.toml, and are readable by the agent";
     findings.extend(scan.problems.into_iter().map(|why| finding("files", why, access)));
     let patterns = "correct `files`, or add the path to `exclude`";
     findings.extend(

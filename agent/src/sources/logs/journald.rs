@@ -74,15 +74,7 @@ pub(super) struct Journal {
 
 impl Journal {
     pub fn new(settings: &JournaldSettings, config: &JournaldConfig) -> Self {
-        let patterns = settings.units.iter().map(|unit| {
-            let suffix = if unit.contains(['.', '*', '?']) {
-                ""
-            } else {
-                ".service"
-            };
-            format!("{}{suffix}", unit.replace('\\', "\\\\"))
-        });
-        let patterns: Vec<String> = patterns.collect();
+        let patterns = settings.patterns();
         Self {
             config: config.clone(),
             units: PathFilter::new(patterns.iter().map(String::as_bytes)),

@@ -81,6 +81,9 @@ pub(super) struct Scanner {
     /// The directories in which the patterns begin.
     roots: BTreeSet<Vec<u8>>,
     patterns: Vec<Pattern>,
+    /// Each pattern as it was written, with its directory and a filter for it alone.
+    written: Vec<(String, Vec<u8>, PathFilter)>,
+    has_journal: bool,
     files: PathFilter,
     exclude: PathFilter,
     olddir: Option<PathBuf>,
@@ -92,14 +95,23 @@ pub(super) struct Scanner {
 impl Scanner {
     pub fn new(settings: &Settings, config: &Config, state_dir: &Path) -> Self {
         let files = || settings.files.iter().map(String::as_bytes);
-        let roots = files().map(|pattern| {
+        let root_of = |pattern: &[u8]| {
             let mut parts = names(pattern);
             parts.pop();
             let fixed = parts.iter().take_while(|part| !is_pattern(part));
             fixed.fold(b"/".to_vec(), |path, part| join_path(&path, part))
+        };
+        let written = settings.files.iter().map(|text| {
+            (
+                text.clone(),
+                root_of(text.as_bytes()),
+                PathFilter::new([text.as_bytes()]),
+            )
         });
         Self {
-            roots: roots.collect(),
+            roots: files().map(root_of).collect(),
+            written: written.collect(),
+            has_journal: settings.journald.is_some(),
             patterns: files().map(Pattern::new).collect(),
             files: PathFilter::new(files()),
             exclude: PathFilter::new(settings.exclude.iter().map(String::as_bytes)),
@@ -123,6 +135,7 @@ impl Scanner {
                 Err(error) if is_missing(&error) => {
                     scan.warn(format!("the directory {} does not exist", shown(root)));
                     scan.skip(root, None);
+                    scan.listing.missing.push(join_path(root, b""));
                     continue;
                 }
                 Err(error) => {
@@ -142,8 +155,21 @@ impl Scanner {
                 }
             }
         }
-        if !self.roots.is_empty() && scan.paths.is_empty() && scan.listing.skipped.is_empty() {
-            scan.warn("no file matches the patterns".into());
+        for (text, root, filter) in &self.written {
+            let root = join_path(root, b"");
+            let is_skipped = scan
+                .listing
+                .skipped
+                .iter()
+                .any(|dir| dir.starts_with(&root) || root.starts_with(dir));
+            if !is_skipped && !scan.listing.logs.keys().any(|log| filter.matches(log)) {
+                scan.warn(format!("the pattern {text:?} matches no regular file"));
+            }
+        }
+        let is_listed = scan.listing.skipped.len() == scan.listing.missing.len();
+        if is_listed && scan.paths.is_empty() && !self.has_journal {
+            scan.problems
+                .push("nothing is being stored, because `files` matches no regular file".into());
         }
         scan
     }

@@ -17,7 +17,7 @@ fn entries_are_stored_once_across_boots_and_deleted_ones_are_a_gap() {
     let (mut cluster, _) = start(&format!("[journald]\nallow = true\ndirectory = {directory:?}"));
     write_boot(work, 0..10);
     write_boot(work, 10..20);
-    apply(&cluster, "journald: {units: [app, 'db*']}");
+    apply(&cluster, "journald: {units: [app8.2-fpm, 'db*']}");
     wait_for(&cluster, "", "number 19");
     let _ = cluster.ctl(["check", super::SOURCE]).ok();
     write_boot(work, 20..30);
@@ -60,7 +60,7 @@ fn entries_are_stored_once_across_boots_and_deleted_ones_are_a_gap() {
 fn write_boot(work: &Path, numbers: Range<u64>) {
     let (mut export, boot) = (Vec::new(), numbers.end);
     for number in numbers {
-        let unit = ["app", "db@main", "other"][number as usize % 3];
+        let unit = ["app8.2-fpm", "db@main", "other"][number as usize % 3];
         let (time, message) = (
             1_700_000_000_000_000 + number,
             format!("number {number}\nsecond line"),

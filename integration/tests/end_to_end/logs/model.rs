@@ -294,7 +294,8 @@ impl World {
             }
             Some(Step::Create(name)) => self.create(name),
             Some(Step::Copy(from, to)) => {
-                if !self.copy(self.names[&from], self.names[&to], to.ends_with(".gz")) {
+                let is_complete = self.copy(self.names[&from], self.names[&to], to.ends_with(".gz"));
+                if !is_complete {
                     self.steps.push_front(Step::Copy(from, to));
                 }
             }
