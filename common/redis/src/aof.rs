@@ -34,27 +34,59 @@ const STANDARD_COMMANDS: &str = "\
     xreadgroup xsetid xtrim zadd zdiffstore zincrby zinterstore zmpop zpopmax zpopmin zrangestore zrem \
     zremrangebylex zremrangebyrank zremrangebyscore zunionstore";
 
+/// Commands that set or remove the expiry time of a hash field.
+const FIELD_EXPIRY_COMMANDS: &str = "hexpire hexpireat hgetex hpersist hpexpire hpexpireat hsetex";
+
 /// Command names in lower case. The name of a renamed command is a secret, so this type has no `Debug`.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct CommandNames(BTreeSet<Vec<u8>>);
 
 impl CommandNames {
+    /// Adds a name that is in lower case. Returns `false` if there are too many.
+    pub(crate) fn add(&mut self, name: &[u8]) -> bool {
+        if !self.0.contains(name) {
+            self.0.insert(name.to_vec());
+        }
+        self.0.len() <= NAMES_MAX
+    }
+
+    /// The names that are neither standard nor in `checked`, if there are any.
+    #[must_use]
+    pub fn unchecked(mut self, checked: &Self) -> Option<Self> {
+        self.0
+            .retain(|name| !checked.0.contains(name) && !is_listed(STANDARD_COMMANDS, name));
+        (!self.0.is_empty()).then_some(self)
+    }
+
+    /// Adds other names, as far as there is room.
+    pub fn merge(&mut self, other: Self) {
+        let room = NAMES_MAX.saturating_sub(self.0.len());
+        self.0.extend(other.0.into_iter().take(room));
+    }
+
+    pub(crate) fn has_field_expiry(&self) -> bool {
+        self.0.iter().any(|name| is_listed(FIELD_EXPIRY_COMMANDS, name))
+    }
+
     /// Checks that a standalone server without `rename-command` accepts every name.
     ///
     /// # Errors
     /// `Unsupported` if it does not, or any failure of the connection.
     pub fn check_replayable(&self, source: &mut Connection) -> Result<()> {
         for name in &self.0 {
-            let is_in = |list: &str| list.split(' ').any(|known| known.as_bytes() == name.as_slice());
-            if is_in(CLUSTER_COMMANDS) {
+            if is_listed(CLUSTER_COMMANDS, name) {
                 return Err(not_replayable("a cluster command"));
             }
-            if !is_in(STANDARD_COMMANDS) && !is_original_name(source, name)? {
+            if !is_listed(STANDARD_COMMANDS, name) && !is_original_name(source, name)? {
                 return Err(not_replayable("a renamed or unknown command"));
             }
         }
         Ok(())
     }
+}
+
+fn is_listed(list: &str, name: &[u8]) -> bool {
+    list.split(' ').any(|known| known.as_bytes() == name)
 }
 
 /// `COMMAND INFO` and `INFO commandstats` both report a renamed command under its original name.

@@ -3,7 +3,7 @@
 //! A failover changes the ID but not the offsets. The former primary may continue under the old ID, so equal offsets can refer to
 //! different commands.
 
-use crate::{RedisError, Result};
+use crate::{RedisError, Result, ServerVersion, splitter::Splitter};
 use holdfast_core::{StreamId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,8 @@ pub struct History {
     pub stream: StreamId,
     /// The current replication ID.
     pub id: String,
+    /// The server with which the stream began. A newer one begins another stream, because it may use other commands.
+    pub server: Option<ServerVersion>,
     /// The stream's first offset.
     start: u64,
     /// Earlier IDs, each with the last offset that was received under it.
@@ -38,6 +40,7 @@ impl History {
         Self {
             stream: StreamId(now.max(first_free)),
             id: id.into(),
+            server: None,
             start: offset,
             earlier: Vec::new(),
             restarts: recent.map_or(0, |previous| previous.restarts.saturating_add(1)),
@@ -74,6 +77,34 @@ impl History {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    /// The stored form, with the state of a splitter at the end of the stream. The stream may end inside a command.
+    #[must_use]
+    pub fn encode_with(&self, splitter: &Splitter) -> Vec<u8> {
+        #[derive(Serialize)]
+        struct Cursor<'c> {
+            #[serde(flatten)]
+            history: &'c History,
+            splitter: &'c Splitter,
+        }
+        serde_json::to_vec(&Cursor {
+            history: self,
+            splitter,
+        })
+        .unwrap_or_default()
+    }
+
+    /// The splitter that [`Self::encode_with`] stored, or else a new one.
+    #[must_use]
+    pub fn decode_splitter(bytes: &[u8]) -> Splitter {
+        #[derive(Default, Deserialize)]
+        struct Cursor {
+            splitter: Splitter,
+        }
+        serde_json::from_slice::<Cursor>(bytes)
+            .unwrap_or_default()
+            .splitter
     }
 
     /// Parses the stored form.

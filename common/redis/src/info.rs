@@ -65,6 +65,13 @@ impl Info {
         databases.collect()
     }
 
+    /// Whether a hash has a field with an expiry time. Only Redis reports this as `subexpiry`.
+    #[must_use]
+    pub fn has_field_expiry(&self) -> bool {
+        let mut counts = self.0.values().flat_map(|value| value.split(','));
+        counts.any(|count| count.strip_prefix("subexpiry=").is_some_and(|count| count != "0"))
+    }
+
     /// The number of keys in all databases.
     #[must_use]
     pub fn keys(&self) -> u64 {

@@ -17,6 +17,8 @@ const ACK_INTERVAL: Duration = Duration::from_secs(1);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest reply to `PSYNC`.
 const LINE_MAX: u64 = 1024;
+/// Seconds that are assumed for `repl-backlog-ttl` if it cannot be read.
+const BACKLOG_TTL_ASSUMED: u64 = 180;
 
 /// An established link.
 pub struct Link {
@@ -121,6 +123,28 @@ pub fn create_backlog(client: &Client, server: &mut Connection) -> Result<Info> 
     server.wait_for("create its replication backlog", REPLY_TIMEOUT, |info| {
         info.number("repl_backlog_active") == 1
     })
+}
+
+/// Restarts the `repl-backlog-ttl` timer of an idle primary at offset 0, by opening a link and closing it at once. Returns the
+/// time after which to repeat this.
+///
+/// # Errors
+/// If the server rejects the request or the connection fails.
+pub fn renew_backlog(mut server: Connection, id: &str) -> Result<Duration> {
+    let config = server.config()?.unwrap_or_default();
+    let ttl = config
+        .get("repl-backlog-ttl")
+        .and_then(|ttl| ttl.parse::<u64>().ok());
+    let ttl = ttl.filter(|ttl| *ttl > 0);
+    let info = server.info()?;
+    // A real replica keeps the backlog, and only with one does the server accept FAILOVER.
+    if info.number("connected_slaves") > 0 {
+        return Ok(Duration::ZERO);
+    }
+    if can_continue(&info, id, 0) {
+        Link::attach(server, id, 0)?;
+    }
+    Ok(Duration::from_secs(ttl.unwrap_or(BACKLOG_TTL_ASSUMED)) / 3)
 }
 
 fn closed() -> RedisError {

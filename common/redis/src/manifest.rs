@@ -83,6 +83,9 @@ pub struct Position {
     pub database: u32,
     /// The journal stream that durably contained this position. Without one, the snapshot is not a base.
     pub stream: Option<StreamId>,
+    /// Whether the server had hash fields with an expiry time when the copy ended.
+    #[serde(default)]
+    pub has_field_expiry: bool,
 }
 
 impl Position {

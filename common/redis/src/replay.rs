@@ -37,6 +37,8 @@ pub struct Replayed {
     pub complete_until: UnixMillis,
     /// Set if commands from before the target may be missing.
     pub shortfall: Option<Shortfall>,
+    /// Whether a command that was read changes the expiry time of a hash field.
+    pub has_field_expiry: bool,
 }
 
 /// Why the state at a target is unknown.
@@ -100,7 +102,7 @@ impl Replay {
 
     /// The result after the last needed or available record.
     #[must_use]
-    pub fn finish(self) -> Replayed {
+    pub fn finish(mut self) -> Replayed {
         let increment = self.cut.unwrap_or(self.splitter.complete());
         let has_later_writes = self.splitter.complete().writes != increment.writes;
         let (confirmed, shortfall) = match (self.target, self.next) {
@@ -122,6 +124,7 @@ impl Replay {
             increment,
             complete_until: complete_until.min(self.target.unwrap_or(UnixMillis::MAX)),
             shortfall,
+            has_field_expiry: self.splitter.take_names().has_field_expiry(),
         }
     }
 }
@@ -133,6 +136,18 @@ mod tests {
     const WRITE: &[u8] = b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n";
     const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
     const HEARTBEAT: &[u8] = b"";
+
+    #[test]
+    fn field_expiry_is_noticed() {
+        for (name, expected) in [("HINCRBY", false), ("HPEXPIREAT", true), ("hpersist", true)] {
+            let mut output = Vec::new();
+            let mut replay = Replay::new(0, 0, None, &mut output).unwrap();
+            replay
+                .push(1, &cmd(name).get_packed_command(), &mut output)
+                .unwrap();
+            assert_eq!(replay.finish().has_field_expiry, expected, "{name}");
+        }
+    }
 
     #[test]
     fn targets_are_accepted_only_where_times_are_known() {

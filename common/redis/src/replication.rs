@@ -52,6 +52,7 @@ pub fn fetch_with_position(
         offset,
         database,
         stream: None,
+        has_field_expiry: false,
     });
     Ok((
         VerifyingReader::new(io::Cursor::new(start).chain(transfer)),

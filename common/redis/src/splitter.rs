@@ -2,12 +2,13 @@
 //!
 //! Only the start of a command is buffered, so memory use does not depend on the size of a value.
 
-use crate::{RedisError, Result};
+use crate::{RedisError, Result, aof::CommandNames};
+use serde::{Deserialize, Serialize};
 
 /// Longest count or length line, including its terminator.
 const LINE_MAX: usize = 24;
-/// Longest command name that is examined. Every longer name is that of a write.
-const NAME_MAX: u64 = 16;
+/// Longest command name that is examined. Every longer name is that of an unknown write, and is recorded as empty.
+const NAME_MAX: u64 = 64;
 /// Commands that change no data. Replaying Sentinel's `PUBLISH` messages could merge two installations.
 const OMITTED: [&str; 4] = ["ping", "replconf", "publish", "spublish"];
 
@@ -21,7 +22,7 @@ pub struct Complete {
 }
 
 /// Copies the commands that belong in an AOF. The input may be divided at any byte.
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Splitter {
     expected: Expected,
     /// The current line, as far as it has arrived.
@@ -33,11 +34,15 @@ pub struct Splitter {
     /// Arguments of the current command that have not ended.
     arguments: u64,
     in_transaction: bool,
+    #[serde(skip)]
     emitted: Complete,
+    #[serde(skip)]
     complete: Complete,
+    #[serde(skip)]
+    names: CommandNames,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
 enum Expected {
     #[default]
     Count,
@@ -46,7 +51,7 @@ enum Expected {
     Terminator,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Role {
     Omitted,
     Select,
@@ -90,6 +95,11 @@ impl Splitter {
         self.complete
     }
 
+    /// The names of the write commands that have begun since the last call.
+    pub fn take_names(&mut self) -> CommandNames {
+        std::mem::take(&mut self.names)
+    }
+
     fn end_line(&mut self, output: &mut Vec<u8>) -> Result<()> {
         match self.expected {
             Expected::Count => {
@@ -99,12 +109,13 @@ impl Splitter {
             Expected::Length => {
                 let len = self.number(b"$").ok_or_else(corrupt)?;
                 if self.role.is_none() && len > NAME_MAX {
+                    self.names.add(b"");
                     self.set_role(Role::Write, output);
                 }
                 self.name_len = len.min(NAME_MAX) as usize;
                 self.expect_bytes(len);
             }
-            Expected::Terminator if self.line == b"\r\n" => self.end_argument(output),
+            Expected::Terminator if self.line == b"\r\n" => self.end_argument(output)?,
             Expected::Terminator | Expected::Bytes(_) => return Err(corrupt()),
         }
         self.line.clear();
@@ -124,16 +135,20 @@ impl Splitter {
         };
     }
 
-    fn end_argument(&mut self, output: &mut Vec<u8>) {
+    fn end_argument(&mut self, output: &mut Vec<u8>) -> Result<()> {
         if self.role.is_none() {
             let end = self.head.len() - 2;
-            let role = Role::of(&self.head[end - self.name_len..end]);
+            let name = self.head[end - self.name_len..end].to_ascii_lowercase();
+            let role = Role::of(&name);
+            if role == Role::Write && !self.names.add(&name) {
+                return Err(corrupt());
+            }
             self.set_role(role, output);
         }
         self.arguments -= 1;
         if self.arguments > 0 {
             self.expected = Expected::Length;
-            return;
+            return Ok(());
         }
         self.expected = Expected::Count;
         match self.role.take() {
@@ -145,6 +160,7 @@ impl Splitter {
         if !self.in_transaction {
             self.complete = self.emitted;
         }
+        Ok(())
     }
 
     fn set_role(&mut self, role: Role, output: &mut Vec<u8>) {
@@ -192,6 +208,7 @@ fn corrupt() -> RedisError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::history::History;
 
     fn encode(commands: &str) -> Vec<u8> {
         let encode = |command: &str| {
@@ -223,6 +240,26 @@ mod tests {
         }
         assert_eq!(output, kept[3]);
         assert_eq!(bytewise.complete().writes, 2);
+    }
+
+    #[test]
+    fn unknown_names_are_found_across_a_restart() {
+        let history = History::begin(None, 0, "id", 0);
+        for (name, is_unknown) in [("FlushDB", false), ("wipe", true), (&*"x".repeat(65), true)] {
+            let input = encode(&format!("PING;SET a wipe;{name};DEL a"));
+            for len in 0..=input.len() {
+                let mut before = Splitter::default();
+                before.feed(&input[..len], &mut Vec::new()).unwrap();
+                let cursor = history.encode_with(&before);
+                assert_eq!(History::decode(&cursor).unwrap(), history);
+                let mut after = History::decode_splitter(&cursor);
+                after.feed(&input[len..], &mut Vec::new()).unwrap();
+                let mut names = before.take_names();
+                names.merge(after.take_names());
+                let unchecked = names.unchecked(&CommandNames::default());
+                assert_eq!(unchecked.is_some(), is_unknown, "{name} {len}");
+            }
+        }
     }
 
     #[test]

@@ -59,10 +59,16 @@ impl ServerVersion {
         self.version[0] >= 7
     }
 
+    /// Whether this server is known to have every command of `other`.
+    #[must_use]
+    pub fn has_commands_of(self, other: Self) -> bool {
+        self.product == other.product && self.version[..2] >= other.version[..2]
+    }
+
     /// Whether this server loads the RDB files and `DUMP` payloads that `producer` writes.
     #[must_use]
     pub fn can_load(self, producer: Self) -> bool {
-        let is_successor = self.product == producer.product && self.version[..2] >= producer.version[..2];
+        let is_successor = self.has_commands_of(producer);
         let readable = self.rdb_version().unwrap_or(match self.product {
             Product::Redis => 12,
             Product::Valkey => 11,

@@ -96,12 +96,21 @@ impl RedisRestorer {
         Ok(backup)
     }
 
+    fn programs_for(&self, backup: &Backup) -> Vec<PathBuf> {
+        let mut programs = self.programs.clone();
+        if backup.increment.is_some() {
+            program::order_for_replay(&mut programs, backup.manifest.shards[0].server);
+        }
+        programs
+    }
+
     fn restore(&self, job: &mut RestoreJob<'_>, backup: &Backup, dry_run: bool) -> Result<Report> {
+        let programs = self.programs_for(backup);
         if let Some(instance) = &self.into {
-            return keys::restore(job, backup, instance, &self.programs, &self.options.keys, dry_run);
+            return keys::restore(job, backup, instance, &programs, &self.options.keys, dry_run);
         }
         let start = self.options.start.then_some(&self.server_arguments[..]);
-        let restore = DirectoryRestore::plan(job, backup, &self.programs, start)?;
+        let restore = DirectoryRestore::plan(job, backup, &programs, start)?;
         if dry_run {
             if let Some(increment) = &backup.increment {
                 increment.write(job, &mut std::io::sink())?;
@@ -124,7 +133,7 @@ impl Restorer for RedisRestorer {
 
     fn test(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
         let backup = self.read(job)?;
-        let program = Program::select(&self.programs, &backup.servers(), &[])?;
+        let program = Program::select(&self.programs_for(&backup), &backup.servers(), &[])?;
         let (mut loaded, mut expired) = (0, 0);
         backup.load_each_shard(job, &program, |server| {
             loaded += server.keys;

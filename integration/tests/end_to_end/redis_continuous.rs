@@ -266,7 +266,8 @@ fn random_targets_match_the_writer_across_a_sentinel_failover() {
 #[test]
 fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
     let mut cluster = Cluster::start();
-    let server = Server::start(&cluster.dir().join("redis"), BACKLOG);
+    let options = format!("{BACKLOG} --rename-command FLUSHDB wipe");
+    let server = Server::start(&cluster.dir().join("redis"), &options);
     follow(&mut cluster, &server);
     let value = |cluster: &Cluster, options: &str| restore(cluster, options).1.query::<String>("GET key");
     server.run("SET key first");
@@ -313,6 +314,30 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
         "full resynchronisation",
     );
     wait_status(&cluster, "repl-backlog-size");
+
+    // A renamed command cannot be replayed, so it leaves a gap as well.
+    server.run("wipe; SET key wiped");
+    let during = time(now() + 1);
+    wait::until("the gap", || {
+        let journal = cluster.ctl(["describe", "journal", SOURCE]);
+        journal
+            .text()
+            .contains("renamed or unknown command")
+            .then_some(())
+    });
+    let _ = cluster.backup(SOURCE).ok();
+    wait_stored(&cluster);
+    let values = nearest_times(&dry_run(&cluster, &format!("--at {during}")).expect_code(10));
+    let values: Vec<_> = values
+        .into_iter()
+        .map(|at| value(&cluster, &format!("--at {}", time(at))))
+        .collect();
+    assert_eq!(values, ["unseen", "wiped"]);
+    assert_reports(
+        dry_run(&cluster, ""),
+        0,
+        "would restore a snapshot of about 1 keys",
+    );
 }
 
 #[test]
@@ -368,6 +393,11 @@ fn the_agent_is_never_promoted_and_risky_settings_are_reported() {
     );
     follow(&mut cluster, &server);
     // At offset 0, the agent's acknowledgement would make it a candidate, so it has no link yet.
+    // It attaches only for a moment, so that the backlog does not expire.
+    wait::until("the renewal of the backlog", || {
+        let count = server.info("sync_partial_ok").parse::<u32>();
+        count.is_ok_and(|count| count > 0).then_some(())
+    });
     server.wait_for("connected_slaves", "0");
     assert_eq!(server.info("master_repl_offset"), "0");
     server.run("SET key value");
@@ -375,6 +405,16 @@ fn the_agent_is_never_promoted_and_risky_settings_are_reported() {
     wait_stored(&cluster);
     assert!(server.info("slave0").contains("port=0,state=online,offset=0"));
     assert_eq!(server.query::<u32>("SET key other; WAIT 1 100"), 0);
+
+    // Hash fields expire since Redis 7.4 and Valkey 9. Only Redis replays that incorrectly.
+    let expiry = server.try_query::<redis::Value>("HSET hash a 1; HEXPIRE hash 3600 FIELDS 1 a");
+    wait_stored(&cluster);
+    let plan = dry_run(&cluster, "").ok();
+    assert_eq!(
+        (plan.text() + &plan.stderr).contains("hash fields with an expiry time may be wrong"),
+        expiry.is_ok() && server.info("valkey_version").is_empty(),
+        "{plan:?}"
+    );
 
     server.run("FAILOVER");
     wait_status(&cluster, "FAILOVER ABORT");

@@ -3,7 +3,7 @@
 use holdfast_core::{ErrorKind, UnixMillis};
 use holdfast_redis::{
     Address, Client, RedisError,
-    link::Link,
+    link::{self, Link},
     upstream::{self, Monitor, Sample},
 };
 use std::{
@@ -26,6 +26,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a server may fail to answer while its link stays open.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const SENTINEL_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest pause between two renewals of a backlog.
+const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 /// While the primary is followed instead of a replica, every so many Sentinel queries look for one.
 const REPLICA_SEARCH_PERIOD: u32 = 10;
 
@@ -70,6 +72,19 @@ impl Attachment {
             // TLS delivers at most 16 KiB at a time.
             is_drained = len < 4096;
             Ok((len > 0).then(|| Event::Bytes(buffer[..len].to_vec())))
+        })
+    }
+
+    /// Without a link, the server would discard its backlog and its replication ID after `repl-backlog-ttl`.
+    pub fn keep_backlog(&self, client: Client, address: Address, id: String) -> Result<(), RedisError> {
+        let (mut renewed_at, mut interval) = (Instant::now(), Duration::ZERO);
+        self.repeat(move || {
+            if renewed_at.elapsed() >= interval {
+                interval = link::renew_backlog(client.connect(&address)?, &id)?;
+                renewed_at = Instant::now();
+            }
+            park_timeout(RENEWAL_PAUSE);
+            Ok(None)
         })
     }
 

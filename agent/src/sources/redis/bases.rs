@@ -1,7 +1,7 @@
 //! What the follower of a source shares with its backups, so that they can tell whether a snapshot is a base of its stream.
 
 use holdfast_core::{StreamId, StreamPosition};
-use holdfast_redis::{RedisError, history::History, manifest::Position};
+use holdfast_redis::{RedisError, ServerVersion, history::History, manifest::Position};
 use parking_lot::Mutex;
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -51,13 +51,23 @@ impl Bases {
     }
 
     /// Waits until the journal durably contains the position, and returns its stream. Before that, a failover could still discard
-    /// commands that the snapshot contains.
-    pub fn locate(&self, position: &Position, cancel: &AtomicBool) -> Result<Option<StreamId>, RedisError> {
+    /// commands that the snapshot contains. The snapshot's `server` selects the program for a replay, so it must know the
+    /// stream's commands.
+    pub fn locate(
+        &self,
+        position: &Position,
+        server: ServerVersion,
+        cancel: &AtomicBool,
+    ) -> Result<Option<StreamId>, RedisError> {
         let stream = wait_for(cancel, || {
             let durable = (*self.durable.borrow())?;
             let history = self.history.lock();
             let is_base = history.as_ref().is_some_and(|history| {
-                history.stream == durable.stream && history.contains(&position.id, position.offset)
+                history.stream == durable.stream
+                    && history
+                        .server
+                        .is_none_or(|followed| server.has_commands_of(followed))
+                    && history.contains(&position.id, position.offset)
             });
             (is_base && durable.offset >= position.offset).then_some(durable.stream)
         })?;

@@ -64,7 +64,7 @@ impl Backup {
         for shard in &mut manifest.shards {
             shard.replication = shard.replication.take().filter(|_| is_followed);
             if let (Some(position), Some(bases)) = (&mut shard.replication, self.bases()) {
-                position.stream = bases.locate(position, &self.cancel)?;
+                position.stream = bases.locate(position, shard.server, &self.cancel)?;
             }
         }
         streams.stream(manifest::PATH, &json(&manifest)?[..])?;
@@ -107,9 +107,16 @@ impl Backup {
         tracing::info!(address = manifest.address, server = %manifest.server, replica = manifest.from_replica, "reading Redis data");
         match self.settings.method {
             Method::Replication => {
+                let address = connection.address().clone();
                 let (rdb, position) = replication::fetch_with_position(connection, manifest.server)?;
                 manifest.replication = position;
                 output.file(RDB_FILE, rdb)?;
+                if let Some(position) = manifest.replication.as_mut().filter(|_| self.settings.continuous) {
+                    // A field that has lost its expiry time since the fork was deleted, overwritten or changed by a command that
+                    // a replay notices.
+                    let after = self.client.connect(&address).and_then(|mut server| server.info());
+                    position.has_field_expiry = after.as_ref().unwrap_or(&info).has_field_expiry();
+                }
             }
             Method::Bgsave => output.file(RDB_FILE, DataDir::open(connection, &self.allow)?.save()?)?,
             Method::Aof => {

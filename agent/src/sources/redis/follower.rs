@@ -1,7 +1,8 @@
 //! Stores the replication stream of a continuous Redis source in its journal.
 //!
 //! The bytes are stored as they arrive, so journal offsets are replication offsets. A heartbeat is written only when a sample of
-//! the primary's offset shows that nothing is outstanding.
+//! the primary's offset shows that nothing is outstanding. A stream ends before a command that a restore could not replay, so that the
+//! controllers see a gap and start a backup.
 
 use super::{
     attachment::{Attachment, Event},
@@ -14,12 +15,14 @@ use crate::{
     sources::{Follower, writer::blocking},
 };
 use async_trait::async_trait;
-use holdfast_core::{ErrorKind, StreamPosition, UnixMillis};
+use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, UnixMillis};
 use holdfast_redis::{
-    Address, Client, InstanceConfig, ReadFrom, RedisError, Settings,
+    Address, Client, InstanceConfig, ReadFrom, RedisError, ServerVersion, Settings,
+    aof::CommandNames,
     history::History,
     link::{self, Link},
     replay::HEARTBEAT_DELAY_MAX,
+    splitter::Splitter,
     upstream::{self, Monitor, Sample, Upstream},
 };
 use std::{
@@ -76,6 +79,9 @@ async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from:
         writer: writer.clone(),
         bases,
         history,
+        splitter: History::decode_splitter(resume.as_ref().map_or(&[][..], |resume| &resume.cursor[..])),
+        checked: CommandNames::default(),
+        is_interrupted: false,
         offset: resume.as_ref().map_or(0, |resume| resume.position.offset),
         time: resume.map_or(0, |resume| resume.time),
     };
@@ -93,6 +99,12 @@ struct Run<'r> {
     bases: Arc<Bases>,
     /// `None` until the first stream has begun.
     history: Option<History>,
+    /// Has read the stream up to its end.
+    splitter: Splitter,
+    /// Nonstandard commands that the server knows under their original names.
+    checked: CommandNames,
+    /// The next command cannot be replayed, so another stream must begin after it.
+    is_interrupted: bool,
     /// The end of the stream.
     offset: u64,
     /// The time of the last record.
@@ -110,8 +122,36 @@ struct Attached {
     /// The primary that Sentinel named.
     primary: Option<Address>,
     id: String,
-    /// Set if the stream cannot continue: the offset at which a new one begins.
-    restart: Option<u64>,
+    version: ServerVersion,
+    /// Set if the stream cannot continue: the offset at which a new one begins, and the reason.
+    restart: Option<(u64, String)>,
+}
+
+/// The end of the journal's stream.
+struct End {
+    id: String,
+    offset: u64,
+    server: Option<ServerVersion>,
+    is_interrupted: bool,
+}
+
+impl End {
+    /// Why a server cannot continue the stream, if it cannot.
+    fn obstacle(&self, upstream: &Upstream) -> Option<String> {
+        let address = upstream.connection.address();
+        if self.is_interrupted {
+            Some(format!(
+                "{address} executed a renamed or unknown command, which a restore cannot replay"
+            ))
+        } else if let (Some(before), Ok(now)) = (self.server, upstream.info.version())
+            && !before.has_commands_of(now)
+        {
+            Some(format!("the server changed from {before} to {now}"))
+        } else {
+            (!link::can_continue(&upstream.info, &self.id, self.offset))
+                .then(|| format!("{address} required a full resynchronisation"))
+        }
+    }
 }
 
 impl Run<'_> {
@@ -148,16 +188,18 @@ impl Run<'_> {
 
     async fn attach(&self, attachment: &Attachment) -> Result<Attached> {
         let (instance, cancel, from) = (self.instance.clone(), attachment.cancel_flag(), self.read_from);
-        let resume = self
-            .history
-            .as_ref()
-            .map(|history| (history.id.clone(), self.offset));
+        let end = self.history.as_ref().map(|history| End {
+            id: history.id.clone(),
+            offset: self.offset,
+            server: history.server,
+            is_interrupted: self.is_interrupted,
+        });
         let backoff = (self.history.as_ref()).map_or(0, |history| history.backoff(self.writer.now()));
         blocking(move || {
             Ok(attach(
                 Client::new(&instance, cancel)?,
                 from,
-                resume,
+                end.as_ref(),
                 backoff > 0,
             )?)
         })
@@ -165,15 +207,22 @@ impl Run<'_> {
     }
 
     /// Updates the history for a new attachment, and begins a new stream if necessary.
-    async fn enter(&mut self, address: &Address, id: &str, restart: Option<u64>) -> Result<History> {
+    async fn enter(
+        &mut self,
+        id: &str,
+        version: ServerVersion,
+        restart: Option<(u64, String)>,
+    ) -> Result<History> {
         let history = match (self.history.take(), restart) {
             (Some(mut history), None) => {
                 history.continue_as(id, self.offset);
                 history
             }
             (previous, restart) => {
-                let (now, offset) = (self.writer.now(), restart.unwrap_or(0));
-                let history = History::begin(previous.as_ref(), now, id, offset);
+                let (now, (offset, reason)) = (self.writer.now(), restart.unwrap_or_default());
+                let mut history = History::begin(previous.as_ref(), now, id, offset);
+                history.server = Some(version);
+                (self.splitter, self.is_interrupted) = (Splitter::default(), false);
                 let start = StreamPosition {
                     stream: history.stream,
                     offset,
@@ -184,7 +233,7 @@ impl Run<'_> {
                     self.context.report_gap(Gap {
                         from: self.time,
                         to: now,
-                        reason: format!("{address} required a full resynchronisation"),
+                        reason,
                     });
                 }
                 self.writer.switch(start, Some(&history.encode())).await?;
@@ -199,8 +248,8 @@ impl Run<'_> {
 
     /// Stores the stream until the attachment ends, and returns the reason.
     async fn stream(&mut self, attachment: &mut Attachment, attached: Attached) -> Result<RedisError> {
-        let entered = self.enter(&attached.address, &attached.id, attached.restart);
-        let cursor = entered.await?.encode();
+        let entered = self.enter(&attached.id, attached.version, attached.restart);
+        let history = entered.await?;
         let role = if attached.is_replica { "replica" } else { "primary" };
         let detail = format!("from the {role} {}", attached.address);
         tracing::info!(source = %self.context.source, offset = self.offset, "following Redis {detail}");
@@ -219,16 +268,23 @@ impl Run<'_> {
         };
         if let Some(link) = attached.link {
             attachment.read(link)?;
+        } else {
+            attachment.keep_backlog(attached.client.clone(), watch.address.clone(), watch.id.clone())?;
         }
         if let Some(primary) = attached.primary {
             let seeks_replica = self.read_from == ReadFrom::PreferReplica && !attached.is_replica;
             attachment.watch_sentinel(attached.client.clone(), primary, seeks_replica)?;
         }
         let clock = self.context.clone();
-        attachment.sample(attached.client, attached.monitor, move || clock.now())?;
+        attachment.sample(attached.client.clone(), attached.monitor, move || clock.now())?;
         loop {
             match attachment.events.recv().await {
                 Some(Event::Bytes(bytes)) => {
+                    match self.admit(&bytes, &attached.client, &watch.address).await {
+                        Err(AgentError::Redis(reason)) => return Ok(reason),
+                        result => result?,
+                    }
+                    let cursor = history.encode_with(&self.splitter);
                     self.time = self.time.max(self.writer.now() + CLOCK_MARGIN);
                     let end = self.writer.append_at(self.time, &bytes, Some(&cursor)).await?;
                     (self.offset, watch.progressed_at) = (end.offset, Instant::now());
@@ -250,6 +306,33 @@ impl Run<'_> {
             }
             self.confirm(&mut watch);
         }
+    }
+
+    /// Checks that a restore can replay the commands in `bytes`. If this fails, they must not be stored.
+    async fn admit(&mut self, bytes: &[u8], client: &Client, address: &Address) -> Result<()> {
+        let mut splitter = self.splitter.clone();
+        if let Err(error) = splitter.feed(bytes, &mut Vec::new()) {
+            self.is_interrupted = true;
+            return Err(error.into());
+        }
+        if let Some(names) = splitter.take_names().unchecked(&self.checked) {
+            let (client, address) = (client.clone(), address.clone());
+            let checked = blocking(move || {
+                let mut server = client.connect(&address)?;
+                match names.check_replayable(&mut server) {
+                    Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
+                    result => Ok(result.map(|()| Some(names))?),
+                }
+            });
+            let Some(names) = checked.await? else {
+                self.is_interrupted = true;
+                let reason = "the stream contains a renamed or unknown command";
+                return Err(RedisError::new(ErrorKind::Unsupported, reason).into());
+            };
+            self.checked.merge(names);
+        }
+        self.splitter = splitter;
+        Ok(())
     }
 
     /// Writes a heartbeat if the stream has reached the offset of a recent sample.
@@ -318,24 +401,19 @@ impl Watch {
     }
 }
 
-/// Continues the stream at `resume`, or else begins one at the server's current offset.
+/// Continues the stream at `end`, or else begins one at the server's current offset.
 fn attach(
     client: Client,
     from: ReadFrom,
-    resume: Option<(String, u64)>,
+    end: Option<&End>,
     is_backing_off: bool,
 ) -> Result<Attached, RedisError> {
     let unavailable = |message: String| RedisError::new(ErrorKind::Unavailable, message);
-    let continues = |upstream: &Upstream| {
-        (resume.as_ref()).is_some_and(|(id, offset)| link::can_continue(&upstream.info, id, *offset))
-    };
+    let continues = |upstream: &Upstream| end.is_some_and(|end| end.obstacle(upstream).is_none());
     let mut upstream = Upstream::select(&client, from)?;
     if from == ReadFrom::PreferReplica {
         upstream.check_fallback()?;
-        if resume.is_some()
-            && !continues(&upstream)
-            && upstream.primary.is_some()
-            && upstream.info.is_replica()
+        if end.is_some() && !continues(&upstream) && upstream.primary.is_some() && upstream.info.is_replica()
         {
             // The primary's backlog may reach further back.
             let primary = Upstream::select(&client, ReadFrom::Primary).ok();
@@ -344,17 +422,22 @@ fn attach(
         }
     }
     let address = upstream.connection.address().clone();
-    let (id, offset, is_new) = match resume.clone() {
-        Some((id, offset)) if continues(&upstream) => (id, offset, false),
-        Some((id, offset)) if upstream.lags_behind(&id, offset) => {
+    let obstacle = end.and_then(|end| end.obstacle(&upstream));
+    let (id, offset, is_new) = match (end, &obstacle) {
+        (Some(end), None) => (end.id.clone(), end.offset, false),
+        (Some(end), _) if upstream.lags_behind(&end.id, end.offset) => {
             return Err(unavailable(format!(
                 "the replica {address} has not caught up with the journal"
             )));
         }
-        _ if is_backing_off => {
+        (Some(end), Some(obstacle)) if is_backing_off => {
+            let remedy = if end.is_interrupted {
+                "restrict commands with ACLs instead of rename-command"
+            } else {
+                "if this recurs, raise repl-backlog-size and client-output-buffer-limit for replicas"
+            };
             return Err(unavailable(format!(
-                "{address} requires another full resynchronisation, which is delayed; raise repl-backlog-size and \
-                 client-output-buffer-limit for replicas"
+                "{obstacle}; a new stream is delayed, because the last one began recently; {remedy}"
             )));
         }
         _ => {
@@ -389,6 +472,7 @@ fn attach(
         address,
         is_replica: info.is_replica(),
         primary: upstream.primary,
-        restart: is_new.then_some(offset),
+        version: info.version()?,
+        restart: is_new.then(|| (offset, obstacle.unwrap_or_default())),
     })
 }

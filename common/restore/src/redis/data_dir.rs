@@ -93,6 +93,18 @@ impl<'r> DirectoryRestore<'r> {
             owner = owner.or(program.account);
             program.account = owner;
         }
+        if let Some(writer) = program.as_ref().map(|program| program.version)
+            && let Some(shard) = manifest
+                .shards
+                .iter()
+                .find(|shard| shard.aof_parts > 0 && !shard.server.can_load(writer))
+        {
+            notes.push(format!(
+                "{RDB_FILE} has the format of {writer}, which {source} cannot load; start {source} with `--appendonly yes`, \
+                 or restore with its executable as the server program",
+                source = shard.server
+            ));
+        }
         let databases = manifest.shards.iter().map(|shard| shard.databases).max();
         if let Some(databases) = databases.filter(|count| *count > DEFAULT_DATABASES) {
             notes.push(format!("configure the server with `databases {databases}`"));
@@ -110,9 +122,11 @@ impl<'r> DirectoryRestore<'r> {
 
     pub fn report(&self, job: &RestoreJob<'_>, verb: &str) -> Report {
         let (backup, keys) = (self.backup, self.backup.keys());
+        let is_base_only = backup.increment.is_some() && backup.replayed_keys.get().is_none();
+        let what = if is_base_only { "a snapshot of " } else { "" };
         Report {
             summary: format!(
-                "{verb} about {keys} keys ({}, {}) to {}",
+                "{verb} {what}about {keys} keys ({}, {}) to {}",
                 format_size(backup.bytes),
                 list(backup.servers()),
                 job.dir.display()

@@ -6,7 +6,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, StreamRange, UnixMillis, count_of};
 use holdfast_redis::{
-    RedisError,
+    Product, RedisError,
     history::History,
     manifest::{self, Manifest, Position},
     replay::{Replay, Replayed, Shortfall},
@@ -20,6 +20,11 @@ use std::{
 
 /// The counter of a [`Report`] with the time before which every command was restored.
 pub const RECOVERED_UNTIL: &str = "recovered_until_ms";
+
+/// Redis applies the current time to hash fields while it loads an AOF. Valkey does not.
+const FIELD_EXPIRY_WARNING: &str = "hash fields with an expiry time may be wrong or missing: Redis treats a field as expired \
+    during the replay if an earlier expiry time of that field has passed, even if it was extended or removed in time; \
+    SOURCE@SNAPSHOT restores a snapshot without this risk";
 
 /// How far the replication stream is replayed after the snapshot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,6 +71,7 @@ pub fn exact_time(time: UnixMillis) -> String {
 /// A validated replay.
 pub(super) struct Increment {
     streams: StreamReader,
+    product: Product,
     position: Position,
     start: StreamPosition,
     span: StreamRange,
@@ -106,6 +112,7 @@ impl Increment {
             (Some(position), Some(start), Some(span), Some(streams)) => {
                 return Ok(Continuation::Increment(Box::new(Self {
                     streams: streams.clone(),
+                    product: manifest.shards[0].server.product,
                     position: position.clone(),
                     start,
                     span,
@@ -186,6 +193,10 @@ impl Increment {
         }
         let replayed = replay.finish();
         self.check_target(&replayed)?;
+        let has_field_expiry = self.position.has_field_expiry || replayed.has_field_expiry;
+        if has_field_expiry && self.product == Product::Redis && replayed.increment.writes > 0 {
+            self.notes.borrow_mut().push(FIELD_EXPIRY_WARNING.into());
+        }
         self.replayed.set(Some((replayed, last_time)));
         Ok(replayed.increment.len)
     }
@@ -216,9 +227,9 @@ impl Increment {
         let has_successor = self.streams.ids().last() > Some(&self.start.stream);
         let (reason, before, after) = match replayed.shortfall {
             None if self.options.until.is_none() && has_successor => {
-                let note =
-                    "a full resynchronisation ended this stream; later changes require a newer snapshot";
-                self.notes.borrow_mut().push(note.into());
+                let end = exact_time(replayed.complete_until);
+                let note = format!("a gap follows this stream; changes after {end} require a newer snapshot");
+                self.notes.borrow_mut().push(note);
                 return Ok(());
             }
             None => return Ok(()),
@@ -228,7 +239,7 @@ impl Increment {
                 Some(after),
             ),
             Some(Shortfall::Ends(before)) if has_successor => (
-                "the target is in a gap that a full resynchronisation left",
+                "the target is in a gap of the stored replication stream",
                 before,
                 self.options.next_base,
             ),

@@ -73,6 +73,18 @@ impl Program {
     }
 }
 
+/// Orders the candidates for a replay. Programs outside `PATH` were configured and stay first. Then comes the source's version,
+/// whose output the source can load, and then those that have its commands.
+pub(super) fn order_for_replay(candidates: &mut [PathBuf], source: ServerVersion) {
+    let installed = installed_programs();
+    candidates.sort_by_cached_key(|path| {
+        installed.contains(path).then(|| match version_of(path) {
+            Some(version) if version.has_commands_of(source) => u8::from(!source.has_commands_of(version)),
+            _ => 2,
+        })
+    });
+}
+
 /// The distinct items, separated by commas.
 pub(super) fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let distinct: BTreeSet<String> = items.into_iter().map(|item| item.to_string()).collect();

@@ -198,12 +198,14 @@ fn load_failure(program: &Program, log: &File, has_failed_commands: bool) -> Res
     let mut bytes = vec![0; LOG_MAX];
     let len = log.read_at(&mut bytes, 0).unwrap_or(0);
     let text = String::from_utf8_lossy(&bytes[..len]);
-    tracing::warn!("the Redis server failed; its log follows:\n{text}");
+    for line in text.lines().filter(|line| !line.trim().is_empty()) {
+        tracing::warn!("Redis server: {line}");
+    }
     let (kind, reason) = classify_failure(&text, has_failed_commands);
     RedisError::new(
         kind,
         format!(
-            "{} {reason}; its output was logged on the host that ran it",
+            "{} {reason}; its output is shown above or, if an agent ran it, in that agent's log",
             program.version
         ),
     )
