@@ -291,6 +291,6 @@ fn a_large_stream_stays_within_the_memory_bound() {
         assert_eq!(job["stats"]["bytes"], size);
         let peak = memory_bound::peak(cluster.agent_process(AGENT));
         println!("a stream of {size} bytes: the agent's peak is {} MiB", peak >> 20);
-        assert!(peak <= 128 << 20);
+        assert!(peak <= memory_bound::agent_limit(cluster.agent_process(AGENT)));
     }
 }

@@ -26,9 +26,19 @@ pub fn peak(process: &Process) -> u64 {
     peak_of(process.pid()).unwrap()
 }
 
+/// The agent's budget. A debug build's resident code is added, because it is several times larger.
+pub fn agent_limit(agent: &Process) -> u64 {
+    let code = status_bytes(agent.pid(), "RssFile:").unwrap();
+    AGENT_MAX + if cfg!(debug_assertions) { code } else { 0 }
+}
+
 fn peak_of(pid: u32) -> Option<u64> {
+    status_bytes(pid, "VmHWM:")
+}
+
+fn status_bytes(pid: u32, field: &str) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find(|line| line.starts_with("VmHWM:"))?;
+    let line = status.lines().find(|line| line.starts_with(field))?;
     Some(line.split_ascii_whitespace().nth(1)?.parse::<u64>().ok()? << 10)
 }
 

@@ -1,6 +1,9 @@
 //! What all followers share: bounded memory, few objects, sealing, and cleaning up.
 
-use crate::{memory_bound::peak, metrics::get};
+use crate::{
+    memory_bound::{agent_limit, peak},
+    metrics::get,
+};
 use holdfast_core::{Clock as _, SystemClock};
 use holdfast_integration::{
     harness::{
@@ -21,7 +24,6 @@ use std::{
 };
 
 const MIB: usize = 1 << 20;
-const AGENT_MAX: u64 = 128 << 20;
 /// Bytes written to Redis, and to the log, during the outage: twice what a writer buffers.
 const VOLUME: usize = 24 * MIB;
 /// The default size and age at which a page is stored.
@@ -48,18 +50,6 @@ fn metric(port: u16, name: &str, source: &str) -> Option<usize> {
         .find_map(|line| line.strip_prefix(&prefix))?
         .parse()
         .ok()
-}
-
-/// The resident part of the process's program and libraries, in bytes.
-fn mapped_files(process: &Process) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap();
-    let line = status.lines().find(|line| line.starts_with("RssFile:")).unwrap();
-    line.split_ascii_whitespace()
-        .nth(1)
-        .unwrap()
-        .parse::<u64>()
-        .unwrap()
-        << 10
 }
 
 /// Waits until Redis can be recovered to a time after the call.
@@ -156,18 +146,17 @@ fn three_streams_outlast_an_outage_in_bounded_memory_and_store_few_objects() {
     assert_eq!(failures(), failures_before, "the outage restarted a follower");
 
     let agent = world.cluster.agent_process(AGENT);
-    let (memory, code) = (peak(agent), mapped_files(agent));
+    let (memory, limit) = (peak(agent), agent_limit(agent));
     let stored = objects(&world.cluster) - before;
     let segments = world.kept().iter().filter(|name| name.len() == 24).count();
     let by_time = 3 * (1 + usize::try_from(began.elapsed().as_secs()).unwrap() / PAGE_SECONDS);
     let by_volume = segments + 2 * (VOLUME / PAGE_BYTES + 1);
     println!(
-        "agent peak {} MiB, of which {} MiB are code; {small} objects for small writes, {stored} in all with {segments} segments",
+        "agent peak {} MiB, limit {} MiB; {small} objects for small writes, {stored} in all with {segments} segments",
         memory >> 20,
-        code >> 20
+        limit >> 20
     );
-    // The code of an unoptimised program is several times larger.
-    assert!(memory <= AGENT_MAX + if cfg!(debug_assertions) { code } else { 0 });
+    assert!(memory <= limit);
     // A page is one root and one pack.
     assert!(small <= 2 * (by_time + 1) && stored <= 2 * (by_time + by_volume));
 
