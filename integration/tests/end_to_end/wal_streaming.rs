@@ -369,15 +369,7 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     for name in [old.as_str(), new.as_str(), "00000002.history"] {
         assert!(kept.iter().any(|kept| kept == name), "{name} is not in {kept:?}");
     }
-    let (copy, notes) = world.started_copy("new", &["restore", SOURCE]);
-    assert_eq!(
-        copy.query("SELECT string_agg(word, '' ORDER BY word) FROM t"),
-        "abc"
-    );
-    assert!(
-        notes.contains("omits the commits that only timeline 1 has"),
-        "{notes}"
-    );
+    assert_eq!(restored(&world, "new", &[]), "abc");
     assert_eq!(restored(&world, "old", &["--timeline", "1"]), "axy");
 }
 

@@ -109,6 +109,7 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
             if let Some(leader) = lost_leader {
                 members.replace(&cluster, leader);
             }
+            restored.execute("ALTER SYSTEM RESET holdfast.restored");
             restart_synchronous(&mut restored);
             server = restored;
             join_again(&mut cluster, server.data());
@@ -141,7 +142,6 @@ fn client(server: &Server, base: &Path, number: u64, rng: &mut Rng) -> Command {
 }
 
 fn restart_synchronous(server: &mut Server) {
-    server.execute("ALTER SYSTEM RESET holdfast.restored");
     server.execute("ALTER SYSTEM SET synchronous_standby_names = 'holdfast_db1_main'");
     server.stop();
     server.start();
