@@ -102,9 +102,9 @@ upgrade() {
     cmp /srv/shop/orders /srv/back/purged/srv/shop/orders
 }
 
-# Tests the sandboxes of the units on a manual installation.
+# Installs manually, backs up and restores. It must also work with the programs of earlier releases.
 manual() {
-    local port=7443 pids
+    local port=7443
     useradd --system --home-dir /var/lib/holdfast-controller --no-create-home --shell /usr/sbin/nologin holdfast
     holdfastctl init --name units --address "127.0.0.1:$port" --recovery-kit /root/units.kit --controller-dir /etc/holdfast
     runuser -u holdfast -- holdfast-controller run --check --config /etc/holdfast/controller.toml
@@ -135,7 +135,11 @@ manual() {
         [ "$(getfattr -d -m - --absolute-names /srv/shop/orders | tail -n +2)" = \
             "$(getfattr -d -m - --absolute-names /srv/back/all/srv/shop/orders | tail -n +2)" ] || wrong "attributes did not come back"
     fi
+}
 
+# Tests the sandboxes, reloading and logging of the installation that `manual` made.
+sandboxes() {
+    local pids
     pids=$(systemctl show -P MainPID holdfast-agent holdfast-controller)
     # Not even somebody with all rights writes where the agent is.
     if nsenter -t "$(systemctl show -P MainPID holdfast-agent)" -m touch /srv/shop/x /home/x /etc/x 2>/dev/null; then
@@ -151,7 +155,7 @@ manual() {
     programs
 }
 
-# Tests the sources and hooks that start other programs, which inherit the sandboxes. Part of `manual`.
+# Tests the sources and hooks that start other programs, which inherit the sandboxes. Part of `sandboxes`.
 programs() {
     local pg=/usr/lib/postgresql/15/bin source
     install -d -o postgres /srv/pg
@@ -298,5 +302,9 @@ DPKG_DEB_COMPRESSOR_TYPE=none HOLDFAST_BIN_DIR=$bin HOLDFAST_PACKAGE_DIR=$dir/fi
 awk '/^## One host/ { section = 1 } section && /^```$/ { exit } block; section && /^```sh$/ { block = 1 }' \
     "$repo/docs/install.md" >"$dir/files/tutorial.sh"
 on_new_host "" tutorial
-on_new_host "$(realpath -e "${2:-$bin}")" manual upgrade
+if [ $# -gt 1 ]; then
+    on_new_host "$(realpath -e "$2")" manual upgrade
+else
+    on_new_host "$bin" manual sandboxes upgrade
+fi
 echo "units.sh: the units and packages work"
