@@ -9,7 +9,7 @@ use crate::{
 use serde_bytes::{ByteBuf, Bytes};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// Most files of one source, rotated ones included. With [`NAMES_LEN_MAX`], it keeps the cursor below 256 KiB.
+/// Most files of one source, rotated ones included. With `NAMES_LEN_MAX`, it keeps the cursor below 256 KiB.
 pub const FILES_MAX: usize = 1000;
 /// A longer time between two rounds counts as a pause.
 pub const PAUSE_MIN_MS: u64 = 10_000;
