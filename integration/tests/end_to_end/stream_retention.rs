@@ -225,11 +225,12 @@ fn a_redis_stream_gets_a_base_and_expires_up_to_the_base_of_the_window() {
         periods[0]["to"].as_str().unwrap(),
         world.cluster.dir().join("restored"),
     );
-    let _ = ctl(
-        &world.cluster,
-        &format!("restore cache1/main --at {time} --to {}", to.display()),
-    )
-    .ok();
+    let restore = format!("restore cache1/main --at {time} --to {}", to.display());
+    // The period can end with a command, whose time becomes recoverable with the next heartbeat.
+    wait::until("a later heartbeat", || {
+        (ctl(&world.cluster, &format!("{restore} --dry-run")).code == 0).then_some(())
+    });
+    let _ = ctl(&world.cluster, &restore).ok();
 }
 
 #[test]
