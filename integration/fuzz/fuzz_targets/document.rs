@@ -37,12 +37,18 @@ fn documents(text: &str) {
     }
     let again = document::parse(&written).expect("what was written");
     let all = |read: &[Document]| {
-        let texts = read.iter().map(|document| document.to_yaml().expect("a checked document"));
+        let texts = read
+            .iter()
+            .map(|document| document.to_yaml().expect("a checked document"));
         texts.collect::<Vec<_>>()
     };
     assert_eq!(all(&again), all(&read), "{written}");
     for (at, document) in read.iter().enumerate() {
-        assert!(read[at + 1..].iter().all(|other| other.title() != document.title()));
+        assert!(
+            read[at + 1..]
+                .iter()
+                .all(|other| other.title() != document.title())
+        );
     }
 }
 
@@ -91,7 +97,7 @@ fn kept(text: &str) {
     assert_eq!(again.to_json().expect("the same"), json);
     let yaml = document.to_yaml().expect("what has a JSON form");
     if let Ok(again) = document::parse(&yaml) {
-        assert_eq!(again[0].to_json().expect("the same"), json);
+        assert_eq!(source(&again).to_json().expect("the same"), json);
     }
 }
 
@@ -105,9 +111,17 @@ fn held(text: &str) {
     let is_path = !text.contains('\0') && !text.split('/').any(|name| matches!(name, "." | ".."));
     if is_path && (1..4096).contains(&text.len()) {
         let again = document::parse(&yaml).expect("what was written");
-        assert_eq!(again[0].to_json().ok(), document.to_json().ok(), "{yaml}");
+        assert_eq!(source(&again).to_json().ok(), document.to_json().ok(), "{yaml}");
     } else {
         assert!(document::parse(&yaml).is_err());
+    }
+}
+
+/// The first document, which is known to be a source.
+fn source(documents: &[Document]) -> &SourceDocument {
+    match &documents[0] {
+        Document::Source(source) => source,
+        _ => panic!("not a source"),
     }
 }
 
@@ -124,15 +138,16 @@ fn rate(text: &str) {
         let limits = document.wire_limits().expect("a checked document");
         limits.expect("a limit").bandwidth
     };
-    assert!(bounds.contains(&rate(&read[0])));
+    assert!(bounds.contains(&rate(source(&read))));
     // White space around a number means nothing.
     let bare = text.trim();
     assert!(
-        bare.parse().is_ok_and(|bytes: u64| bytes == rate(&read[0])) || !bare.ends_with(char::is_numeric)
+        bare.parse().is_ok_and(|bytes: u64| bytes == rate(source(&read)))
+            || !bare.ends_with(char::is_numeric)
     );
-    let written = read[0].to_yaml().expect("a checked document");
+    let written = source(&read).to_yaml().expect("a checked document");
     let again = document::parse(&written).expect("what was written");
-    assert_eq!(rate(&again[0]), rate(&read[0]), "{written}");
+    assert_eq!(rate(source(&again)), rate(source(&read)), "{written}");
 }
 
 fn address(text: &str) {
