@@ -190,13 +190,13 @@ impl Drop for Lease {
     }
 }
 
-/// An upload that somebody waits for. If that ends before it does, its session is over, and it ends as well.
+/// An awaited upload. If the wait is cancelled, the session is closed and the upload stops.
 struct Upload {
     over: Option<Arc<AtomicBool>>,
 }
 
 impl Upload {
-    /// It has ended by itself.
+    /// Marks the upload as finished.
     fn end(mut self) {
         self.over = None;
     }

@@ -32,7 +32,7 @@ pub(crate) struct Matched {
     /// Each entry with the index of its file, in reading order.
     pub entries: Vec<(Entry, usize)>,
     pub gaps: BTreeSet<GapReason>,
-    /// Files that got no entry, because there was no room.
+    /// Files that got no entry, because the limit was reached.
     pub refused: usize,
 }
 

@@ -4,7 +4,7 @@ use holdfast_core::{Name, SourceRef};
 use holdfast_proto::v1::PostgresSpec;
 use serde::{Deserialize, Serialize};
 
-/// `postgres` of a document. How to reach the server stands in agent.toml on its host, and nowhere else.
+/// `postgres` of a document. The connection is configured in agent.toml on its host, and nowhere else.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Postgres {

@@ -18,7 +18,7 @@ pub struct FilesSpec {
     pub on_change: String,
 }
 
-/// A PostgreSQL source's settings. How to reach the server stands in agent.toml on its host.
+/// A PostgreSQL source's settings. The connection is configured in agent.toml on its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PostgresSpec {
     /// The section `[postgres.NAME]` of agent.toml.
