@@ -243,7 +243,11 @@ impl Followed {
         let gaps = saved
             .gaps
             .into_iter()
-            .map(|Gap { from, to, reason }| v1::FollowerGap { from, to, reason });
+            .map(|Gap { from, to, reason }| v1::FollowerGap {
+                since: from,
+                until: to,
+                reason,
+            });
         v1::FollowerReport {
             source: self.journal.source.to_string(),
             gaps: gaps.collect(),

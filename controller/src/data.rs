@@ -14,6 +14,7 @@ pub(crate) mod journal;
 pub mod links;
 mod one_store;
 mod roots;
+mod segment_order;
 mod streams;
 pub(crate) mod tails;
 mod wire;
@@ -81,6 +82,7 @@ pub struct Data {
     uploads: Arc<Mutex<HashMap<SessionId, usize>>>,
     commits: Arc<Mutex<HashSet<SessionId>>>,
     check_packs: Option<PackCheck>,
+    segment_order: Arc<segment_order::SegmentOrder>,
 }
 
 /// Checks that the packs of a vault exist.
@@ -90,7 +92,9 @@ impl Data {
     /// A service over these parts.
     #[must_use]
     pub fn new(parts: DataParts) -> Self {
+        let since = parts.catalog.view().applied_index();
         Self {
+            segment_order: Arc::new(segment_order::SegmentOrder::new(since)),
             parts: Arc::new(parts),
             sites: None,
             uploads: Arc::default(),

@@ -13,7 +13,7 @@ mod state;
 mod tail;
 mod trimming;
 
-pub(crate) use cover::missing_bytes;
+pub(crate) use cover::{missing_bytes, segment_range, stored_segment};
 pub(crate) use file::Reserve;
 pub(crate) use state::{RANGES_MAX, TailState, Version, encoded_len};
 pub use state::{TailRange, TailSummary};

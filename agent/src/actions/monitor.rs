@@ -2,6 +2,7 @@
 
 use super::{
     config::StandbyConfig,
+    promote::is_old_primary_running,
     replica::{Replica, is_built},
 };
 use crate::config::Config;
@@ -60,7 +61,10 @@ async fn poll(name: &Name, section: &StandbyConfig) -> StandbyStatus {
     let status = if is_built(section) {
         match Replica::query(section).await {
             Ok(replica) if replica.is_standby => with_lag(&replica),
-            Ok(_) => without_lag("promoted"),
+            Ok(replica) => StandbyStatus {
+                old_primary_runs: is_old_primary_running(section, &replica).await.unwrap_or(false),
+                ..without_lag("promoted")
+            },
             Err(error) => {
                 tracing::debug!(%name, %error, "cannot query the standby");
                 without_lag("down")

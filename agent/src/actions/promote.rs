@@ -189,6 +189,24 @@ async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Re
     Err(Fault::new(ErrorKind::Conflict, message).into())
 }
 
+/// Whether `primary` reaches a primary on an earlier timeline. An address that has moved to the promoted server does not count.
+pub(super) async fn is_old_primary_running(section: &StandbyConfig, promoted: &Replica) -> Result<bool> {
+    let login = format!("--dbname={} replication=true", section.primary);
+    let arguments = [
+        "-XAtw",
+        "--command=IDENTIFY_SYSTEM",
+        "--command=SHOW in_hot_standby",
+        &login,
+    ];
+    let output = Programs::find(section).await?.run("psql", &arguments).await?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let mut lines = text.lines();
+    let timeline = lines
+        .next()
+        .and_then(|row| row.split('|').nth(1)?.parse::<u32>().ok());
+    Ok(timeline.is_some() && timeline < promoted.timeline && lines.next() == Some("off"))
+}
+
 /// The PostgreSQL programs of the standby's version, which run as the owner of its data directory.
 struct Programs {
     dir: PathBuf,

@@ -107,6 +107,10 @@ pub(super) async fn run(shared: &Shared, mut call: Call) -> Result<Infallible> {
         let opened_at = Instant::now();
         let Err(mut error) = send(shared, &mut call, &mut codec).await;
         drop(call);
+        if error.kind() == ErrorKind::Conflict {
+            // The segment was archived by someone else. The next writer finds out whether its WAL is the same.
+            return Err(Fault::new(ErrorKind::Unavailable, error.to_string()).into());
+        }
         let mut is_first =
             shared.buffer.lock().acknowledged() > before || opened_at.elapsed() > RESPONSE_TIMEOUT;
         if is_first {

@@ -166,6 +166,8 @@ impl StreamWriter {
     /// # Errors
     /// `Conflict` if the journal has different content under that name, or the reason why it could not be stored.
     pub async fn archive(&self, name: WalFile, path: &Path) -> Result<()> {
+        // The controllers refuse frames inside a stored segment.
+        self.flush().await?;
         pages::archive(&self.shared, name, path).await?;
         if let WalFile::Segment(segment) = name {
             self.shared.buffer.lock().cover(StreamRange {

@@ -23,6 +23,7 @@ use holdfast_postgres::Generation;
 use holdfast_proto::v1 as pb;
 use holdfast_repo::Root;
 use holdfast_store::ObjectName;
+use tracing::Instrument as _;
 
 impl Data {
     pub(super) async fn open_a_journal(
@@ -142,18 +143,38 @@ impl Data {
         let name = ObjectName::root(&session.vault, &page.id);
         tracing::debug!(target: "holdfast::phase", phase = "journal-page");
 
-        let id = page.id;
+        let (id, catalog) = (page.id, &self.parts.catalog);
+        let is_streamed = catalog
+            .view()
+            .source(&session.source)?
+            .is_some_and(|source| source.is_followed());
+        let order = if is_streamed && catalog.view().journal_page(id)?.is_none() {
+            self.segment_order
+                .admit_page(&session.source, &session.agent, session.fence, &page.files)
+                .await?
+        } else {
+            None
+        };
         let command = Command::AppendJournal {
             session: session.id,
             fence: session.fence,
             as_of_index,
             page,
         };
-        let catalog = &self.parts.catalog;
-        match self
-            .propose_root(peer.actor(), command, (session.vault, id), root)
-            .await?
-        {
+        let (data, actor, vault, root) = (self.clone(), peer.actor(), session.vault, root.clone());
+        let is_ordered = order.is_some();
+        let proposal = async move {
+            let _order = order;
+            data.propose_root(actor, command, (vault, id), &root).await
+        };
+        let proposed = if is_ordered {
+            // In its own task, so that frames keep waiting if the agent disconnects.
+            let task = tokio::spawn(proposal.in_current_span());
+            task.await.map_err(|error| Error::Internal(error.to_string()))?
+        } else {
+            proposal.await
+        };
+        match proposed? {
             Ok((
                 _,
                 Reply::Appended {

@@ -1,6 +1,6 @@
 //! `StreamService`: appends frames to a journal's tail within a session, and reads tails.
 
-use super::{Data, access, answer, wire};
+use super::{Data, access, answer, segment_order::FrameCheck, wire};
 use crate::{
     catalog::{Queries as _, model::Session},
     cluster::StreamMirror,
@@ -59,6 +59,8 @@ struct Appender {
     is_synchronous: bool,
     writer: WriterSlot,
     version: Version,
+    /// Only for WAL.
+    frame_check: Option<FrameCheck>,
     /// The member sites that the source's policy requires.
     sites: Vec<Name>,
     /// The key epoch of the last frame.
@@ -121,7 +123,12 @@ impl Streams {
             .take_writer(&peer.name, first.keeps_other_writer)?;
         trim_now(tails, &writer.tail, &view).await;
         let version = self.mirror.open(&writer, source.created_at, &sites).await?;
+        let frame_check = match source.postgres {
+            Some(_) => Some(self.data.segment_order.writer(name, &peer.name).await),
+            None => None,
+        };
         Ok(Appender {
+            frame_check,
             service: self.clone(),
             peer,
             shown,
@@ -257,6 +264,12 @@ impl Appender {
                 key_epoch::check(&self.service.data.parts.catalog.view(), &session, epoch)?;
                 self.epoch = Some(epoch);
             }
+        }
+        if let Some(check) = &mut self.frame_check {
+            let catalog = &self.service.data.parts.catalog;
+            check
+                .admit(&catalog.view(), &self.writer.tail.id, &frames)
+                .await?;
         }
         let count = frames.len() as u64;
         let appended = self

@@ -12,6 +12,7 @@ use holdfast_proto::v1::StandbyStatus;
 
 /// The most standbys in one report.
 const STANDBYS_MAX: usize = 1000;
+const CHECK_SERVER: &str = "check the standby's server log and its section in agent.toml";
 const STATES: [&str; 6] = [
     "streaming",
     "paused",
@@ -35,15 +36,18 @@ pub(super) fn add(view: &CatalogView, fleet: &dyn Fleet, scope: &Scope, report: 
                 continue;
             }
             let problem = match standby.state.as_str() {
-                "disconnected" => Some("it is not streaming from its primary"),
-                "paused" => Some("its WAL replay is paused, so it cannot be promoted"),
-                "down" => Some("its server does not respond to the agent"),
+                "disconnected" => Some(("it is not streaming from its primary", CHECK_SERVER)),
+                "paused" => Some(("its WAL replay is paused, so it cannot be promoted", CHECK_SERVER)),
+                "down" => Some(("its server does not respond to the agent", CHECK_SERVER)),
+                "promoted" if standby.old_primary_runs => Some((
+                    "it was promoted, but its old primary still accepts writes",
+                    "stop one of the two servers, because their data is diverging",
+                )),
                 _ => None,
             };
-            if let Some(problem) = problem {
+            if let Some((problem, help)) = problem {
                 let subject = format!("standby {}/{name}", agent.name);
-                let mut concern = Concern::new(subject.clone(), subject, problem)
-                    .helps("check the standby's server log and its section in agent.toml");
+                let mut concern = Concern::new(subject.clone(), subject, problem).helps(help);
                 concern.source = scope.has_source(&source)?.then_some(source);
                 report.concerns.push(concern);
             }

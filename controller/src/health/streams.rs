@@ -149,12 +149,14 @@ impl Health {
             .then(|| summary(source, &streams, until, self.catalog.now()));
         let Coverage { periods, gaps, .. } = streams.coverage;
         let periods = periods.into_iter().map(|period| v1::CoveredPeriod {
-            from: period.from,
-            to: period.to,
+            since: period.from,
+            until: period.to,
         });
-        let gaps = gaps
-            .into_iter()
-            .map(|Gap { from, to, reason }| v1::CoverageGap { from, to, reason });
+        let gaps = gaps.into_iter().map(|Gap { from, to, reason }| v1::CoverageGap {
+            since: from,
+            until: to,
+            reason,
+        });
         Ok(Some(v1::JournalCoverage {
             periods: periods.collect(),
             gaps: gaps.collect(),
@@ -251,8 +253,8 @@ impl Health {
         let reported: Vec<Gap> = reports
             .flat_map(|report| &report.gaps)
             .map(|gap| Gap {
-                from: gap.from,
-                to: gap.to,
+                from: gap.since,
+                to: gap.until,
                 reason: gap.reason.clone(),
             })
             .collect();

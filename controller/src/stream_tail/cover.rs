@@ -168,11 +168,33 @@ pub(crate) fn missing_bytes(
     Ok(missing)
 }
 
+/// A stored WAL segment that contains some bytes of the range.
+pub(crate) fn stored_segment(
+    view: &CatalogView,
+    id: &TailId,
+    range: &StreamRange,
+) -> Result<Option<Segment>> {
+    let timeline = u32::try_from(range.stream.0).ok().and_then(TimelineId::new);
+    let (Some(timeline), Some(size)) = (timeline, segment_size(view, id)?) else {
+        return Ok(None);
+    };
+    // A writer never puts more than one segment boundary into a frame.
+    for offset in [range.start, range.end.saturating_sub(1)] {
+        let segment = size.segment_at(timeline, Lsn(offset));
+        let file = view.journal_file(&id.source, Generation(id.generation), &segment.to_string())?;
+        if file.is_some() {
+            return Ok(Some(segment));
+        }
+    }
+    Ok(None)
+}
+
 fn touches(one: &StreamRange, other: &StreamRange) -> bool {
     one.stream == other.stream && one.start <= other.end && other.start <= one.end
 }
 
-fn segment_range(name: &str, size: SegmentSize) -> Option<StreamRange> {
+/// The positions of the WAL segment with this name.
+pub(crate) fn segment_range(name: &str, size: SegmentSize) -> Option<StreamRange> {
     let segment = Segment::parse(name, size).ok()?;
     Some(StreamRange {
         stream: StreamId(segment.timeline().get().into()),

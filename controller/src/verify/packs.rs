@@ -9,7 +9,12 @@ use crate::{
 use holdfast_core::{ErrorKind, HasKind, PackId, SnapshotId, count_of, limits};
 use holdfast_repo::{BlobHeader, PackDirectory, PackEntry};
 use holdfast_store::{Area, ObjectKind, ObjectName};
-use std::collections::HashSet;
+use std::{collections::HashSet, time::Duration};
+
+/// How long an upload may take to register a pack that it has stored.
+const REGISTRATION_TIME: Duration = Duration::from_secs(15);
+/// Unregistered packs that are collected while journals are open.
+const OVERDUE_MAX: usize = 100_000;
 
 /// What becomes of a damaged pack.
 const SENT_AGAIN: &str =
@@ -81,14 +86,46 @@ impl Verify {
             report.finding(name.as_str(), &problem, &snapshots).await?;
         }
         // Packs of open sessions are on disk a moment before they are registered.
-        if !view.open_sessions()?.is_empty() {
+        let open = view.open_sessions()?;
+        if open.iter().any(|session| !session.is_journal) {
             return Ok(());
         }
+        // The session of a stream is always open.
+        let overdue = if open.is_empty() {
+            None
+        } else {
+            Some(self.overdue_packs(view).await?)
+        };
+        let is_new = |id| overdue.as_ref().is_some_and(|overdue| !overdue.contains(&id));
         self.unknown(Area::Packs, report, |kind| match kind {
-            ObjectKind::Pack(id) => view.pack_exists(id),
+            ObjectKind::Pack(id) => Ok(is_new(id) || view.pack_exists(id)?),
             _ => Ok(false),
         })
         .await
+    }
+
+    /// The packs that are not registered. If there are any, it returns after the time in which an upload registers its pack.
+    async fn overdue_packs(&self, view: &CatalogView) -> Result<HashSet<PackId>> {
+        let (mut found, mut after) = (HashSet::new(), None);
+        while found.len() < OVERDUE_MAX {
+            let page = self
+                .store
+                .list(Area::Packs, after.as_ref(), limits::LIST_PAGE)
+                .await?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.name.clone());
+            for listed in page {
+                if let Some(ObjectKind::Pack(id)) = listed.name.kind()
+                    && !view.pack_exists(id)?
+                {
+                    found.insert(id);
+                }
+            }
+        }
+        if !found.is_empty() {
+            tokio::time::sleep(REGISTRATION_TIME).await;
+        }
+        Ok(found)
     }
 
     /// Existence, length, directory, and that the index knows it.

@@ -72,7 +72,7 @@ impl PgBackRest {
 
     /// A call, as the server's user.
     pub fn command(&self, server: &Server, args: &[&str]) -> Command {
-        let mut command = as_server(server, Path::new("/usr/bin/pgbackrest"));
+        let mut command = as_server(server, Path::new("pgbackrest"));
         command.arg(format!("--config={}", self.config.display()));
         command.arg("--stanza=main").args(args);
         command

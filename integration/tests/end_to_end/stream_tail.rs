@@ -4,7 +4,7 @@ pub(crate) mod client;
 
 use client::{Client, DOCUMENT, SOURCE, stored, tail_files};
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Options},
+    harness::{Archiving, Cluster, Options, entries},
     powercut::{Model, PowerCut, Survival},
     seed, wait,
 };
@@ -179,6 +179,20 @@ fn a_finished_segment_and_a_range_entry_trim_the_tail() {
     wait::until("the segment to trim the tail", || {
         (!has_bytes_before(end)).then_some(())
     });
+
+    // The stream keeps a session open, which must not hide unknown packs from `verify`.
+    let mut packs = entries(&store.join("packs"))
+        .into_iter()
+        .flat_map(|dir| entries(&dir));
+    let pack = packs.next().unwrap();
+    let mut name = pack.file_name().unwrap().to_str().unwrap().to_owned();
+    name.replace_range(8..16, "01234567");
+    fs::copy(&pack, pack.with_file_name(&name)).unwrap();
+    let found = world.cluster.ctl(["verify", "-o", "json"]).text();
+    assert!(
+        found.contains(&name) && found.contains("not in the catalog"),
+        "{found}"
+    );
 
     write();
     let _ = world.cluster.agent_process("db1").terminate();

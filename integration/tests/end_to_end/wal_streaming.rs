@@ -315,7 +315,8 @@ fn add_member(world: &mut Archiving, server: &Server) {
     cluster.rejoin_agent("db2", &token, &[server.data()]);
     let config = &cluster.agent("db2").config;
     let text = format!(
-        "{}\n[postgres.main]\nconnection = \"{}\"\nuser = \"{}\"\nsource = \"{SOURCE}\"\n",
+        "socket = \"{}\"\n{}\n[postgres.main]\nconnection = \"{}\"\nuser = \"{}\"\nsource = \"{SOURCE}\"\n",
+        world.base.path().join("db2.sock").display(),
         fs::read_to_string(config).unwrap(),
         server.connection(),
         fs::metadata(server.data()).unwrap().uid()
@@ -371,6 +372,46 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     }
     assert_eq!(restored(&world, "new", &[]), "abc");
     assert_eq!(restored(&world, "old", &["--timeline", "1"]), "axy");
+}
+
+#[test]
+fn wal_is_not_confirmed_inside_a_segment_that_a_copy_has_archived() {
+    let mut world = Archiving::start_streaming(Cluster::start(), "async", "autovacuum = off");
+    world.server.execute(TABLE);
+    let _ = world.cluster.backup(SOURCE).ok();
+    let mut copy = world.server.standby(world.base.path(), "copy");
+    copy.start();
+    set_hba(&copy, "local all postgres trust\n");
+    add_member(&mut world, &copy);
+    write(&world.server, "a");
+    world.wait_streamed();
+
+    // The copy continues on the same timeline while the primary's agent is cut off.
+    world.cluster.agent_process(AGENT).suspend();
+    let fork = world.server.query("SELECT pg_current_wal_flush_lsn()");
+    wait_for(&copy, &format!("pg_last_wal_replay_lsn() >= '{fork}'"));
+    copy.stop();
+    fs::remove_file(copy.data().join("standby.signal")).unwrap();
+    copy.configure("archive_mode = on");
+    copy.start();
+    let (agent, socket) = (world.path("holdfast-agent"), world.path("db2.sock"));
+    let (agent, socket) = (agent.display(), socket.display());
+    copy.set(
+        "archive_command",
+        &format!("{agent} wal push --source main --socket {socket} %p"),
+    );
+    write(&copy, "x");
+    let segment = end_segment(&copy);
+    wait::until("the copy's segment", || {
+        world.kept().contains(&segment).then_some(())
+    });
+
+    write(&world.server, "b");
+    let commit = world.server.query("SELECT pg_current_wal_flush_lsn()");
+    world.cluster.agent_process(AGENT).resume();
+    wait_for_status(&world, &format!("the server is still writing {segment}"));
+    let confirmed = format!("SELECT count(*) FROM pg_replication_slots WHERE restart_lsn >= '{commit}'");
+    assert_eq!(world.server.number(&confirmed), 0);
 }
 
 #[test]

@@ -175,9 +175,9 @@ async fn archived(cluster: &Cluster, source: &SourceRow) -> Result<(Archive, Opt
         archive.streamed = coverage
             .periods
             .iter()
-            .map(|period| (period.from, period.to))
+            .map(|period| (period.since, period.until))
             .collect();
-        archive.gaps = coverage.gaps.iter().map(|gap| (gap.from, gap.to)).collect();
+        archive.gaps = coverage.gaps.iter().map(|gap| (gap.since, gap.until)).collect();
     }
     if streams.as_ref().is_none_or(StreamDescription::is_wal) {
         let journal = holdfast_client::journal::journal(cluster, &source.name, None).await?;

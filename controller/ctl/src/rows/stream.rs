@@ -100,11 +100,11 @@ impl PeriodRow {
         let periods = coverage
             .periods
             .iter()
-            .map(|period| row("recoverable", period.from, period.to, None));
+            .map(|period| row("recoverable", period.since, period.until, None));
         let gaps = coverage
             .gaps
             .iter()
-            .map(|gap| row("gap", gap.from, gap.to, Some(gap.reason.clone())));
+            .map(|gap| row("gap", gap.since, gap.until, Some(gap.reason.clone())));
         let mut rows: Vec<Self> = periods.chain(gaps).collect();
         rows.sort_by_key(|row| row.millis);
         rows

@@ -93,6 +93,12 @@ fn a_standby_is_built_monitored_and_promoted() {
     assert_step(&run, "b", "failed", "a standby of a running server");
     assert_eq!(standby.query("SELECT pg_is_in_recovery()"), "t");
     promote_stale(&world, &forced);
+    wait::until("the warning about two primaries", || {
+        let status = cluster.ctl(["status", "-o", "json"]).text();
+        status
+            .contains("its old primary still accepts writes")
+            .then_some(())
+    });
     fork_archive(&world, &forced, &standby);
 
     let before = primary.query("SELECT date_trunc('second', clock_timestamp())");
