@@ -11,7 +11,7 @@ use holdfast_core::{
 use holdfast_repo::stream::Batch;
 use std::{collections::VecDeque, sync::Arc};
 
-/// Frames that are sent but not acknowledged. Further records collect in the open frame, which groups commits under load.
+/// Frames that are sent but not acknowledged.
 pub(super) const FRAMES_IN_FLIGHT: usize = 4;
 /// A WAL stream is sealed by size only above a segment of the default size, because the segment will cover its records.
 const WAL_PAGE_THRESHOLD: usize = 20 << 20;
@@ -205,12 +205,13 @@ impl Buffer {
         self.sent > 0
     }
 
-    /// The next frame to send, if the window allows one. With `flush`, the open frame is eligible too.
+    /// The next frame to send, if the window allows one. With `flush`, the open frame is eligible once all others are
+    /// acknowledged, so that the commits in between share one frame.
     pub fn next_frame(&mut self, flush: bool) -> Option<Arc<Batch>> {
         if self.sent >= FRAMES_IN_FLIGHT {
             return None;
         }
-        if flush && !self.has_unsent_frame() {
+        if flush && self.unacknowledged.is_empty() {
             self.close_frame();
         }
         let frame = Arc::clone(self.unacknowledged.get(self.sent)?);

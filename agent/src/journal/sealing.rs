@@ -23,6 +23,7 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
+        mpsc::{SyncSender, sync_channel},
     },
 };
 
@@ -209,15 +210,19 @@ impl Sealing {
             ids: Mutex::new(vec![ChunkId([0; 32]); pieces.len()]),
             open: Mutex::new(PackWriter::new(self.keys.vault(), Vec::new())),
             spare: Mutex::default(),
-            sending: Mutex::default(),
             failure: Mutex::new(None),
         };
         let workers = self.workers.min(pieces.len()).max(1);
         std::thread::scope(|scope| {
+            let run = &run;
+            // Without a queue: one pack is uploaded while the next is filled, and no third is in memory.
+            let (full, packs) = sync_channel(0);
+            scope.spawn(move || run.note(packs.into_iter().try_for_each(|pack| run.upload(pack))));
             for _ in 1..workers {
-                scope.spawn(|| run.work());
+                let full = full.clone();
+                scope.spawn(move || run.note(run.work(&full)));
             }
-            run.work();
+            run.note(run.work(&full));
         });
         run.finish()
     }
@@ -234,20 +239,20 @@ struct Run<'a, F> {
     open: Mutex<PackWriter>,
     /// The buffer of a pack that was sent.
     spare: Mutex<Vec<u8>>,
-    /// Who holds it sends: one pack is under way while another one is filled, and no third is in memory.
-    sending: Mutex<()>,
     failure: Mutex<Option<AgentError>>,
 }
 
 impl<F: PageFile> Run<'_, F> {
-    fn work(&self) {
-        if let Err(error) = self.work_until_done() {
+    /// Records a thread's failure, and stops the others.
+    fn note(&self, outcome: Result<()>) {
+        if let Err(error) = outcome {
             self.stop.store(true, Ordering::Relaxed);
             self.failure.lock().get_or_insert(error);
         }
     }
 
-    fn work_until_done(&self) -> Result<()> {
+    /// Seals pieces, and passes full packs to the uploading thread, so that no worker waits for the network.
+    fn work(&self, full: &SyncSender<PackWriter>) -> Result<()> {
         let keys = &self.sealing.keys;
         let mut sealer = Sealer::new(Arc::clone(keys), self.sealing.level)?;
         let mut raw = Vec::new();
@@ -265,12 +270,12 @@ impl<F: PageFile> Run<'_, F> {
             }
             open.push(&blob);
             if open.is_full() {
-                // Taken while the pack is locked: nobody fills the next one before this one may leave.
-                let turn = self.sending.lock();
-                let full = std::mem::replace(&mut *open, PackWriter::new(keys.vault(), Vec::new()));
-                drop(open);
-                self.upload(full)?;
-                drop(turn);
+                // The lock is held, so that the next pack is not filled before this one has left.
+                let pack = std::mem::replace(&mut *open, PackWriter::new(keys.vault(), Vec::new()));
+                if full.send(pack).is_err() {
+                    // The uploading thread records why it has ended.
+                    break;
+                }
             }
         }
         Ok(())

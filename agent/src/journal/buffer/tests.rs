@@ -75,7 +75,8 @@ fn records_collect_in_one_frame_while_the_window_is_full() {
     assert!(buffer.next_frame(false).is_none());
     for time in 10..10 + FRAMES_IN_FLIGHT as u64 {
         buffer.append(time, b"x", None).unwrap();
-        assert!(buffer.next_frame(true).is_some());
+        buffer.close_frame();
+        assert!(buffer.next_frame(false).is_some());
     }
     for _ in 0..100 {
         buffer.append(20, b"y", None).unwrap();
@@ -84,8 +85,10 @@ fn records_collect_in_one_frame_while_the_window_is_full() {
     assert_eq!((buffer.durable(), buffer.lag()), (None, 104));
     buffer.acknowledge(2, 30).unwrap();
     assert_eq!(buffer.durable().unwrap().end, 2);
+    assert!(buffer.next_frame(true).is_none());
+    buffer.acknowledge(2, 30).unwrap();
     assert_eq!(buffer.next_frame(true).unwrap().range(), range(1, 4, 104, 20));
-    assert!(buffer.acknowledge(4, 30).is_err());
+    assert!(buffer.acknowledge(2, 30).is_err());
 }
 
 #[test]

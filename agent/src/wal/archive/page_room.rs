@@ -8,6 +8,8 @@ use std::{
 
 /// Bytes of segments that go into one page, if there are as many ready: one alone if it is larger.
 const PAGE_BYTES: u64 = 64 << 20;
+/// The size to which pages grow on a fast link. Nothing is compressed while a page is committed.
+const PAGE_BYTES_MAX: u64 = 256 << 20;
 /// A page that took this share of the time may be followed by one of twice its size.
 const QUICK_SHARE: u32 = 4;
 
@@ -32,7 +34,7 @@ impl PageRoom {
     /// A page of so many bytes was kept, and how long that took.
     pub fn was_kept(&self, bytes: u64, took: Duration) {
         if took < TOGETHER / QUICK_SHARE {
-            let more = bytes.saturating_mul(2).min(PAGE_BYTES);
+            let more = bytes.saturating_mul(2).min(PAGE_BYTES_MAX);
             self.0.fetch_max(more, Ordering::Relaxed);
         }
     }
@@ -46,7 +48,7 @@ mod tests {
 
     #[test]
     fn on_a_slow_link_a_page_is_sent_in_vain_only_once() {
-        for (secs, expected) in [(30, 0), (12, 0), (9, PAGE_BYTES), (0, PAGE_BYTES)] {
+        for (secs, expected) in [(30, 0), (12, 0), (9, PAGE_BYTES), (0, PAGE_BYTES_MAX)] {
             let room = PageRoom::new();
             let mut in_vain = 0;
             for _ in 0..20 {
@@ -67,7 +69,7 @@ mod tests {
     fn pages_grow_again_when_the_link_is_faster() {
         let room = PageRoom::new();
         room.was_too_much();
-        for (segments, secs, expected) in [(1, 9, 2), (2, 18, 2), (2, 4, 4), (4, 1, 4), (1, 1, 4)] {
+        for (segments, secs, expected) in [(1, 9, 2), (2, 18, 2), (2, 4, 4), (4, 1, 8), (1, 1, 8)] {
             room.was_kept(segments * SEGMENT, Duration::from_secs(secs));
             assert_eq!(room.bytes(), expected * SEGMENT);
         }

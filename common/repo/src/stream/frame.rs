@@ -24,8 +24,8 @@ const SALT_LEN: usize = 24;
 const HEADER_LEN: usize = 12 + SALT_LEN;
 /// The longest plaintext, which fits a frame even if it does not compress.
 const BODY_MAX: usize = STREAM_FRAME_MAX - HEADER_LEN - TAG_LEN;
-/// Smaller frames are sealed uncompressed: a synchronous commit waits for them, and they still fill only one disk block.
-const COMPRESS_MIN: usize = 4096;
+/// Smaller frames are sealed uncompressed: a synchronous commit waits for them, and compressing costs more than writing them.
+const COMPRESS_MIN: usize = 64 << 10;
 /// Frames are short-lived, so speed matters more than size.
 const LEVEL: i32 = 1;
 /// Compression must save at least one byte in this many.
