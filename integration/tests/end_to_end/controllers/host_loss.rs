@@ -4,13 +4,14 @@ use holdfast_integration::{
     harness::{
         Cluster, Members, Output, Server,
         archiving::{self, AGENT, SOURCE},
+        entries,
     },
     seed::{self, Rng},
     wait,
 };
-use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path, process::Command, thread, time::Duration};
+use std::{collections::BTreeSet, fs, path::Path, process::Command, thread, time::Duration};
 
-const CLIENTS: u64 = 4;
+const CLIENTS: u64 = 8;
 /// More than a client can commit in one round.
 const COMMITS_MAX: u64 = 20_000;
 const ACCOUNTS: u64 = 1000;
@@ -47,15 +48,15 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
     for round in 0..rounds {
         let leader = cluster.wait_in_sync();
         let lost_leader = (round % 3 == 1).then_some(leader.as_str());
-        let clients: Vec<Command> = (0..CLIENTS)
-            .map(|client| self::client(&server, base.path(), round * CLIENTS + client, &mut rng))
-            .collect();
+        let (logs, first_id) = (
+            base.path().join(format!("pgbench{round}")),
+            round * CLIENTS * COMMITS_MAX,
+        );
+        let load = pgbench(&server, &logs, first_id, &mut rng);
         let before = acknowledged.len();
         thread::scope(|scope| {
             let stored = server.number("SELECT count(*) FROM commits");
-            let running: Vec<_> = (clients.into_iter())
-                .map(|command| scope.spawn(move || Output::of(command)))
-                .collect();
+            scope.spawn(move || Output::of(load));
             wait::until("commits", || {
                 (server.number("SELECT count(*) FROM commits") > stored + 20).then_some(())
             });
@@ -70,11 +71,8 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
                     (_, None) => {}
                 }
             }
-            for client in running {
-                let text = client.join().unwrap().text();
-                acknowledged.extend(text.lines().filter_map(|line| line.parse::<u64>().ok()));
-            }
         });
+        acknowledged.extend(logged_commits(&logs, first_id));
         assert!(acknowledged.len() > before, "round {round} acknowledged nothing");
         remove(server.data());
         remove(&cluster.agent(AGENT).state_dir);
@@ -118,27 +116,47 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
     }
 }
 
-/// A client that moves money in one transaction after another, and prints the ID of each once it is acknowledged.
-fn client(server: &Server, base: &Path, number: u64, rng: &mut Rng) -> Command {
-    let mut script = String::new();
-    for id in number * COMMITS_MAX..(number + 1) * COMMITS_MAX {
-        let (from, len) = (1 + rng.below(ACCOUNTS - 1), rng.below(1800));
-        let to = from + 1 + rng.below(ACCOUNTS - from);
-        writeln!(
-            script,
-            "WITH moved AS (UPDATE accounts SET balance = balance + CASE id WHEN {from} THEN -1 ELSE 1 END \
-             WHERE id IN ({from}, {to})) INSERT INTO commits VALUES ({id}, repeat('x', {len}));\n\\echo {id}"
-        )
-        .unwrap();
-        if rng.chance(0.002) {
-            script.push_str("SELECT pg_switch_wal();\n");
+/// Clients that move money, and insert a numbered row in each transaction. pgbench logs a transaction once it is acknowledged.
+fn pgbench(server: &Server, logs: &Path, first_id: u64, rng: &mut Rng) -> Command {
+    let script = format!(
+        "\\set count :count + 1
+         \\set id {first_id} + :client_id * {COMMITS_MAX} + :count
+         \\set payer random(1, {ACCOUNTS} - 1)
+         \\set payee random(:payer + 1, {ACCOUNTS})
+         \\set len random(0, 1800)
+         WITH moved AS (UPDATE accounts SET balance = balance + CASE id WHEN :payer THEN -1 ELSE 1 END
+             WHERE id IN (:payer, :payee)) INSERT INTO commits VALUES (:id, repeat('x', :len));
+         \\if random(1, 500) = 1
+         SELECT pg_switch_wal();
+         \\endif\n"
+    );
+    Server::make_dir(logs);
+    let path = logs.with_extension("sql");
+    fs::write(&path, script).unwrap();
+    let mut command = server.client("pgbench");
+    command.args(["--no-vacuum", "--log", "--define=count=0"]).args([
+        format!("--client={CLIENTS}"),
+        format!("--transactions={COMMITS_MAX}"),
+        format!("--random-seed={}", rng.below(1 << 31)),
+        format!("--log-prefix={}/log", logs.display()),
+        format!("--file={}", path.display()),
+    ]);
+    command
+}
+
+/// The IDs of the transactions in pgbench's log. A line has the client, a number, and the latency or "failed".
+fn logged_commits(logs: &Path, first_id: u64) -> Vec<u64> {
+    let text = fs::read_to_string(entries(logs).remove(0)).unwrap();
+    let (mut counts, mut ids) = ([0; CLIENTS as usize], Vec::new());
+    for line in text.lines() {
+        let fields: Vec<&str> = line.split(' ').collect();
+        let client: usize = fields[0].parse().unwrap();
+        counts[client] += 1;
+        if fields[2].parse::<u64>().is_ok() {
+            ids.push(first_id + client as u64 * COMMITS_MAX + counts[client]);
         }
     }
-    let path = base.join(format!("client{}.sql", number % CLIENTS));
-    fs::write(&path, script).unwrap();
-    let mut command = server.client("psql");
-    command.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-f"]).arg(path);
-    command
+    ids
 }
 
 fn restart_synchronous(server: &mut Server) {
