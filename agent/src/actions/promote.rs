@@ -189,7 +189,7 @@ async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Re
     Err(Fault::new(ErrorKind::Conflict, message).into())
 }
 
-/// Whether `primary` reaches a primary on an earlier timeline. An address that has moved to the promoted server does not count.
+/// Whether `primary` reaches a primary of the same cluster on an earlier timeline. The address may have moved to another server.
 pub(super) async fn is_old_primary_running(section: &StandbyConfig, promoted: &Replica) -> Result<bool> {
     let login = format!("--dbname={} replication=true", section.primary);
     let arguments = [
@@ -201,10 +201,10 @@ pub(super) async fn is_old_primary_running(section: &StandbyConfig, promoted: &R
     let output = Programs::find(section).await?.run("psql", &arguments).await?;
     let text = String::from_utf8_lossy(&output.stdout);
     let mut lines = text.lines();
-    let timeline = lines
-        .next()
-        .and_then(|row| row.split('|').nth(1)?.parse::<u32>().ok());
-    Ok(timeline.is_some() && timeline < promoted.timeline && lines.next() == Some("off"))
+    let mut identity = lines.next().unwrap_or_default().split('|');
+    let is_same_cluster = identity.next() == Some(&promoted.system_id.to_string());
+    let timeline = identity.next().and_then(|text| text.parse::<u32>().ok());
+    Ok(is_same_cluster && timeline.is_some() && timeline < promoted.timeline && lines.next() == Some("off"))
 }
 
 /// The PostgreSQL programs of the standby's version, which run as the owner of its data directory.

@@ -23,7 +23,8 @@ const QUERY: &str = "SELECT current_setting('data_directory'), pg_is_in_recovery
     CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END, \
     (greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0'::pg_lsn)::int8, \
     (SELECT bytes_per_wal_segment::int8 FROM pg_control_init()), \
-    CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END \
+    CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END, \
+    (SELECT system_identifier FROM pg_control_system()) \
     FROM pg_control_checkpoint() c LEFT JOIN pg_stat_wal_receiver r ON true";
 
 /// A server that is or was a standby.
@@ -34,6 +35,7 @@ pub(super) struct Replica {
     pub accepts_writes: bool,
     /// `None` on a standby.
     pub timeline: Option<u32>,
+    pub system_id: u64,
     /// Once it is a primary, its commits wait for a synchronous standby.
     pub is_synchronous: bool,
     pub is_streaming: bool,
@@ -88,6 +90,7 @@ impl Replica {
             is_standby: column(&row, 1)?,
             accepts_writes: column(&row, 2)?,
             timeline: column::<Option<&str>>(&row, 15)?.and_then(|hex| u32::from_str_radix(hex, 16).ok()),
+            system_id: column::<i64>(&row, 16)?.cast_unsigned(),
             is_synchronous: column(&row, 3)?,
             is_streaming: column(&row, 4)?,
             is_paused: column(&row, 12)?,

@@ -92,6 +92,9 @@ async fn store<F: PageFile + Send + 'static>(
             *turn = None;
         }
         drop(turn);
+        if shared.ended.is_cancelled() {
+            return Err(error);
+        }
         // Usually another member has appended a page, and a new session succeeds at once.
         if std::mem::take(&mut is_first) && is_over(&error) {
             continue;
@@ -150,7 +153,11 @@ async fn store_once<F: PageFile + Send + 'static>(
     if let (Some(kind), Some(first)) = (&shared.kind, sealed.first_mut()) {
         first.tree.entry.tree_attributes().source_kind = Some(kind.clone());
     }
-    let answer = journal.append(open, &sealed).await?;
+    if shared.ended.is_cancelled() {
+        // Another writer may have continued the segment.
+        return Err(shared.failure());
+    }
+    let answer = journal.append_page(open, &sealed, true).await?;
     for (number, at) in new.iter().enumerate() {
         let outcome = answer.outcomes.get(number).map(|outcome| outcome.state.as_str());
         if !matches!(outcome, Some("kept" | "there")) {

@@ -363,8 +363,17 @@ impl Journal {
         sealed
     }
 
-    /// Appends a page with these files; their packs are there.
+    /// Appends a page with files that the server has pushed; their packs are there.
     pub async fn append(&self, open: &Session, sealed: &[SealedFile]) -> Result<AppendJournalResponse> {
+        self.append_page(open, sealed, false).await
+    }
+
+    pub(super) async fn append_page(
+        &self,
+        open: &Session,
+        sealed: &[SealedFile],
+        is_from_follower: bool,
+    ) -> Result<AppendJournalResponse> {
         let keys = &self.state.keys;
         let now = self.state.clock.now();
         let (sequence, last) = *open.head.lock();
@@ -400,6 +409,7 @@ impl Journal {
             session: Some(open.reference.clone()),
             root,
             files: entries.collect(),
+            is_from_follower,
         };
         let mut pauses = APPEND_PAUSES_MILLIS.iter();
         let answer = loop {

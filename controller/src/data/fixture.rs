@@ -382,6 +382,7 @@ impl World {
     pub async fn append(&self, session: &Session, root: Vec<u8>, file: &str) -> SnapshotId {
         let page = RootClear::decode(&root).unwrap().snapshot;
         let request = pb::AppendJournalRequest {
+            is_from_follower: false,
             session: Some(shown(session)),
             root: root.into(),
             files: vec![pb::JournalEntry {

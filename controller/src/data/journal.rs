@@ -3,11 +3,12 @@
 use super::{
     Data, access, closure, millis, page_object,
     roots::{denied, is_final, is_outdated, missing_to_wire},
+    segment_order::{Submitter, Turn},
     tails, wire,
 };
 use crate::{
     catalog::{
-        CatalogView, Command, NewFile, NewPage, Queries, Reply, keys,
+        Actor, CatalogView, Command, NewFile, NewPage, Queries, Reply, keys,
         model::{Journal, JournalFile, JournalOutcome, Session, Source},
         ranges::RangeQueries as _,
     },
@@ -17,8 +18,8 @@ use crate::{
     wire::{wire_expired, wire_postgres},
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, limits};
-use holdfast_net::trace::current_traceparent;
+use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, VaultId, limits};
+use holdfast_net::{retry::Backoff, trace::current_traceparent};
 use holdfast_postgres::Generation;
 use holdfast_proto::v1 as pb;
 use holdfast_repo::Root;
@@ -76,7 +77,12 @@ impl Data {
         peer: &access::Agent,
         request: pb::AppendJournalRequest,
     ) -> Result<pb::AppendJournalResponse> {
-        let pb::AppendJournalRequest { session, root, files } = request;
+        let pb::AppendJournalRequest {
+            session,
+            root,
+            files,
+            is_from_follower,
+        } = request;
         // A page that was appended before is known whatever became of its session.
         let session = self.shown_session(peer, session.as_ref()).await?;
         if !session.is_journal {
@@ -119,7 +125,7 @@ impl Data {
                 })
                 .await?;
             }
-            let kept = self.keep_page(peer, &session, &root, as_of_index, page.clone());
+            let kept = self.keep_page(peer, &session, &root, as_of_index, page.clone(), is_from_follower);
             if let Some(answer) = kept.await? {
                 // Members receive the root only after the entry.
                 if let Some(sites) = &self.sites {
@@ -139,6 +145,7 @@ impl Data {
         root: &Bytes,
         as_of_index: u64,
         page: NewPage,
+        is_follower: bool,
     ) -> Result<Option<pb::AppendJournalResponse>> {
         let name = ObjectName::root(&session.vault, &page.id);
         tracing::debug!(target: "holdfast::phase", phase = "journal-page");
@@ -148,9 +155,14 @@ impl Data {
             .view()
             .source(&session.source)?
             .is_some_and(|source| source.is_followed());
-        let order = if is_streamed && catalog.view().journal_page(id)?.is_none() {
+        let submitter = Submitter {
+            agent: &session.agent,
+            opened_at: session.fence,
+            is_follower,
+        };
+        let turn = if is_streamed && catalog.view().journal_page(id)?.is_none() {
             self.segment_order
-                .admit_page(&session.source, &session.agent, session.fence, &page.files)
+                .admit_page(&session.source, submitter, &page.files)
                 .await?
         } else {
             None
@@ -161,18 +173,13 @@ impl Data {
             as_of_index,
             page,
         };
-        let (data, actor, vault, root) = (self.clone(), peer.actor(), session.vault, root.clone());
-        let is_ordered = order.is_some();
-        let proposal = async move {
-            let _order = order;
-            data.propose_root(actor, command, (vault, id), &root).await
-        };
-        let proposed = if is_ordered {
-            // In its own task, so that frames keep waiting if the agent disconnects.
-            let task = tokio::spawn(proposal.in_current_span());
-            task.await.map_err(|error| Error::Internal(error.to_string()))?
-        } else {
-            proposal.await
+        let (actor, root_id) = (peer.actor(), (session.vault, id));
+        let proposed = match turn.filter(|_| !is_follower) {
+            Some(turn) => {
+                self.propose_in_turn(turn, actor, command, root_id, root.clone())
+                    .await
+            }
+            None => self.propose_root(actor, command, root_id, root).await,
         };
         match proposed? {
             Ok((
@@ -200,6 +207,32 @@ impl Data {
                 Err(error)
             }
         }
+    }
+
+    /// Proposes a page, and delays frames until the outcome is known, even if the agent disconnects.
+    async fn propose_in_turn(
+        &self,
+        turn: Turn,
+        actor: Actor,
+        command: Command,
+        id: (VaultId, SnapshotId),
+        root: Bytes,
+    ) -> Result<Result<(u64, Reply)>> {
+        let data = self.clone();
+        let proposal = async move {
+            let (_turn, mut backoff) = (turn, Backoff::within(limits::INTERRUPTION_MAX));
+            loop {
+                // The same page takes effect only once.
+                let outcome = data
+                    .propose_root(actor.clone(), command.clone(), id, &root)
+                    .await?;
+                if outcome.as_ref().err().is_none_or(is_final) || !backoff.pause().await {
+                    return Ok(outcome);
+                }
+            }
+        };
+        let task = tokio::spawn(proposal.in_current_span());
+        task.await.map_err(|error| Error::Internal(error.to_string()))?
     }
 
     pub(super) async fn find_in_journal(

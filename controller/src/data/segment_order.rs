@@ -1,4 +1,4 @@
-//! Orders streamed WAL frames against finished segments from other agents.
+//! Orders streamed WAL frames against finished segments.
 //!
 //! A finished segment replaces the frames inside it. The agent that pushes it compares the two first, but frames can be
 //! acknowledged between that comparison and the commit of its page, or after it. Both cases are refused here.
@@ -18,15 +18,29 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 /// Every segment is a whole number of blocks of this size.
 const BLOCK: u64 = 1 << 20;
 
-/// The latest writer of a stream in this tenure.
-#[derive(Debug, Clone)]
-pub(super) struct Latest {
+/// The last frame with WAL that a stream received in this tenure.
+#[derive(Debug)]
+pub(super) struct LastFrame {
     agent: Name,
-    /// Its last frame with WAL, and the catalog index when that arrived.
-    frame: Option<(StreamRange, u64)>,
+    range: StreamRange,
+    /// Sessions that were opened after this catalog index can read it.
+    index: u64,
 }
 
-type Slot = Arc<AsyncMutex<Option<Latest>>>;
+type Slot = Arc<AsyncMutex<Option<LastFrame>>>;
+
+/// Delays all other frames and segments of a source.
+pub(super) type Turn = OwnedMutexGuard<Option<LastFrame>>;
+
+/// Who submits a page.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Submitter<'a> {
+    pub agent: &'a Name,
+    /// The catalog index at which its session was opened.
+    pub opened_at: u64,
+    /// The page has the bytes that this agent has streamed.
+    pub is_follower: bool,
+}
 
 /// Exists for one tenure, with one entry for each streamed PostgreSQL source.
 pub(super) struct SegmentOrder {
@@ -47,54 +61,47 @@ impl SegmentOrder {
         Arc::clone(self.sources.lock().entry(source.clone()).or_default())
     }
 
-    /// Registers the writer of a WAL stream.
-    pub(super) async fn writer(&self, source: &SourceRef, agent: &Name) -> FrameCheck {
-        let (slot, agent) = (self.slot(source), agent.clone());
-        slot.lock().await.get_or_insert_with(|| Latest {
-            agent: agent.clone(),
-            frame: None,
-        });
+    /// The checks for a writer of a WAL stream.
+    pub(super) fn writer(&self, source: &SourceRef, agent: &Name) -> FrameCheck {
         FrameCheck {
-            slot,
-            agent,
+            slot: self.slot(source),
+            agent: agent.clone(),
             clear: None,
         }
     }
 
-    /// Admits a page from a session that was opened at that catalog index. The guard delays frames, and must be held until the page is in the catalog.
+    /// Admits a page. If it has segments, the turn must be held until the page is in the catalog or has been rejected.
     ///
     /// # Errors
-    /// `Fenced` if another agent may have streamed into one of the segments since the session was opened. The caller then
+    /// `Fenced` if WAL may have been streamed into one of the segments since the session was opened. The submitter then
     /// compares again in a new session.
     pub(super) async fn admit_page(
         &self,
         source: &SourceRef,
-        agent: &Name,
-        opened_at: u64,
+        submitter: Submitter<'_>,
         files: &[NewFile],
-    ) -> Result<Option<OwnedMutexGuard<Option<Latest>>>> {
+    ) -> Result<Option<Turn>> {
         let segment = |file: &NewFile| segment_range(&file.name, SegmentSize::new(file.len).ok()?);
         let segments: Vec<StreamRange> = files.iter().filter_map(segment).collect();
         if segments.is_empty() {
             return Ok(None);
         }
-        let latest = self.slot(source).lock_owned().await;
-        if latest.as_ref().is_some_and(|own| own.agent == *agent) {
-            return Ok(None);
-        }
-        let frame = latest.as_ref().and_then(|latest| latest.frame);
-        let was_missed = |(frame, index): (StreamRange, u64)| {
+        let turn = self.slot(source).lock_owned().await;
+        let was_missed = |last: &LastFrame| {
+            let frame = last.range;
             let holds = |segment: &StreamRange| {
                 segment.stream == frame.stream && frame.start < segment.end && segment.start < frame.end
             };
-            index >= opened_at && segments.iter().any(holds)
+            let is_own = submitter.is_follower && last.agent == *submitter.agent;
+            !is_own && last.index >= submitter.opened_at && segments.iter().any(holds)
         };
-        if opened_at <= self.since || frame.is_some_and(was_missed) {
+        let is_unknown = submitter.opened_at <= self.since && !submitter.is_follower;
+        if is_unknown || turn.as_ref().is_some_and(was_missed) {
             let text =
                 "WAL may have been streamed into this segment since the session began; open a new session";
             return Err(Error::refused(ErrorKind::Fenced, text));
         }
-        Ok(Some(latest))
+        Ok(Some(turn))
     }
 }
 
@@ -107,32 +114,57 @@ pub(super) struct FrameCheck {
 }
 
 impl FrameCheck {
-    /// Admits frames before they are written.
+    /// Admits frames. The result must be held until they are written.
     ///
     /// # Errors
     /// `Conflict` if a frame has WAL of a segment that is already stored.
-    pub(super) async fn admit(&mut self, view: &CatalogView, id: &TailId, frames: &[Frame]) -> Result<()> {
-        let mut latest = self.slot.lock().await;
+    pub(super) async fn admit(
+        &mut self,
+        view: CatalogView,
+        id: &TailId,
+        frames: &[Frame],
+    ) -> Result<Option<Admitted>> {
+        let ranges = || {
+            frames
+                .iter()
+                .map(|frame| frame.range)
+                .filter(|range| !range.is_empty())
+        };
+        let Some(last) = ranges().next_back() else {
+            return Ok(None);
+        };
+        let mut turn = Arc::clone(&self.slot).lock_owned().await;
         let index = view.applied_index();
-        for range in frames
-            .iter()
-            .map(|frame| frame.range)
-            .filter(|range| !range.is_empty())
-        {
+        for range in ranges() {
             let block = |offset: u64| Some((index, range.stream, offset / BLOCK));
             if self.clear != block(range.start) || self.clear != block(range.end - 1) {
-                if let Some(segment) = stored_segment(view, id, &range)? {
+                if let Some(segment) = stored_segment(&view, id, &range)? {
                     let text = format!("{segment} was archived while it was still being streamed");
                     return Err(Error::refused(ErrorKind::Conflict, text));
                 }
                 self.clear = block(range.end - 1);
             }
-            *latest = Some(Latest {
-                agent: self.agent.clone(),
-                frame: Some((range, index)),
-            });
         }
-        Ok(())
+        *turn = Some(LastFrame {
+            agent: self.agent.clone(),
+            range: last,
+            index,
+        });
+        Ok(Some(Admitted { turn, view }))
+    }
+}
+
+/// Frames that are being written. A session that is opened in the meantime may not see them.
+pub(super) struct Admitted {
+    turn: Turn,
+    view: CatalogView,
+}
+
+impl Drop for Admitted {
+    fn drop(&mut self) {
+        if let Some(last) = &mut *self.turn {
+            last.index = self.view.applied_index();
+        }
     }
 }
 
@@ -142,41 +174,46 @@ mod tests {
     use holdfast_core::HasKind as _;
 
     #[tokio::test]
-    async fn a_segment_is_admitted_only_if_its_session_saw_all_frames_of_other_agents() {
+    async fn a_segment_is_admitted_only_if_its_submitter_saw_all_frames() {
         let (order, source) = (SegmentOrder::new(10), "db1/main".parse().unwrap());
-        let admits = async |agent: &str, opened_at, name: &str| {
+        let admits = async |agent: &str, opened_at, is_follower, name: &str| {
+            let submitter = Submitter {
+                agent: &agent.parse().unwrap(),
+                opened_at,
+                is_follower,
+            };
             let file = NewFile {
                 name: name.into(),
                 len: BLOCK,
                 content: [0; 32],
                 written_at: 0,
             };
-            let admitted = order
-                .admit_page(&source, &agent.parse().unwrap(), opened_at, &[file])
-                .await;
+            let admitted = order.admit_page(&source, submitter, &[file]).await;
             admitted
                 .inspect_err(|error| assert_eq!(error.kind(), ErrorKind::Fenced))
                 .is_ok()
         };
         let (second, third) = ("000000010000000000000002", "000000010000000000000003");
         // An earlier leader may have acknowledged frames.
-        assert!(!admits("db2", 10, third).await);
-        assert!(admits("db2", 10, "00000002.history").await);
-        assert!(admits("db2", 11, third).await);
+        assert!(!admits("db2", 10, false, third).await);
+        assert!(admits("db2", 10, false, "00000002.history").await);
+        assert!(admits("db2", 11, false, third).await);
 
-        let frame = StreamRange {
-            stream: StreamId(1),
-            start: 3 * BLOCK,
-            end: 3 * BLOCK + 100,
-            last_time: 1,
-        };
-        *order.slot(&source).lock().await = Some(Latest {
+        *order.slot(&source).lock().await = Some(LastFrame {
             agent: "db1".parse().unwrap(),
-            frame: Some((frame, 20)),
+            range: StreamRange {
+                stream: StreamId(1),
+                start: 3 * BLOCK,
+                end: 3 * BLOCK + 100,
+                last_time: 1,
+            },
+            index: 20,
         });
-        assert!(!admits("db2", 20, third).await);
-        assert!(admits("db2", 21, third).await);
-        assert!(admits("db2", 20, second).await);
-        assert!(admits("db1", 5, third).await);
+        assert!(!admits("db2", 20, false, third).await);
+        assert!(!admits("db2", 20, true, third).await);
+        assert!(!admits("db1", 20, false, third).await);
+        assert!(admits("db2", 21, false, third).await);
+        assert!(admits("db2", 20, false, second).await);
+        assert!(admits("db1", 5, true, third).await);
     }
 }

@@ -123,10 +123,10 @@ impl Streams {
             .take_writer(&peer.name, first.keeps_other_writer)?;
         trim_now(tails, &writer.tail, &view).await;
         let version = self.mirror.open(&writer, source.created_at, &sites).await?;
-        let frame_check = match source.postgres {
-            Some(_) => Some(self.data.segment_order.writer(name, &peer.name).await),
-            None => None,
-        };
+        let frame_check = source
+            .postgres
+            .is_some()
+            .then(|| self.data.segment_order.writer(name, &peer.name));
         Ok(Appender {
             frame_check,
             service: self.clone(),
@@ -265,12 +265,11 @@ impl Appender {
                 self.epoch = Some(epoch);
             }
         }
-        if let Some(check) = &mut self.frame_check {
-            let catalog = &self.service.data.parts.catalog;
-            check
-                .admit(&catalog.view(), &self.writer.tail.id, &frames)
-                .await?;
-        }
+        let view = self.service.data.parts.catalog.view();
+        let _admitted = match &mut self.frame_check {
+            Some(check) => check.admit(view, &self.writer.tail.id, &frames).await?,
+            None => None,
+        };
         let count = frames.len() as u64;
         let appended = self
             .service
