@@ -114,8 +114,21 @@ fn golden_range_entry() {
 fn golden_frames_open() {
     for (frame, batch) in golden_frames().iter().zip([short_batch(), long_batch()]) {
         assert_eq!(codec().open(frame).unwrap(), batch);
-        // The salt is random. Version, codec, epoch and length precede it.
-        assert_eq!(codec().seal(&batch).unwrap().sealed[..12], frame.sealed[..12]);
+        // The salt is random. Version, codec, epoch and length precede it; the writer chooses the codec.
+        let mut sealed = codec().seal(&batch).unwrap().sealed;
+        sealed[1] = frame.sealed[1];
+        assert_eq!(sealed[..12], frame.sealed[..12]);
+    }
+}
+
+#[test]
+fn only_large_frames_are_compressed() {
+    for (len, is_compressed) in [(60_000, false), (70_000, true)] {
+        let mut batch = Batch::new(StreamId(1), 0);
+        batch.push(1, &vec![7; len]).unwrap();
+        let frame = codec().seal(&batch).unwrap();
+        assert_eq!(frame.sealed.len() < len, is_compressed);
+        assert_eq!(codec().open(&frame).unwrap(), batch);
     }
 }
 
