@@ -380,11 +380,10 @@ impl World {
 
     /// Appends a page with one file to a journal.
     pub async fn append(&self, session: &Session, root: Vec<u8>, file: &str) -> SnapshotId {
-        let page = RootClear::decode(&root).unwrap().snapshot;
         let request = pb::AppendJournalRequest {
             is_from_follower: false,
             session: Some(shown(session)),
-            root: root.into(),
+            root: root.clone().into(),
             files: vec![pb::JournalEntry {
                 written_at: 0,
                 name: file.into(),
@@ -394,7 +393,7 @@ impl World {
         };
         let appended = self.data.append_to_journal(&peer("web1"), request).await.unwrap();
         assert_eq!(appended.outcomes.len(), 1, "nothing is missing");
-        page
+        RootClear::decode(&root).unwrap().snapshot
     }
 
     pub fn root(&self, session: &Session, opened: &pb::OpenSessionResponse, tops: &[ChunkId]) -> Vec<u8> {

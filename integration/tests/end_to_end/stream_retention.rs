@@ -202,7 +202,7 @@ fn a_redis_stream_gets_a_base_and_expires_up_to_the_base_of_the_window() {
     let _ = page.shows(&["Periods and gaps", "--at TIME"]);
 
     for _ in 0..2 {
-        world.pass(5 * DAY);
+        world.pass(3 * DAY);
         world.record(|| server.run("INCR counter"));
         let _ = world.cluster.backup("cache1/main").ok();
     }
@@ -211,7 +211,9 @@ fn a_redis_stream_gets_a_base_and_expires_up_to_the_base_of_the_window() {
             .pop()
             .filter(|oldest| oldest["id"] != first["id"])
     });
-    // It can still be undeleted, so its stream stays.
+    // It can still be undeleted, so its stream stays, although that has now left the window and the grace period.
+    world.pass(3 * DAY);
+    world.record(|| server.run("INCR counter"));
     assert_eq!(world.journal()["expired_until"], Value::Null);
     world.pass(7 * DAY);
     world.record(|| server.run("INCR counter"));
