@@ -6,7 +6,7 @@
 #   integration/in-fresh-root.sh ./integration/run.sh
 #
 # HOLDFAST_FRESH_ROOT (default /var/tmp/holdfast-fresh-root) is kept for the next call; its clone and what was
-# built in it are not. HOLDFAST_FRESH_USER=1 runs as an ordinary user instead of root.
+# built in it are not. HOLDFAST_FRESH_USER=1 runs as an ordinary user, who may use sudo to install packages.
 set -euo pipefail
 
 fail() {
@@ -23,11 +23,12 @@ fresh=$(realpath -m "${HOLDFAST_FRESH_ROOT:-/var/tmp/holdfast-fresh-root}")
 
 if [ ! -e "$fresh/.complete" ]; then
     rm -rf -- "${fresh:?}"
-    debootstrap --variant=minbase --include=gcc,libc6-dev,git,curl,ca-certificates bookworm "$fresh"
+    debootstrap --variant=minbase --include=gcc,libc6-dev,git,curl,ca-certificates,sudo bookworm "$fresh"
     # The toolchain itself, without rustup: nothing else of this machine gets in.
     mkdir -p "$fresh/opt"
     cp -a "$(rustc --print sysroot)" "$fresh/opt/rust"
     chroot "$fresh" useradd --create-home newcomer
+    echo 'newcomer ALL=(ALL) NOPASSWD: ALL' >"$fresh/etc/sudoers.d/newcomer"
     touch "$fresh/.complete"
 fi
 
@@ -35,6 +36,7 @@ fi
 export fresh repo
 export as_user=${HOLDFAST_FRESH_USER:-0}
 exec unshare --mount --propagation private bash -euo pipefail -s "$@" <<'INNER'
+mount --bind "$fresh" "$fresh"
 for dir in proc sys dev; do mount --rbind "/$dir" "$fresh/$dir"; done
 mount -t tmpfs tmpfs "$fresh/dev/shm"
 # What the network asks of every machine in it: its resolver, and the authorities of its proxy if it has one.
@@ -46,7 +48,11 @@ if [ "$as_user" = 1 ]; then home=/home/newcomer user=newcomer; fi
 rm -rf "$fresh$home/holdfast"
 git -c safe.directory='*' clone -q "$repo" "$fresh$home/holdfast"
 chroot "$fresh" chown -R "$user:" "$home/holdfast"
-exec chroot --userspec="$user" "$fresh" /usr/bin/env -i HOME="$home" USER="$user" TERM=dumb LANG=C.UTF-8 \
+# Not chroot: it forbids user namespaces, which test restores need when they run without root.
+cd "$fresh"
+pivot_root . .
+/usr/bin/umount -l .
+exec /usr/bin/setpriv --reuid="$user" --regid="$user" --init-groups /usr/bin/env -i HOME="$home" USER="$user" TERM=dumb LANG=C.UTF-8 \
     PATH=/opt/rust/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     /bin/bash -c 'cd "$HOME/holdfast" && exec "$@"' bash "$@" </dev/null
 INNER
