@@ -34,8 +34,9 @@ readonly MINIO_VERSION=2025.01.20.14.49.07
 readonly MOTO_VERSION=5.2.1
 readonly ROTEL_VERSION=0.0.1a15
 readonly AZURITE_VERSION=3.35.0
-# These tests mount file systems or create namespaces. Each entry is a prefix of test names.
-readonly ROOT_TESTS="controllers::partitions:: agent_socket:: full_disk:: left_out::disks_ odd_targets:: power_cut:: units::"
+# These tests mount file systems, create namespaces or switch users. Each entry is a prefix of test names.
+readonly ROOT_TESTS="controllers::partitions:: git::repositories_refs_ agent_socket:: full_disk:: left_out::disks_ odd_targets:: \
+power_cut:: powercut:: units::"
 # Workspaces of their own, with lock files of their own.
 readonly FUZZ_WORKSPACES="common/repo/fuzz integration/fuzz"
 

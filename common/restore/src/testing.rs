@@ -245,6 +245,7 @@ impl Repo {
                 },
             ),
             Item::Fifo(mode) => (*mode, EntryKind::Fifo),
+            Item::Raw(kind @ EntryKind::Dir { .. }) => (0o755, kind.clone()),
             Item::Raw(kind) => (0o644, kind.clone()),
         };
         Entry {
