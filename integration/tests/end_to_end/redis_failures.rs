@@ -174,14 +174,14 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
 fn a_backup_does_not_join_a_save_that_began_before_it() {
     let (cluster, server) = setup("--repl-diskless-sync no");
     server.run("FLUSHALL; MSET a 1 b 2 c 3 d 4 e 5; CONFIG SET rdb-key-save-delay 700000");
-    let (saves, mut other) = (server.info("rdb_saves"), server.connect());
+    let (forks, mut other) = (server.info("total_forks"), server.connect());
     redis::cmd("REPLCONF")
         .arg(&["capa", "eof", "rdb-only", "1"])
         .exec(&mut other)
         .unwrap();
     other.send_packed_command(b"PSYNC ? -1\r\n").unwrap();
     wait::until("the other client's save", || {
-        (server.info("rdb_saves") != saves).then_some(())
+        (server.info("total_forks") != forks).then_some(())
     });
     server.run("CONFIG SET rdb-key-save-delay 0; SET later 1");
     let _ = cluster.backup(SOURCE).ok();
