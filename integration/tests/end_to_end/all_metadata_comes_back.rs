@@ -83,7 +83,7 @@ fn make_tree(root: &Path) {
             .iter()
             .for_each(|place| file.write_all_at(b"an island", *place).unwrap());
     }
-    for (name, mode) in [("set-uid", 0o4755), ("set-gid", 0o2711), ("locked", 0o400)] {
+    for (name, mode) in [("set-uid", 0o4755), ("set-gid", 0o2711), ("locked", 0o600)] {
         fs::write(at(name), name).unwrap();
         fs::set_permissions(at(name), fs::Permissions::from_mode(mode)).unwrap();
     }
@@ -116,6 +116,7 @@ fn make_tree(root: &Path) {
     set("small", "user.comment", b"on three names");
     set("dir", "user.dir", b"\0\xffbinary");
     set("locked", "user.empty", b"");
+    fs::set_permissions(at("locked"), fs::Permissions::from_mode(0o400)).unwrap();
     set("dir/large", "user.long", &[b'x'; 2500]);
     tool(root, "setfacl", &["-m", "u:7:rwx,g:8:r,m:rx", "middle"]);
     tool(root, "setfacl", &["-m", "u:7:rwx", "listed"]);
