@@ -41,6 +41,7 @@ for dir in proc sys dev; do mount --rbind "/$dir" "$fresh/$dir"; done
 mount -t tmpfs tmpfs "$fresh/dev/shm"
 # What the network asks of every machine in it: its resolver, and the authorities of its proxy if it has one.
 cp /etc/resolv.conf "$fresh/etc/resolv.conf"
+printf '127.0.0.1 localhost %s\n' "$(uname -n)" >"$fresh/etc/hosts"
 cp -a /usr/local/share/ca-certificates/. "$fresh/usr/local/share/ca-certificates/"
 chroot "$fresh" update-ca-certificates >/dev/null 2>&1
 home=/root user=root
