@@ -37,6 +37,8 @@ readonly AZURITE_VERSION=3.35.0
 # These tests mount file systems, create namespaces or switch users. Each entry is a prefix of test names.
 readonly ROOT_TESTS="controllers::partitions:: git::repositories_refs_ agent_socket:: full_disk:: left_out::disks_ odd_targets:: \
 power_cut:: powercut:: units::"
+# The shop example starts MinIO. The others use Object Lock requests that moto does not support.
+readonly MINIO_TESTS="controllers::shop:: sites::accounts::s3_accepts_ sites::locks::lock_for_ sites::locks::locks_that_"
 # Workspaces of their own, with lock files of their own.
 readonly FUZZ_WORKSPACES="common/repo/fuzz integration/fuzz"
 
@@ -473,8 +475,8 @@ run_tests() {
         skip+=(--skip third_party_clients::)
     fi
     if ! command -v minio >/dev/null; then
-        printf '\n=== shop example: NOT TESTED, MinIO is not installed\n'
-        skip+=(--skip controllers::shop::)
+        printf '\n=== NOT TESTED, because they need MinIO: %s\n' "$MINIO_TESTS"
+        for name in $MINIO_TESTS; do skip+=(--skip "$name"); done
     fi
     if [ "$(id -u)" != 0 ]; then
         printf '\n=== NOT TESTED, because they need root: %s\n' "$ROOT_TESTS"

@@ -35,7 +35,9 @@ impl World {
         std::fs::write(config, text).unwrap();
         let mut file = File::options().append(true).open(config).unwrap();
         let connection = standby.connection();
-        write!(file, "\n[postgres.standby]\nconnection = \"{connection}\"\n").unwrap();
+        let user = rustix::fs::stat(standby.data()).unwrap().st_uid;
+        let section = format!("\n[postgres.standby]\nconnection = \"{connection}\"\nuser = \"{user}\"\n");
+        file.write_all(section.as_bytes()).unwrap();
         archiving.cluster.kill_agent(AGENT);
         archiving.cluster.start_agent(AGENT, None);
         archiving.cluster.wait_connected(AGENT);
