@@ -253,7 +253,10 @@ fn all_metadata_comes_back() {
     cluster.apply_source("host/everything", &root);
     let restore = |cluster: &Cluster, to: &Path| {
         let output = cluster.restore("host/everything", to).ok();
-        assert!(!output.stderr.contains("note:"), "{}", output.stderr);
+        // An ordinary user cannot restore the owner of the tree's ancestors, such as /tmp.
+        let is_expected = |note: &str| !is_root() && note.contains("only root can change ownership");
+        let mut notes = output.stderr.lines().filter(|line| line.contains("note:"));
+        assert!(notes.all(is_expected), "{}", output.stderr);
         assert_same(&root, &restored_root(to, &root));
         assert!(!restored_root(to, &root).join("socket").exists());
     };
