@@ -197,8 +197,9 @@ impl Context {
                 self.tls.identity().actor(),
                 vault.name
             );
-            return Err(fault(ErrorKind::Denied, text)
-                .with_hint("ask an administrator for credentials created with --keys"));
+            return Err(fault(ErrorKind::Denied, text).with_hint(
+                "ask an administrator for credentials created with --keys and the role operator or admin",
+            ));
         }
         if self.newest_keys(vault).is_none() {
             self.check_signer(vault)?;

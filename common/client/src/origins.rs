@@ -50,8 +50,8 @@ impl Context {
         match vaults.get(&root.vault) {
             Some(signers) if signers.public_keys.contains(&signer) => return Ok(()),
             Some(_) => notices.note(format!(
-                "snapshot {} of {source} was created by a different host than earlier ones; the host was \
-                 rebuilt, or several hosts back up this source",
+                "snapshot {} of {source} was created by a different host than the snapshots that this client \
+                 has read so far; the host was rebuilt, or several hosts back up this source",
                 root.snapshot
             )),
             None if is_first || is_named || self.has_invited(root.vault, &source.agent)? => {}

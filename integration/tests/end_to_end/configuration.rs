@@ -36,7 +36,13 @@ fn changes_start_backups_and_diff_hides_secrets() {
     let twice = listed.replace(line, &format!("{line}\n{}", line.replace("1s", "2s")));
     fs::write(cluster.dir().join("twice.yaml"), twice).unwrap();
     assert_reports(ctl(&cluster, "apply -f twice.yaml"), 2, "duplicate entry");
-    cluster.apply(&listed);
+    fs::write(cluster.dir().join("listed.yaml"), listed).unwrap();
+    let applied = ctl(&cluster, "apply -f listed.yaml").ok();
+    assert!(
+        applied.stderr.contains("only the `document` field"),
+        "{}",
+        applied.stderr
+    );
 
     // Waits for the snapshot, then moves the clock past the least interval between backups.
     let wait_for_snapshot = |cluster: &Cluster, count: usize| {

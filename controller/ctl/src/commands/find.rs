@@ -91,9 +91,22 @@ impl Row for VersionRow {
     }
 }
 
+/// Denies a user who has no keys for any of the snapshots, instead of reporting a partial search.
+async fn check_has_keys(cluster: &Cluster, snapshots: &[SnapshotRow]) -> Result<()> {
+    let lacks_keys = |row: &SnapshotRow| matches!(cluster.context.keys(row.vault), Ok(None));
+    if let Some(first) = snapshots.first()
+        && cluster.context.is_user()
+        && snapshots.iter().all(lacks_keys)
+    {
+        cluster.vault_keys(first.vault).await?;
+    }
+    Ok(())
+}
+
 pub(super) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
     let mut all = cluster.snapshots(args.source.as_ref(), false).await?;
     all.retain(|row| row.state == "visible");
+    check_has_keys(cluster, &all).await?;
     let (opener, query) = (Opener::new(cluster).await?, Query::new(args.name.as_bytes()));
     let matches = search(cluster, &opener, &all, &query).await?;
     let rows: Vec<_> = matches

@@ -1,8 +1,12 @@
 //! Reads documents from files, directories and standard input.
 
-use super::{Document, FILE_MAX, kinds::in_order, parse};
+use super::{
+    Document, FILE_MAX,
+    kinds::{in_order, listed_documents},
+    parse,
+};
 use crate::error::{Result, fault, invalid, io, lift, lift_display};
-use holdfast_core::{ErrorKind, text};
+use holdfast_core::{ErrorKind, message, text};
 use holdfast_net::{Fault, durable};
 use std::{
     io::Read as _,
@@ -79,7 +83,14 @@ fn read(file: &Path) -> Result<Vec<Document>> {
         fault
     };
     let text = text::decode(&bytes).map_err(|why| named(lift_display(why)))?;
-    parse(&text).map_err(named)
+    let documents = parse(&text).map_err(named)?;
+    if listed_documents(&text)?.is_some() {
+        message!(
+            "note: {} is the output of `holdfastctl get`; only the `document` field of each item is used",
+            file.display()
+        );
+    }
+    Ok(documents)
 }
 
 #[cfg(test)]

@@ -180,7 +180,7 @@ pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
 }
 
 /// The documents within the output of `get -o yaml` or `get -o json`; none for any other text.
-fn listed_documents(text: &str) -> crate::error::Result<Option<String>> {
+pub(super) fn listed_documents(text: &str) -> crate::error::Result<Option<String>> {
     #[derive(Deserialize)]
     struct List {
         items: Vec<Item>,

@@ -27,6 +27,10 @@ pub(super) fn keys_are_granted_only_on_request(cluster: &Cluster) {
     let _ = as_user(cluster, "own-operator", &format!("backup run {OWN} --wait")).ok();
     let refused = as_user(cluster, "own-operator", &format!("restore {OWN} --to local")).expect_code(DENIED);
     assert!(refused.stderr.contains("--keys"), "{}", refused.stderr);
+    for line in ["find file".to_owned(), format!("ls {OWN}")] {
+        let refused = as_user(cluster, "own-viewer", &line).expect_code(DENIED);
+        assert!(refused.stderr.contains("role operator"), "{}", refused.stderr);
+    }
     let target = cluster.dir().join("agent-restores/keyless");
     let on_agent = format!("restore {OWN} --agent own --to {}", target.display());
     fs::create_dir_all(target.parent().unwrap()).unwrap();
@@ -42,6 +46,7 @@ pub(super) fn keys_are_granted_only_on_request(cluster: &Cluster) {
     );
     let _ = as_user(cluster, "reader", &format!("restore {OWN} --to local")).ok();
     assert_eq!(restored_file(cluster, "local"), "own");
+    let _ = as_user(cluster, "reader", "find file").ok();
     let _ = as_user(cluster, "reader", &format!("restore {FOREIGN} --to other")).expect_code(10);
 
     let audit = admin(cluster, "audit -o json").ok().rows();
