@@ -62,7 +62,7 @@ fn check(cluster: &Cluster, run: &str) {
         controller >> 20
     );
     assert!(
-        agent <= AGENT_MAX,
+        agent <= agent_limit(cluster.agent_process("host")),
         "the agent took {} MiB in the {run} run",
         agent >> 20
     );
