@@ -3,6 +3,7 @@
 mod alternates;
 mod capture;
 mod discover;
+mod integrity;
 mod mirror;
 
 use super::{

@@ -5,6 +5,7 @@ mod files;
 pub mod manifest;
 mod program;
 mod settings;
+mod unfinished;
 mod work_copy;
 
 pub use program::Git;
@@ -20,6 +21,7 @@ use holdfast_core::{ErrorKind, HasKind as _, escape};
 use manifest::{Manifest, Repository};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
+use unfinished::Marker;
 use work_copy::{Contents, WorkCopy};
 
 /// The number of failed repositories that an error lists.
@@ -44,11 +46,8 @@ impl GitRestorer {
     fn run(&self, job: &mut RestoreJob<'_>, dry_run: bool) -> Result<Report> {
         let manifest = Manifest::read(job)?;
         let repository = self.repository.as_deref().map(|name| manifest.find(name));
-        if job.options.in_place && (self.bundle || self.reference.is_none()) {
-            return Err(RestoreError::Invalid(
-                "for Git snapshots, --in-place only adds a --ref to an existing repository; restore whole \
-                 repositories to an empty directory and move them into place",
-            ));
+        if job.options.in_place && self.bundle {
+            return Err(unfinished::in_place_refused());
         }
         let temporary = self.temporary_dir.as_deref().ok_or(RestoreError::Invalid(
             "--ref and --bundle need temporary space; set `scratch` in agent.toml and reload the agent",
@@ -131,11 +130,15 @@ fn restore_repositories(
     let selected: Vec<_> = (manifest.repositories.iter())
         .filter(|repository| only.is_none_or(|only| Path::new(&repository.path).starts_with(&only.path)))
         .collect();
-    require_empty_target(job)?;
+    let marker = Marker::new(job, only.map(|repository| repository.path.as_str()));
+    let resumes = marker.check_target(job)?;
     let mut notes = Vec::new();
     if !dry_run {
         let target = create_target(job)?;
-        notes = files::restore(job, base, &paths, &selected, &target)?;
+        marker.write(&target)?;
+        notes = files::restore(job, base, &paths, &selected, &target, resumes)
+            .map_err(|cause| Marker::explain(&target, cause))?;
+        notes.extend(Marker::remove(&target));
     }
     let verb = if dry_run { "would restore" } else { "restored" };
     let summary = format!("{verb} {} to {}", repositories(selected.len()), job.dir.display());
@@ -164,6 +167,12 @@ fn restore_repositories(
             "working trees are not backed up; run `git restore .` in each to check out its files".into(),
         );
     }
+    if selected
+        .iter()
+        .any(|repository| Path::new(&repository.path).starts_with(manifest::REMOTES_DIR))
+    {
+        notes.push("a mirror of a remote lacks the server's configuration, hooks and hidden refs".into());
+    }
     notes.extend(manifest::partial_clones_note(selected.iter().copied()));
     notes.extend(partial_note(job).filter(|_| only.is_none()));
     Ok(Report {
@@ -184,16 +193,6 @@ fn create_target(job: &RestoreJob<'_>) -> Result<Dir> {
         fd: target_dir::make(&job.dir, target_dir::PASSAGE, job.options.allowed.as_ref())?,
         path: job.dir.clone(),
     })
-}
-
-fn require_empty_target(job: &RestoreJob<'_>) -> Result<()> {
-    match open_target(job)? {
-        Some(dir) if !dir.names()?.is_empty() => Err(RestoreError::Target {
-            target: job.dir.display().to_string(),
-            reason: "it is not empty; choose a new directory, or use --ref with --in-place to add a ref to a repository",
-        }),
-        _ => Ok(()),
-    }
 }
 
 fn partial_note(job: &RestoreJob<'_>) -> Option<String> {

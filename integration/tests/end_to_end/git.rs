@@ -242,6 +242,42 @@ fn repositories_refs_and_bundles_are_restored() {
 }
 
 #[test]
+fn a_restore_that_failed_halfway_can_be_completed() {
+    let mut cluster = Cluster::start();
+    cluster.add_git_agent("");
+    let (dir, root) = (cluster.dir(), cluster.dir().join("git/root"));
+    commit(&dir.join("work"), "a", "first");
+    git(dir, "clone -q --bare work git/root/app.git");
+    let (app, target) = (root.join("app.git"), dir.join("disk"));
+    let mut data = vec![0; 2 << 20];
+    seed::Rng::new(1).fill(&mut data);
+    fs::create_dir(app.join("lfs")).unwrap();
+    fs::write(app.join("lfs/large"), &data).unwrap();
+    fs::set_permissions(&app, fs::Permissions::from_mode(0o750)).unwrap();
+    cluster.apply_git(&format!("roots: [{root:?}]"));
+    let _ = cluster.backup(SOURCE).ok();
+    let snapshot = cluster.snapshots(SOURCE).remove(0);
+    let restore = |options: &str| ctl(&cluster, &format!("restore {SOURCE} --to disk {options}"));
+
+    // This is what a restore to a new ext4 file system leaves behind if it is killed.
+    fs::create_dir_all(target.join("lost+found")).unwrap();
+    let _ = restore("--repository app").ok();
+    let marker = target.join("holdfast-restore-unfinished");
+    fs::write(&marker, format!("{snapshot} {}\n", app.display())).unwrap();
+    fs::write(target.join("lfs/large"), &data[..1000]).unwrap();
+    fs::remove_dir_all(target.join("objects")).unwrap();
+    fs::set_permissions(&target, fs::Permissions::from_mode(0o700)).unwrap();
+
+    assert_reports(restore("--repository app"), 11, "add --in-place");
+    assert_reports(restore("--in-place"), 11, "another snapshot or repository");
+    let _ = restore("--repository app --in-place").ok();
+    assert_eq!(checked_refs(&target), checked_refs(&app));
+    assert!(fs::read(target.join("lfs/large")).unwrap() == data && !marker.exists());
+    assert_eq!(target.metadata().unwrap().mode() & 0o777, 0o750);
+    assert_reports(restore("--repository app --in-place"), 2, "empty directory");
+}
+
+#[test]
 fn failures_are_reported_and_do_not_stop_other_repositories() {
     let mut cluster = Cluster::start();
     cluster.add_git_agent("");

@@ -85,6 +85,24 @@ fn remotes_are_mirrored_and_fail_independently() {
     );
     assert_reports(old, 0, &git(&work, "rev-parse doomed"));
 
+    // A mirror that has lost files is repaired, although the remote has not changed.
+    for (number, lost) in ["objects/pack", "refs/notes", "config"].into_iter().enumerate() {
+        let lost = mirrors.join("app.git").join(lost);
+        fs::remove_file(&lost)
+            .or_else(|_| fs::remove_dir_all(&lost))
+            .unwrap();
+        let _ = cluster.backup(SOURCE).ok();
+        let _ = ctl(
+            &cluster,
+            &format!("restore {SOURCE} --repository app --to repaired{number}"),
+        )
+        .ok();
+        assert_eq!(
+            checked_refs(&dir.join(format!("repaired{number}"))),
+            checked_refs(&app)
+        );
+    }
+
     fs::remove_dir_all(dir.join("served/shallow.git")).unwrap();
     git(&dir, "init -q --bare served/shallow.git");
     assert_reports(cluster.backup(SOURCE), 3, "lost all its refs");

@@ -2,7 +2,10 @@
 //!
 //! The agent creates and owns each mirror, and a fetch transfers neither configuration nor hooks.
 
-use super::discover::{Inventory, Scope};
+use super::{
+    discover::{Inventory, Scope},
+    integrity,
+};
 use crate::{
     error::{AgentError, Result},
     git::RemoteConfig,
@@ -109,16 +112,18 @@ impl Mirrors {
             self.dir.join(format!("{name}.fetched")),
         );
         let failed = |source| RestoreError::Io {
-            doing: "write",
+            doing: "update",
             what: dir.display().to_string(),
             source,
         };
+        // The refs alone do not show that the mirror still has its objects.
+        let state_file = self.dir.join(format!("{name}.files"));
+        let is_untouched = integrity::fingerprint(&dir)
+            .is_ok_and(|current| fs::read(&state_file).is_ok_and(|recorded| recorded == current));
         let refs = list_refs(&mut self.git(Path::new("/"), remote), remote)?;
         // The stamp identifies the refs of the last complete fetch.
         let stamp = format!("{} {:?} {}", self.keys.data_id(&refs), remote.lfs, remote.url);
-        if dir.join("HEAD").exists()
-            && fs::read(&stamp_file).is_ok_and(|previous| previous == stamp.as_bytes())
-        {
+        if is_untouched && fs::read(&stamp_file).is_ok_and(|previous| previous == stamp.as_bytes()) {
             return Ok(());
         }
         if refs.is_empty()
@@ -136,17 +141,40 @@ impl Mirrors {
                 ),
             });
         }
+        let advertised = Advertised::parse(&refs);
+        drop(refs);
+        durable::write(&stamp_file, b"", 0o600)?;
+        if !is_untouched
+            && dir.exists()
+            && let Some(damage) = integrity::damage(&self.git(&dir, remote), &dir)?
+        {
+            tracing::warn!(remote = %name, %damage, "the mirror is damaged; fetching the repository again");
+            fs::remove_dir_all(&dir).map_err(failed)?;
+        }
+        fs::create_dir_all(&dir)
+            .and_then(|()| remove_locks(&dir))
+            .map_err(failed)?;
+        let fetched = self.fetch_into(&dir, remote, advertised);
+        // A failed fetch leaves the mirror consistent, so the next attempt need not check it again.
+        let recorded = integrity::fingerprint(&dir)
+            .map_err(failed)
+            .and_then(|current| Ok(durable::write(&state_file, &current, 0o600)?));
+        fetched.and(recorded)?;
+        Ok(durable::write(&stamp_file, stamp.as_bytes(), 0o600)?)
+    }
+
+    fn fetch_into(
+        &self,
+        dir: &Path,
+        remote: &RemoteConfig,
+        advertised: Advertised,
+    ) -> Result<(), RestoreError> {
         let Advertised {
             branch,
             head,
             is_sha256,
-        } = Advertised::parse(&refs);
-        drop(refs);
-        durable::write(&stamp_file, b"", 0o600)?;
-        fs::create_dir_all(&dir)
-            .and_then(|()| remove_locks(&dir))
-            .map_err(failed)?;
-        let git = self.git(&dir, remote);
+        } = advertised;
+        let git = self.git(dir, remote);
         if !dir.join("HEAD").exists() {
             let format = if is_sha256 {
                 "--object-format=sha256"
@@ -176,7 +204,7 @@ impl Mirrors {
         if remote.lfs != Some(false) {
             fetch_lfs(&git)?;
         }
-        Ok(durable::write(&stamp_file, stamp.as_bytes(), 0o600)?)
+        Ok(())
     }
 
     fn git(&self, dir: &Path, remote: &RemoteConfig) -> Git {
@@ -292,12 +320,20 @@ fn fetch_lfs(git: &Git) -> Result<(), RestoreError> {
     if git.run(&search)?.is_empty() {
         return Ok(());
     }
-    git.run(&["lfs", "fetch", "--all", "origin"])
-        .map(drop)
-        .map_err(|error| RestoreError::Git {
+    let run = |arguments: &[&str], problem: &str| {
+        git.run(arguments).map(drop).map_err(|error| RestoreError::Git {
             kind: error.kind(),
-            message: format!("it uses LFS, which requires git-lfs or `lfs = false` in agent.toml: {error}"),
+            message: format!("{problem}: {error}"),
         })
+    };
+    run(
+        &["lfs", "version"],
+        "it uses LFS, which requires git-lfs or `lfs = false` in agent.toml",
+    )?;
+    run(
+        &["lfs", "fetch", "--all", "origin"],
+        "its LFS objects could not be downloaded; check that the server has them and that `url` is current",
+    )
 }
 
 /// Removes the lock files that a killed Git left behind. They would make every later fetch fail.

@@ -5,7 +5,7 @@ use super::{
     manifest::Repository,
     open_target, problems,
     program::{Git, memory_file},
-    require_empty_target,
+    unfinished::require_empty_target,
     work_copy::{Cleanup, Contents, WorkCopy},
 };
 use crate::{

@@ -17,21 +17,22 @@ use std::{
     path::Path,
 };
 
-/// Restores `paths`, which contain `repositories`, so that the empty `target` corresponds to `base`.
-/// Returns notes for the user.
+/// Restores `paths`, which contain `repositories`, so that `target` corresponds to `base`.
+/// With `resumes`, the files of an earlier attempt are replaced. Returns notes for the user.
 pub(super) fn restore(
     job: &mut RestoreJob<'_>,
     base: &str,
     paths: &[String],
     repositories: &[&Repository],
     target: &Dir,
+    resumes: bool,
 ) -> Result<Vec<String>> {
-    let mut report = write(job, base, paths, target, false)?;
+    let mut report = write(job, base, paths, target, resumes.then_some(IfExists::Replace))?;
     for repository in repositories
         .iter()
         .filter(|repository| !repository.alternates.is_empty())
     {
-        match dissociate(job, repository, base, target) {
+        match dissociate(job, repository, base, target, resumes) {
             Ok(added) => report.add(added),
             // The problem is reported for the repository, and must not stop the others.
             Err(cause) if cause.is_local() && repository.problem.is_some() => {}
@@ -67,6 +68,7 @@ fn dissociate(
     repository: &Repository,
     base: &str,
     target: &Dir,
+    resumes: bool,
 ) -> Result<RestoreReport> {
     let relative = Path::new(&repository.path).strip_prefix(base);
     let relative =
@@ -78,10 +80,12 @@ fn dissociate(
             .map_err(target.error("open", &path.to_string_lossy()))?,
         path: target.path.join(path),
     };
-    let existing = objects.names()?;
+    let mut existing = objects.names()?;
+    // An earlier attempt may have created directories without changing their owner.
+    existing.retain(|name| !resumes || objects.open_dir(name).is_err());
     let mut report = RestoreReport::default();
     for alternate in &repository.alternates {
-        report.add(write(job, alternate, &[], &objects, true)?);
+        report.add(write(job, alternate, &[], &objects, Some(IfExists::Keep))?);
     }
     // New directories have the owner of the origin, but this repository's owner must be able to write to them.
     let stat = fs::fstat(&objects.fd).map_err(objects.error("read", ""))?;
@@ -103,22 +107,21 @@ fn write(
     base: &str,
     paths: &[String],
     target: &Dir,
-    merges: bool,
+    if_exists: Option<IfExists>,
 ) -> Result<RestoreReport> {
     let options = RestoreOptions {
         paths: paths.iter().map(|path| path.clone().into()).collect(),
         layout: Layout::Below(base.into()),
-        in_place: merges,
-        if_exists: if merges { IfExists::Keep } else { IfExists::Replace },
+        in_place: if_exists.is_some(),
+        if_exists: if_exists.unwrap_or(IfExists::Replace),
         allowed: None,
         dry_run: false,
         ..job.options.clone()
     };
     let handle = target.fd.try_clone().map_err(target.error("open", ""))?;
-    place::run(
-        job.opener,
-        &job.snapshot,
-        &Destination::handle(&target.path, handle),
-        &options,
-    )
+    let mut destination = Destination::handle(&target.path, handle);
+    if options.if_exists == IfExists::Replace {
+        destination = destination.claimed();
+    }
+    place::run(job.opener, &job.snapshot, &destination, &options)
 }

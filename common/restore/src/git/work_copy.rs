@@ -87,7 +87,7 @@ impl<'p> WorkCopy<'p> {
                 HISTORY.into_iter().filter(exists).map(path).collect()
             }
         };
-        files::restore(job, &repository.path, &paths, &[repository], &dir)?;
+        files::restore(job, &repository.path, &paths, &[repository], &dir, false)?;
         let mut git = Git::new(&dir.entry(""), &job.options.cancel);
         git.account = rustix::process::geteuid().is_root().then_some(UNUSED_ACCOUNT);
         let copy = Self {

@@ -37,6 +37,8 @@ const FILE_SYSTEMS_MAX: usize = 64;
 pub(crate) struct Destination {
     path: PathBuf,
     handle: Option<OwnedFd>,
+    /// The caller has checked its entries, so it is treated like an empty directory.
+    is_claimed: bool,
 }
 
 impl Destination {
@@ -45,6 +47,7 @@ impl Destination {
         Self {
             path: path.to_path_buf(),
             handle: None,
+            is_claimed: false,
         }
     }
 
@@ -53,11 +56,18 @@ impl Destination {
         Self {
             path: path.to_path_buf(),
             handle: Some(handle),
+            is_claimed: false,
         }
     }
 
+    /// Accepts existing entries, and still gives the directory the owner and mode of the restored one.
+    pub(crate) fn claimed(mut self) -> Self {
+        self.is_claimed = true;
+        self
+    }
+
     pub(super) fn is_at(&self, path: &[u8]) -> bool {
-        self.path == Path::new(std::ffi::OsStr::from_bytes(path))
+        self.is_claimed || self.path == Path::new(std::ffi::OsStr::from_bytes(path))
     }
 
     /// Opens the directory, and makes it first if it is absent.
@@ -96,6 +106,7 @@ impl Destination {
             match entry.map_err(failed)?.file_name().to_bytes() {
                 b"." | b".." => {}
                 _ if in_place => return Ok(false),
+                _ if self.is_claimed => {}
                 _ => {
                     return Err(RestoreError::Target {
                         target,
