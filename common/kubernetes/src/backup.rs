@@ -7,6 +7,7 @@ use crate::{
     error::{Failure, Outcome},
     layout::{self, FORMAT, Gap, MANIFEST, Manifest, OBJECTS_MAX},
     object::{self, CLAIMS, DEFINITIONS, Identity, NAMESPACES, VOLUMES, encode, text},
+    references,
     settings::{matches, matches_any},
     yaml,
 };
@@ -39,6 +40,8 @@ const PAGES_MAX: usize = 2 * OBJECTS_MAX;
 const RESTARTS_MAX: usize = 3;
 /// The most gaps in the manifest.
 const GAPS_MAX: usize = 1000;
+/// The most objects that a note names.
+const LISTED_MAX: usize = 5;
 
 /// Receives the files of a snapshot.
 pub trait Sink {
@@ -89,6 +92,9 @@ struct Reader<'r> {
     related: BTreeSet<(&'static str, String)>,
     /// The objects of those resources that are already stored.
     stored: BTreeSet<(&'static str, String)>,
+    /// If the source has filters: the namespaced objects that stored objects refer to, and the stored candidates.
+    needed: BTreeSet<Identity>,
+    provided: BTreeSet<Identity>,
 }
 
 impl<'r> Reader<'r> {
@@ -102,6 +108,8 @@ impl<'r> Reader<'r> {
             summary: Summary::default(),
             related: BTreeSet::new(),
             stored: BTreeSet::new(),
+            needed: BTreeSet::new(),
+            provided: BTreeSet::new(),
         }
     }
 
@@ -139,6 +147,7 @@ impl<'r> Reader<'r> {
         }
         self.read_related()?;
         self.record_discovery_gaps(&discovery);
+        self.note_omitted_references();
         if lists_read == 0 || self.objects == 0 {
             return Err(self.nothing_read());
         }
@@ -177,6 +186,45 @@ impl<'r> Reader<'r> {
         if !self.summary.notes.iter().any(|known| known == note) {
             self.summary.notes.push(note.into());
         }
+    }
+
+    /// The filters are the user's choice, so this does not make the snapshot partial.
+    fn note_omitted_references(&mut self) {
+        let mut omitted = self.needed.difference(&self.provided);
+        let listed: Vec<_> = omitted
+            .by_ref()
+            .take(LISTED_MAX)
+            .map(ToString::to_string)
+            .collect();
+        let more = match omitted.count() {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        if !listed.is_empty() {
+            self.summary.notes.push(format!(
+                "the selected objects refer to objects that are not backed up (label them, or change the source's \
+                 filters): {}{more}",
+                listed.join(", ")
+            ));
+        }
+    }
+
+    fn track_references(&mut self, id: &Identity, object: &Value) {
+        let settings = self.settings;
+        let is_filtered = settings.selector.is_some()
+            || !settings.resources.is_empty()
+            || !settings.exclude_resources.is_empty();
+        // A check reads only one object of each list.
+        if !is_filtered || self.sink.is_none() {
+            return;
+        }
+        if references::NAMESPACED.contains(&id.resource.as_str()) {
+            self.provided.insert(id.clone());
+        }
+        let needed = references::of(id, object)
+            .into_iter()
+            .filter(|id| id.namespace.is_some());
+        self.needed.extend(needed.take(OBJECTS_MAX - self.needed.len()));
     }
 
     fn record(&mut self, subject: String, outcome: Outcome<()>) -> Result<()> {
@@ -293,6 +341,7 @@ impl<'r> Reader<'r> {
             return Err(KubeError::new(ErrorKind::TooLarge, message).into());
         }
         self.track_relations(&id, &object);
+        self.track_references(&id, &object);
         if object::is_deletion_postponed(resource, &object) {
             self.note_once(
                 "some volumes or claims are Terminating and will be deleted when they are no longer in use; \

@@ -94,6 +94,13 @@ impl Client {
         loop {
             match self.transport.send(method, url, body.to_vec(), max) {
                 Ok((200..=299, body)) => return Ok(body),
+                // An aggregated API can return its own 401, so the core API decides whether the credentials are valid.
+                Ok((401, body)) if url.starts_with("/apis/") => {
+                    return Err(match self.get("/api/v1") {
+                        Err(fatal @ Failure::Fatal(_)) => fatal,
+                        _ => Failure::Refused(Refusal::of(401, &body)),
+                    });
+                }
                 Ok((401, _)) => {
                     let message =
                         "the Kubernetes API server rejected the credentials; check whether they have expired";

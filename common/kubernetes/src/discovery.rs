@@ -15,7 +15,7 @@ pub(crate) struct Resource {
     pub api_version: String,
     pub kind: String,
     pub is_namespaced: bool,
-    /// Whether its objects can be listed and created.
+    /// Whether its objects can be read, listed and created. A resource without `get` stores no objects.
     pub is_restorable: bool,
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn resources_of(client: &Client, api_version: &str) -> Outcome<Vec<Re
         api_version: api_version.into(),
         kind: text(resource, "/kind").into(),
         is_namespaced: resource["namespaced"] == true,
-        is_restorable: ["list", "create"]
+        is_restorable: ["get", "list", "create"]
             .iter()
             .all(|verb| items(resource, "/verbs").iter().any(|served| served == verb)),
     });

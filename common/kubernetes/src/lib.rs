@@ -18,6 +18,7 @@ mod discovery;
 mod error;
 pub mod layout;
 mod object;
+mod references;
 pub mod restore;
 mod settings;
 mod yaml;

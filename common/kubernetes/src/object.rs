@@ -13,7 +13,7 @@ pub(crate) const CLAIMS: &str = "persistentvolumeclaims";
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
 /// The address of one object.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Identity {
     /// `PLURAL.GROUP`, or `PLURAL` in the core group.
     pub resource: String,

@@ -1,13 +1,13 @@
 //! Restores the objects of a snapshot into a cluster.
 
 mod apply;
+mod caveats;
 mod helm;
 mod mapping;
 mod options;
 mod order;
 mod owners;
 mod plan;
-mod references;
 mod report;
 mod sanitise;
 mod volumes;

@@ -1,10 +1,11 @@
 //! Runs a restore: writes the objects in order, retries refused ones, and reads everything back.
 
 use super::{
+    caveats,
     options::{Existing, Options},
     order,
     owners::{Owners, Served},
-    plan::{Files, Item, Plan},
+    plan::{self, Files, Item, Plan},
     report::{Audience, Report},
     writer::{Action, Writer, is_default_account},
 };
@@ -15,7 +16,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, HasKind as _, count_of};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -48,6 +49,8 @@ pub fn run(
         required,
         ..
     } = Plan::new(files, options, audience)?;
+    // An unreadable webhook that is not selected must not prevent the restore.
+    let mutators = plan::pod_mutators(files).unwrap_or_default();
     let volumes = items.iter().filter(|item| item.id.resource == VOLUMES);
     let mut run = Run {
         writer: Writer {
@@ -67,6 +70,7 @@ pub fn run(
     if options.existing == Existing::Fail {
         run.refuse_existing()?;
     }
+    run.note_missing(&required)?;
     if dry_run {
         run.preview()?;
     } else {
@@ -75,19 +79,17 @@ pub fn run(
                 Existing::Fail => " with --existing skip",
                 Existing::Skip | Existing::Replace => "",
             };
-            let message = format!("{error}; the restore is incomplete, so run it again{option} to continue");
+            let in_plan = if option.is_empty() {
+                ""
+            } else {
+                audience.plan_advice()
+            };
+            let message =
+                format!("{error}; the restore is incomplete, so run it again{option} to continue{in_plan}");
             KubeError::new(error.kind(), message)
         })?;
     }
-    for (resource, name) in required {
-        let id = Identity::cluster_scoped(resource, &name);
-        let note = match client.find(&id.url()) {
-            Ok(Some(_)) => continue,
-            Ok(None) => "missing from the target, although the restored objects refer to them",
-            Err(_) => "needed by the restored objects, but could not be checked",
-        };
-        run.writer.notes.add(note, id);
-    }
+    run.note_mutators(&mutators);
     run.report(dry_run, omitted)
 }
 
@@ -123,6 +125,44 @@ impl Run<'_> {
         Ok(false)
     }
 
+    /// Runs before any write, because a controller replaces a missing claim or Secret with a new one.
+    fn note_missing(&mut self, required: &BTreeSet<Identity>) -> Result<()> {
+        for id in required {
+            let note = match self.writer.client.find(&id.url()) {
+                Ok(Some(_)) => continue,
+                Ok(None) if id.namespace.is_some() => {
+                    "needed by the restored objects, but neither restored nor in the target"
+                }
+                Ok(None) => "missing from the target, although the restored objects refer to them",
+                Err(Failure::Refused(_)) => "needed by the restored objects, but could not be checked",
+                Err(Failure::Fatal(error)) => return Err(error),
+            };
+            self.writer.notes.add(note, id);
+        }
+        Ok(())
+    }
+
+    /// Webhooks cannot precede the workloads, because their own backends are among those.
+    fn note_mutators(&mut self, mutators: &[Identity]) {
+        if !self
+            .items
+            .iter()
+            .any(|item| caveats::is_workload(&item.id.resource))
+        {
+            return;
+        }
+        for id in mutators {
+            let index = self.items.iter().position(|item| item.id == *id);
+            match index.and_then(|index| self.actions[index]) {
+                Some(Action::Create | Action::Resume) => self.writer.notes.add(caveats::LATE_MUTATOR, id),
+                None if matches!(self.writer.client.find(&id.url()), Ok(None)) => {
+                    self.writer.notes.add(caveats::MISSING_MUTATOR, id);
+                }
+                _ => {}
+            }
+        }
+    }
+
     fn refuse_existing(&self) -> Result<()> {
         let namespaced = self
             .items
@@ -136,8 +176,10 @@ impl Run<'_> {
                 .map_err(|failure| failure.into_error(&format!("read {id}")))?
                 .is_some()
             {
-                let message =
-                    format!("{id} already exists, so nothing was restored; use --existing skip or replace");
+                let message = format!(
+                    "{id} already exists, so nothing was restored; use --existing skip or replace{}",
+                    self.audience.plan_advice()
+                );
                 return Err(KubeError::new(ErrorKind::Conflict, message));
             }
         }
@@ -154,7 +196,7 @@ impl Run<'_> {
     fn preview_item(&mut self, index: usize) -> Outcome<()> {
         let items = self.items;
         let (id, writer) = (&items[index].id, &mut self.writer);
-        let (action, ..) = writer.inspect(&items[index])?;
+        let (action, saved, _) = writer.inspect(&items[index])?;
         let mut definitions = items.iter().take_while(|item| item.id.resource == DEFINITIONS);
         if action == Action::Create && !definitions.any(|item| item.id.name == id.resource) {
             let served = writer.served.of(writer.client, &id.api_version)?;
@@ -166,7 +208,11 @@ impl Run<'_> {
             }
         }
         match action {
-            Action::Create => writer.notes.add("would create", id),
+            Action::Create => {
+                for note in std::iter::once("would create").chain(caveats::of(&id.resource, &saved)) {
+                    writer.notes.add(note, id);
+                }
+            }
             Action::Replace | Action::Merge | Action::Resume => writer.notes.add("would update", id),
             Action::Keep | Action::Omit => {}
         }

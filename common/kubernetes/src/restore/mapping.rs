@@ -26,6 +26,7 @@ pub(super) fn apply(mapping: &Mapping, object: &mut Value) {
             rename(object, "/metadata/labels/kubernetes.io~1metadata.name");
         }
         ("", "PersistentVolume") => rename(object, "/spec/claimRef/namespace"),
+        ("snapshot.storage.k8s.io", _) => rename(object, "/spec/volumeSnapshotRef/namespace"),
         ("apiregistration.k8s.io", _) => rename(object, "/spec/service/namespace"),
         ("apiextensions.k8s.io", _) => {
             rename(object, "/spec/conversion/webhook/clientConfig/service/namespace")

@@ -1,9 +1,9 @@
 //! Selects, validates and orders the objects of a snapshot before anything is written. Only identities are kept in memory.
 
 use super::{
-    helm, mapping,
+    caveats, helm, mapping,
     options::{Options, split_filter},
-    order, references,
+    order,
     report::{Audience, Notes, Report},
     sanitise,
 };
@@ -11,6 +11,7 @@ use crate::{
     KubeError, Result,
     layout::{self, FORMAT, MANIFEST, Manifest},
     object::{CLAIMS, DEFINITIONS, Identity, NAMESPACES, VOLUMES, items, text},
+    references,
     settings::{matches, matches_any},
     yaml,
 };
@@ -49,8 +50,8 @@ pub(super) struct Plan {
     pub items: Vec<Item>,
     pub omitted: u64,
     pub notes: Notes,
-    /// The classes and cluster roles that the items need and that are not among them, by resource and name.
-    pub required: BTreeSet<(&'static str, String)>,
+    /// The objects that the items need and that are not among them.
+    pub required: BTreeSet<Identity>,
     server_version: String,
     /// The files of the Services, by path.
     services: BTreeMap<String, usize>,
@@ -72,7 +73,11 @@ impl Item {
 /// # Errors
 /// `Corrupt` if an object is missing or invalid.
 pub fn test(files: &mut dyn Files) -> Result<Report> {
-    let plan = Plan::new(files, &Options::default(), Audience::Controller)?;
+    let mut plan = Plan::new(files, &Options::default(), Audience::Controller)?;
+    for id in plan.required.iter().filter(|id| id.namespace.is_some()) {
+        plan.notes
+            .add("needed by other objects, but not in the snapshot", id);
+    }
     let objects = files.paths().len() as u64 - 1;
     let mut notes = plan.notes.lines();
     notes.push("the objects were not sent to a cluster".into());
@@ -85,6 +90,20 @@ pub fn test(files: &mut dyn Files) -> Result<Report> {
         notes,
         counts: [("objects", objects)].into(),
     })
+}
+
+/// The snapshot's webhooks and policies that change Pods, whether they are selected or not.
+pub(super) fn pod_mutators(files: &mut dyn Files) -> Result<Vec<Identity>> {
+    let mut found = Vec::new();
+    for file in 0..files.paths().len() {
+        if layout::parse(&files.paths()[file])
+            .is_some_and(|(_, resource)| caveats::MUTATORS.contains(&resource))
+        {
+            let (id, object) = read_object(files, file)?;
+            found.extend(caveats::mutates_pods(&object).then_some(id));
+        }
+    }
+    Ok(found)
 }
 
 impl Plan {
@@ -152,9 +171,12 @@ impl Plan {
             plan.add_missing_namespaces();
         }
         plan.sort()?;
-        for Item { id, .. } in plan.items.iter().filter(|item| item.id.namespace.is_none()) {
-            plan.required
-                .retain(|(resource, name)| *resource != id.resource || *name != id.name);
+        for Item { id, .. } in &plan.items {
+            // References always use `v1`, whichever version was saved.
+            plan.required.remove(&Identity {
+                namespace: id.namespace.clone(),
+                ..Identity::cluster_scoped(&id.resource, &id.name)
+            });
         }
         Ok(plan)
     }

@@ -12,6 +12,16 @@ pub enum Audience {
 }
 
 impl Audience {
+    /// Follows advice to use `--existing`. An agent does not know whether its job belongs to a plan.
+    pub(super) fn plan_advice(self) -> &'static str {
+        match self {
+            Self::Local => "",
+            Self::Controller => {
+                " (in a recovery plan, retry the step with --in-place to keep existing objects)"
+            }
+        }
+    }
+
     /// The most objects that a note or a list of failures names.
     pub(super) fn listed_max(self) -> usize {
         match self {

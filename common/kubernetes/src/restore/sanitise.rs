@@ -23,6 +23,11 @@ const BINDING_ANNOTATIONS: [&str; 3] = [
     "volume.kubernetes.io/selected-node",
 ];
 const JOB_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+/// Like volumes, these refer to storage that the original may still use.
+pub(super) const SNAPSHOT_CONTENTS: [&str; 2] = [
+    "volumesnapshotcontents.snapshot.storage.k8s.io",
+    "volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io",
+];
 
 /// The reason why a user's object is not restored.
 pub(super) fn omission(id: &Identity, object: &Value) -> Option<&'static str> {
@@ -119,6 +124,9 @@ pub(super) fn is_protected(id: &Identity) -> bool {
 /// Prepares an object for creation. Returns a note if the user must know about a change.
 pub(super) fn clean(resource: &str, object: &mut Value) -> Option<&'static str> {
     remove(object, "/metadata", &SERVER_FIELDS);
+    if starts_when_created(resource, object) {
+        object::set(object, "/spec", "suspend", true);
+    }
     match resource {
         "services" if !matches!(text(object, "/spec/clusterIP"), "" | "None") => {
             remove(object, "/spec", &["clusterIP", "clusterIPs"]);
@@ -154,9 +162,22 @@ pub(super) fn clean(resource: &str, object: &mut Value) -> Option<&'static str> 
                 return Some("volumes whose reclaim policy was changed to Retain");
             }
         }
+        _ if SNAPSHOT_CONTENTS.contains(&resource) => {
+            object::set(object, "/spec", "deletionPolicy", "Retain");
+            // With a volume as its source, the content would request another snapshot.
+            if let Some(handle) = object["status"]["snapshotHandle"].as_str() {
+                let source = serde_json::json!({"snapshotHandle": handle});
+                object::set(object, "/spec", "source", source);
+            }
+        }
         _ => {}
     }
     None
+}
+
+/// Whether the object is a Job that would run from the beginning, although it may have finished since the backup.
+pub(super) fn starts_when_created(resource: &str, object: &Value) -> bool {
+    resource == "jobs.batch" && object["spec"]["suspend"] != true
 }
 
 fn is_token(secret: &Value) -> bool {
@@ -168,7 +189,7 @@ pub(super) fn is_replaceable(resource: &str, object: &Value) -> bool {
     match resource {
         VOLUMES | CLAIMS | "pods" | "jobs.batch" => false,
         "secrets" => !is_token(object),
-        _ => true,
+        _ => !SNAPSHOT_CONTENTS.contains(&resource),
     }
 }
 
@@ -181,6 +202,13 @@ pub(super) fn release_ports(service: &mut Value, fields: &[String], message: &st
             released.extend(port.as_object_mut().and_then(|port| port.remove("nodePort")));
         }
     }
+    // TCP and UDP can share a number, and the server names only the first of them.
+    for port in items_mut(service, "/spec/ports") {
+        if released.contains(&port["nodePort"]) {
+            remove(port, "", &["nodePort"]);
+        }
+    }
+    released.dedup();
     // The server reports a taken health check port as an internal error, without a field.
     if is_named("spec.healthCheckNodePort") || message.contains("HealthCheck NodePort") {
         released
@@ -270,6 +298,30 @@ mod tests {
         assert_eq!(release_ports(&mut service, &fields, ""), [json!(2)]);
         assert!(release_ports(&mut service, &fields, "").is_empty());
         assert_eq!(service["spec"]["healthCheckNodePort"], 3);
+    }
+
+    #[test]
+    fn a_port_that_protocols_share_is_released_for_all() {
+        let mut service = json!({"spec": {"ports": [{"nodePort": 1}, {"nodePort": 2}, {"nodePort": 1}]}});
+        let fields = ["spec.ports[0].nodePort".to_owned()];
+        assert_eq!(release_ports(&mut service, &fields, ""), [json!(1)]);
+        assert_eq!(service["spec"]["ports"], json!([{}, {"nodePort": 2}, {}]));
+    }
+
+    #[test]
+    fn jobs_are_suspended_and_storage_snapshots_are_retained() {
+        assert_eq!(
+            cleaned("jobs.batch", json!({"spec": {}}))["spec"]["suspend"],
+            true
+        );
+        let content = json!({
+            "spec": {"deletionPolicy": "Delete", "source": {"volumeHandle": "disk"}},
+            "status": {"snapshotHandle": "monday"},
+        });
+        assert_eq!(
+            cleaned(SNAPSHOT_CONTENTS[0], content)["spec"],
+            json!({"deletionPolicy": "Retain", "source": {"snapshotHandle": "monday"}})
+        );
     }
 
     #[test]

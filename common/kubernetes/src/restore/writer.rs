@@ -1,7 +1,7 @@
 //! Writes one object: first its content, and later its owners, status and field managers.
 
 use super::{
-    helm,
+    caveats, helm,
     options::{Existing, Options},
     owners::{self, Owners, Served},
     plan::{Files, Item},
@@ -151,6 +151,7 @@ impl Writer<'_> {
         let was_terminating = object::is_terminating(&object);
         let lacks_owner =
             id.resource == "statefulsets.apps" && self.translate_claim_owners(id, &mut object)?;
+        let caveats = caveats::of(&id.resource, &object);
         let mut note = sanitise::clean(&id.resource, &mut object);
         if !references.is_empty() {
             object::set(&mut object, "/metadata", "ownerReferences", references);
@@ -159,7 +160,7 @@ impl Writer<'_> {
             note = volumes::prepare_claim(self.client, id, &mut object, &self.volumes)?;
         }
         let stored = self.send("POST", &id.collection_url(), id, object)?;
-        if let Some(note) = note {
+        for note in note.into_iter().chain(caveats) {
             self.notes.add(note, id);
         }
         if was_terminating {

@@ -92,6 +92,7 @@ fn assert_restored(plane: &ControlPlane, namespace: &str) {
     assert_eq!(get("secret db")["data"]["url"], SECRET[1]);
     assert_eq!(get("pod bare")["spec"]["serviceAccountName"], "app");
     assert_eq!(get("jobs")["items"].as_array().unwrap().len(), 1);
+    assert_eq!(get("job pending")["spec"]["suspend"], true);
     plane.wait_for_field(
         &format!("-n {namespace} secret token"),
         "/data/token",
@@ -126,6 +127,7 @@ fn objects_survive_a_restore_into_a_new_and_into_a_used_cluster() {
         "new cluster IP",
         "issued again",
         "had finished: shop/jobs/finished",
+        "spec.suspend to false): shop/jobs/pending",
     ];
     assert_prints(restore(cluster, "--restore-status --existing fail"), 0, &notes);
     assert_restored(&new, "shop");

@@ -21,6 +21,9 @@ enum Fault {
     Forbidden,
     BrokenApi,
     Truncated,
+    /// The token expires during discovery.
+    TokenExpires,
+    TokenExpired,
 }
 
 fn respond(request: &Request, fault: &mut Fault) -> Vec<u8> {
@@ -33,14 +36,20 @@ fn respond(request: &Request, fault: &mut Fault) -> Vec<u8> {
         object["data"] = json!({"a": if path.ends_with("secrets") { SECRET[1] } else { "visible" }});
         ok(json!({"metadata": {"continue": token}, "items": [object]}))
     };
-    let resource =
-        |name, kind| json!({"name": name, "kind": kind, "namespaced": true, "verbs": ["list", "create"]});
+    let resource = |name, kind| json!({"name": name, "kind": kind, "namespaced": true, "verbs": ["get", "list", "create"]});
+    // As in OpenShift, this resource stores no objects and cannot be listed.
+    let requests = json!({"name": "projectrequests", "kind": "ProjectRequest", "verbs": ["list", "create"]});
     let group = |name| json!({"name": name, "versions": [{"groupVersion": format!("{name}/v1")}]});
     match (path, query.ends_with("continue=next"), *fault) {
-        ("/version", ..) => ok(json!({"gitVersion": "v1.34.0"})),
-        ("/api/v1", ..) => {
-            ok(json!({"resources": [resource("secrets", "Secret"), resource("configmaps", "ConfigMap")]}))
+        ("/apis", _, Fault::TokenExpires) => {
+            *fault = Fault::TokenExpired;
+            ok(json!({"groups": [group("example.com")]}))
         }
+        (.., Fault::TokenExpired) | ("/apis/metrics.k8s.io/v1", ..) => refuse(401),
+        ("/version", ..) => ok(json!({"gitVersion": "v1.34.0"})),
+        ("/api/v1", ..) => ok(
+            json!({"resources": [resource("secrets", "Secret"), resource("configmaps", "ConfigMap"), requests]}),
+        ),
         ("/apis", _, Fault::BrokenApi) => {
             ok(json!({"groups": [group("example.com"), group("metrics.k8s.io")]}))
         }
@@ -131,6 +140,7 @@ fn a_snapshot_is_complete_only_if_every_list_was_read() {
     assert_prints(back_up(Fault::BrokenApi), 0, &["metrics.k8s.io is unavailable"]);
 
     let last = newest();
+    assert_prints(back_up(Fault::TokenExpires), 12, &["rejected the credentials"]);
     assert_prints(
         back_up(Fault::Truncated),
         1,
