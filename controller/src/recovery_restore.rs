@@ -237,12 +237,25 @@ pub fn is_unmeasured(job: &Job) -> bool {
     matches!(job.work, JobWork::RestoreCluster(_)) && report.is_none_or(|report| report.replayed.is_none())
 }
 
-/// Lets a restore continue in the directory that an interrupted attempt left behind. Git restores cannot.
+/// Prepares the repetition of a failed job. A Kubernetes restore that failed partially had found no existing object,
+/// so those that exist now are its own.
+pub fn continue_partial(job: &mut Job) {
+    let is_partial = job
+        .outcome
+        .as_ref()
+        .is_some_and(|outcome| outcome.error_kind == Some(ErrorKind::Partial));
+    if let (JobWork::RestoreSource(spec), true) = (&mut job.work, is_partial) {
+        work::keep_existing_objects(spec);
+    }
+}
+
+/// Lets a restore continue in the directory or the Kubernetes cluster that an interrupted attempt wrote to.
 pub fn resume(work: &mut JobWork) {
     match work {
         JobWork::Restore(spec) => spec.in_place = true,
         JobWork::RestoreCluster(spec) => spec.in_place = true,
         JobWork::RestoreSource(spec) if spec.target.starts_with('/') => spec.in_place = true,
+        JobWork::RestoreSource(spec) => work::keep_existing_objects(spec),
         _ => {}
     }
 }

@@ -35,7 +35,7 @@ pub use length::{millis, words};
 pub use lost::{Known, lost_most};
 pub use policy::{Keep, Missed, OnUnavailable, Policy, PolicyError, STANDARD};
 pub use priority::{Priority, admit};
-pub use restore_step::{RecoveryPoint, Replay, RestoreStep};
+pub use restore_step::{ExistingObjects, RecoveryPoint, Replay, RestoreStep};
 pub use retention::{Reason, Rules, Taken, plan};
 pub use schedule::{Due, Schedule, ScheduleError};
 pub use store::StoreDocument;

@@ -86,6 +86,24 @@ pub struct RestoreStep {
     /// New names for Kubernetes namespaces.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub map_namespaces: BTreeMap<String, String>,
+    /// Kubernetes resources that are not restored.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub exclude_resources: Vec<String>,
+    /// The policy for existing Kubernetes objects. The default is `fail`, unless `replace` is set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub existing: Option<ExistingObjects>,
+}
+
+/// The policy for Kubernetes objects that already exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ExistingObjects {
+    /// Keep them.
+    Skip,
+    /// Update them to the state in the snapshot.
+    Replace,
+    /// Change nothing if a namespaced object exists.
+    Fail,
 }
 
 /// Where the WAL replay of a restored PostgreSQL cluster ends.
@@ -213,7 +231,15 @@ impl RestoreStep {
                 return Err(format!("`{name}` must be an absolute path without `..`"));
             }
         }
-        let lists = [&self.tablespaces, &self.paths, &self.namespaces];
+        if self.replace && self.existing.is_some() {
+            return Err("set either `replace` or `existing`".into());
+        }
+        let lists = [
+            &self.tablespaces,
+            &self.paths,
+            &self.namespaces,
+            &self.exclude_resources,
+        ];
         if lists.iter().any(|list| list.len() > LIST_MAX) || self.map_namespaces.len() > LIST_MAX {
             return Err(format!("a list must not exceed {LIST_MAX} entries"));
         }

@@ -281,6 +281,7 @@ fn repeated(view: &CatalogView, step: &StepRun, id: JobId) -> Result<Option<Orde
     if job.state == JobState::Succeeded {
         return Ok(None);
     }
+    recovery_restore::continue_partial(&mut job);
     if step.retry_in_place {
         recovery_restore::resume(&mut job.work);
     }

@@ -179,6 +179,10 @@ fn agents_understand_the_options_of_each_kind() {
     let git: holdfast_restore::git::GitRestorer = from_value(git).unwrap();
     assert_eq!(git.repository.as_deref(), Some("app"));
     assert_eq!(options("kubernetes", json!({"into": "dr"}))["existing"], "fail");
+    let step = json!({"into": "dr", "existing": "skip", "exclude_resources": ["persistentvolumes"]});
+    let kubernetes = options("kubernetes", step);
+    assert_eq!(kubernetes["existing"], "skip");
+    assert_eq!(kubernetes["exclude_resources"][0], "persistentvolumes");
     assert!(matches!(
         resolve("command", json!({"to": "/srv"})),
         Ok(JobWork::Restore(_))

@@ -70,7 +70,16 @@ impl Kind {
                 "a PostgreSQL dump",
                 &["database", "rename", "no_owner", "replace"],
             ),
-            (Self::Kubernetes, true) => ("Kubernetes objects", &["namespaces", "map_namespaces", "replace"]),
+            (Self::Kubernetes, true) => (
+                "Kubernetes objects",
+                &[
+                    "namespaces",
+                    "map_namespaces",
+                    "exclude_resources",
+                    "existing",
+                    "replace",
+                ],
+            ),
             (Self::Command, true) => ("a command", &[]),
         };
         // `accept_loss` only grants a permission, so it is harmless for other kinds.
@@ -90,6 +99,8 @@ impl Kind {
             ("repository", step.repository.is_some()),
             ("namespaces", !step.namespaces.is_empty()),
             ("map_namespaces", !step.map_namespaces.is_empty()),
+            ("exclude_resources", !step.exclude_resources.is_empty()),
+            ("existing", step.existing.is_some()),
         ];
         if let Some((name, _)) = given
             .iter()
@@ -142,7 +153,11 @@ pub(super) fn other(kind: Kind, step: &RestoreStep, snapshot: SnapshotId) -> Job
         (Kind::Kubernetes, true) => json!({
             "namespaces": step.namespaces,
             "map_namespaces": step.map_namespaces,
-            "existing": if step.replace { "replace" } else { "fail" },
+            "exclude_resources": step.exclude_resources,
+            "existing": match step.existing {
+                Some(existing) => json!(existing),
+                None => json!(if step.replace { "replace" } else { "fail" }),
+            },
         }),
         (Kind::Command, true) => json!({}),
         _ => return files(step, snapshot),
@@ -166,6 +181,15 @@ pub(super) fn replaying(mut work: JobWork, replay: Option<Value>) -> JobWork {
         spec.options = Value::Object(options).to_string();
     }
     work
+}
+
+/// Lets a Kubernetes restore that refuses existing objects keep them instead. Other restores are unchanged.
+pub(super) fn keep_existing_objects(spec: &mut SourceRestoreSpec) {
+    let mut options: Map<String, Value> = serde_json::from_str(&spec.options).unwrap_or_default();
+    if let Some(existing) = options.get_mut("existing").filter(|existing| *existing == "fail") {
+        *existing = "skip".into();
+        spec.options = Value::Object(options).to_string();
+    }
 }
 
 fn files(step: &RestoreStep, snapshot: SnapshotId) -> JobWork {

@@ -4,6 +4,7 @@ mod adjustments;
 mod drift;
 mod helm;
 mod lists;
+mod plans;
 
 use holdfast_integration::harness::{Cluster, Output, kubernetes::ControlPlane};
 use std::{fs, path::Path};

@@ -120,7 +120,7 @@ pub(crate) struct ResumeArgs {
     /// Omit this step. May be repeated.
     #[arg(long, value_name = "STEP")]
     pub(crate) skip: Vec<String>,
-    /// Let the retried restores replace files in their target directories, such as those of the first attempt.
+    /// Let the retried restores replace files in their targets, such as those of the first attempt, and keep existing Kubernetes objects.
     #[arg(long, requires = "retry")]
     pub(crate) in_place: bool,
     /// Promote standbys even if their primaries still accept writes, or archived commits are lost.

@@ -154,7 +154,7 @@ fn next_step(report: &RunReport) -> String {
         Some(step) => {
             let (name, agent) = (&step.name, &step.agent);
             let in_place = if step.kind == "restore" {
-                " (add --in-place to replace files in its target)"
+                " (add --in-place if it left an unfinished restore in its target)"
             } else {
                 ""
             };
