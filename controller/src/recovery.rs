@@ -6,6 +6,7 @@ pub(crate) mod launch;
 mod notify;
 mod outlook;
 pub(crate) mod readiness;
+pub(crate) mod repetition;
 mod settle;
 
 pub use checks::PlanChecks;

@@ -103,6 +103,9 @@ pub(crate) struct RunPlanArgs {
     /// Promote standbys even if their primaries still accept writes, or archived commits are lost.
     #[arg(long)]
     pub(crate) force: bool,
+    /// Run although an earlier run restored data and was not undone. Anything written to that data since may be lost.
+    #[arg(long)]
+    pub(crate) repeat: bool,
     /// Do not ask for confirmation at a terminal.
     #[arg(short, long)]
     pub(crate) yes: bool,

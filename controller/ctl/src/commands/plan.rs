@@ -148,6 +148,7 @@ async fn run_plan(cluster: &Cluster, args: RunPlanArgs) -> Result<()> {
         at: at.map_or(0, |at| at.max(1)),
         skip: args.skip,
         force: args.force,
+        repeat: args.repeat,
         ..start_request(&args.plan, kind)
     };
     conclude(cluster, &start(cluster, request).await?, args.follow).await

@@ -11,7 +11,7 @@ use crate::{
         recovery::{PlanRecord, RecoveryChange, RecoveryQueries as _, RunHead, history_prefix},
     },
     error::{Error, Result},
-    recovery::readiness::Surroundings,
+    recovery::{readiness::Surroundings, repetition},
     tail_spans::TailSpans,
     wire::invalid,
 };
@@ -139,6 +139,7 @@ impl Control {
             at,
             skip,
             force,
+            repeat,
         } = request;
         let kinds = [RunKind::Real, RunKind::DryRun, RunKind::Check];
         let kind = kinds.into_iter().find(|known| known.as_str() == kind);
@@ -158,6 +159,15 @@ impl Control {
         let mut run = Run::new(RunId::generate(), plan, kind, (at != 0).then_some(at), tasks);
         run.force = force;
         run.skip(&skip).map_err(invalid)?;
+        // After a failback the plan must still count as ready, so a check only warns.
+        match repetition::finding(&view, &run, repeat || kind == RunKind::Check)? {
+            Some(finding) if finding.is_blocking && kind == RunKind::Real => {
+                let text = format!("plan {} was not started: {finding}", run.plan.name);
+                return Err(Error::refused(ErrorKind::Conflict, text));
+            }
+            Some(finding) if !repeat => run.add_finding(finding),
+            _ => {}
+        }
         self.surroundings(&view).prepare(&mut run)?;
         match self
             .change_recovery(actor, &request_id, RecoveryChange::Start(Box::new(run)))

@@ -150,7 +150,7 @@ impl World {
             if self.until_answered("plan runs -o name") != previous {
                 return Some(());
             }
-            (self.app.ctl("plan run shop --detach").code == 0).then_some(())
+            (self.app.ctl("plan run shop --repeat --detach").code == 0).then_some(())
         });
     }
 

@@ -1,0 +1,69 @@
+//! Keeps a second run of a plan from replacing the data of the application that the first run recovered.
+
+use crate::{
+    catalog::{CatalogView, recovery::RecoveryQueries as _},
+    error::Result,
+};
+use holdfast_policy::RestoreStep;
+use holdfast_recovery::{Finding, Operation, Run, RunKind, RunState, StepState, Task};
+
+/// The finding for a run that could destroy work done since an earlier run. It blocks the run unless `is_allowed`.
+pub(crate) fn finding(view: &CatalogView, run: &Run, is_allowed: bool) -> Result<Option<Finding>> {
+    let tasks = overwriting(run);
+    for head in view.recovery_runs(&run.plan.name)? {
+        if head.kind != RunKind::Real {
+            continue;
+        }
+        // An unfinished run is refused by the catalog, with its own advice.
+        if head.state == RunState::Undone || !head.state.is_over() {
+            break;
+        }
+        let earlier = view.recovery_run(head.id)?;
+        if let Some(task) = earlier.and_then(|earlier| repeated(&tasks, &earlier)) {
+            return Ok(Some(Finding::new(
+                &format!("step {}", task.name),
+                &format!(
+                    "run {} already restored data and was not undone, so another run may destroy everything that \
+                     was written since",
+                    head.id
+                ),
+                "if the recovered data is no longer needed, use `plan run --repeat`",
+                !is_allowed,
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// The tasks that can replace existing data. Any other restore refuses an occupied target, unless a command empties it.
+fn overwriting(run: &Run) -> Vec<&Task> {
+    let included = run.steps.iter().filter(|step| step.state != StepState::Skipped);
+    let (mut follows_command, mut tasks) = (false, Vec::new());
+    for task in included.map(|step| &step.task) {
+        match &task.operation {
+            Operation::Command(_) => follows_command = true,
+            Operation::Restore(step) if follows_command || replaces(step) => tasks.push(task),
+            Operation::Standby(_) if follows_command => tasks.push(task),
+            _ => {}
+        }
+    }
+    tasks
+}
+
+/// A restore with `into` counts even without `replace`, because a restore command can do anything.
+fn replaces(step: &RestoreStep) -> bool {
+    step.in_place || step.into.is_some() || step.members.iter().any(replaces)
+}
+
+/// The first of `tasks` that could replace what `earlier` recovered. An abandoned run may be completed by a new one, so
+/// only its own successful steps count.
+fn repeated<'t>(tasks: &[&'t Task], earlier: &Run) -> Option<&'t Task> {
+    let has_recovered = |task: &&Task| {
+        earlier.steps.iter().any(|step| {
+            step.state == StepState::Succeeded
+                && step.task.operation.recovers_data()
+                && (earlier.state == RunState::Succeeded || step.task.name == task.name)
+        })
+    };
+    tasks.iter().copied().find(has_recovered)
+}
