@@ -15,7 +15,7 @@ use holdfast_net::{Fault, client::Connection};
 use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec, RunStats};
 use holdfast_restore::{
     AllowedTargets, BlobSource, Fetched, GrpcSource, Layout, OwnerInDoubt, Owners, Progress, RestoreError,
-    RestoreOptions, RestoreReport, Snapshot, plan::IfExists, restore, shown,
+    RestoreOptions, RestoreReport, Snapshot, extra_paths, plan::IfExists, restore, shown,
 };
 use std::{
     path::{Component, Path},
@@ -80,6 +80,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &RestoreSpec) -
         },
         ..options(context, &progress, asked.dry_run)
     };
+    let extra = describe_extra_paths(&opened, target, &options).await;
     let report = tokio::select! {
         report = restore(&opened, target, options) => report.map_err(explained)?,
         never = follow(context, &progress) => match never {},
@@ -89,6 +90,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &RestoreSpec) -
         stats: Some(counts(&report)),
         findings: privileges_left(&report)
             .into_iter()
+            .chain(extra)
             .chain(planned(&report))
             .chain(report.owners_in_doubt.iter().map(in_doubt))
             .collect(),
@@ -96,6 +98,39 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &RestoreSpec) -
             0 => None,
             _ => Some(gaps(&report)),
         })
+    })
+}
+
+/// The warning about paths that an in-place restore leaves in its target although the snapshot lacks them, such as files
+/// of an earlier recovery that production has deleted since.
+pub(crate) async fn describe_extra_paths(
+    snapshot: &Snapshot,
+    target: &Path,
+    options: &RestoreOptions,
+) -> Option<CheckFinding> {
+    if !options.in_place {
+        return None;
+    }
+    let why = match extra_paths(snapshot, target, options.clone()).await {
+        Ok(extra) if extra.count == 0 => return None,
+        Ok(mut extra) => {
+            extra.listed.truncate(PLAN_NAMED);
+            let more = if extra.count > extra.listed.len() as u64 {
+                " and more"
+            } else {
+                ""
+            };
+            let (count, named) = (count_of(extra.count, "path"), extra.listed.join(", "));
+            format!("the target keeps {count} not in the snapshot: {named}{more}")
+        }
+        Err(error) => {
+            format!("the target could not be searched for paths that are not in the snapshot: {error}")
+        }
+    };
+    Some(CheckFinding {
+        what: "extra".into(),
+        why,
+        fix: "delete any that are outdated, or restore into an empty directory".into(),
     })
 }
 

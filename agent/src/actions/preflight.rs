@@ -116,7 +116,9 @@ impl Preflight<'_> {
                 };
                 self.target(Path::new(&spec.target), spec.in_place, bytes)?;
                 let opened = self.open(&spec.snapshot).await?;
-                contents::paths(self.context, &opened.snapshot, spec).await
+                self.warnings
+                    .extend(contents::paths(self.context, &opened.snapshot, spec).await?);
+                Ok(())
             }
             Some(Work::ClusterRestore(spec)) => self.cluster(spec, step.bytes).await,
             Some(Work::SourceRestore(spec)) => self.source(spec, step.bytes).await,

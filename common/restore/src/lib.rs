@@ -61,7 +61,9 @@ pub use error::RestoreError;
 pub use excludes::{Decision, ExcludeRules};
 pub use journal::{Journal, JournalFile, JournalRoots, journal_content};
 pub use path::{join_path, names, shown};
-pub use place::{Layout, OnRemoval, Owners, Renumbered, RestoreOptions, check_selection, restore};
+pub use place::{
+    Layout, OnRemoval, Owners, Renumbered, RestoreOptions, check_selection, extra_paths, restore,
+};
 pub use progress::Progress;
 pub use read_back::read_back;
 pub use recover::{Cause, Gaps, RecoveredSnapshot, RecoveredVault, Recovery, Refused};

@@ -177,6 +177,24 @@ pub async fn check_selection(snapshot: &Snapshot, options: RestoreOptions) -> Re
         .await
 }
 
+/// The paths in the restored directories of `target` that the snapshot lacks, and that a restore without `delete` leaves in
+/// place. Changes nothing.
+///
+/// # Errors
+/// As [`restore`].
+pub async fn extra_paths(snapshot: &Snapshot, target: &Path, options: RestoreOptions) -> Result<Paths> {
+    let (reader, snapshot, target) = (snapshot.reader(), snapshot.clone(), Destination::path(target));
+    reader
+        .blocking(move |opener| {
+            let Some(there) = target.look(options.allowed.as_ref())? else {
+                return Ok(Paths::default());
+            };
+            let (parts, _) = choose(opener, &snapshot, &options)?;
+            Ok(delete::preview(opener, &parts, &there, &options)?.1)
+        })
+        .await
+}
+
 /// [`restore`], on a thread that may wait.
 pub(crate) fn run(
     opener: &mut BlobOpener,
