@@ -111,7 +111,8 @@ pub(crate) enum Command {
     Token(TokenCommand),
     /// Create or update sources, groups, policies, stores and plans from YAML.
     ///
-    /// Resources that the documents do not mention are not changed.
+    /// Resources that the documents do not mention are not changed. A change that reduces protection prints a warning;
+    /// `diff -f` shows the same warnings without applying anything.
     #[command(after_help = examples::APPLY)]
     Apply(FileArgs),
     /// Compare two snapshots, or preview an apply.
@@ -364,6 +365,9 @@ pub(crate) struct FileArgs {
     /// YAML file, directory of YAML files, or - for standard input. May be repeated.
     #[arg(short, long, required = true)]
     pub(crate) file: Vec<PathBuf>,
+    /// Allow a document to replace a source of another kind, whose data is then no longer backed up.
+    #[arg(long)]
+    pub(crate) change_kind: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }

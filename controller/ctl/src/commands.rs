@@ -99,9 +99,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Man(args) => manual::man(&args),
 
         Command::Token(TokenCommand::Create(args)) => token::create(&connect(config_dir).await?, &args).await,
-        Command::Apply(args) => {
-            apply::apply(&connect(config_dir).await?, &args.file, args.output.output).await
-        }
+        Command::Apply(args) => apply::apply(&connect(config_dir).await?, &args).await,
         Command::Diff(DiffArgs {
             before: Some(before),
             after: Some(after),

@@ -19,6 +19,7 @@ mod commands;
 mod console;
 pub mod document;
 mod drills;
+mod effects;
 mod output;
 mod progress;
 mod recovery;

@@ -21,6 +21,7 @@ mod commands;
 mod console;
 mod controllers;
 mod damage_is_not_inherited;
+mod destructive_changes;
 mod drills;
 mod ended_session_changes_nothing;
 mod flipped_bits;

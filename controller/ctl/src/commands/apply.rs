@@ -1,8 +1,10 @@
 //! `apply`, `diff`, `delete`: documents and the catalog.
 
+mod warnings;
+
 use super::{group, store};
 use crate::{
-    cli::DeleteKind,
+    cli::{DeleteKind, FileArgs},
     cluster::{Cluster, pages, request_id, retry, wire_source},
     document::{self, Document, SourceDocument, SourceSpec},
     error::{Result, fault, lift_display},
@@ -13,7 +15,8 @@ use holdfast_core::{ErrorKind, Name, SourceRef, message};
 use holdfast_policy::Policy;
 use holdfast_proto::v1;
 use serde::Serialize;
-use std::{collections::BTreeMap, path::PathBuf};
+use std::path::PathBuf;
+use warnings::Current;
 
 /// What became of a document.
 #[derive(Serialize)]
@@ -22,6 +25,9 @@ struct Applied {
     subject: Subject,
     /// `created`, `changed` or `unchanged`.
     outcome: &'static str,
+    /// How the change reduces protection.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 /// What a document describes.
@@ -56,14 +62,20 @@ impl Subject {
     }
 }
 
-pub(super) async fn apply(cluster: &Cluster, files: &[PathBuf], format: Format) -> Result<()> {
+pub(super) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
+    let format = args.output.output;
     let mut applied = Vec::new();
     let mut ended = Ok(());
     let mut deletes = false;
-    let documents = document::load(files)?;
+    let documents = document::load(&args.file)?;
     check_run_after(cluster, &documents).await?;
-    for document in documents {
-        let outcome = match put(cluster, &document).await {
+    let current = current(cluster, &documents).await?;
+    if !args.change_kind {
+        current.check_kinds(&documents)?;
+    }
+    for document in &documents {
+        let warnings = current.warn(document, &documents)?;
+        let outcome = match put(cluster, document).await {
             Ok(outcome) => outcome,
             Err(fault) => {
                 ended = Err(fault);
@@ -71,12 +83,16 @@ pub(super) async fn apply(cluster: &Cluster, files: &[PathBuf], format: Format) 
             }
         };
         deletes |=
-            outcome != "unchanged" && matches!(&document, Document::Policy(policy) if policy.keep.is_some());
-        let subject = Subject::of(&document);
+            outcome != "unchanged" && matches!(document, Document::Policy(policy) if policy.keep.is_some());
+        let subject = Subject::of(document);
         match format {
             Format::Table | Format::Wide => output::report(&format!("{}: {outcome}\n", document.title())),
             Format::Name => output::report(&subject.line()),
-            Format::Json | Format::Yaml => applied.push(Applied { subject, outcome }),
+            Format::Json | Format::Yaml => applied.push(Applied {
+                subject,
+                outcome,
+                warnings,
+            }),
         }
     }
     // Also where a later document was refused: those before it are in force.
@@ -186,67 +202,75 @@ struct Change {
     change: &'static str,
     before: Option<serde_json::Value>,
     after: serde_json::Value,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
+}
+
+/// Reads the resources of the kinds that `documents` have.
+async fn current(cluster: &Cluster, documents: &[Document]) -> Result<Current> {
+    let has = |test: fn(&Document) -> bool| documents.iter().any(test);
+    let (mut current, mut found) = (Current::default(), Vec::new());
+    if has(|document| matches!(document, Document::Source(_))) {
+        for row in sources(cluster).await? {
+            let title = format!("source {}", row.name);
+            // API clients and newer versions can store a document that this version cannot read.
+            if let Ok(source) =
+                SourceDocument::from_json(&row.document_text).and_then(|source| source.normal())
+            {
+                found.push(Document::Source(Box::new(source)));
+            }
+            current.sources.insert(title, row);
+        }
+    }
+    if has(|document| !matches!(document, Document::Store(_) | Document::Plan(_))) {
+        for row in policies(cluster).await? {
+            let Ok(policy) = Policy::from_json(&row.document_text) else {
+                continue;
+            };
+            if !row.built_in {
+                found.push(Document::Policy(Box::new(policy.clone())));
+            }
+            current.policies.insert(policy.name.to_string(), policy);
+        }
+    }
+    if has(|document| matches!(document, Document::Store(_))) {
+        let rows = store::list(cluster).await?.into_iter();
+        found.extend(rows.filter_map(|row| serde_json::from_value(row.document).ok().map(Document::Store)));
+    }
+    if has(|document| matches!(document, Document::Plan(_))) {
+        let rows = crate::recovery::plans(cluster).await?.into_iter();
+        found.extend(rows.filter_map(|row| serde_json::from_value(row.document).ok().map(Document::Plan)));
+    }
+    if has(|document| matches!(document, Document::Group(_))) {
+        let rows = group::list(cluster).await?.into_iter();
+        found.extend(rows.filter_map(|row| serde_json::from_value(row.document).ok().map(Document::Group)));
+    }
+    current.documents = found
+        .into_iter()
+        .map(|document| (document.title(), document))
+        .collect();
+    Ok(current)
 }
 
 pub(super) async fn diff(cluster: &Cluster, files: &[PathBuf], format: Format) -> Result<()> {
     let documents = document::load(files)?;
-    let mut current: BTreeMap<String, Document> = BTreeMap::new();
-    for row in sources(cluster).await? {
-        let document = Document::Source(Box::new(SourceDocument::from_json(&row.document_text)?));
-        current.insert(document.title(), document);
-    }
-    if documents
-        .iter()
-        .any(|document| matches!(document, Document::Policy(_)))
-    {
-        for row in policies(cluster).await?.into_iter().filter(|row| !row.built_in) {
-            let document = Policy::from_json(&row.document_text).map_err(lift_display)?;
-            let document = Document::Policy(Box::new(document));
-            current.insert(document.title(), document);
-        }
-    }
-    if documents
-        .iter()
-        .any(|document| matches!(document, Document::Store(_)))
-    {
-        for row in store::list(cluster).await? {
-            let document = Document::Store(serde_json::from_value(row.document).map_err(lift_display)?);
-            current.insert(document.title(), document);
-        }
-    }
-    if documents
-        .iter()
-        .any(|document| matches!(document, Document::Plan(_)))
-    {
-        for row in crate::recovery::plans(cluster).await? {
-            let document = Document::Plan(serde_json::from_value(row.document).map_err(lift_display)?);
-            current.insert(document.title(), document);
-        }
-    }
-    if documents
-        .iter()
-        .any(|document| matches!(document, Document::Group(_)))
-    {
-        for row in group::list(cluster).await? {
-            let document = Document::Group(serde_json::from_value(row.document).map_err(lift_display)?);
-            current.insert(document.title(), document);
-        }
-    }
+    let current = current(cluster, &documents).await?;
     let mut text = String::new();
     let mut changes = Vec::new();
-    for document in documents {
-        let before = current.remove(&document.title());
-        let difference = difference(before.as_ref(), &document)?;
+    for document in &documents {
+        let before = current.documents.get(&document.title());
+        let difference = difference(before, document)?;
         if difference.is_empty() {
             continue;
         }
         text.push_str(&difference);
-        let subject = Subject::of(&document);
+        let subject = Subject::of(document);
         changes.push(Change {
             subject,
             change: if before.is_some() { "changed" } else { "created" },
-            before: before.as_ref().map(json).transpose()?,
-            after: json(&document)?,
+            before: before.map(json).transpose()?,
+            after: json(document)?,
+            warnings: current.warn(document, &documents)?,
         });
     }
     let list = List {
@@ -327,6 +351,9 @@ pub(super) async fn delete(
         DeleteKind::Plan => super::plan::delete(cluster, plan.insert(name.parse().map_err(invalid)?)).await?,
         DeleteKind::Source => {
             let known: SourceRef = name.parse().map_err(invalid)?;
+            for row in sources(cluster).await?.iter().filter(|row| row.name == known) {
+                warnings::warn_of_deletion(row, None);
+            }
             let request = v1::DeleteSourceRequest {
                 request_id: request_id(),
                 r#ref: Some(wire_source(&known)),
@@ -346,6 +373,9 @@ pub(super) async fn delete(
             let date = date
                 .map(|text| super::snapshot::time_of("--keep-until", text))
                 .transpose()?;
+            for row in sources(cluster).await? {
+                warnings::warn_of_deletion(&row, Some(&known));
+            }
             let request = v1::DeleteAgentRequest {
                 keep_until: date.unwrap_or(0),
                 keep_forever: keep_until == Some("forever"),

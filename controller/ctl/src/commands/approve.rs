@@ -3,6 +3,7 @@
 use crate::{
     cli::ApproveArgs,
     cluster::{Cluster, pages, request_id, retry},
+    effects,
     error::{Result, fault},
     output::{self, Format, Row},
 };
@@ -105,6 +106,8 @@ pub(crate) struct ApprovalRow {
     state: String,
     action: String,
     object: String,
+    /// What the operation does, in words.
+    effects: Vec<String>,
     pub(crate) details: serde_json::Value,
     requested_by: String,
     requested_at: Option<String>,
@@ -126,8 +129,13 @@ impl ApprovalRow {
             Some(approver) => format!("approved by {approver}"),
             None => self.state.clone(),
         };
+        let effects = self
+            .effects
+            .iter()
+            .map(|effect| ["effect     ", &escape(effect), "\n"].concat());
+        let effects: String = effects.collect();
         Ok(escape_lines(&format!(
-            "request    {} ({state})\nrequester  {}\noperation  {}\nexpires    {}\ndetails    {}",
+            "request    {} ({state})\nrequester  {}\noperation  {}\n{effects}expires    {}\ndetails    {}",
             self.id,
             self.requested_by,
             self.operation(),
@@ -139,13 +147,15 @@ impl ApprovalRow {
 
 impl From<v1::Approval> for ApprovalRow {
     fn from(approval: v1::Approval) -> Self {
+        let details =
+            serde_json::from_str(&approval.details).unwrap_or_else(|_| approval.details.as_str().into());
         Self {
             id: approval.id,
+            effects: effects::approval::describe(&approval.action, &details),
             state: approval.state,
             action: approval.action,
             object: approval.object,
-            details: serde_json::from_str(&approval.details)
-                .unwrap_or_else(|_| approval.details.as_str().into()),
+            details,
             requested_by: approval.requested_by,
             requested_at: output::time(approval.requested_at),
             approved_by: Some(approval.approved_by).filter(|approver| !approver.is_empty()),

@@ -8,7 +8,10 @@ use super::{
     paging::Paged,
     query,
 };
-use crate::{commands::status, rows::SourceRow};
+use crate::{
+    commands::{approve, status},
+    rows::SourceRow,
+};
 use axum::extract::Query;
 use minijinja::{Value, context, value::Serde};
 use serde::Deserialize;
@@ -29,10 +32,11 @@ pub(super) struct Filter {
 
 pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Reply {
     let (cluster, start) = (page.cluster(), history::start(format::now()));
-    let (mut status, sources, recent) = tokio::join!(
+    let (mut status, sources, recent, approvals) = tokio::join!(
         status::report(cluster),
         query::sources(cluster),
         query::recent_jobs(cluster, None, start, history::PAGES_MAX),
+        approve::list(cluster),
     );
     let sources = sources?;
     let mut verdicts: HashMap<String, status::Protection> = HashMap::new();
@@ -89,6 +93,8 @@ pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Reply {
         is_all_protected => status.as_ref().is_ok_and(status::Status::is_all_protected),
         status => section(status),
         history_cut => section(recent.map(|recent| recent.cut_at)),
+        // Some roles may not list the requests.
+        open_requests => approvals.map_or(0, |(_, requests)| requests.len()),
         has_sources,
         counts => Value::from(Serde(counts)),
         rows => Value::from(Serde(rows)),

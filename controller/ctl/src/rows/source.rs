@@ -20,7 +20,7 @@ pub(crate) struct SourceRow {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     members: Vec<String>,
     /// By which it is backed up.
-    policy: Option<String>,
+    pub(crate) policy: Option<String>,
     /// Of a deleted host: when what its policy took goes.
     #[serde(skip_serializing_if = "Option::is_none")]
     kept_until: Option<String>,

@@ -253,7 +253,10 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
     {
         return refuse(
             ErrorKind::Conflict,
-            format!("source {name} cannot be deleted, because its journal would become inaccessible"),
+            format!(
+                "source {name} cannot be deleted, because its journal would become inaccessible; to stop its \
+                 backups, apply it with `policy: none` and without `streaming`, and change archive_command"
+            ),
         );
     }
     if !cx

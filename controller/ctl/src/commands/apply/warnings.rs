@@ -1,0 +1,137 @@
+//! Compares documents with the catalog, and warns before `apply` or `delete` reduces protection.
+
+use super::json;
+use crate::{
+    document::Document,
+    effects::{self, Coverage, RELEASE_COMMITS},
+    error::{Result, fault},
+    rows::SourceRow,
+};
+use holdfast_core::{ErrorKind, Name, escape, message};
+use holdfast_policy::{Policy, STANDARD};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// The policy name that stands for no policy.
+const NO_POLICY: &str = "none";
+
+/// The part of the catalog that a set of documents can change.
+#[derive(Default)]
+pub(super) struct Current {
+    /// By title.
+    pub(super) documents: BTreeMap<String, Document>,
+    /// Includes the built-in policy.
+    pub(super) policies: BTreeMap<String, Policy>,
+    /// By the title of their document.
+    pub(super) sources: BTreeMap<String, SourceRow>,
+}
+
+impl Current {
+    /// Refuses to replace a source with one of another kind, which is usually an accidental reuse of its name.
+    pub(super) fn check_kinds(&self, documents: &[Document]) -> Result<()> {
+        for document in documents {
+            let (Some(row), new) = (self.sources.get(&document.title()), json(document)?) else {
+                continue;
+            };
+            if let Some(new) = Coverage::of(&new).filter(|new| new.kind != row.kind) {
+                let text = format!(
+                    "nothing was applied: {} is a {} source, and replacing it with a {} source would stop its backups",
+                    row.name, row.kind, new.kind
+                );
+                return Err(fault(ErrorKind::Conflict, text).with_hint(
+                    "give the new source another name, or add --change-kind to replace the existing one",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints the losses that applying `document` causes, and returns them. `all` are the documents applied with it.
+    pub(super) fn warn(&self, document: &Document, all: &[Document]) -> Result<Vec<String>> {
+        let losses = self.losses(document, all)?;
+        for loss in &losses {
+            message!("warning: {}: {}", document.title(), escape(loss));
+        }
+        Ok(losses)
+    }
+
+    fn losses(&self, document: &Document, all: &[Document]) -> Result<Vec<String>> {
+        if let Document::Policy(new) = document {
+            let old = self.policies.get(new.name.as_str());
+            return Ok(old
+                .map(|old| effects::of_policy(Some(old), Some(new)))
+                .unwrap_or_default());
+        }
+        let Some(before) = self.documents.get(&document.title()) else {
+            return Ok(Vec::new());
+        };
+        let (old, new) = (json(before)?, json(document)?);
+        let (mut losses, policies) = match (document, Coverage::of(&old), Coverage::of(&new)) {
+            (Document::Source(_), Some(before), Some(after)) => {
+                let assigned = self
+                    .sources
+                    .get(&document.title())
+                    .and_then(|row| row.policy.as_deref());
+                // A source document without `policy` keeps the assigned one.
+                let policies = new["policy"]
+                    .as_str()
+                    .map(|name| (assigned.unwrap_or(NO_POLICY), name));
+                (effects::of_source(before, after), policies)
+            }
+            (Document::Group(_), ..) => {
+                let [before, after] = [&old, &new].map(|group| group["policy"].as_str().unwrap_or(STANDARD));
+                (effects::of_group_or_store(&old, &new), Some((before, after)))
+            }
+            (Document::Store(_), ..) => (effects::of_group_or_store(&old, &new), None),
+            _ => (Vec::new(), None),
+        };
+        if let Some((before, after)) = policies.filter(|(before, after)| before != after) {
+            let applied = all.iter().find_map(|document| match document {
+                Document::Policy(policy) if policy.name.as_str() == after => Some(&**policy),
+                _ => None,
+            });
+            let policy = applied.or_else(|| self.policies.get(after));
+            // The controller refuses an unknown policy.
+            if policy.is_some() || after == NO_POLICY {
+                let changes = effects::of_policy(self.policies.get(before), policy);
+                losses.extend(
+                    changes
+                        .iter()
+                        .map(|change| format!("with policy {after}, {change}")),
+                );
+            }
+        }
+        Ok(losses)
+    }
+}
+
+/// Prints what a PostgreSQL server is left with when `agent`, or without one the source's follower, stops serving `source`.
+pub(super) fn warn_of_deletion(source: &SourceRow, agent: Option<&Name>) {
+    let document: Value = serde_json::from_str(&source.document_text).unwrap_or_default();
+    let Some(coverage) = Coverage::of(&document).filter(|coverage| coverage.kind == "postgres") else {
+        return;
+    };
+    if agent.is_some_and(|agent| *agent != source.name.agent && !coverage.members().contains(&agent.as_str()))
+    {
+        return;
+    }
+    let name = &source.name;
+    if coverage.is_synchronous() {
+        message!(
+            "warning: source {name}: after this deletion, ALL COMMITS ARE BLOCKED if the server still waits for the \
+             agent; {RELEASE_COMMITS}"
+        );
+    }
+    if agent.is_some() && source.is_followed {
+        message!(
+            "warning: source {name}: a deleted agent does not drop its replication slot, so pg_wal grows; drop the \
+             holdfast_ slot that pg_replication_slots lists, with pg_drop_replication_slot()"
+        );
+    }
+    if source.has_journal() {
+        message!(
+            "warning: source {name}: after this deletion, an archive_command that runs holdfast-agent fails, so pg_wal \
+             grows; change that setting"
+        );
+    }
+}

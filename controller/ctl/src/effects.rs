@@ -1,0 +1,332 @@
+//! Describes in words how a change reduces protection or affects a live system. `apply`, `diff`, `delete` and the
+//! review of approval requests share these descriptions.
+
+pub(crate) mod approval;
+
+use holdfast_core::Name;
+use holdfast_policy::{Policy, keeps_schedule, retains_as_much};
+use serde_json::Value;
+
+/// The keys of a source document that select its kind.
+const KINDS: [&str; 8] = [
+    "files",
+    "postgres",
+    "postgres_dump",
+    "redis",
+    "git",
+    "kubernetes",
+    "logs",
+    "command",
+];
+/// Lists that select data. For those marked `true`, an empty list selects everything.
+const SELECTIONS: [(&str, bool); 8] = [
+    ("roots", false),
+    ("files", false),
+    ("remotes", false),
+    ("databases", true),
+    ("tables", true),
+    ("namespaces", true),
+    ("resources", true),
+    ("units", true),
+];
+/// Settings that protect data, with what happens when they are removed or disabled.
+const FEATURES: [(&str, &str); 7] = [
+    (
+        "cross_mounts",
+        "mounted file systems below the roots are no longer backed up",
+    ),
+    ("on_change", "changes no longer start a backup"),
+    ("continuous", "writes between backups are no longer recoverable"),
+    (
+        "streaming",
+        "WAL is no longer streamed; only archive_command, if it is set, protects new commits",
+    ),
+    (
+        "globals",
+        "roles and tablespace definitions are no longer backed up",
+    ),
+    ("journald", "the systemd journal is no longer recorded"),
+    ("olddir", "rotated files in `olddir` are no longer read"),
+];
+/// Settings that choose the server, or a part of its data.
+const SCOPES: [&str; 5] = ["cluster", "instance", "selector", "content", "cluster_resources"];
+
+/// How to release the commits that wait for an agent.
+pub(crate) const RELEASE_COMMITS: &str =
+    "remove the agent from synchronous_standby_names and reload the server";
+
+/// What a source backs up.
+#[derive(Clone, Copy)]
+pub(crate) struct Coverage<'a> {
+    pub(crate) kind: &'a str,
+    pub(crate) settings: &'a Value,
+}
+
+impl<'a> Coverage<'a> {
+    /// Reads a source document in its stored form.
+    pub(crate) fn of(document: &'a Value) -> Option<Self> {
+        KINDS.into_iter().find_map(|kind| {
+            let settings = document.get(kind)?;
+            Some(Self { kind, settings })
+        })
+    }
+
+    pub(crate) fn is_synchronous(self) -> bool {
+        self.settings["streaming"] == "sync"
+    }
+
+    pub(crate) fn members(self) -> Vec<&'a str> {
+        list(&self.settings["members"])
+    }
+}
+
+/// The losses when a source's settings change from `old` to `new`.
+pub(crate) fn of_source(old: Coverage<'_>, new: Coverage<'_>) -> Vec<String> {
+    let mut effects = Vec::new();
+    let members = missing(&old.members(), &new.members());
+    let changes_server = old.settings["cluster"] != new.settings["cluster"];
+    if old.is_synchronous() && (!new.is_synchronous() || changes_server || members.is_some()) {
+        effects.push(format!(
+            "if the server still waits for an agent that stops streaming synchronously, ALL ITS COMMITS ARE \
+             BLOCKED or delayed; {RELEASE_COMMITS}"
+        ));
+    }
+    if old.kind != new.kind {
+        effects.push(format!(
+            "its kind changes from {} to {}, so the data that it protects now is no longer backed up",
+            old.kind, new.kind
+        ));
+        return effects;
+    }
+    if old.is_synchronous() && new.settings["streaming"] == "async" {
+        effects.push("the latest commits can be lost with the host".into());
+    }
+    effects.extend(
+        members.map(|names| format!("these members no longer back it up or archive its WAL: {names}")),
+    );
+    narrowed(old.settings, new.settings, &mut effects);
+    if old.settings["journald"].is_object() && new.settings["journald"].is_object() {
+        narrowed(&old.settings["journald"], &new.settings["journald"], &mut effects);
+    }
+    effects
+}
+
+fn narrowed(old: &Value, new: &Value, effects: &mut Vec<String>) {
+    for (key, empty_means_all) in SELECTIONS {
+        let (before, after) = (list(&old[key]), list(&new[key]));
+        if empty_means_all && before.is_empty() && !after.is_empty() {
+            effects.push(format!(
+                "only these {key} are still backed up: {}",
+                after.join(", ")
+            ));
+        } else if !(empty_means_all && after.is_empty()) {
+            effects.extend(
+                missing(&before, &after).map(|names| format!("these {key} are no longer selected: {names}")),
+            );
+        }
+    }
+    let keys = old
+        .as_object()
+        .into_iter()
+        .chain(new.as_object())
+        .flat_map(|map| map.keys());
+    for key in keys
+        .filter(|key| key.starts_with("exclude"))
+        .collect::<std::collections::BTreeSet<_>>()
+    {
+        // A pattern with `!` includes paths again, so removing it excludes them.
+        let (before, after) = (list(&old[key]), list(&new[key]));
+        let added = after
+            .iter()
+            .filter(|item| !item.starts_with('!') && !before.contains(item));
+        let removed = before
+            .iter()
+            .filter(|item| item.starts_with('!') && !after.contains(item));
+        let names: Vec<&str> = added.copied().chain(removed.map(|item| &item[1..])).collect();
+        if !names.is_empty() {
+            effects.push(format!("`{key}` now omits {}", names.join(", ")));
+        }
+    }
+    let is_set = |value: &Value| !(value.is_null() || *value == false || *value == "");
+    for (key, effect) in FEATURES {
+        if is_set(&old[key]) && !is_set(&new[key]) {
+            effects.push(effect.into());
+        }
+    }
+    for key in SCOPES.into_iter().filter(|key| old[key] != new[key]) {
+        let is_widened = new[key] == "all" || (key == "selector" && new[key].is_null());
+        if !is_widened {
+            let shown = |value: &Value| value.as_str().unwrap_or("the default").to_owned();
+            effects.push(format!(
+                "`{key}` changes from {} to {}, so data that it protects now may no longer be backed up",
+                shown(&old[key]),
+                shown(&new[key])
+            ));
+        }
+    }
+}
+
+/// The losses when policy `new` replaces `old`. `None` stands for no policy.
+pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<String> {
+    let mut effects = Vec::new();
+    let starts_backups = |policy: &Policy| policy.is_scheduled() || policy.run_after.is_some();
+    match (
+        old.filter(|old| starts_backups(old)),
+        new.filter(|new| starts_backups(new)),
+    ) {
+        (Some(_), None) => effects.push("backups are no longer scheduled".into()),
+        (Some(old), Some(new)) if !keeps_schedule(new, old) => {
+            effects.push("the schedule changes, so backups may be less frequent".into());
+        }
+        _ => {}
+    }
+    let sites = |policy: Option<&Policy>| policy.map(|policy| policy.sites.clone()).unwrap_or_default();
+    let (before, after) = (sites(old), sites(new));
+    let dropped: Vec<&str> = before
+        .iter()
+        .filter(|site| !after.contains(site))
+        .map(Name::as_str)
+        .collect();
+    if !dropped.is_empty() {
+        effects.push(format!(
+            "these sites no longer receive copies: {}",
+            dropped.join(", ")
+        ));
+    }
+    // Sites have their own sentence.
+    let mut local = old.cloned();
+    local.iter_mut().for_each(|policy| policy.sites.clear());
+    if !retains_as_much(new, local.as_ref()) {
+        effects.push("retention may delete snapshots or WAL that are retained now".into());
+    }
+    if old.is_some_and(|old| old.test_restore.is_some()) && new.is_none_or(|new| new.test_restore.is_none()) {
+        effects.push("test restores are no longer scheduled".into());
+    }
+    effects
+}
+
+/// The losses when the document of a group or a store changes.
+pub(crate) fn of_group_or_store(old: &Value, new: &Value) -> Vec<String> {
+    let members = missing(&list(&old["members"]), &list(&new["members"]));
+    let mut effects = Vec::from_iter(members.map(|names| format!("its runs no longer back up {names}")));
+    if old["location"] != new["location"] {
+        effects.push("the copies at its present location are no longer used or updated".into());
+    }
+    if old["site"] != new["site"] {
+        effects.push("it no longer holds copies for its present site".into());
+    }
+    if old["object_lock"] == true && new["object_lock"] != true {
+        effects.push("new copies are no longer locked".into());
+    } else if old["lock_for"].is_string() && old["lock_for"] != new["lock_for"] {
+        effects.push("the period for which new copies are locked changes".into());
+    }
+    effects
+}
+
+fn list(value: &Value) -> Vec<&str> {
+    value
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .collect()
+}
+
+/// The items of `old` that `new` lacks, if any.
+fn missing(old: &[&str], new: &[&str]) -> Option<String> {
+    let lost: Vec<&str> = old.iter().filter(|item| !new.contains(item)).copied().collect();
+    (!lost.is_empty()).then(|| lost.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::document::{Document, parse};
+
+    fn effects(old: &str, new: &str) -> String {
+        let [old, new] = [old, new].map(|settings| {
+            let Document::Source(source) = parse(&format!("kind: Source\nname: h/a\n{settings}"))
+                .unwrap()
+                .remove(0)
+            else {
+                panic!("a source was written");
+            };
+            serde_json::from_str::<Value>(&source.to_json().unwrap()).unwrap()
+        });
+        of_source(Coverage::of(&old).unwrap(), Coverage::of(&new).unwrap()).join("\n")
+    }
+
+    #[test]
+    fn a_reduction_is_stated_for_every_kind_and_its_reverse_is_not() {
+        for (old, new, expected) in [
+            (
+                "files: {roots: [/a, /b]}",
+                "files: {roots: [/a]}",
+                "no longer selected: /b",
+            ),
+            (
+                "files: {roots: [/a]}",
+                "files: {roots: [/a], exclude: [x]}",
+                "omits x",
+            ),
+            (
+                "files: {roots: [/a], exclude: [x*, '!xy']}",
+                "files: {roots: [/a], exclude: [x*]}",
+                "omits xy",
+            ),
+            (
+                "files: {roots: [/a], cross_mounts: true}",
+                "files: {roots: [/a]}",
+                "mounted",
+            ),
+            (
+                "postgres: {streaming: sync}",
+                "postgres: {}",
+                "COMMITS ARE BLOCKED",
+            ),
+            (
+                "postgres: {streaming: sync}",
+                "postgres: {streaming: async}",
+                "can be lost",
+            ),
+            ("postgres: {members: [b]}", "postgres: {}", "WAL: b"),
+            ("redis: {continuous: true}", "redis: {}", "between backups"),
+            (
+                "postgres_dump: {}",
+                "postgres_dump: {databases: [a]}",
+                "only these databases",
+            ),
+            (
+                "postgres_dump: {}",
+                "postgres_dump: {exclude_tables: [t]}",
+                "omits t",
+            ),
+            ("postgres_dump: {}", "postgres_dump: {globals: false}", "roles"),
+            (
+                "postgres_dump: {}",
+                "postgres_dump: {content: schema}",
+                "`content`",
+            ),
+            (
+                "git: {remotes: [a, b]}",
+                "git: {remotes: [b]}",
+                "no longer selected: a",
+            ),
+            ("kubernetes: {}", "kubernetes: {selector: a=b}", "`selector`"),
+            (
+                "logs: {files: [/a], journald: {}}",
+                "logs: {files: [/a]}",
+                "journal",
+            ),
+            (
+                "logs: {journald: {}}",
+                "logs: {journald: {units: [a.service]}}",
+                "only these units",
+            ),
+        ] {
+            let stated = effects(old, new);
+            assert!(stated.contains(expected), "{old} to {new}: {stated}");
+            assert_eq!(effects(new, old), "", "{new} to {old}");
+        }
+    }
+}
