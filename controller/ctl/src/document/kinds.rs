@@ -153,6 +153,7 @@ pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
     mistakes::refuse_tags(text)?;
     let listed = listed_documents(text)?;
     let text = listed.as_deref().unwrap_or(text);
+    mistakes::refuse_empty_keys(text)?;
     let mut documents: Vec<Document> = Vec::new();
     for document in read(text) {
         let document = document.map_err(|error| mistakes::explain(text, &error))?;

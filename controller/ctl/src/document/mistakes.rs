@@ -81,6 +81,43 @@ fn line_with(text: &str, begin: char) -> Option<usize> {
     text.lines().position(has_it).map(|line| line + 1)
 }
 
+/// Refuses keys of a source that ask for protection but have no value, because they would be ignored.
+pub(super) fn refuse_empty_keys(text: &str) -> Result<()> {
+    let parts = serde_norway::Deserializer::from_str(text).map_while(|part| Value::deserialize(part).ok());
+    for document in parts.filter(|document| document["kind"].as_str() == Some("Source")) {
+        for level in [&document, &document["spec"]] {
+            let kinds = SOURCE_KINDS.map(|(key, example)| (level, key, example));
+            let settings = [
+                (&level["postgres"], "streaming", "async"),
+                (&level["files"], "on_change", "10s"),
+            ];
+            for (parent, key, example) in kinds.into_iter().chain(settings) {
+                if parent.get(key).is_some_and(Value::is_null) {
+                    let name = document["name"].as_str().unwrap_or_default().escape_debug();
+                    return Err(
+                        invalid(format!("source {name}: `{key}` has no value")).with_hint(format!(
+                            "write, for example, `{key}: {example}`, or remove the key"
+                        )),
+                    );
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The source kinds, each with its shortest settings.
+const SOURCE_KINDS: [(&str, &str); 8] = [
+    ("files", "{roots: [/srv]}"),
+    ("command", "{}"),
+    ("postgres", "{}"),
+    ("postgres_dump", "{}"),
+    ("redis", "{}"),
+    ("git", "{roots: [/srv/git]}"),
+    ("kubernetes", "{}"),
+    ("logs", "{journald: {}}"),
+];
+
 fn has_tag(value: &Value) -> bool {
     match value {
         Value::Tagged(_) => true,
