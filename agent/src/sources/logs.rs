@@ -4,6 +4,7 @@ mod check;
 mod decoder;
 mod disk;
 mod follower;
+mod journal_files;
 mod journald;
 mod scan;
 
@@ -43,8 +44,10 @@ impl SourceKind for Logs {
     async fn check(&self, context: &JobContext, _: &SourceRef) -> Result<Vec<CheckFinding>> {
         let scanner = scan::Scanner::new(&self.0, &context.config, context.state.dir());
         let mut findings = blocking(move || Ok(check::files(&scanner))).await?;
-        if self.0.journald.is_some() {
-            findings.extend(check::journal(&context.config.journald).await);
+        if let Some(settings) = self.0.journald.clone() {
+            let config = context.config.journald.clone();
+            findings.extend(check::journal(&settings, &config).await);
+            findings.extend(blocking(move || Ok(check::namespaces(&settings, &config))).await?);
         }
         Ok(findings)
     }

@@ -54,7 +54,7 @@ pub enum GapReason {
     Damaged = 4,
     /// A deleted or moved file was closed while a program still wrote to it.
     Abandoned = 5,
-    /// The systemd journal no longer has the last entry that was read.
+    /// Entries of the systemd journal were deleted before they were read, or arrived out of order.
     Vacuumed = 6,
     /// A field of a journal entry was shortened or omitted.
     Oversized = 7,
@@ -106,7 +106,9 @@ impl GapReason {
             Self::Unsupported => "a rotated file could not be read, because only gzip and zstd are supported",
             Self::Damaged => "a compressed file could not be decoded",
             Self::Abandoned => "a program kept writing to a file that had been deleted or moved away",
-            Self::Vacuumed => "the journal no longer has the last entry that was read",
+            Self::Vacuumed => {
+                "journal entries were deleted before they were read, or arrived after newer entries of another host"
+            }
             Self::Unreachable => "the directory has disappeared, possibly with unread lines",
             Self::Oversized => "an entry was too large and was shortened",
         }

@@ -37,7 +37,10 @@ pub struct Settings {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub olddir: Option<String>,
     /// Follow the systemd journal.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "default_if_empty"
+    )]
     pub journald: Option<JournaldSettings>,
 }
 
@@ -48,6 +51,9 @@ pub struct JournaldSettings {
     /// Names or patterns of units. Without any, every entry is stored.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub units: Vec<String>,
+    /// The journal namespace. Without it, the default namespace is stored and any others cause a warning.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
 }
 
 impl Settings {
@@ -84,6 +90,16 @@ impl Settings {
                 }
             }
         }
+        let is_name = |name: &&str| {
+            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
+            (1..=TEXT_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+        };
+        let namespace = self.journald.as_ref().and_then(JournaldSettings::other_namespace);
+        if let Some(name) = namespace.filter(|name| !is_name(name)) {
+            return Err(format!(
+                "`namespace`: {name:?} is not the name of one journal namespace"
+            ));
+        }
         let is_invalid = |pattern: &&String| !pattern.starts_with('/') || pattern.ends_with('/');
         match self.files.iter().find(is_invalid) {
             Some(pattern) => Err(format!(
@@ -95,6 +111,12 @@ impl Settings {
 }
 
 impl JournaldSettings {
+    /// The namespace to follow, unless it is the default one.
+    #[must_use]
+    pub fn other_namespace(&self) -> Option<&str> {
+        self.namespace.as_deref().filter(|name| *name != "default")
+    }
+
     /// The units as patterns. As for `journalctl --unit`, a name without a unit type is a service.
     #[must_use]
     pub fn patterns(&self) -> Vec<String> {
@@ -111,6 +133,13 @@ impl JournaldSettings {
         });
         patterns.collect()
     }
+}
+
+/// `journald:` with nothing below it means `journald: {}`.
+fn default_if_empty<'de, D: serde::Deserializer<'de>>(
+    input: D,
+) -> Result<Option<JournaldSettings>, D::Error> {
+    Ok(Some(Option::deserialize(input)?.unwrap_or_default()))
 }
 
 fn has_unescaped_bracket(pattern: &str) -> bool {

@@ -5,6 +5,8 @@ use crate::{
     event::{Event, FormatError, GapReason},
     file::{File, Files, Listing, ReadError, Role},
     matching::{Matcher, Memory},
+    padding::{ContentEnds, Unpadded},
+    sequences::{Continuity, JournalHeader, Sequences},
 };
 use serde_bytes::{ByteBuf, Bytes};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -76,7 +78,11 @@ struct Log {
 pub struct Tracker {
     /// The cursor of the last entry that was read from the systemd journal.
     pub journal_cursor: Option<String>,
+    sequences: Sequences,
+    /// The next entry of the journal must be the one at `journal_cursor`.
+    is_journal_resuming: bool,
     logs: BTreeMap<Vec<u8>, Log>,
+    content_ends: ContentEnds,
     /// When the stored cursor was last known to be current.
     resumed_from: u64,
     /// The log at which the next round starts to read.
@@ -90,11 +96,23 @@ impl Tracker {
     /// If the cursor cannot be read.
     pub fn resume(cursor: &[u8], time: u64) -> Result<Self, FormatError> {
         let invalid = FormatError("position of the log source");
-        let (journal_cursor, logs): (Option<String>, Vec<(ByteBuf, Vec<Entry>)>) = match cursor.split_first()
-        {
-            None => (None, Vec::new()),
-            Some((&CURSOR_VERSION, rest)) => rmp_serde::from_slice(rest).map_err(|_| invalid)?,
+        let mut rest = match cursor.split_first() {
+            None => {
+                return Ok(Self {
+                    resumed_from: time,
+                    ..Self::default()
+                });
+            }
+            Some((&CURSOR_VERSION, rest)) => rest,
             Some(_) => return Err(invalid),
+        };
+        // Decoding from a slice checks lengths before it allocates. The second pass only finds where the value ends.
+        let (journal_cursor, logs): (Option<String>, Vec<(ByteBuf, Vec<Entry>)>) =
+            rmp_serde::from_slice(rest).map_err(|_| invalid)?;
+        rmp_serde::from_read::<_, serde::de::IgnoredAny>(&mut rest).map_err(|_| invalid)?;
+        let sequences = match rest {
+            [] => Sequences::default(),
+            rest => rmp_serde::from_slice(rest).map_err(|_| invalid)?,
         };
         let logs = logs.into_iter().map(|(name, entries)| {
             let log = Log {
@@ -107,7 +125,8 @@ impl Tracker {
             journal_cursor,
             logs: logs.collect(),
             resumed_from: time,
-            next: Vec::new(),
+            sequences,
+            ..Self::default()
         })
     }
 
@@ -123,7 +142,49 @@ impl Tracker {
         let mut cursor = vec![CURSOR_VERSION];
         rmp_serde::encode::write(&mut cursor, &(&self.journal_cursor, logs.collect::<Vec<_>>()))
             .map_err(|_| FormatError("position of the log source"))?;
+        // Versions that do not know the sequences ignore whatever follows the first value.
+        if !self.sequences.is_empty() {
+            rmp_serde::encode::write(&mut cursor, &self.sequences)
+                .map_err(|_| FormatError("position of the log source"))?;
+        }
         Ok(cursor)
+    }
+
+    /// Returns the cursor at which `journalctl` must be started. `headers` are those of other hosts' journal files.
+    pub fn resume_journal(&mut self, headers: &[JournalHeader]) -> Option<String> {
+        if self.sequences.is_empty() {
+            // An earlier version stored no sequences, so everything before its cursor counts as read.
+            self.skip_late_entries(headers);
+        }
+        self.is_journal_resuming = self.journal_cursor.is_some();
+        self.journal_cursor.clone()
+    }
+
+    /// Whether the headers must be read again before this cursor is passed to [`Self::advance_journal`].
+    #[must_use]
+    pub fn needs_journal_headers(&self, cursor: &str) -> bool {
+        self.sequences.needs_headers(cursor)
+    }
+
+    /// Moves to the next entry that `journalctl` has delivered.
+    pub fn advance_journal(&mut self, cursor: String, headers: &[JournalHeader]) -> Continuity {
+        let is_resuming = std::mem::take(&mut self.is_journal_resuming);
+        let has_skipped = self.sequences.advance(&cursor, headers);
+        if is_resuming && self.journal_cursor.as_ref() == Some(&cursor) {
+            return Continuity::Repeated;
+        }
+        self.journal_cursor = Some(cursor);
+        if is_resuming || has_skipped {
+            Continuity::AfterGap
+        } else {
+            Continuity::Next
+        }
+    }
+
+    /// Returns whether these files have new entries that `journalctl` will not deliver, because it has passed their time.
+    pub fn skip_late_entries(&mut self, headers: &[JournalHeader]) -> bool {
+        let cursor = self.journal_cursor.as_deref();
+        cursor.is_some_and(|cursor| self.sequences.skip_late(cursor, headers))
     }
 
     /// The number of logs that are followed.
@@ -145,6 +206,25 @@ impl Tracker {
 
     /// Matches the listed files with the known positions, and adds what is new to `round`.
     pub fn advance(&mut self, files: &mut dyn Files, listing: &Listing, now: u64, round: &mut Round) {
+        let mut ends = std::mem::take(&mut self.content_ends);
+        let (listing, changed) = ends.measure(files, listing, now);
+        let mut files = Unpadded {
+            files,
+            ends: &mut ends,
+        };
+        self.advance_measured(&mut files, &listing, &changed, now, round);
+        self.content_ends = ends;
+    }
+
+    /// The logs in `changed` wait for the next listing.
+    fn advance_measured(
+        &mut self,
+        files: &mut dyn Files,
+        listing: &Listing,
+        changed: &[Vec<u8>],
+        now: u64,
+        round: &mut Round,
+    ) {
         self.follow_renames(files, listing);
         let names: BTreeSet<Vec<u8>> = self.logs.keys().chain(listing.logs.keys()).cloned().collect();
         let mut readable = Vec::new();
@@ -166,7 +246,7 @@ impl Tracker {
                     ));
                 }
             }
-            if listing.skipped.iter().any(|dir| name.starts_with(dir)) {
+            if changed.contains(&name) || listing.skipped.iter().any(|dir| name.starts_with(dir)) {
                 continue;
             }
             let listed = listing.logs.get(&name).map_or(&[][..], Vec::as_slice);

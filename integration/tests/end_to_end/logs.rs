@@ -1,5 +1,6 @@
 //! Log sources: time ranges, unusual files, gaps, restores and recovery.
 
+mod histories;
 mod journald;
 mod model;
 mod rotation;
@@ -159,6 +160,31 @@ fn numbered_logs_stay_separate_and_missing_files_are_reported() {
         wait_for(&cluster, "--file worker.log", "main\nunread").text(),
         "main\nunread\n"
     );
+}
+
+#[test]
+fn lines_that_replace_the_padding_of_a_preallocated_file_are_stored_once() {
+    let (mut cluster, dir) = start("");
+    let mut file = fs::File::create(dir.join("app.log")).unwrap();
+    file.set_len(1 << 20).unwrap();
+    file.write_all(b"first\n").unwrap();
+    let utf16 = b"w\0i\0d\0e\0\n\0";
+    append(&dir.join("wide.log"), utf16);
+    apply(&cluster, &format!("files: ['{}/*.log']", dir.display()));
+    wait_for(&cluster, "", "first");
+    file.write_all(b"second\n").unwrap();
+    wait_for(&cluster, "", "second");
+
+    cluster.kill_agent(AGENT);
+    file.write_all(b"third\n").unwrap();
+    shell(
+        &dir,
+        "mv app.log app.log.1; gzip app.log.1; echo fourth >app.log; truncate -s 1M app.log",
+    );
+    cluster.start_agent(AGENT, None);
+    let stored = wait_for(&cluster, "--file app.log", "fourth").ok();
+    assert_eq!(stored.text(), "first\nsecond\nthird\nfourth\n");
+    assert_eq!(wait_for(&cluster, "--file wide.log", "\n\0").stdout, utf16);
 }
 
 #[test]

@@ -1,10 +1,11 @@
 //! `holdfastctl check` for log sources.
 
 use super::{
+    journal_files::JournalFiles,
     journald::{JournaldConfig, NOT_ALLOWED, STDERR_MAX},
     scan::{Scanner, is_missing},
 };
-use holdfast_logs::{Encoding, FILES_MAX};
+use holdfast_logs::{Encoding, FILES_MAX, JournaldSettings};
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::shown;
 use std::time::Duration;
@@ -53,7 +54,12 @@ pub(super) fn files(scanner: &Scanner) -> Vec<CheckFinding> {
     findings
 }
 
-pub(super) async fn journal(config: &JournaldConfig) -> Option<CheckFinding> {
+pub(super) fn namespaces(settings: &JournaldSettings, config: &JournaldConfig) -> Option<CheckFinding> {
+    let (why, fix) = JournalFiles::find(settings, config).omitted_namespaces()?;
+    Some(finding("journald", why, fix))
+}
+
+pub(super) async fn journal(settings: &JournaldSettings, config: &JournaldConfig) -> Option<CheckFinding> {
     if !config.allow {
         return Some(finding(
             "journald",
@@ -61,7 +67,10 @@ pub(super) async fn journal(config: &JournaldConfig) -> Option<CheckFinding> {
             "[journald]\nallow = true",
         ));
     }
-    let mut command = tokio::process::Command::from(config.command());
+    let mut command = match config.command(settings) {
+        Ok(command) => tokio::process::Command::from(command),
+        Err(why) => return Some(finding("journald", why.into(), "remove one of the two settings")),
+    };
     command
         .args(["--lines=1", "--output-fields=PRIORITY"])
         .kill_on_drop(true);

@@ -121,11 +121,9 @@ impl Session<'_> {
                 };
             let mut is_behind = round.has_more;
             if let Some(journal) = &mut self.journal {
-                let entries = journal
-                    .collect(&mut tracker.journal_cursor, journal_read_at, deadline)
-                    .await;
+                let entries = journal.collect(&mut tracker, journal_read_at, deadline).await;
                 problems.extend(journal.problem.clone());
-                warnings.extend(journal.warning());
+                warnings.extend(journal.warnings());
                 if !entries.record.is_empty() {
                     journal_read_at = now;
                 }

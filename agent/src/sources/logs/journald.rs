@@ -1,7 +1,8 @@
 //! Follows the systemd journal through `journalctl`.
 
+use super::{super::writer::blocking, journal_files::JournalFiles};
 use holdfast_logs::{
-    Event, GapReason, JournaldSettings, Round,
+    Continuity, Event, GapReason, JournaldSettings, Round, Tracker,
     journald::{self, Entry},
 };
 use holdfast_restore::logs::PathFilter;
@@ -29,6 +30,8 @@ const CURSOR_MAX: usize = 1024;
 pub(super) const STDERR_MAX: usize = 500;
 /// The pause before `journalctl` is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
+/// How often the journal's directories are checked for late entries and namespaces.
+const INSPECT_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) const NOT_ALLOWED: &str = "reading the systemd journal is not allowed on this host; set `allow = true` under [journald] in agent.toml";
 
@@ -44,26 +47,36 @@ pub struct JournaldConfig {
 
 impl JournaldConfig {
     /// A `journalctl` command that exports every entry.
-    pub(super) fn command(&self) -> Command {
+    pub(super) fn command(&self, settings: &JournaldSettings) -> Result<Command, &'static str> {
         let mut command = Command::new("journalctl");
         command
             .env_clear()
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         // Without --merge, --follow shows only the current boot.
         command.args(["--output=export", "--all", "--merge", "--no-pager"]);
-        if let Some(directory) = &self.directory {
-            command.arg("--directory").arg(directory);
-        }
+        match (&self.directory, settings.other_namespace()) {
+            (Some(_), Some(_)) => {
+                return Err(
+                    "`namespace` cannot be used together with `directory` under [journald] in agent.toml",
+                );
+            }
+            (Some(directory), None) => command.arg("--directory").arg(directory),
+            (None, Some(namespace)) => command.arg(format!("--namespace={namespace}")),
+            (None, None) => &mut command,
+        };
         command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        command
+        Ok(command)
     }
 }
 
 pub(super) struct Journal {
+    settings: JournaldSettings,
     config: JournaldConfig,
+    files: JournalFiles,
+    inspect_at: Instant,
     /// Units are filtered here, so that the cursor keeps moving while the selected units are silent.
     units: PathFilter,
     process: Option<Process>,
@@ -76,7 +89,10 @@ impl Journal {
     pub fn new(settings: &JournaldSettings, config: &JournaldConfig) -> Self {
         let patterns = settings.patterns();
         Self {
+            settings: settings.clone(),
             config: config.clone(),
+            files: JournalFiles::default(),
+            inspect_at: Instant::now(),
             units: PathFilter::new(patterns.iter().map(String::as_bytes)),
             process: None,
             restart_at: Instant::now(),
@@ -84,10 +100,17 @@ impl Journal {
         }
     }
 
-    /// What `journalctl` has printed on standard error, such as a lack of permissions.
-    pub fn warning(&self) -> Option<String> {
-        let text = self.process.as_ref()?.stderr.lock().clone();
-        (!text.is_empty()).then(|| format!("journalctl: {text}"))
+    /// Omitted namespaces, and what `journalctl` has printed on standard error, such as a lack of permissions.
+    pub fn warnings(&self) -> impl Iterator<Item = String> + use<> {
+        let text = self.process.as_ref().map(|process| process.stderr.lock().clone());
+        let printed = text
+            .filter(|text| !text.is_empty())
+            .map(|text| format!("journalctl: {text}"));
+        let omitted = self
+            .files
+            .omitted_namespaces()
+            .map(|(why, fix)| format!("{why}; {fix}"));
+        printed.into_iter().chain(omitted)
     }
 
     /// Stops `journalctl`, which keeps deleted journal files open while its output is not read.
@@ -98,19 +121,23 @@ impl Journal {
     /// Collects entries until the deadline or until the record is full, and advances the cursor past them.
     ///
     /// `since` is when the journal was last read.
-    pub async fn collect(&mut self, cursor: &mut Option<String>, since: u64, deadline: Instant) -> Round {
+    pub async fn collect(&mut self, tracker: &mut Tracker, since: u64, deadline: Instant) -> Round {
         let mut round = Round::default();
+        let is_inspected = Instant::now() >= self.inspect_at;
+        if is_inspected {
+            self.inspect().await;
+        }
         if self.process.is_none() && Instant::now() >= self.restart_at {
-            let started = if self.config.allow {
-                Process::start(&self.config, cursor.clone())
-                    .map_err(|error| format!("cannot run journalctl: {error}"))
-            } else {
-                Err(NOT_ALLOWED.to_owned())
-            };
-            match started {
+            match self.start(tracker) {
                 Ok(process) => self.process = Some(process),
                 Err(problem) => self.fail(problem),
             }
+        }
+        // One gap covers everything that is skipped in a round.
+        let mut has_gap =
+            is_inspected && self.process.is_some() && tracker.skip_late_entries(&self.files.headers);
+        if has_gap {
+            round.add_gap(journald::NAME, GapReason::Vacuumed, since);
         }
         while let Some(process) = &mut self.process {
             let Ok(received) = timeout_at(deadline, process.entries.recv()).await else {
@@ -129,12 +156,18 @@ impl Journal {
                 break;
             };
             self.problem = None;
-            match process.first.take() {
-                Some(first) if first == next => continue,
-                Some(_) => round.add_gap(journald::NAME, GapReason::Vacuumed, since),
-                None => {}
+            let is_backlogged = !process.entries.is_empty();
+            if tracker.needs_journal_headers(&next) {
+                self.inspect().await;
             }
-            *cursor = Some(next);
+            match tracker.advance_journal(next, &self.files.headers) {
+                Continuity::Repeated => continue,
+                Continuity::AfterGap if !has_gap => {
+                    round.add_gap(journald::NAME, GapReason::Vacuumed, since);
+                    has_gap = true;
+                }
+                Continuity::AfterGap | Continuity::Next => {}
+            }
             if self.units.is_empty() || journald::units(&entry.bytes).any(|unit| self.units.matches(unit)) {
                 Event::Journal(&entry.bytes).encode(&mut round.record);
                 if entry.is_shortened {
@@ -142,12 +175,29 @@ impl Journal {
                 }
             }
             if round.record.len() >= RECORD_LEN || Instant::now() >= deadline {
-                round.has_more = !process.entries.is_empty() || round.record.len() >= RECORD_LEN;
+                round.has_more = is_backlogged || round.record.len() >= RECORD_LEN;
                 return round;
             }
         }
         sleep_until(deadline).await;
         round
+    }
+
+    fn start(&self, tracker: &mut Tracker) -> Result<Process, String> {
+        if !self.config.allow {
+            return Err(NOT_ALLOWED.to_owned());
+        }
+        let command = self.config.command(&self.settings)?;
+        Process::start(command, tracker.resume_journal(&self.files.headers))
+            .map_err(|error| format!("cannot run journalctl: {error}"))
+    }
+
+    async fn inspect(&mut self) {
+        let (settings, config) = (self.settings.clone(), self.config.clone());
+        if let Ok(files) = blocking(move || Ok(JournalFiles::find(&settings, &config))).await {
+            self.files = files;
+        }
+        self.inspect_at = Instant::now() + INSPECT_INTERVAL;
     }
 
     fn fail(&mut self, problem: String) {
@@ -168,22 +218,18 @@ struct Process {
     started: Instant,
     entries: mpsc::Receiver<Entry>,
     stderr: Arc<Mutex<String>>,
-    /// The entry at which it was started. If another one comes first, entries were deleted.
-    first: Option<String>,
 }
 
 impl Process {
-    fn start(config: &JournaldConfig, cursor: Option<String>) -> io::Result<Self> {
-        let mut command = config.command();
+    fn start(mut command: Command, cursor: Option<String>) -> io::Result<Self> {
         command.args(["--follow", "--no-tail"]);
-        command.args(cursor.as_ref().map(|cursor| format!("--cursor={cursor}")));
+        command.args(cursor.map(|cursor| format!("--cursor={cursor}")));
         let (sender, entries) = mpsc::channel(QUEUE_LEN);
         let mut process = Self {
             child: command.spawn()?,
             started: Instant::now(),
             entries,
             stderr: Arc::default(),
-            first: cursor,
         };
         let (Some(stdout), Some(mut stderr)) = (process.child.stdout.take(), process.child.stderr.take())
         else {

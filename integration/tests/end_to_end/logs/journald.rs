@@ -1,6 +1,7 @@
 //! The real `journalctl` reads a private journal directory.
 
 use super::{AGENT, apply, json_lines, logs, shell, start, wait_for};
+use holdfast_integration::wait;
 use std::{fs, ops::Range, path::Path};
 
 const REMOTE: &str = "/lib/systemd/systemd-journal-remote";
@@ -54,6 +55,46 @@ fn entries_are_stored_once_across_boots_and_deleted_ones_are_a_gap() {
     let output = wait_for(&cluster, "", "number 69").expect_code(3);
     assert!(output.stderr.contains("gap: journald"), "{output:?}");
     assert_eq!(output.text().matches("number 60").count(), 1);
+}
+
+#[test]
+fn late_entries_are_a_gap_and_omitted_namespaces_are_reported() {
+    if !Path::new(REMOTE).exists() {
+        return println!("skipped: the journald test needs {REMOTE}");
+    }
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path();
+    let write = |host: u8, time: u64| {
+        let entry = format!(
+            "__REALTIME_TIMESTAMP=1700000000000{time:03}\n__MONOTONIC_TIMESTAMP={time}\n_BOOT_ID={}\nMESSAGE=at {time}\n\n",
+            host.to_string().repeat(32)
+        );
+        fs::write(dir.join("export"), entry).unwrap();
+        shell(dir, &format!("{REMOTE} --output=remote-{host}.journal - <export"));
+    };
+    let (cluster, _) = start(&format!("[journald]\nallow = true\ndirectory = {dir:?}"));
+    write(1, 10);
+    write(2, 20);
+    write(1, 50);
+    // A key without a value selects the whole journal.
+    apply(&cluster, "journald: ");
+    let _ = wait_for(&cluster, "", "at 50").ok();
+    // No later entry of that host reveals the omission.
+    write(2, 30);
+    let _ = wait_for(&cluster, "", "gap: journald").expect_code(3);
+
+    fs::create_dir(dir.join(format!("{:032}.shop", 1))).unwrap();
+    let findings = cluster.ctl(["check", super::SOURCE]).expect_code(4).text();
+    assert!(findings.contains("namespaces [\"shop\"]"), "{findings}");
+    wait::until("the namespace in the status", || {
+        cluster
+            .ctl(["status"])
+            .text()
+            .contains("namespaces")
+            .then_some(())
+    });
+    apply(&cluster, "journald: {namespace: default}");
+    let _ = cluster.ctl(["check", super::SOURCE]).ok();
 }
 
 /// Adds a journal file with its own boot ID. Every third entry belongs to a unit that is not selected.

@@ -1,0 +1,102 @@
+//! Finds the journal files that `journalctl` merges with the host's own, and the namespaces that it omits.
+
+use super::journald::JournaldConfig;
+use holdfast_logs::{JournalHeader, JournaldSettings};
+use rustix::fs::{Mode, OFlags};
+use std::{
+    cmp::Reverse,
+    collections::BTreeSet,
+    fs::{self, DirEntry},
+    io::Read as _,
+    path::{Path, PathBuf},
+};
+
+const SYSTEM_DIRS: [&str; 2] = ["/run/log/journal", "/var/log/journal"];
+const REMOTE_DIR: &str = "/var/log/journal/remote";
+/// Most names that are read of one directory. `journalctl` opens at most 7,168 files.
+const ENTRIES_MAX: usize = 8192;
+/// The number of recently modified files whose headers are read.
+const HEADERS_MAX: usize = 256;
+/// Most namespaces that a warning names.
+const NAMES_MAX: usize = 8;
+
+#[derive(Default)]
+pub(super) struct JournalFiles {
+    /// Of files whose entries may arrive late.
+    pub headers: Vec<JournalHeader>,
+    /// Namespaces that exist although the source does not say which one it wants.
+    namespaces: BTreeSet<String>,
+}
+
+impl JournalFiles {
+    /// Blocks. Unreadable files are skipped, since `journalctl` reports them.
+    pub fn find(settings: &JournaldSettings, config: &JournaldConfig) -> Self {
+        let mut found = Self::default();
+        if !config.allow || settings.other_namespace().is_some() {
+            return found;
+        }
+        let (roots, mut dirs, own_id): (Vec<PathBuf>, Vec<PathBuf>, String) = match &config.directory {
+            Some(dir) => (vec![dir.clone()], vec![dir.clone()], String::new()),
+            None => (
+                SYSTEM_DIRS.map(PathBuf::from).into(),
+                vec![REMOTE_DIR.into()],
+                fs::read_to_string("/etc/machine-id").unwrap_or_default(),
+            ),
+        };
+        let is_id = |name: &str| name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+        for entry in roots.iter().flat_map(|root| entries(root)) {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            match name.split_once('.') {
+                None if is_id(&name) && name != own_id.trim() => dirs.push(entry.path()),
+                Some((id, namespace))
+                    if is_id(id) && settings.namespace.is_none() && entry.path().is_dir() =>
+                {
+                    found.namespaces.insert(namespace.to_owned());
+                }
+                _ => {}
+            }
+        }
+        let mut files: Vec<_> = dirs
+            .iter()
+            .flat_map(|dir| entries(dir))
+            .map(|entry| entry.path())
+            .filter(|path| {
+                path.extension()
+                    .is_some_and(|end| end == "journal" || end == "journal~")
+            })
+            .filter_map(|path| Some((Reverse(path.metadata().ok()?.modified().ok()?), path)))
+            .collect();
+        files.sort();
+        let newest = files.iter().take(HEADERS_MAX);
+        found.headers = newest.filter_map(|(_, path)| header(path)).collect();
+        found
+    }
+
+    /// The warning about namespaces that are not stored, and its remedy.
+    pub fn omitted_namespaces(&self) -> Option<(String, &'static str)> {
+        let names: Vec<_> = self.namespaces.iter().take(NAMES_MAX).collect();
+        (!names.is_empty()).then(|| {
+            (
+                format!("this source does not store the journal namespaces {names:?}"),
+                "add a source with `journald: {namespace: NAME}` for each, and set `namespace: default` in this one",
+            )
+        })
+    }
+}
+
+fn entries(dir: &Path) -> impl Iterator<Item = DirEntry> + use<> {
+    fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .take(ENTRIES_MAX)
+        .flatten()
+}
+
+fn header(path: &Path) -> Option<JournalHeader> {
+    // Opening a FIFO must not block.
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let mut file = fs::File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);
+    let mut bytes = [0; JournalHeader::LEN];
+    file.read_exact(&mut bytes).ok()?;
+    JournalHeader::parse(&bytes)
+}
