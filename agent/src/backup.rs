@@ -6,7 +6,7 @@ use crate::{
     engine::Outcome,
     error::{AgentError, Result},
     jobs::{JobContext, Phase},
-    lease,
+    lease::{self, Outage},
     remote::data_client,
     sources::{self, Capture, SnapshotWriter, SourceKind, above, hooks::Hooks},
 };
@@ -28,6 +28,8 @@ use std::{
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2 * limits::LEASE_TTL.as_secs());
 /// Longest pause between attempts to open a session or to commit: people wait for it.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// How long the post-hook waits for a cancelled backup to end. It exceeds the time that a command gets to terminate.
+const CANCEL_GRACE: Duration = Duration::from_secs(4);
 
 /// What a run left behind.
 #[derive(Debug)]
@@ -51,24 +53,46 @@ pub struct Done {
 pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result<Done> {
     let kind = work.recorded_kind();
     let implementation = sources::open(work)?;
-    let backup = run_capture(context, source, kind, implementation.as_ref());
+    let outage = Outage::default();
+    let backup = run_capture(context, source, kind, implementation.as_ref(), &outage);
     let Some(hooks) = Hooks::of(&context.config, &context.state, source) else {
         return backup.await;
     };
     context.trace.phase("pre-hook");
-    let done = match hooks.run_pre(&context.cancel).await {
-        Ok(()) => backup.await.map_err(AgentError::or_interruption),
-        Err(error) => Err(error),
+    let pre = hooks.run_pre(&context.cancel).await;
+    let mut backup = Box::pin(async {
+        pre?;
+        backup.await.map_err(AgentError::or_interruption)
+    });
+    let (finished, exceeded) = tokio::select! {
+        biased;
+        done = &mut backup => (Some(done), None),
+        exceeded = hooks.wait_for_limit(context, &outage) => {
+            context.cancel.store(true, Ordering::Relaxed);
+            (tokio::time::timeout(CANCEL_GRACE, &mut backup).await.ok(), exceeded)
+        }
     };
-    let result = match &done {
-        Ok(done) if done.partial => "partial",
-        Ok(_) => "succeeded",
-        Err(error) if context.is_cancelled() || error.kind() == ErrorKind::Interrupted => "interrupted",
-        Err(_) => "failed",
+    let error = finished.as_ref().and_then(|done| done.as_ref().err());
+    let kind = exceeded.as_ref().or(error).map(AgentError::kind);
+    let done = finished.as_ref().and_then(|done| done.as_ref().ok());
+    let result = match (done, kind) {
+        (Some(done), _) if done.partial => "partial",
+        (Some(_), _) => "succeeded",
+        (None, Some(ErrorKind::Timeout)) => "failed",
+        (None, _) if context.is_cancelled() || kind == Some(ErrorKind::Interrupted) => "interrupted",
+        (None, _) => "failed",
     };
-    let snapshot = done.as_ref().ok().map(|done| done.snapshot);
+    let snapshot = done.map(|done| done.snapshot);
     context.trace.phase("post-hook");
-    match (done, hooks.run_post(result, snapshot).await) {
+    // A backup that hangs, for example on a network mount, must not delay the post-hook.
+    let done = async {
+        match finished {
+            Some(done) => done,
+            None => backup.await,
+        }
+    };
+    let (done, post) = tokio::join!(done, hooks.run_post(result, snapshot, &context.cancel));
+    match (done.map_err(|error| exceeded.unwrap_or(error)), post) {
         (done, Ok(())) => done,
         (Ok(mut done), Err(post)) => {
             done.warnings.push(post.to_string());
@@ -87,10 +111,11 @@ async fn run_capture(
     source: &SourceRef,
     kind: Option<Name>,
     implementation: &dyn SourceKind,
+    outage: &Outage,
 ) -> Result<Done> {
     context.trace.phase("prepare");
     let mut capture = implementation.prepare(context, source).await?;
-    let done = run_session(context, source, kind, capture.as_mut()).await;
+    let done = run_session(context, source, kind, capture.as_mut(), outage).await;
     capture.finish(done.is_ok()).await;
     done
 }
@@ -100,10 +125,12 @@ async fn run_session(
     source: &SourceRef,
     kind: Option<Name>,
     capture: &mut dyn Capture,
+    outage: &Outage,
 ) -> Result<Done> {
     let connections = context.connect_data().await?;
     let system_id = capture.instance_id().unwrap_or(0);
-    let opened = open_session(context, &connections[0], source, system_id).await?;
+    let opened = open_session(context, &connections[0], source, system_id, outage).await?;
+    outage.record(false);
     // A lease that is lost stops the run at once.
     let renewal = lease::renew(
         Arc::clone(&context.state),
@@ -111,6 +138,7 @@ async fn run_session(
         opened.session.clone().unwrap_or_default(),
         Duration::from_millis(opened.lease_ttl_ms),
         Arc::clone(&context.cancel),
+        outage.clone(),
     );
     let run = Run {
         context,
@@ -151,6 +179,7 @@ async fn open_session(
     connection: &Connection,
     source: &SourceRef,
     system_id: u64,
+    outage: &Outage,
 ) -> Result<OpenSessionResponse> {
     let request = OpenSessionRequest {
         source: Some(holdfast_proto::v1::SourceRef {
@@ -170,6 +199,7 @@ async fn open_session(
             Ok(answer) => return Ok(answer.into_inner()),
             Err(status) => Fault::from(status),
         };
+        outage.record(fault.kind.is_transient());
         let may_pass = fault.kind == ErrorKind::Conflict || fault.kind.is_transient();
         if !may_pass || context.is_cancelled() || !backoff.pause().await {
             return Err(fault.into());
@@ -205,6 +235,12 @@ impl Run<'_> {
                 missing: &missing,
             };
             let outcome = &capture.read(&writer).await?;
+            // The post-hook may already have run, so the last reads may be inconsistent with the others.
+            if self.context.is_cancelled() {
+                return Err(AgentError::Interrupted(
+                    "the job was cancelled or its lease expired".into(),
+                ));
+            }
             self.context.set_phase(Phase::Commit);
             tracing::debug!(target: "holdfast::phase", phase = "commit", source = %self.source);
             let partial = stats.unreadable.load(Ordering::Relaxed) > 0;

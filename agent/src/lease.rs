@@ -7,16 +7,34 @@ use holdfast_net::{
     client::{ClientTls, ConnectOptions, Connection, connect},
 };
 use holdfast_proto::v1::{RenewLeaseRequest, SessionRef};
+use parking_lot::Mutex;
 use std::{
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 /// Longest wait for one answer, and between attempts when none comes.
 const ATTEMPT: Duration = Duration::from_secs(5);
+
+/// Since when the requests that keep a session open have failed.
+#[derive(Clone, Default)]
+pub(crate) struct Outage(Arc<Mutex<Option<Instant>>>);
+
+impl Outage {
+    /// Records the result of a request.
+    pub fn record(&self, has_failed: bool) {
+        let mut since = self.0.lock();
+        *since = has_failed.then(|| since.unwrap_or_else(Instant::now));
+    }
+
+    /// Zero if the last request succeeded.
+    pub fn duration(&self) -> Duration {
+        self.0.lock().map_or(Duration::ZERO, |since| since.elapsed())
+    }
+}
 
 /// Renews a lease until aborted; sets `over` when it is lost.
 pub(crate) fn renew(
@@ -25,6 +43,7 @@ pub(crate) fn renew(
     session: SessionRef,
     ttl: Duration,
     over: Arc<AtomicBool>,
+    outage: Outage,
 ) -> tokio::task::JoinHandle<()> {
     let every = (ttl / 3).max(Duration::from_millis(100));
     tokio::spawn(async move {
@@ -33,7 +52,9 @@ pub(crate) fn renew(
         loop {
             tokio::time::sleep(pause).await;
             pause = every;
-            let Err(fault) = renew_once(&state, &tls, &session, &mut connection).await else {
+            let renewed = renew_once(&state, &tls, &session, &mut connection).await;
+            outage.record(renewed.is_err());
+            let Err(fault) = renewed else {
                 continue;
             };
             tracing::warn!(%fault, "the lease was not renewed");

@@ -280,6 +280,7 @@ impl Journal {
             reference.clone(),
             Duration::from_millis(lease_ttl_ms),
             Arc::clone(&over),
+            lease::Outage::default(),
         );
         Ok(Session {
             connections,

@@ -16,14 +16,21 @@ use crate::{
 };
 use async_trait::async_trait;
 use config::CommandConfig;
-use holdfast_core::{Name, SourceRef, format_size};
+use holdfast_core::{ErrorKind, Name, SourceRef, format_size};
 use holdfast_proto::v1::CheckFinding;
-use holdfast_restore::command::{CommandRestorer, Invocation, Process, Settings};
+use holdfast_restore::command::{CommandError, CommandRestorer, Invocation, Process, Settings};
 use output::Output;
-use std::{process::Stdio, sync::Arc};
+use std::{
+    pin::pin,
+    process::Stdio,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 /// A backup warns if the previous output was more than this many times larger.
 const SHRINK_FACTOR: u64 = 10;
+/// The time after the timeout in which a command that is still running is terminated and reports the timeout itself.
+const UPLOAD_GRACE: Duration = Duration::from_secs(4);
 
 pub(super) struct Command;
 
@@ -121,7 +128,19 @@ impl Capture for Backup {
             failure.map_or(stored, |failure| Err(failure.into()))?;
             Ok((output.len, output.process.messages_note()))
         });
-        let (outcome, (len, note)) = stored.await?;
+        // The process cannot enforce its timeout while the upload is blocked, or after its output has ended.
+        let (mut stored, limit) = (pin!(stored), self.config.timeout());
+        let Ok(stored) = tokio::time::timeout(limit.saturating_add(UPLOAD_GRACE), &mut stored).await else {
+            writer.context.cancel.store(true, Ordering::Relaxed);
+            let _ = stored.await;
+            let message = format!(
+                "{} exceeded its timeout of {} s while its output was being uploaded; check the connection to the controllers, or raise `timeout`",
+                self.invocation.label,
+                limit.as_secs_f64()
+            );
+            return Err(CommandError::new(ErrorKind::Timeout, message).into());
+        };
+        let (outcome, (len, note)) = stored?;
         let previous = writer.parent_trees().first().map_or(0, |tree| tree.entry.size());
         self.note = note;
         self.warning = (previous / SHRINK_FACTOR > len).then(|| {

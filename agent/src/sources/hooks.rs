@@ -1,7 +1,7 @@
 //! Runs the `[hooks.NAME]` commands of `agent.toml` before and after a backup of any kind.
 //!
 //! A marker file exists from before the pre-hook until after the post-hook. If the agent is killed in between,
-//! it runs the post-hook at its next start.
+//! or the post-hook is, it runs the post-hook at its next start.
 
 use super::{
     command::{
@@ -12,20 +12,30 @@ use super::{
 };
 use crate::{
     config::Config,
-    error::Result,
+    error::{AgentError, Result},
+    jobs::JobContext,
+    lease::Outage,
     state::{State, source_called},
 };
-use holdfast_core::{SnapshotId, SourceRef};
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
 use holdfast_net::durable;
 use holdfast_proto::v1::CheckFinding;
-use holdfast_restore::command::{Invocation, Process};
+use holdfast_restore::command::{CommandError, Invocation, Process};
 use std::{
     path::PathBuf,
     process::Stdio,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
 };
 
 const MARKER_SUFFIX: &str = ".post-pending";
+/// How often a post-hook is started in a row if it is killed from outside.
+const POST_ATTEMPTS: usize = 2;
+/// How often the limits of a backup are checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The hooks of one source.
 pub(crate) struct Hooks<'h> {
@@ -64,13 +74,64 @@ impl<'h> Hooks<'h> {
             })
             .await?;
         }
-        run(self.pre(), Arc::clone(cancel)).await
+        run(self.pre(), Arc::clone(cancel), Arc::default()).await
+    }
+
+    /// Returns when the backup must give way to the post-hook: with the limit that it exceeded, or when it is cancelled.
+    ///
+    /// Without a post-hook, there are no limits.
+    pub async fn wait_for_limit(&self, context: &JobContext, outage: &Outage) -> Option<AgentError> {
+        if self.config.post.is_none() {
+            return std::future::pending().await;
+        }
+        let command = context.config.command.get(&self.source.source);
+        let (total, offline) = (self.config.backup_timeout(command), self.config.timeout());
+        let started = Instant::now();
+        while !context.is_cancelled() {
+            if outage.duration() > offline {
+                return Some(AgentError::Interrupted(format!(
+                    "the backup was stopped to run the post-hook, because the controllers were unreachable for longer than the hooks' timeout of {} s",
+                    offline.as_secs_f64()
+                )));
+            }
+            if started.elapsed() > total {
+                let message = format!(
+                    "the backup was stopped to run the post-hook after {} s; raise `backup_timeout` in its [hooks] section if the application can wait longer",
+                    total.as_secs_f64()
+                );
+                return Some(CommandError::new(ErrorKind::Timeout, message).into());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        None
     }
 
     /// Runs the post-hook, which cannot be cancelled. `result` is passed in `HOLDFAST_RESULT`.
-    pub async fn run_post(&self, result: &str, snapshot: Option<SnapshotId>) -> Result<()> {
-        let outcome = run(self.post(result, snapshot), Arc::default()).await;
-        let _ = tokio::fs::remove_file(self.marker()).await;
+    ///
+    /// A service manager may signal the hook together with the agent. The marker is therefore kept if the hook is killed,
+    /// or if it fails after the job's `cancel` was set during its run.
+    pub async fn run_post(
+        &self,
+        result: &str,
+        snapshot: Option<SnapshotId>,
+        cancel: &AtomicBool,
+    ) -> Result<()> {
+        let was_cancelled = cancel.load(Ordering::Relaxed);
+        let mut outcome = Ok(());
+        for _ in 0..POST_ATTEMPTS {
+            let was_killed = Arc::<AtomicBool>::default();
+            outcome = run(
+                self.post(result, snapshot),
+                Arc::default(),
+                Arc::clone(&was_killed),
+            )
+            .await;
+            let is_stopping = !was_cancelled && cancel.load(Ordering::Relaxed);
+            if outcome.is_ok() || !(is_stopping || was_killed.load(Ordering::Relaxed)) {
+                let _ = tokio::fs::remove_file(self.marker()).await;
+                break;
+            }
+        }
         outcome.inspect_err(|error| tracing::error!(source = %self.source, %error, "the post-hook failed"))
     }
 
@@ -128,17 +189,24 @@ pub(crate) async fn run_pending(config: &Config, state: &State) {
     for source in &sources {
         if let Some(hooks) = Hooks::of(config, state, source) {
             tracing::warn!(%source, "running the post-hook of an interrupted backup");
-            let _ = hooks.run_post("interrupted", None).await;
+            let _ = hooks.run_post("interrupted", None, &AtomicBool::new(false)).await;
         }
     }
 }
 
-async fn run(hook: Option<Invocation>, cancel: Arc<AtomicBool>) -> Result<()> {
+/// Sets `was_killed` if the hook was ended by a signal that this agent did not send.
+async fn run(hook: Option<Invocation>, cancel: Arc<AtomicBool>, was_killed: Arc<AtomicBool>) -> Result<()> {
     let Some(hook) = hook else { return Ok(()) };
     tracing::info!("running {}", hook.label);
     blocking(move || {
         hook.check()?;
-        Ok(Process::start(&hook, Stdio::null(), false, &cancel)?.wait()?)
+        let mut process = Process::start(&hook, Stdio::null(), false, &cancel)?;
+        // No output is read, so this returns when the hook has exited.
+        if let Err(error) = process.read(&mut []) {
+            was_killed.store(process.was_terminated(), Ordering::Relaxed);
+            return Err(error.into());
+        }
+        Ok(process.wait()?)
     })
     .await
 }

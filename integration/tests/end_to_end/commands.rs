@@ -127,7 +127,11 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
         ("killed", 1, "killed by signal 9"),
         ("empty", 1, "min_size"),
         ("endless", 1, "max_size"),
-        ("slow", 1, "timeout of 1 s"),
+        (
+            "slow",
+            1,
+            "timeout of 1 s: it has exited, but a background process",
+        ),
         ("missing", 10, "not an executable file"),
         ("nobody", 10, "no user"),
         ("undefined", 12, "[command.undefined]"),
@@ -151,6 +155,10 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
     let _ = cluster.ctl(["job", "cancel", &job]).ok();
     wait_for_exit(grandchild);
     assert!(ctl(&cluster, "get snapshots -o json").ok().rows().is_empty());
+
+    let empty = "kind: Source\nname: db1/x\ncommand: {}\nredis:\n";
+    fs::write(cluster.dir().join("empty.yaml"), empty).unwrap();
+    assert_reports(ctl(&cluster, "apply -f empty.yaml"), 2, "`redis` has no value");
 
     // A source document cannot supply a command.
     let document = cluster.dir().join("source.yaml");

@@ -83,6 +83,10 @@ impl CommandConfig {
         check_environment(&self.env, &self.env_files)
     }
 
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout.map_or(COMMAND_TIMEOUT, |Interval(timeout)| timeout)
+    }
+
     pub(super) fn min_bytes(&self) -> u64 {
         self.min_size.map_or(1, |Size(bytes)| bytes)
     }
@@ -99,7 +103,7 @@ impl CommandConfig {
             label: format!("the {step} command of [command.{name}]"),
             line: line.clone(),
             working_dir: Some("/".into()),
-            timeout: Some(self.timeout.map_or(COMMAND_TIMEOUT, |Interval(timeout)| timeout)),
+            timeout: Some(self.timeout()),
             isolation: Some(Isolation {
                 user: self.user.clone(),
                 env: self.env.clone(),
@@ -118,6 +122,7 @@ pub struct HooksConfig {
     pub pre: Option<CommandLine>,
     /// Runs after the backup, whatever its result.
     pub post: Option<CommandLine>,
+    backup_timeout: Option<Interval>,
     timeout: Option<Interval>,
     user: Option<String>,
     #[serde(default)]
@@ -136,6 +141,17 @@ impl HooksConfig {
             return Err("set `pre`, `post` or both".into());
         }
         check_environment(&self.env, &self.env_files)
+    }
+
+    /// The limit for each hook, and for the time that a backup between them waits for the controllers.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout.map_or(HOOK_TIMEOUT, |Interval(timeout)| timeout)
+    }
+
+    /// The limit for the backup between the hooks. `command` is the section of a source with the same name.
+    pub(crate) fn backup_timeout(&self, command: Option<&CommandConfig>) -> Duration {
+        let default = COMMAND_TIMEOUT.max(command.map_or(Duration::ZERO, CommandConfig::timeout));
+        self.backup_timeout.map_or(default, |Interval(timeout)| timeout)
     }
 
     /// `local_name` is the source's name in `state_dir`, and `step` is `pre` or `post`.
@@ -157,7 +173,7 @@ impl HooksConfig {
             label: format!("the {step}-hook"),
             line: line.clone(),
             working_dir: Some("/".into()),
-            timeout: Some(self.timeout.map_or(HOOK_TIMEOUT, |Interval(timeout)| timeout)),
+            timeout: Some(self.timeout()),
             isolation: Some(Isolation {
                 user: self.user.clone(),
                 env,

@@ -24,6 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const TERMINATION_GRACE: Duration = Duration::from_secs(3);
 /// How much of the end of a command's messages is kept. This is also the capacity of a pipe.
 const MESSAGES_MAX: usize = 64 << 10;
+/// How long a background process may keep the output of a finished command open without writing to it.
+const BACKGROUND_IDLE_MAX: Duration = Duration::from_secs(30);
+const OUTPUT_LEFT_OPEN: &str = "a background process still has its standard output open; redirect that process's output, as in `program >/dev/null &`, or wait for it";
 /// With these statuses, a shell reports that a program is missing or was killed.
 const SHELL_STATUSES: std::ops::RangeFrom<i32> = 126..;
 
@@ -143,6 +146,7 @@ impl Process {
     /// # Errors
     /// If the command fails, times out or is cancelled.
     pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize, CommandError> {
+        let mut exited_at = None;
         loop {
             self.check_limits()?;
             let len = self.receive(buffer).map_err(|error| self.io_error(&error))?;
@@ -153,6 +157,10 @@ impl Process {
                 self.check_status(&status)?;
                 if self.stdout.is_none() {
                     return Ok(0);
+                }
+                // That process might still write data, so the output cannot be accepted as complete.
+                if exited_at.get_or_insert_with(Instant::now).elapsed() >= BACKGROUND_IDLE_MAX {
+                    return Err(self.error(ErrorKind::Io, &format!("has exited, but {OUTPUT_LEFT_OPEN}")));
                 }
             }
         }
@@ -166,6 +174,20 @@ impl Process {
         while self.read(&mut [0; 512])? > 0 {}
         self.has_succeeded = true;
         Ok(())
+    }
+
+    /// Whether the command, or the last program of its shell, was ended by SIGTERM, SIGKILL, SIGINT or SIGHUP.
+    #[must_use]
+    pub fn was_terminated(&self) -> bool {
+        let Ok(Some(status)) = self.status() else {
+            return false;
+        };
+        let signal = status
+            .terminating_signal()
+            .or(status.exit_status().map(|code| code - 128));
+        [Signal::TERM, Signal::KILL, Signal::INT, Signal::HUP]
+            .iter()
+            .any(|known| Some(known.as_raw()) == signal)
     }
 
     /// An error that names the command and the file with its messages.
@@ -195,7 +217,10 @@ impl Process {
         }
         match self.timeout.filter(|timeout| self.started.elapsed() > *timeout) {
             Some(timeout) => {
-                let reason = format!("exceeded its timeout of {} s", timeout.as_secs_f64());
+                let mut reason = format!("exceeded its timeout of {} s", timeout.as_secs_f64());
+                if self.stdout.as_ref().is_some_and(has_writer) && matches!(self.status(), Ok(Some(_))) {
+                    reason += &format!(": it has exited, but {OUTPUT_LEFT_OPEN}");
+                }
                 Err(self.error(ErrorKind::Timeout, &reason))
             }
             None => Ok(()),
@@ -293,6 +318,11 @@ impl Drop for Process {
         }
         self.save_messages();
     }
+}
+
+/// Discards a byte of the pipe, so it is only for a command that has failed.
+fn has_writer(pipe: &Receiver) -> bool {
+    rustix::io::read(pipe, &mut [0; 1][..]) == Err(rustix::io::Errno::AGAIN)
 }
 
 /// Closes the pipe at end of file. It never completes for a closed pipe.

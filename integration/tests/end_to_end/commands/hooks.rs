@@ -1,6 +1,6 @@
 //! Hooks around the backups of a file source.
 
-use super::{AGENT, SECRET, add_agent, assert_no_secret, wait_for_exit, wait_for_pid};
+use super::{AGENT, SECRET, add_agent, apply, assert_no_secret, wait_for_exit, wait_for_pid};
 use crate::redis::{assert_reports, ctl};
 use holdfast_integration::{harness::Cluster, wait};
 use std::fs;
@@ -100,7 +100,61 @@ fn the_post_hook_always_runs_and_its_failure_is_reported() {
     );
     assert!(!status(&cluster).contains("post-hook"));
 
+    // A post-hook that is killed is repeated at once, and then at the next start.
+    set_hooks("true", "kill -TERM $$");
+    assert_reports(cluster.backup(SOURCE), 4, "killed by signal 15");
+    assert_eq!(calls().lines().count(), 2);
+    cluster.kill_agent(AGENT);
+    set_hooks("true", "true");
+    cluster.start_agent(AGENT, None);
+    wait::until("the post-hook to finish", || (!marker.exists()).then_some(()));
+    assert_eq!(calls(), "db1/site interrupted\n");
+
     cluster.stop_controller();
     assert_no_secret(&cluster.controller_dir());
     assert_no_secret(&cluster.store_dir());
+}
+
+#[test]
+fn the_post_hook_runs_within_a_limit_without_the_controller() {
+    let mut cluster = Cluster::start();
+    let dir = cluster.dir().to_owned();
+    let waits =
+        |name| format!("echo $$ > DIR/{name}.pid; until test -e DIR/go; do sleep 0.1; done; echo data");
+    let post = |name| format!("[hooks.{name}]\npost = 'echo $HOLDFAST_RESULT > DIR/{name}.result'");
+    let sections = [
+        format!(
+            "[command.long]\nbackup = 'sleep 600'\n{}\nbackup_timeout = '1s'",
+            post("long")
+        ),
+        format!(
+            "[command.upload]\nbackup = '{}'\ntimeout = '8s'\n{}",
+            waits("upload"),
+            post("upload")
+        ),
+        format!(
+            "[command.outage]\nbackup = '{}'\n{}\ntimeout = '3s'",
+            waits("outage"),
+            post("outage")
+        ),
+    ];
+    add_agent(&mut cluster, &sections.join("\n"));
+    apply(&cluster, &["long", "upload", "outage"]);
+    let result = |name: &str| {
+        wait::until("the post-hook", || {
+            let text = fs::read_to_string(dir.join(format!("{name}.result"))).ok()?;
+            Some(text.strip_suffix('\n')?.to_owned())
+        })
+    };
+    assert_reports(cluster.backup("db1/long"), 1, "raise `backup_timeout`");
+    assert_eq!(result("long"), "failed");
+
+    for name in ["outage", "upload"] {
+        let _ = cluster.start_backup(&format!("db1/{name}"));
+        wait_for_pid(&dir.join(format!("{name}.pid")));
+    }
+    cluster.kill_controller();
+    fs::write(dir.join("go"), "").unwrap();
+    assert_ne!(result("upload"), "succeeded");
+    assert_eq!(result("outage"), "interrupted");
 }
