@@ -55,8 +55,17 @@ pub(super) fn equivalent(cluster: &Cluster, request: &RestoreRequest, plan: &Res
     command
 }
 
+/// What the commands for a source kind restore.
+#[derive(Clone, Copy)]
+pub(super) enum Point<'p> {
+    Snapshot,
+    /// The snapshot and the source's stream after it.
+    Latest,
+    Time(&'p str),
+}
+
 /// The restores that a source kind has besides plain files. Words in capitals are placeholders.
-pub(super) fn for_kind(cluster: &Cluster, kind: &str, row: &SnapshotRow) -> Value {
+pub(super) fn for_kind(cluster: &Cluster, kind: &str, row: &SnapshotRow, point: Point<'_>) -> Value {
     let variants: &[(&str, &str)] = match kind {
         holdfast_redis::KIND => &[
             (
@@ -87,8 +96,13 @@ pub(super) fn for_kind(cluster: &Cluster, kind: &str, row: &SnapshotRow) -> Valu
         _ => &[("List the options for this source kind", "--help")],
     };
     let program = program(cluster);
+    let selected = match point {
+        Point::Snapshot => format!("{}@{}", row.source, row.id),
+        Point::Latest => row.source.to_string(),
+        Point::Time(time) => format!("{} --at {}", row.source, quote(time.as_ref())),
+    };
     let variants = variants.iter().map(|&(purpose, options)| {
-        context! { purpose, command => format!("{program} restore {}@{} {options}", row.source, row.id) }
+        context! { purpose, command => format!("{program} restore {selected} {options}") }
     });
     variants.collect()
 }

@@ -1,6 +1,9 @@
 //! The fields of the restore form, and their conversion to a request.
 
-use super::super::files::location::{self, address, decode_path};
+use super::{
+    super::files::location::{self, address, decode_path},
+    command::{Point, for_kind},
+};
 use crate::{
     address::{At, parse_at},
     cluster::Cluster,
@@ -12,7 +15,7 @@ use holdfast_client::{
     restore::{FileOptions, RecoveryOptions, RestoreRequest},
 };
 use holdfast_core::ErrorKind;
-use holdfast_restore::{postgres::Backup, shown};
+use holdfast_restore::{Snapshot, postgres::Backup, redis::position_of, shown};
 use minijinja::{Value, context, value::Serde};
 use serde::{Deserialize, Serialize};
 use std::{ffi::OsString, num::NonZeroU16, os::unix::ffi::OsStringExt as _, path::PathBuf};
@@ -144,12 +147,20 @@ impl Fields {
     }
 }
 
+/// Whether the snapshot is of a continuous Redis source, whose later writes are not in its files. An unreadable manifest must
+/// not prevent a restore of those files.
+pub(super) async fn has_stream(snapshot: &Snapshot) -> bool {
+    position_of(snapshot)
+        .await
+        .is_ok_and(|position| position.is_some())
+}
+
 /// The template values of the form. The snapshot determines which fields it has.
 pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value> {
     let mut address = address(&fields.source, &fields.snapshot)?;
     let mut row = cluster.resolve(&address).await?;
     let snapshot = location::open(cluster, &Opener::shared(cluster), &row).await?;
-    let path = fields.path();
+    let (path, is_named) = (fields.path(), address.at != At::Latest);
     let backup = match path {
         None if fields.as_files.is_empty() => Backup::find(&snapshot).await.map_err(lift)?,
         _ => None,
@@ -174,6 +185,12 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         Err(fault) => return Err(fault),
     };
     let kind = snapshot.root().sealed.source_kind().map(ToString::to_string);
+    // The command line replays a Redis stream only if no snapshot is named. An older base can have one, too.
+    let point = match fields.at.as_str() {
+        _ if is_named || kind.as_deref() != Some(holdfast_redis::KIND) => Point::Snapshot,
+        "" => Point::Latest,
+        time => Point::Time(time),
+    };
     let tablespaces = backup.iter().flat_map(|backup| &backup.manifest.tablespaces);
     let tablespaces: Value = tablespaces.map(|tablespace| tablespace.name.clone()).collect();
     Ok(context! {
@@ -182,7 +199,9 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         path => path.as_deref().map(shown),
         is_postgres => backup.is_some(),
         tablespaces,
-        special_commands => kind.as_deref().map(|kind| super::command::for_kind(cluster, kind, &row)),
+        special_commands => kind.as_deref().map(|kind| for_kind(cluster, kind, &row, point)),
+        has_stream => has_stream(&snapshot).await,
+        is_named,
         kind,
         agents => agents.into_iter().collect::<Value>(),
         this_host => this_host(),

@@ -1,6 +1,9 @@
 //! Plans a restore and describes the plan. Nothing is written.
 
-use super::{command, form::Fields};
+use super::{
+    command,
+    form::{Fields, has_stream},
+};
 use crate::{
     address::At,
     cluster::Cluster,
@@ -60,6 +63,13 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
     let plan = &mut prepared.plan;
     if snapshot.root().clear.partial && !plan.is_postgres {
         warnings.push("this snapshot is partial: some files could not be read during the backup".into());
+    }
+    if has_stream(&snapshot).await {
+        warnings.push(format!(
+            "these files lack the writes after the snapshot; `holdfastctl restore {} --to DIRECTORY` replays the stream \
+             and restores the latest state",
+            plan.source
+        ));
     }
     let is_foreign = plan.snapshot_host != this_host();
     if is_foreign && changes.as_ref().is_some_and(|changes| !changes.is_target_empty) {
