@@ -6,6 +6,7 @@ mod capture;
 mod check;
 mod data_dir;
 mod follower;
+mod modules;
 
 use super::{
     Follower,
@@ -25,6 +26,7 @@ use holdfast_core::{Name, SourceRef};
 use holdfast_proto::v1::{CheckFinding, StreamPosition};
 use holdfast_redis::{Client, InstanceConfig, Method, Settings, manifest::Position};
 use holdfast_restore::redis::{Options, RedisRestorer};
+use modules::ModuleCheck;
 use std::{path::PathBuf, sync::Arc};
 
 pub(super) struct Redis(pub Settings);
@@ -68,7 +70,8 @@ impl SourceKind for Redis {
             || context.config.scratch.is_some()
             || matches!(self.0.method, Method::Aof | Method::Scan);
         let programs = needs_program.then(|| programs(&context.config));
-        blocking(move || check::run(&backup, programs.as_deref())).await
+        let modules = needs_program.then(|| ModuleCheck::new(&context.config));
+        blocking(move || check::run(&backup, programs.as_deref(), modules.as_ref())).await
     }
 
     fn follower(&self) -> Option<Box<dyn Follower>> {
@@ -90,8 +93,9 @@ struct RedisCapture {
 impl Capture for RedisCapture {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
         let backup = self.backup.clone();
-        let (outcome, manifest) = writer.streams(move |streams| backup.write(streams)).await?;
+        let (outcome, (manifest, warning)) = writer.streams(move |streams| backup.write(streams)).await?;
         self.notes = manifest.notes();
+        self.notes.extend(warning);
         let position = manifest.position().and_then(Position::in_journal);
         self.position = position.map(|position| StreamPosition {
             stream: position.stream.0,

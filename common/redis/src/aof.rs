@@ -1,6 +1,6 @@
 //! The multi-part append-only file (AOF): its manifest and the framing of its commands.
 
-use crate::{Connection, RedisError, Result};
+use crate::{Connection, RedisError, Result, info::BUILT_IN_MODULES};
 use holdfast_core::ErrorKind;
 use redis::{Value, cmd};
 use std::{
@@ -64,7 +64,15 @@ impl CommandNames {
         self.0.extend(other.0.into_iter().take(room));
     }
 
-    pub(crate) fn has_field_expiry(&self) -> bool {
+    /// Whether there are no names.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether a command sets or removes the expiry time of a hash field.
+    #[must_use]
+    pub fn has_field_expiry(&self) -> bool {
         self.0.iter().any(|name| is_listed(FIELD_EXPIRY_COMMANDS, name))
     }
 
@@ -110,7 +118,7 @@ fn is_original_name(source: &mut Connection, name: &[u8]) -> Result<bool> {
 fn info_confirms(info: &str, name: &str) -> bool {
     info.to_ascii_lowercase().lines().any(|line| {
         if let Some(module) = line.strip_prefix("module:name=") {
-            let is_built_in = matches!(module.split(',').next(), Some("lua" | "vectorset"));
+            let is_built_in = BUILT_IN_MODULES.contains(&module.split(',').next().unwrap_or_default());
             return name.contains('.') && !is_built_in;
         }
         line.strip_prefix("cmdstat_")

@@ -2,7 +2,10 @@
 
 use crate::{Product, RedisError, Result, ServerVersion};
 use holdfast_core::ErrorKind;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Modules that are part of the server's executable.
+pub(crate) const BUILT_IN_MODULES: [&str; 2] = ["lua", "vectorset"];
 
 /// The fields of an `INFO` reply.
 #[derive(Debug, Clone)]
@@ -12,7 +15,15 @@ impl Info {
     /// Parses `name:value` lines and ignores all others.
     #[must_use]
     pub fn parse(text: &str) -> Self {
-        let fields = text.lines().filter_map(|line| line.split_once(':'));
+        // Every module has a line `module:name=NAME,…`, so the name becomes part of the field's name.
+        let fields = text.lines().filter_map(|line| {
+            let separator = if line.starts_with("module:name=") {
+                ','
+            } else {
+                ':'
+            };
+            line.split_once(separator)
+        });
         Self(fields.map(|(name, value)| (name.into(), value.into())).collect())
     }
 
@@ -72,9 +83,39 @@ impl Info {
         counts.any(|count| count.strip_prefix("subexpiry=").is_some_and(|count| count != "0"))
     }
 
+    /// The names of the modules that were loaded from files.
+    #[must_use]
+    pub fn modules(&self) -> BTreeSet<String> {
+        let names = self.0.keys().filter_map(|name| name.strip_prefix("module:name="));
+        names
+            .filter(|name| !BUILT_IN_MODULES.contains(name))
+            .map(String::from)
+            .collect()
+    }
+
+    /// How often a command was executed, from the section `commandstats`.
+    pub(crate) fn calls(&self, command: &str) -> u64 {
+        let mut fields = self.text(&format!("cmdstat_{command}")).split(',');
+        fields
+            .find_map(|field| field.strip_prefix("calls=")?.parse().ok())
+            .unwrap_or(0)
+    }
+
     /// The number of keys in all databases.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keyspace().into_values().fold(0, u64::saturating_add)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_loaded_module_is_listed() {
+        let info =
+            Info::parse("module:name=search,ver=1\r\nmodule:name=lua,ver=1\r\nmodule:name=bf,ver=2\r\n");
+        assert_eq!(Vec::from_iter(info.modules()), ["bf", "search"]);
     }
 }

@@ -9,12 +9,13 @@
 //! ```
 
 use crate::{
-    Method, RedisError, Result, ServerVersion, aof,
+    Method, Product, RedisError, Result, ServerVersion, aof,
     cluster::SlotRange,
     topology::{Mode, SHARDS_MAX},
 };
 use holdfast_core::{ErrorKind, StreamId, StreamPosition};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// The manifest's path in a snapshot.
 pub const PATH: &str = "/redis/backup.json";
@@ -30,6 +31,10 @@ pub const USERS_FILE: &str = "holdfast-users.acl";
 pub const CONFIG_FILE: &str = "holdfast-config.json";
 /// A server's default for `databases`.
 pub const DEFAULT_DATABASES: u32 = 16;
+/// Redis applies the current time to hash fields while it loads an AOF. Valkey does not.
+pub const AOF_FIELD_EXPIRY_WARNING: &str = "hash fields with an expiry time may be wrong or missing after a restore: while \
+    Redis loads an AOF, it treats a field as expired if an earlier expiry time of that field has passed, even if it was \
+    extended or removed in time; snapshots with `method: replication` or `method: bgsave` do not have this risk";
 
 /// Describes a Redis snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +75,24 @@ pub struct ShardManifest {
     /// The position of the copy in the replication stream. It is recorded only for continuous sources.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Position>,
+    /// The modules that the server had loaded from files.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub modules: BTreeSet<String>,
+    /// A value for Valkey's `cluster-databases` setting with which the data can be loaded, if 1 is too low.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_databases: Option<u32>,
+    /// Whether the commands of a copied AOF may concern hash fields with an expiry time. Earlier releases did not record this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub aof_has_field_expiry: Option<bool>,
+}
+
+impl ShardManifest {
+    fn may_lose_hash_fields(&self) -> bool {
+        self.server.product == Product::Redis
+            && self
+                .aof_has_field_expiry
+                .unwrap_or(self.server.version >= [7, 4, 0])
+    }
 }
 
 /// The position of an RDB in a server's replication stream.
@@ -159,6 +182,10 @@ impl Manifest {
             (
                 self.method == Method::Scan,
                 "the snapshot is not atomic: keys were read one at a time with SCAN and DUMP",
+            ),
+            (
+                self.method == Method::Aof && self.shards.iter().any(ShardManifest::may_lose_hash_fields),
+                AOF_FIELD_EXPIRY_WARNING,
             ),
             (
                 self.shards.len() > 1,

@@ -39,6 +39,8 @@ pub struct Replayed {
     pub shortfall: Option<Shortfall>,
     /// Whether a command that was read changes the expiry time of a hash field.
     pub has_field_expiry: bool,
+    /// The number of databases that the commands require.
+    pub databases: u32,
 }
 
 /// Why the state at a target is unknown.
@@ -125,6 +127,7 @@ impl Replay {
             complete_until: complete_until.min(self.target.unwrap_or(UnixMillis::MAX)),
             shortfall,
             has_field_expiry: self.splitter.take_names().has_field_expiry(),
+            databases: self.splitter.highest_database().saturating_add(1),
         }
     }
 }

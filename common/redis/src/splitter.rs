@@ -2,7 +2,7 @@
 //!
 //! Only the start of a command is buffered, so memory use does not depend on the size of a value.
 
-use crate::{RedisError, Result, aof::CommandNames};
+use crate::{RedisError, Result, aof::CommandNames, databases::DatabaseTracker};
 use serde::{Deserialize, Serialize};
 
 /// Longest count or length line, including its terminator.
@@ -40,6 +40,8 @@ pub struct Splitter {
     complete: Complete,
     #[serde(skip)]
     names: CommandNames,
+    #[serde(skip)]
+    databases: DatabaseTracker,
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -70,6 +72,7 @@ impl Splitter {
             if let Expected::Bytes(remaining) = self.expected {
                 let len = usize::try_from(remaining).map_or(input.len(), |len| len.min(input.len()));
                 self.emit(&input[..len], output);
+                self.databases.add(&input[..len]);
                 input = &input[len..];
                 self.expect_bytes(remaining - len as u64);
                 continue;
@@ -98,6 +101,12 @@ impl Splitter {
     /// The names of the write commands that have begun since the last call.
     pub fn take_names(&mut self) -> CommandNames {
         std::mem::take(&mut self.names)
+    }
+
+    /// The highest database number in the commands that this splitter has read.
+    #[must_use]
+    pub fn highest_database(&self) -> u32 {
+        self.databases.highest
     }
 
     fn end_line(&mut self, output: &mut Vec<u8>) -> Result<()> {
@@ -144,6 +153,9 @@ impl Splitter {
                 return Err(corrupt());
             }
             self.set_role(role, output);
+            self.databases.begin(&name);
+        } else {
+            self.databases.end_argument();
         }
         self.arguments -= 1;
         if self.arguments > 0 {
@@ -151,6 +163,7 @@ impl Splitter {
             return Ok(());
         }
         self.expected = Expected::Count;
+        self.databases.end_command();
         match self.role.take() {
             Some(Role::Multi) => self.in_transaction = true,
             Some(Role::Exec) => self.in_transaction = false,
@@ -259,6 +272,22 @@ mod tests {
                 let unchecked = names.unchecked(&CommandNames::default());
                 assert_eq!(unchecked.is_some(), is_unknown, "{name} {len}");
             }
+        }
+    }
+
+    #[test]
+    fn every_command_that_names_a_database_is_noticed() {
+        for (commands, highest) in [
+            ("SELECT 20;SET 99 99;SELECT 3", 20),
+            ("MOVE 99 21", 21),
+            ("SWAPDB 22 0;swapdb 1 2", 22),
+            ("COPY 98 99 REPLACE DB 23;COPY 98 99", 23),
+        ] {
+            let mut splitter = Splitter::default();
+            for byte in encode(commands) {
+                splitter.feed(&[byte], &mut Vec::new()).unwrap();
+            }
+            assert_eq!(splitter.highest_database(), highest, "{commands}");
         }
     }
 

@@ -3,16 +3,22 @@
 use crate::{
     Address, Client, Connection, Info, ReadFrom, RedisError, Result,
     cluster::{self, Node, SlotRange},
+    migration::Migrations,
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use redis::cmd;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 /// Most shards of a cluster. Each takes up to four of a snapshot's 1024 trees.
 pub const SHARDS_MAX: usize = 250;
 /// How long a replica may take to reach the offset its primary had when the backup started.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long migration commands are counted if a primary does not permit asking about migrations.
+const OBSERVATION_MIN: Duration = Duration::from_secs(2);
 
 /// The kind of deployment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +40,8 @@ pub struct Shard {
     pub(crate) replicas: Vec<Address>,
     /// Its hash slots; empty outside a cluster.
     pub slots: Vec<SlotRange>,
+    migrations: Migrations,
+    discovered_at: Instant,
 }
 
 /// The servers of an instance.
@@ -77,28 +85,44 @@ impl Topology {
                 primary: seed.clone(),
                 replicas: Vec::new(),
                 slots: Vec::new(),
+                migrations: Migrations::default(),
+                discovered_at: Instant::now(),
             };
             (Mode::Standalone, vec![shard])
         };
         Ok(Self { mode, shards })
     }
 
-    /// Fails if slots have moved since discovery: their keys could be missing from every shard's copy.
+    /// Fails if slots or their keys have moved since discovery: keys could be missing from every shard's copy, or be in two.
     ///
     /// # Errors
     /// `Conflict` in that case, and the errors of [`Self::discover`].
     pub fn verify_unchanged(&self, client: &Client) -> Result<()> {
-        let slots = |topology: &Self| {
-            topology
-                .shards
-                .iter()
-                .map(|shard| shard.slots.clone())
-                .collect::<Vec<_>>()
+        if self.mode != Mode::Cluster {
+            return Ok(());
+        }
+        for shard in self
+            .shards
+            .iter()
+            .filter(|shard| shard.migrations.missing_rule.is_some())
+        {
+            std::thread::park_timeout(OBSERVATION_MIN.saturating_sub(shard.discovered_at.elapsed()));
+        }
+        let current = Self::discover(client)?.shards;
+        let has_changed = |(before, after): (&Shard, &Shard)| {
+            before.slots != after.slots
+                || (before.primary == after.primary && after.migrations.commands > before.migrations.commands)
         };
-        if self.mode == Mode::Cluster && slots(&Self::discover(client)?) != slots(self) {
+        if current.len() != self.shards.len() || self.shards.iter().zip(&current).any(has_changed) {
             return Err(resharding());
         }
         Ok(())
+    }
+
+    /// The ACL rule that is needed to rule out a slot migration, if a primary has taken part in one and denies the query.
+    #[must_use]
+    pub fn missing_migration_rule(&self) -> Option<&'static str> {
+        self.shards.iter().find_map(|shard| shard.migrations.missing_rule)
     }
 
     /// Connects to a server of a shard that has the requested role and current data.
@@ -184,6 +208,8 @@ fn sentinel_shard(client: &Client, sentinel: &mut Connection) -> Result<Shard> {
         primary: address(group).ok_or_else(|| RedisError::corrupt("unexpected reply to SENTINEL MASTERS"))?,
         replicas,
         slots: Vec::new(),
+        migrations: Migrations::default(),
+        discovered_at: Instant::now(),
     })
 }
 
@@ -210,10 +236,12 @@ fn cluster_shards(client: &Client, seed: &mut Connection) -> Result<Vec<Shard>> 
             let message = format!("clusters with more than {SHARDS_MAX} shards are not supported");
             return Err(RedisError::new(ErrorKind::TooLarge, message));
         }
-        let own_view = cluster_nodes(&mut client.connect(&address(node))?)?;
-        if !own_view
-            .iter()
-            .any(|own| own.is_myself && !own.is_migrating && own.slots == node.slots)
+        let mut primary = client.connect(&address(node))?;
+        let (own_view, migrations) = (cluster_nodes(&mut primary)?, Migrations::read(&mut primary)?);
+        if migrations.is_active
+            || !own_view
+                .iter()
+                .any(|own| own.is_myself && !own.is_migrating && own.slots == node.slots)
         {
             return Err(resharding());
         }
@@ -224,6 +252,8 @@ fn cluster_shards(client: &Client, seed: &mut Connection) -> Result<Vec<Shard>> 
             primary: address(node),
             replicas: replicas.map(address).collect(),
             slots: node.slots.clone(),
+            migrations,
+            discovered_at: Instant::now(),
         });
     }
     Ok(shards)

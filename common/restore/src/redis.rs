@@ -5,12 +5,16 @@ mod data_dir;
 pub(crate) mod dir;
 mod increment;
 mod keys;
+mod modules;
 mod program;
 mod server;
+mod settings;
+mod written;
 
 pub use holdfast_redis::KIND;
 pub use increment::{RECOVERED_UNTIL, ReplayOptions, exact_time, position_of};
 pub use keys::KeySelection;
+pub use modules::{MODULES_REMEDY, module_problem};
 pub use program::{Program, installed_programs};
 
 use crate::{

@@ -1,5 +1,6 @@
 //! One attachment to a Redis server: threads that read its replication link, sample its state and watch Sentinel.
 
+use super::modules::ModuleCheck;
 use holdfast_core::{ErrorKind, UnixMillis};
 use holdfast_redis::{
     Address, Client, RedisError,
@@ -7,6 +8,7 @@ use holdfast_redis::{
     upstream::{self, Monitor, Sample},
 };
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -28,6 +30,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 const SENTINEL_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest pause between two renewals of a backlog.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
+/// How often the server's modules are listed.
+const MODULES_INTERVAL: Duration = Duration::from_secs(30);
 /// While the primary is followed instead of a replica, every so many Sentinel queries look for one.
 const REPLICA_SEARCH_PERIOD: u32 = 10;
 
@@ -35,6 +39,8 @@ pub(super) enum Event {
     Bytes(Vec<u8>),
     /// A sample, with the times just before it was taken.
     Sampled(Box<Sample>, UnixMillis, Instant),
+    /// The server has other modules than before, with the problem that restores would have.
+    Modules(Option<String>),
     /// Another server must be selected, for this reason.
     Ended(RedisError),
 }
@@ -107,6 +113,28 @@ impl Attachment {
                 Err(_) if answered_at.elapsed() < SILENCE_MAX => Ok(None),
                 Err(error) => Err(error),
             }
+        })
+    }
+
+    pub fn watch_modules(
+        &self,
+        client: Client,
+        address: Address,
+        check: ModuleCheck,
+    ) -> Result<(), RedisError> {
+        let (cancel, mut known, mut due) = (self.cancel_flag(), BTreeSet::new(), Instant::now());
+        self.repeat(move || {
+            if Instant::now() < due {
+                park_timeout(SAMPLE_INTERVAL);
+                return Ok(None);
+            }
+            due = Instant::now() + MODULES_INTERVAL;
+            // Sampling reports a server that does not answer.
+            let info = client.connect(&address).and_then(|mut server| server.info());
+            Ok(info.ok().filter(|info| info.modules() != known).map(|info| {
+                known = info.modules();
+                Event::Modules(check.problem(&info, &cancel))
+            }))
         })
     }
 

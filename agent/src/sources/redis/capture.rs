@@ -24,6 +24,9 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
+pub(super) const UNKNOWN_MIGRATION: &str =
+    "a stalled slot migration would go unnoticed, because the ACL user may not query migrations";
+
 /// The inputs of a backup.
 #[derive(Clone)]
 pub(super) struct Backup {
@@ -37,7 +40,8 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    pub fn write(&self, streams: &mut StreamWriter<'_>) -> Result<Manifest> {
+    /// Returns the manifest, and a warning that it does not record.
+    pub fn write(&self, streams: &mut StreamWriter<'_>) -> Result<(Manifest, Option<String>)> {
         let topology = Topology::discover(&self.client)?;
         let is_followed = self.settings.continuous && topology.mode != Mode::Cluster;
         if is_followed {
@@ -68,7 +72,11 @@ impl Backup {
             }
         }
         streams.stream(manifest::PATH, &json(&manifest)?[..])?;
-        Ok(manifest)
+        let warning = topology.missing_migration_rule();
+        Ok((
+            manifest,
+            warning.map(|rule| format!("{UNKNOWN_MIGRATION}; grant {rule}")),
+        ))
     }
 
     fn bases(&self) -> Option<Arc<Bases>> {
@@ -84,43 +92,35 @@ impl Backup {
         let info = connection.info()?;
         let config = connection.config()?;
         let users: Option<Vec<Vec<u8>>> = connection.query_optional(cmd("ACL").arg("LIST"))?;
-        let configured = config
-            .as_ref()
-            .and_then(|config| config.get("databases")?.parse().ok());
-        let used = info
-            .keyspace()
-            .into_keys()
-            .map(|database| database.saturating_add(1));
+        let address = connection.address().clone();
         let mut manifest = ShardManifest {
             address: connection.address().to_string(),
             from_replica: info.is_replica(),
             server: info.version()?,
             slots: shard.slots.clone(),
             keys: info.keys(),
-            databases: used.chain(configured).fold(DEFAULT_DATABASES, u32::max),
+            databases: DEFAULT_DATABASES,
             aof_parts: 0,
             has_users: users.is_some(),
             has_config: config.is_some(),
             has_functions: true,
             replication: None,
+            modules: info.modules(),
+            cluster_databases: None,
+            aof_has_field_expiry: None,
         };
         tracing::info!(address = manifest.address, server = %manifest.server, replica = manifest.from_replica, "reading Redis data");
         match self.settings.method {
             Method::Replication => {
-                let address = connection.address().clone();
                 let (rdb, position) = replication::fetch_with_position(connection, manifest.server)?;
                 manifest.replication = position;
                 output.file(RDB_FILE, rdb)?;
-                if let Some(position) = manifest.replication.as_mut().filter(|_| self.settings.continuous) {
-                    // A field that has lost its expiry time since the fork was deleted, overwritten or changed by a command that
-                    // a replay notices.
-                    let after = self.client.connect(&address).and_then(|mut server| server.info());
-                    position.has_field_expiry = after.as_ref().unwrap_or(&info).has_field_expiry();
-                }
             }
             Method::Bgsave => output.file(RDB_FILE, DataDir::open(connection, &self.allow)?.save()?)?,
             Method::Aof => {
-                manifest.aof_parts = output.aof(DataDir::open(connection, &self.allow)?.aof_parts()?)?
+                let (parts, has_field_expiry) = DataDir::open(connection, &self.allow)?.aof_parts()?;
+                manifest.aof_has_field_expiry = Some(has_field_expiry);
+                manifest.aof_parts = output.aof(parts)?;
             }
             Method::Scan => {
                 let reader = ScanReader::new(connection)?;
@@ -128,6 +128,30 @@ impl Backup {
                 manifest.aof_parts = output.aof(vec![reader])?;
             }
         }
+        let after = self.client.connect(&address).and_then(|mut server| server.info());
+        let after = after.as_ref().unwrap_or(&info);
+        if let Some(position) = &mut manifest.replication {
+            // A field that has lost its expiry time since the fork was deleted, overwritten or changed by a command that a replay
+            // notices.
+            position.has_field_expiry = after.has_field_expiry();
+        }
+        let is_cluster = !shard.slots.is_empty();
+        let setting = if is_cluster {
+            "cluster-databases"
+        } else {
+            "databases"
+        };
+        let configured = config
+            .as_ref()
+            .and_then(|config| config.get(setting)?.parse().ok());
+        // A database may have received its first key during the copy.
+        let used = info.keyspace().into_keys().chain(after.keyspace().into_keys());
+        let databases = used
+            .map(|database| database.saturating_add(1))
+            .chain(configured)
+            .fold(1, u32::max);
+        manifest.databases = databases.max(DEFAULT_DATABASES);
+        manifest.cluster_databases = (is_cluster && databases > 1).then_some(databases);
         if let Some(users) = users {
             output.file(USERS_FILE, users.join(&b'\n').as_slice().chain(&b"\n"[..]))?;
         }

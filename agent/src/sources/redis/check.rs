@@ -1,19 +1,23 @@
 //! `holdfastctl check` for Redis. It does not make any server fork or write.
 
 use super::{
-    capture::Backup,
+    capture::{Backup, UNKNOWN_MIGRATION},
     data_dir::{DataDir, check_aof},
+    modules::ModuleCheck,
 };
 use crate::error::Result;
 use holdfast_proto::v1::CheckFinding;
 use holdfast_redis::{
-    Connection, Info, Method, ReadFrom, RedisError, cmd, replication,
+    Connection, Info, Method, ReadFrom, RedisError, cmd,
+    manifest::AOF_FIELD_EXPIRY_WARNING,
+    replication,
     scan::ScanReader,
     topology::Topology,
     upstream::{self, Upstream},
 };
-use holdfast_restore::redis::Program;
+use holdfast_restore::redis::{MODULES_REMEDY, Program};
 use std::{
+    collections::BTreeSet,
     io::{self, Read as _},
     path::PathBuf,
 };
@@ -21,8 +25,12 @@ use std::{
 /// Bytes read to exercise the commands of the method `scan`.
 const SCAN_SAMPLE_LEN: u64 = 64 << 10;
 
-/// `programs` are the candidates for a temporary server, if restores on this host need one.
-pub(super) fn run(backup: &Backup, programs: Option<&[PathBuf]>) -> Result<Vec<CheckFinding>> {
+/// `programs` and `modules` describe the temporary server, if restores on this host need one.
+pub(super) fn run(
+    backup: &Backup,
+    programs: Option<&[PathBuf]>,
+    modules: Option<&ModuleCheck>,
+) -> Result<Vec<CheckFinding>> {
     let topology = Topology::discover(&backup.client)?;
     let (mut findings, mut servers) = (Vec::new(), Vec::new());
     let mut report = |what: &str, why: String, fix: &str| {
@@ -32,7 +40,14 @@ pub(super) fn run(backup: &Backup, programs: Option<&[PathBuf]>) -> Result<Vec<C
             fix: fix.into(),
         })
     };
-    let method = backup.settings.method;
+    let (method, mut module_sets) = (backup.settings.method, BTreeSet::new());
+    if let Some(rule) = topology.missing_migration_rule() {
+        report(
+            "permissions",
+            UNKNOWN_MIGRATION.into(),
+            &format!("ACL SETUSER NAME {rule}"),
+        );
+    }
     for shard in &topology.shards {
         let mut connection = topology.connect(&backup.client, shard, backup.settings.read_from)?;
         let (info, config) = (connection.info()?, connection.config()?.unwrap_or_default());
@@ -44,13 +59,40 @@ pub(super) fn run(backup: &Backup, programs: Option<&[PathBuf]>) -> Result<Vec<C
             );
             report("rdbchecksum", why, "set `rdbchecksum yes` and restart the server");
         }
+        if method == Method::Aof && info.has_field_expiry() {
+            report(
+                "method",
+                AOF_FIELD_EXPIRY_WARNING.into(),
+                "set `method: replication` in the source",
+            );
+        }
+        if module_sets.insert(info.modules())
+            && let Some(problem) = modules.and_then(|modules| modules.problem(&info, &backup.cancel))
+        {
+            report("modules", problem, MODULES_REMEDY);
+        }
         if let Err(error) = probe(backup, connection, &info) {
             report("method", error.to_string(), requirements(method));
         }
     }
     if backup.settings.continuous {
         match followed_server(backup) {
-            Ok(server) => {
+            Ok(mut server) => {
+                let config = server.connection.config()?.unwrap_or_default();
+                if config
+                    .get("client-output-buffer-limit")
+                    .is_some_and(|limits| is_unlimited_for_replicas(limits))
+                {
+                    let why = format!(
+                        "{} buffers the stream without a limit if the agent is slower than the writes",
+                        server.connection.address()
+                    );
+                    report(
+                        "client-output-buffer-limit",
+                        why,
+                        "set a hard limit for the class replica",
+                    );
+                }
                 for warning in upstream::warnings(server.connection.address(), &server.info) {
                     report(warning.subject, warning.problem, warning.remedy);
                 }
@@ -66,6 +108,14 @@ pub(super) fn run(backup: &Backup, programs: Option<&[PathBuf]>) -> Result<Vec<C
         );
     }
     Ok(findings)
+}
+
+/// The setting has four words per class: its name, the hard limit, the soft limit and a duration.
+fn is_unlimited_for_replicas(limits: &str) -> bool {
+    let words: Vec<&str> = limits.split(' ').collect();
+    words
+        .chunks(4)
+        .any(|class| matches!(class, ["slave" | "replica", "0", "0", _]))
 }
 
 fn followed_server(backup: &Backup) -> Result<Upstream, RedisError> {
@@ -85,11 +135,11 @@ fn probe(backup: &Backup, mut connection: Connection, info: &Info) -> Result<()>
                 Err(RedisError::Rejected { detail, .. }) if detail.contains("syntax") => {}
                 result => result?,
             }
-            DataDir::open(connection, &backup.allow)?;
+            DataDir::open(connection, &backup.allow)?.probe_rdb()?;
         }
         Method::Aof => {
             check_aof(info)?;
-            DataDir::open(connection, &backup.allow)?;
+            DataDir::open(connection, &backup.allow)?.probe_aof()?;
         }
         Method::Scan => {
             io::copy(
@@ -106,10 +156,10 @@ fn requirements(method: Method) -> &'static str {
     match method {
         Method::Replication => "ACL SETUSER NAME +info +psync +replconf",
         Method::Bgsave => {
-            "grant +info +config|get +bgsave, and add the server's directory to `allow` in agent.toml"
+            "grant +info +config|get +bgsave, and add the server's directory to `allow` in agent.toml; or use `method: replication`"
         }
         Method::Aof => {
-            "set `appendonly yes`, grant +info +config|get, and add the server's directory to `allow` in agent.toml"
+            "set `appendonly yes`, grant +info +config|get, and add the server's directory to `allow` in agent.toml; or use `method: replication`"
         }
         Method::Scan => {
             "ACL SETUSER NAME %R~* +info +scan +dump +pexpiretime +select +readonly +function|dump"

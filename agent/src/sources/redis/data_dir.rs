@@ -4,7 +4,7 @@ use crate::{
     error::{AgentError, Result},
     files::check_allowed,
 };
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_fs::{open_file, place_of};
 use holdfast_redis::{Connection, Info, RedisError, aof, rdb};
 use rustix::fs::{Mode, OFlags};
@@ -16,7 +16,7 @@ use std::{
         fd::OwnedFd,
         unix::fs::{FileExt as _, MetadataExt as _},
     },
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 /// Attempts to open all parts of an AOF between two rewrites.
@@ -25,6 +25,12 @@ const AOF_ATTEMPTS: usize = 5;
 const MANIFEST_MAX: u64 = 1 << 20;
 /// `aof_current_size` omits the empty base file that a new server creates.
 const AOF_SIZE_TOLERANCE: u64 = 256;
+/// Seconds by which the RDB file's modification time may differ from the time of the server's last save.
+const SAVE_TIME_TOLERANCE: u64 = 60;
+const CONTAINER_ADVICE: &str = "if the server runs in a container, use `method: replication`, or mount its directory at the same path as on the host";
+
+/// The open parts of an AOF, each limited to its length at one point in time.
+type Parts = Vec<Take<File>>;
 
 /// A server's `dir`. Files in it are opened without following symbolic links.
 pub(super) struct DataDir {
@@ -32,6 +38,8 @@ pub(super) struct DataDir {
     config: BTreeMap<String, String>,
     path: PathBuf,
     dir: OwnedFd,
+    /// The server's process was found on this host. A container with its own process IDs hides it.
+    is_process_visible: bool,
 }
 
 impl DataDir {
@@ -47,14 +55,60 @@ impl DataDir {
             ));
         };
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let dir = rustix::fs::open(&path, flags, Mode::empty()).map_err(AgentError::io("open", &path))?;
-        check_allowed(&place_of(&dir).map_err(AgentError::io("resolve", &path))?, allow)?;
-        Ok(Self {
+        let dir =
+            rustix::fs::open(&path, flags, Mode::empty()).map_err(|error| open_error(&path, error.into()))?;
+        let process = PathBuf::from(format!("/proc/{}", connection.info()?.number("process_id")));
+        let is_process_visible = std::fs::read_to_string(process.join("comm"))
+            .is_ok_and(|name| matches!(name.trim_end(), "redis-server" | "valkey-server"));
+        let this = Self {
             connection,
             config,
             path,
             dir,
-        })
+            is_process_visible,
+        };
+        // A server works in its data directory. The agent's sandbox may deny this comparison.
+        if is_process_visible
+            && let (Ok(theirs), Ok(ours)) = (
+                rustix::fs::stat(process.join("cwd")),
+                rustix::fs::fstat(&this.dir),
+            )
+            && (theirs.st_dev, theirs.st_ino) != (ours.st_dev, ours.st_ino)
+        {
+            return Err(this.mismatch("the server sees another directory at this path"));
+        }
+        check_allowed(
+            &place_of(&this.dir).map_err(AgentError::io("resolve", &this.path))?,
+            allow,
+        )?;
+        Ok(this)
+    }
+
+    /// Checks, without a fork, that the directory has the RDB file that the server last wrote.
+    pub fn probe_rdb(mut self) -> Result<()> {
+        let info = self.connection.info()?;
+        let has_saved = info.number("rdb_saves") > 0
+            && info.number("rdb_bgsave_in_progress") == 0
+            && info.text("rdb_last_bgsave_status") == "ok";
+        if self.is_process_visible && !has_saved {
+            return Ok(());
+        }
+        let file = open_file(&self.dir, self.setting("dbfilename").as_bytes());
+        match file.and_then(|file| file.metadata()).map(|metadata| metadata.mtime().unsigned_abs()) {
+            Ok(time) if !has_saved || time.abs_diff(info.number("rdb_last_save_time")) <= SAVE_TIME_TOLERANCE => Ok(()),
+            _ => Err(self.mismatch(
+                "the server's current RDB file was not found, so this may not be its directory (run BGSAVE and check again)",
+            )),
+        }
+    }
+
+    /// Checks that the directory has the server's AOF, without reading it or waiting for a rewrite.
+    pub fn probe_aof(mut self) -> Result<()> {
+        let before = self.connection.info()?;
+        if before.number("aof_rewrite_in_progress") == 0 && before.number("aof_rewrite_scheduled") == 0 {
+            self.current_parts(&before)?;
+        }
+        Ok(())
     }
 
     /// Runs `BGSAVE` and returns the new RDB file, which is verified as it is read.
@@ -72,28 +126,15 @@ impl DataDir {
         Ok(rdb::VerifyingReader::new(current))
     }
 
-    /// Returns the parts of the AOF as of one point in time, in loading order.
-    pub fn aof_parts(mut self) -> Result<Vec<Box<dyn Read>>> {
+    /// Returns the parts of the AOF as of one point in time, in loading order, and whether its commands may concern hash
+    /// fields with an expiry time.
+    pub fn aof_parts(mut self) -> Result<(Vec<Box<dyn Read>>, bool)> {
         for _ in 0..AOF_ATTEMPTS {
             let before = self.connection.wait_until_idle()?;
             check_aof(&before)?;
-            // Open files remain readable if a later rewrite deletes them.
-            let parts = self.open_aof();
-            let after = self.connection.info()?;
-            if after.number("aof_rewrites") != before.number("aof_rewrites") {
+            let Some((parts, size)) = self.current_parts(&before)? else {
                 continue;
-            }
-            let parts = parts?;
-            let expected = before.number("aof_current_size")
-                ..=after
-                    .number("aof_current_size")
-                    .saturating_add(AOF_SIZE_TOLERANCE);
-            let size: u64 = parts.iter().map(Take::limit).sum();
-            if !expected.contains(&size) {
-                return Err(self.mismatch(
-                    "the AOF does not have the size that the server reports (BGREWRITEAOF resets it)",
-                ));
-            }
+            };
             // The server writes whole transactions, so the size it reported earlier must be complete.
             let appended = size - before.number("aof_current_size");
             let last = parts.len() - 1;
@@ -106,7 +147,9 @@ impl DataDir {
                 .map(verify)
                 .collect::<Result<Vec<_>, RedisError>>()?;
             names.check_replayable(&mut self.connection)?;
-            return Ok(parts);
+            let has_field_expiry =
+                names.has_field_expiry() || (before.has_field_expiry() && !names.is_empty());
+            return Ok((parts, has_field_expiry));
         }
         Err(RedisError::new(
             ErrorKind::Conflict,
@@ -115,8 +158,30 @@ impl DataDir {
         .into())
     }
 
+    /// The parts and their total size, or `None` if a rewrite has started since `before`.
+    fn current_parts(&mut self, before: &Info) -> Result<Option<(Parts, u64)>> {
+        // Open files remain readable if a later rewrite deletes them.
+        let parts = self.open_aof();
+        let after = self.connection.info()?;
+        if after.number("aof_rewrites") != before.number("aof_rewrites") {
+            return Ok(None);
+        }
+        let parts = parts?;
+        let expected = before.number("aof_current_size")
+            ..=after
+                .number("aof_current_size")
+                .saturating_add(AOF_SIZE_TOLERANCE);
+        let size: u64 = parts.iter().map(Take::limit).sum();
+        if !expected.contains(&size) {
+            return Err(self.mismatch(
+                "the AOF does not have the size that the server reports (BGREWRITEAOF resets it)",
+            ));
+        }
+        Ok(Some((parts, size)))
+    }
+
     /// Opens each part and limits it to its current length.
-    fn open_aof(&self) -> Result<Vec<Take<File>>> {
+    fn open_aof(&self) -> Result<Parts> {
         let dir = self.setting("appenddirname");
         let manifest = self.file(&format!("{dir}/{}.manifest", self.setting("appendfilename")))?;
         let manifest = io::read_to_string(manifest.take(MANIFEST_MAX))
@@ -136,16 +201,22 @@ impl DataDir {
     }
 
     fn file(&self, name: &str) -> Result<File> {
-        open_file(&self.dir, name.as_bytes()).map_err(AgentError::io("open", &self.path.join(name)))
+        open_file(&self.dir, name.as_bytes()).map_err(|error| open_error(&self.path.join(name), error))
     }
 
     fn mismatch(&self, reason: &str) -> AgentError {
-        let message = format!(
-            "{}: {reason}; if the server runs in a container, use `method: replication`",
-            self.path.display()
-        );
+        let message = format!("{}: {reason}; {CONTAINER_ADVICE}", self.path.display());
         RedisError::new(ErrorKind::Conflict, message).into()
     }
+}
+
+fn open_error(path: &Path, source: io::Error) -> AgentError {
+    let is_missing = source.kind() == io::ErrorKind::NotFound;
+    let error = AgentError::io("open", path)(source);
+    if is_missing {
+        return RedisError::new(error.kind(), format!("{error}; {CONTAINER_ADVICE}")).into();
+    }
+    error
 }
 
 /// Fails unless the server's AOF is current.

@@ -7,6 +7,7 @@
 use super::{
     attachment::{Attachment, Event},
     bases::Bases,
+    modules::ModuleCheck,
 };
 use crate::{
     error::{AgentError, Result},
@@ -21,10 +22,11 @@ use holdfast_redis::{
     aof::CommandNames,
     history::History,
     link::{self, Link},
-    replay::HEARTBEAT_DELAY_MAX,
+    replay::{HEARTBEAT_DELAY_MAX, HEARTBEAT_DISTANCE_MAX},
     splitter::Splitter,
     upstream::{self, Monitor, Sample, Upstream},
 };
+use holdfast_restore::redis::MODULES_REMEDY;
 use std::{
     collections::VecDeque,
     sync::Arc,
@@ -84,6 +86,7 @@ async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from:
         is_interrupted: false,
         offset: resume.as_ref().map_or(0, |resume| resume.position.offset),
         time: resume.map_or(0, |resume| resume.time),
+        uncertain_until: 0,
     };
     tokio::select! {
         result = run.attach_repeatedly() => result,
@@ -109,6 +112,8 @@ struct Run<'r> {
     offset: u64,
     /// The time of the last record.
     time: UnixMillis,
+    /// No heartbeat is written up to this time, so that restores treat the period before it as uncertain.
+    uncertain_until: UnixMillis,
 }
 
 /// A server that is ready to deliver the stream.
@@ -123,6 +128,8 @@ struct Attached {
     primary: Option<Address>,
     id: String,
     version: ServerVersion,
+    /// The server's replication offset when it was selected.
+    server_offset: u64,
     /// Set if the stream cannot continue: the offset at which a new one begins, and the reason.
     restart: Option<(u64, String)>,
 }
@@ -250,6 +257,11 @@ impl Run<'_> {
     async fn stream(&mut self, attachment: &mut Attachment, attached: Attached) -> Result<RedisError> {
         let entered = self.enter(&attached.id, attached.version, attached.restart);
         let history = entered.await?;
+        // Commands from the backlog are stamped late. Restores notice that only from a long distance between heartbeats.
+        let now = self.writer.now();
+        if attached.server_offset > self.offset && now.saturating_sub(self.time) <= HEARTBEAT_DISTANCE_MAX {
+            self.uncertain_until = now.max(self.time) + HEARTBEAT_DISTANCE_MAX;
+        }
         let role = if attached.is_replica { "replica" } else { "primary" };
         let detail = format!("from the {role} {}", attached.address);
         tracing::info!(source = %self.context.source, offset = self.offset, "following Redis {detail}");
@@ -262,6 +274,7 @@ impl Run<'_> {
             address: attached.address,
             id: attached.id,
             has_link: attached.link.is_some(),
+            module_warning: None,
             pending: VecDeque::new(),
             confirmed_at: Instant::now(),
             progressed_at: Instant::now(),
@@ -275,6 +288,8 @@ impl Run<'_> {
             let seeks_replica = self.read_from == ReadFrom::PreferReplica && !attached.is_replica;
             attachment.watch_sentinel(attached.client.clone(), primary, seeks_replica)?;
         }
+        let modules = ModuleCheck::new(&self.context.config);
+        attachment.watch_modules(attached.client.clone(), watch.address.clone(), modules)?;
         let clock = self.context.clone();
         attachment.sample(attached.client.clone(), attached.monitor, move || clock.now())?;
         loop {
@@ -300,6 +315,9 @@ impl Run<'_> {
                         }
                         watch.pending.push_back((offset, time, instant));
                     }
+                }
+                Some(Event::Modules(problem)) => {
+                    watch.module_warning = problem.map(|problem| format!("{problem}; {MODULES_REMEDY}"));
                 }
                 Some(Event::Ended(reason)) => return Ok(reason),
                 None => return Ok(RedisError::cancelled()),
@@ -339,7 +357,9 @@ impl Run<'_> {
     fn confirm(&mut self, watch: &mut Watch) {
         while let Some((_, time, instant)) = watch.pending.pop_front_if(|(offset, ..)| *offset <= self.offset)
         {
-            if instant.elapsed() < Duration::from_millis(HEARTBEAT_DELAY_MAX - 2 * CLOCK_MARGIN) {
+            if time > self.uncertain_until
+                && instant.elapsed() < Duration::from_millis(HEARTBEAT_DELAY_MAX - 2 * CLOCK_MARGIN)
+            {
                 // Readers skip a heartbeat that has the time of the record before it.
                 self.time = time.max(self.time + 1);
                 self.writer.heartbeat_at(self.time);
@@ -364,7 +384,7 @@ impl Run<'_> {
         let current = sample.current.as_ref().map_or(self.offset, |offset| *offset);
         self.context.report(|report| {
             report.lag_bytes = current.saturating_sub(self.offset);
-            report.warnings = warnings.collect();
+            report.warnings = warnings.chain(watch.module_warning.clone()).collect();
             report.problems = Vec::from_iter(problem);
         });
     }
@@ -375,6 +395,7 @@ struct Watch {
     address: Address,
     id: String,
     has_link: bool,
+    module_warning: Option<String>,
     /// The offsets and times of samples that the stream has not reached.
     pending: VecDeque<(u64, UnixMillis, Instant)>,
     confirmed_at: Instant,
@@ -473,6 +494,7 @@ fn attach(
         is_replica: info.is_replica(),
         primary: upstream.primary,
         version: info.version()?,
+        server_offset: info.number("master_repl_offset"),
         restart: is_new.then(|| (offset, obstacle.unwrap_or_default())),
     })
 }

@@ -3,7 +3,7 @@
 use super::{
     dir::Dir,
     increment::{Continuation, Increment, ReplayOptions},
-    program::Program,
+    program::{Program, list},
     server::{Purpose, Server},
 };
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
 use holdfast_core::ErrorKind;
 use holdfast_redis::{
     RedisError, ServerVersion, aof,
-    manifest::{self, CONFIG_FILE, Manifest, RDB_FILE, USERS_FILE, shard_name},
+    manifest::{self, CONFIG_FILE, Manifest, RDB_FILE, ShardManifest, USERS_FILE, shard_name},
 };
 use std::{
     cell::Cell,
@@ -80,7 +80,28 @@ impl Backup {
     pub fn notes(&self) -> Vec<String> {
         let mut notes = self.manifest.notes();
         notes.extend(self.replay_note.clone());
+        let mut modules = self
+            .manifest
+            .shards
+            .iter()
+            .flat_map(|shard| &shard.modules)
+            .peekable();
+        if modules.peek().is_some() {
+            notes.push(format!(
+                "the source had modules ({}); every server that loads or receives this data needs them",
+                list(modules)
+            ));
+        }
         notes
+    }
+
+    /// The number of databases that a shard requires. The increment counts once it has been written.
+    pub fn databases(&self, shard: &ShardManifest) -> u32 {
+        let replayed = self
+            .increment
+            .as_ref()
+            .map_or(0, |increment| increment.databases());
+        shard.databases.max(replayed)
     }
 
     pub fn servers(&self) -> Vec<ServerVersion> {
@@ -183,6 +204,7 @@ impl Backup {
                 program,
                 &dir,
                 shard,
+                self.databases(shard),
                 Purpose::Temporary,
                 &job.options.cancel,
             )?)?;

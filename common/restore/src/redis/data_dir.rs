@@ -8,6 +8,7 @@ use super::{
     dir::Dir,
     program::{PROGRAM_NAMES, Program, list, service_account},
     server::{LOG, Purpose, SOCKET, Server},
+    settings::SourceSettings,
 };
 use crate::{
     RestoreError, Result,
@@ -18,12 +19,13 @@ use crate::{
 use holdfast_core::{ErrorKind, RequestId, format_size};
 use holdfast_redis::{
     RedisError, aof, cluster,
-    manifest::{DEFAULT_DATABASES, RDB_FILE, shard_name},
+    manifest::{RDB_FILE, shard_name},
     rdb,
     topology::Mode,
 };
 use rustix::fs::{FlockOperation, flock};
 use std::{
+    cell::Cell,
     fs,
     os::unix::fs::{FileExt as _, MetadataExt as _},
     path::PathBuf,
@@ -41,12 +43,15 @@ pub(super) struct DirectoryRestore<'r> {
     start: Option<&'r [String]>,
     is_cluster: bool,
     is_empty: bool,
+    settings: SourceSettings,
+    /// The number of keys in the files, if a temporary server has loaded them.
+    loaded_keys: Cell<Option<u64>>,
     notes: Vec<String>,
 }
 
 impl<'r> DirectoryRestore<'r> {
     pub fn plan(
-        job: &RestoreJob<'_>,
+        job: &mut RestoreJob<'_>,
         backup: &'r Backup,
         programs: &[PathBuf],
         start: Option<&'r [String]>,
@@ -105,10 +110,8 @@ impl<'r> DirectoryRestore<'r> {
                 source = shard.server
             ));
         }
-        let databases = manifest.shards.iter().map(|shard| shard.databases).max();
-        if let Some(databases) = databases.filter(|count| *count > DEFAULT_DATABASES) {
-            notes.push(format!("configure the server with `databases {databases}`"));
-        }
+        let settings = SourceSettings::read(job, backup)?;
+        notes.extend(settings.file_name_warning(job.options.in_place));
         Ok(Self {
             backup,
             program,
@@ -116,12 +119,18 @@ impl<'r> DirectoryRestore<'r> {
             start,
             is_cluster,
             is_empty,
+            settings,
+            loaded_keys: Cell::default(),
             notes,
         })
     }
 
     pub fn report(&self, job: &RestoreJob<'_>, verb: &str) -> Report {
-        let (backup, keys) = (self.backup, self.backup.keys());
+        let (backup, mut notes) = (self.backup, self.notes.clone());
+        let keys = self.loaded_keys.get().unwrap_or_else(|| backup.keys());
+        if let Some((setting, count)) = self.settings.databases(backup) {
+            notes.push(format!("configure the server with `{setting} {count}`"));
+        }
         let is_base_only = backup.increment.is_some() && backup.replayed_keys.get().is_none();
         let what = if is_base_only { "a snapshot of " } else { "" };
         Report {
@@ -131,7 +140,7 @@ impl<'r> DirectoryRestore<'r> {
                 list(backup.servers()),
                 job.dir.display()
             ),
-            notes: self.notes.clone(),
+            notes,
             counts: [
                 ("bytes", backup.bytes),
                 ("keys", keys),
@@ -168,6 +177,9 @@ impl<'r> DirectoryRestore<'r> {
         } else {
             job.dir.clone()
         };
+        let databases = self.settings.databases(self.backup);
+        let databases =
+            databases.map_or_else(String::new, |(setting, count)| format!(" --{setting} {count}"));
         if let (Some(arguments), Some(program)) = (self.start, &self.program) {
             let (keys, expired) = self.start_servers(job, program, &target, arguments)?;
             report
@@ -178,10 +190,10 @@ impl<'r> DirectoryRestore<'r> {
                 program.version, dir.join(SOCKET).display()
             ));
         } else if self.is_cluster {
-            report.notes.push(format!("start each shard with `redis-server --dir {} --cluster-enabled yes`, then join them with CLUSTER MEET", dir.display()));
+            report.notes.push(format!("start each shard with `redis-server --dir {} --cluster-enabled yes{databases}`, then join them with CLUSTER MEET", dir.display()));
         } else {
             report.notes.push(format!(
-                "no server was started; start it with: redis-server --dir {}",
+                "no server was started; start it with: redis-server --dir {}{databases}",
                 dir.display()
             ));
         }
@@ -207,9 +219,11 @@ impl<'r> DirectoryRestore<'r> {
             dir.finish(self.owner)?;
             if let Some(program) = self.program.as_ref().filter(|_| shard.aof_parts > 0) {
                 // With `appendonly no` a server reads only dump.rdb.
-                let mut server =
-                    Server::start(program, &dir, shard, Purpose::Temporary, &job.options.cancel)?;
+                let (databases, cancel) = (self.backup.databases(shard), &job.options.cancel);
+                let mut server = Server::start(program, &dir, shard, databases, Purpose::Temporary, cancel)?;
                 server.connection.save()?;
+                let earlier = self.loaded_keys.get().unwrap_or(0);
+                self.loaded_keys.set(Some(earlier.saturating_add(server.keys)));
                 if self.backup.increment.is_some() {
                     self.backup.replayed_keys.set(Some(server.keys));
                 }
@@ -246,6 +260,7 @@ impl<'r> DirectoryRestore<'r> {
                 program,
                 &dir,
                 shard,
+                self.backup.databases(shard),
                 Purpose::Service(arguments),
                 &job.options.cancel,
             );

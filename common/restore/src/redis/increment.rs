@@ -135,6 +135,11 @@ impl Increment {
         Err(RedisError::new(ErrorKind::NotFound, message).into())
     }
 
+    /// The number of databases that the commands require, once they have been written.
+    pub fn databases(&self) -> u32 {
+        self.replayed.get().map_or(0, |(replayed, _)| replayed.databases)
+    }
+
     /// An upper bound of the increment's size.
     pub fn len_max(&self) -> u64 {
         let is_after_target = |entry: &StreamRange| {

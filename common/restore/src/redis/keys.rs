@@ -4,22 +4,22 @@
 
 use super::{
     backup::Backup,
+    dir::Dir,
     program::{Program, list},
+    written::WrittenKeys,
 };
 use crate::{
     RestoreError, Result,
     restorer::{Report, RestoreJob},
+    target_dir,
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_redis::{
-    Client, Connection, InstanceConfig, ReadFrom, RedisError,
-    cluster::slot_of,
-    cmd,
-    scan::{DumpedKey, KeyScan},
+    Client, Connection, InstanceConfig, ReadFrom, RedisError, cluster::slot_of, cmd, scan::KeyScan,
     topology::Topology,
 };
 use serde::{Deserialize, Serialize};
-use std::{path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 /// `RESTORE` commands sent before their replies are read.
 const PIPELINE_LEN: usize = 128;
@@ -42,6 +42,8 @@ struct Counts {
     restored: u64,
     skipped: u64,
     expired: u64,
+    /// The restored keys, if the target can evict them.
+    written: Option<WrittenKeys>,
 }
 
 pub(super) fn restore(
@@ -55,6 +57,13 @@ pub(super) fn restore(
     let client = Client::new(instance, Arc::clone(&job.options.cancel))?;
     let program = select_program(&client, backup, programs)?;
     let mut counts = Counts::default();
+    let evictions_before = Target::connect(&client)?.evictions()?;
+    if !evictions_before.is_empty() && !dry_run {
+        counts.written = Some(WrittenKeys::create(&Dir {
+            fd: target_dir::make(&job.dir, target_dir::PRIVATE, None)?,
+            path: job.dir.clone(),
+        })?);
+    }
     let copied = backup.load_each_shard(job, &program, |server| {
         counts.expired += server.expired_keys;
         // Loading can outlast the target's idle timeout, so the connections are opened afterwards.
@@ -62,9 +71,10 @@ pub(super) fn restore(
     });
     let Counts {
         matched,
-        restored,
+        mut restored,
         skipped,
         expired,
+        written,
     } = counts;
     match copied {
         Err(error) if matched > 0 && !dry_run => {
@@ -89,11 +99,30 @@ pub(super) fn restore(
             "{expired} keys of the snapshot have expired and were not considered"
         ));
     }
+    let mut evicted = 0;
+    if let Some(written) = written {
+        // The keys are already written, so a failure here does not fail the restore.
+        match count_evictions(&client, &evictions_before, written) {
+            Ok((0, _)) => {}
+            Ok((count, missing)) => {
+                evicted = count;
+                restored = restored.saturating_sub(missing.as_ref().map_or(0, |missing| *missing));
+                notes.push(eviction_note(count, missing));
+            }
+            Err(error) => notes.push(format!("cannot check whether the server evicted keys: {error}")),
+        }
+    } else if !evictions_before.is_empty() {
+        notes.push("the target evicts keys when it reaches maxmemory, so a restore can displace existing and restored keys".into());
+    }
     Ok(Report {
         summary: if dry_run {
             format!("{matched} keys match; none was written")
         } else {
-            format!("restored {restored} of {matched} matching keys")
+            let evictions = match evicted {
+                0 => String::new(),
+                _ => format!("; the server evicted {evicted} keys meanwhile"),
+            };
+            format!("restored {restored} of {matched} matching keys{evictions}")
         },
         notes,
         counts: [
@@ -101,9 +130,47 @@ pub(super) fn restore(
             ("keys_restored", restored),
             ("keys_skipped", skipped),
             ("keys_expired", expired),
+            ("keys_evicted", evicted),
         ]
         .into(),
     })
+}
+
+/// The number of keys that the target has evicted since `before`, and the number of written keys that it no longer has.
+fn count_evictions(
+    client: &Client,
+    before: &BTreeMap<String, u64>,
+    written: WrittenKeys,
+) -> Result<(u64, Result<u64, RedisError>), RedisError> {
+    let mut target = Target::connect(client)?;
+    let since = |target: &mut Target| {
+        let rise =
+            |(address, count): (String, u64)| count.saturating_sub(*before.get(&address).unwrap_or(&count));
+        Ok::<_, RedisError>(
+            target
+                .evictions()?
+                .into_iter()
+                .map(rise)
+                .fold(0, u64::saturating_add),
+        )
+    };
+    if since(&mut target)? == 0 {
+        return Ok((0, Ok(0)));
+    }
+    let missing = target.count_missing(written);
+    // The queries need memory too. After a failure, the old connections have unread replies.
+    Ok((since(&mut Target::connect(client)?)?, missing))
+}
+
+fn eviction_note(evicted: u64, missing: Result<u64, RedisError>) -> String {
+    let lost = match missing {
+        Ok(missing) => format!("{missing} of the written keys are gone"),
+        Err(error) => format!("some written keys may be gone, but cannot be counted ({error})"),
+    };
+    format!(
+        "the server reached maxmemory and evicted {evicted} keys, which can include existing ones; {lost}; raise maxmemory \
+         and repeat the restore"
+    )
 }
 
 /// Refuses an incompatible target, and selects a temporary server whose payloads it accepts.
@@ -131,8 +198,8 @@ fn select_program(client: &Client, backup: &Backup, programs: &[PathBuf]) -> Res
 struct Target {
     topology: Topology,
     connections: Vec<Connection>,
-    /// For each unread reply, the index of its connection.
-    pending: Vec<usize>,
+    /// For each unread reply, the index of its connection and the key's name.
+    pending: Vec<(usize, Vec<u8>)>,
 }
 
 impl Target {
@@ -169,13 +236,14 @@ impl Target {
                 }
                 counts.matched += 1;
                 if !dry_run {
-                    self.send(&key, selection.replace)?;
+                    let command = key.restore_command(selection.replace);
+                    self.send(key.name, &command)?;
                 }
                 if self.pending.len() == PIPELINE_LEN {
-                    self.read_replies(counts)?;
+                    self.read_replies(database, counts)?;
                 }
             }
-            self.read_replies(counts)?;
+            self.read_replies(database, counts)?;
         }
         Ok(())
     }
@@ -185,8 +253,45 @@ impl Target {
             .map_err(|error| error.with_advice(&format!("the snapshot has matching keys in database {database}; --database restores a single database")))
     }
 
-    fn send(&mut self, key: &DumpedKey, replace: bool) -> Result<(), RedisError> {
-        let slot = slot_of(&key.name);
+    /// The `evicted_keys` counters of the servers that evict keys at their memory limit.
+    fn evictions(&mut self) -> Result<BTreeMap<String, u64>, RedisError> {
+        let mut counters = BTreeMap::new();
+        for connection in &mut self.connections {
+            let info = connection.info()?;
+            if info.number("maxmemory") > 0 && info.text("maxmemory_policy") != "noeviction" {
+                counters.insert(connection.address().to_string(), info.number("evicted_keys"));
+            }
+        }
+        Ok(counters)
+    }
+
+    fn count_missing(&mut self, written: WrittenKeys) -> Result<u64, RedisError> {
+        let (mut missing, mut selected) = (0, 0);
+        for key in written.read()? {
+            let (database, name) = key?;
+            if database != selected || self.pending.len() == PIPELINE_LEN {
+                missing += self.read_missing()?;
+            }
+            if std::mem::replace(&mut selected, database) != database {
+                self.select(database)?;
+            }
+            let command = cmd("EXISTS").arg(&name).get_packed_command();
+            self.send(name, &command)?;
+        }
+        Ok(missing + self.read_missing()?)
+    }
+
+    fn read_missing(&mut self) -> Result<u64, RedisError> {
+        let mut missing = 0;
+        for (index, _) in self.pending.drain(..) {
+            missing += u64::from(!self.connections[index].receive::<bool>("EXISTS")?);
+        }
+        Ok(missing)
+    }
+
+    /// Sends a command to the primary that owns the key.
+    fn send(&mut self, name: Vec<u8>, command: &[u8]) -> Result<(), RedisError> {
+        let slot = slot_of(&name);
         // Outside a cluster there is one shard, and it lists no slots.
         let index = self
             .topology
@@ -199,14 +304,19 @@ impl Target {
                     .any(|(first, last)| (*first..=*last).contains(&slot))
             })
             .unwrap_or(0);
-        self.pending.push(index);
-        self.connections[index].send(&key.restore_command(replace))
+        self.pending.push((index, name));
+        self.connections[index].send(command)
     }
 
-    fn read_replies(&mut self, counts: &mut Counts) -> Result<(), RedisError> {
-        for index in self.pending.drain(..) {
+    fn read_replies(&mut self, database: u32, counts: &mut Counts) -> Result<(), RedisError> {
+        for (index, name) in self.pending.drain(..) {
             match self.connections[index].receive("RESTORE") {
-                Ok(()) => counts.restored += 1,
+                Ok(()) => {
+                    counts.restored += 1;
+                    if let Some(written) = &mut counts.written {
+                        written.add(database, &name)?;
+                    }
+                }
                 Err(error) if error.code() == Some("BUSYKEY") => counts.skipped += 1,
                 Err(error) => return Err(error),
             }

@@ -1,6 +1,10 @@
 //! Starts a server on restored files and waits until it has loaded them.
 
-use super::{dir::Dir, program::Program};
+use super::{
+    dir::Dir,
+    modules::MODULES_REMEDY,
+    program::{Program, list},
+};
 use crate::{
     RestoreError, Result,
     postgres::{Network, RunAs},
@@ -8,9 +12,10 @@ use crate::{
 use holdfast_core::ErrorKind;
 use holdfast_redis::{Connection, Info, RedisError, manifest::ShardManifest};
 use std::{
+    collections::BTreeSet,
     fs::File,
     os::unix::{fs::FileExt as _, process::CommandExt as _},
-    process::{Child, Command},
+    process::{Child, Command, Stdio},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -20,12 +25,22 @@ use std::{
 
 /// The server's Unix socket, in its data directory.
 pub(super) const SOCKET: &str = "redis.sock";
+const SOCKET_ARGUMENTS: [&str; 6] = [
+    "--unixsocket",
+    SOCKET,
+    "--unixsocketperm",
+    "700",
+    "--daemonize",
+    "no",
+];
 /// The server's log, in its data directory.
 pub(super) const LOG: &str = "holdfast-start.log";
 /// Limit for loading a data set.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// Limit for creating the socket, which precedes loading.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(120);
+/// Limit for starting a server without data.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Bytes of the log that are searched for the cause of a failure.
 const LOG_MAX: usize = 16 << 10;
@@ -61,6 +76,7 @@ impl Server {
         program: &Program,
         dir: &Dir,
         shard: &ShardManifest,
+        databases: u32,
         purpose: Purpose<'_>,
         cancel: &Arc<AtomicBool>,
     ) -> Result<Self> {
@@ -68,23 +84,21 @@ impl Server {
         dir.remove(LOG)?;
         let log = dir.create_file(LOG, program.account)?;
         let output = || log.try_clone().map_err(dir.error("open", LOG));
-        let child = command(program, shard, purpose)
+        let child = command(program, shard, databases, purpose)
             .current_dir(dir.entry(""))
             .stdout(output()?)
             .stderr(output()?)
             .spawn()
-            .map_err(|source| RestoreError::Io {
-                doing: "start",
-                what: program.path.display().to_string(),
-                source,
-            })?;
+            .map_err(start_error(program))?;
         let mut process = Process(Some(child));
-        let Some((connection, info)) = process.wait_until_loaded(dir, cancel)? else {
-            return Err(load_failure(program, &log, false));
+        let Some((connection, info)) =
+            process.wait_until_loaded(dir, LISTEN_TIMEOUT, LOAD_TIMEOUT, cancel)?
+        else {
+            return Err(load_failure(program, shard, &log, false));
         };
         // A server logs and skips the AOF commands that fail.
         if info.number("unexpected_error_replies") > 0 {
-            return Err(load_failure(program, &log, true));
+            return Err(load_failure(program, shard, &log, true));
         }
         Ok(Self {
             process,
@@ -93,6 +107,30 @@ impl Server {
             expired_keys: info
                 .number("rdb_last_load_keys_expired")
                 .saturating_add(info.number("expired_keys")),
+        })
+    }
+
+    /// The modules that a program loads. It runs as this process's user, because it loads no data and the agent's sandbox
+    /// does not permit another.
+    pub fn probe_modules(program: &Program, dir: &Dir, cancel: &Arc<AtomicBool>) -> Result<BTreeSet<String>> {
+        let mut command = Command::new(&program.path);
+        for name in holdfast_core::OWN_ENVIRONMENT {
+            command.env_remove(name);
+        }
+        let child = command
+            .env("LC_ALL", "C")
+            .args(["--port", "0", "--save", ""])
+            .args(SOCKET_ARGUMENTS)
+            .current_dir(dir.entry(""))
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .map_err(start_error(program))?;
+        let loaded = Process(Some(child)).wait_until_loaded(dir, PROBE_TIMEOUT, PROBE_TIMEOUT, cancel)?;
+        loaded.map(|(_, info)| info.modules()).ok_or_else(|| {
+            let message = format!("{} exited during its start", program.path.display());
+            RedisError::new(ErrorKind::Unavailable, message).into()
         })
     }
 
@@ -105,7 +143,15 @@ impl Server {
     }
 }
 
-fn command(program: &Program, shard: &ShardManifest, purpose: Purpose<'_>) -> Command {
+fn start_error(program: &Program) -> impl FnOnce(std::io::Error) -> RestoreError {
+    |source| RestoreError::Io {
+        doing: "start",
+        what: program.path.display().to_string(),
+        source,
+    }
+}
+
+fn command(program: &Program, shard: &ShardManifest, databases: u32, purpose: Purpose<'_>) -> Command {
     let account = program.account.unwrap_or(RunAs {
         uid: rustix::process::geteuid().as_raw(),
         gid: rustix::process::getegid().as_raw(),
@@ -124,7 +170,7 @@ fn command(program: &Program, shard: &ShardManifest, purpose: Purpose<'_>) -> Co
         "--bind",
         "127.0.0.1",
         "--databases",
-        &shard.databases.to_string(),
+        &databases.to_string(),
     ]);
     match purpose {
         Purpose::Temporary => command
@@ -133,14 +179,7 @@ fn command(program: &Program, shard: &ShardManifest, purpose: Purpose<'_>) -> Co
             .args(["--aof-load-truncated", "no", "--sanitize-dump-payload", "yes"]),
         Purpose::Service(arguments) => command.args(arguments).process_group(0),
     };
-    command.args([
-        "--unixsocket",
-        SOCKET,
-        "--unixsocketperm",
-        "700",
-        "--daemonize",
-        "no",
-    ]);
+    command.args(SOCKET_ARGUMENTS);
     command
 }
 
@@ -151,9 +190,11 @@ impl Process {
     fn wait_until_loaded(
         &mut self,
         dir: &Dir,
+        listen_timeout: Duration,
+        load_timeout: Duration,
         cancel: &Arc<AtomicBool>,
     ) -> Result<Option<(Connection, Info)>> {
-        let (started, mut timeout) = (Instant::now(), LISTEN_TIMEOUT);
+        let (started, mut timeout) = (Instant::now(), listen_timeout);
         while started.elapsed() < timeout {
             if cancel.load(Ordering::Relaxed) {
                 return Err(RedisError::cancelled().into());
@@ -162,7 +203,7 @@ impl Process {
                 return Ok(None);
             }
             if let Ok(mut connection) = Connection::local(&dir.entry(SOCKET), cancel) {
-                timeout = LOAD_TIMEOUT;
+                timeout = load_timeout;
                 match connection.info() {
                     Ok(info) if info.text("loading") == "0" => return Ok(Some((connection, info))),
                     Err(error) if error.code().is_some() => {
@@ -194,7 +235,12 @@ impl Drop for Process {
 }
 
 /// The server's log may quote keys, so it is logged on this host and omitted from the error.
-fn load_failure(program: &Program, log: &File, has_failed_commands: bool) -> RestoreError {
+fn load_failure(
+    program: &Program,
+    shard: &ShardManifest,
+    log: &File,
+    has_failed_commands: bool,
+) -> RestoreError {
     let mut bytes = vec![0; LOG_MAX];
     let len = log.read_at(&mut bytes, 0).unwrap_or(0);
     let text = String::from_utf8_lossy(&bytes[..len]);
@@ -202,20 +248,27 @@ fn load_failure(program: &Program, log: &File, has_failed_commands: bool) -> Res
         tracing::warn!("Redis server: {line}");
     }
     let (kind, reason) = classify_failure(&text, has_failed_commands);
-    RedisError::new(
+    let error = RedisError::new(
         kind,
         format!(
             "{} {reason}; its output is shown above or, if an agent ran it, in that agent's log",
             program.version
         ),
-    )
-    .into()
+    );
+    if shard.modules.is_empty() {
+        return error.into();
+    }
+    let advice = format!(
+        "the source had modules ({}); to load them, {MODULES_REMEDY}",
+        list(&shard.modules)
+    );
+    error.with_advice(&advice).into()
 }
 
 /// `Corrupt` makes a snapshot fail its test restore.
 fn classify_failure(log: &str, has_failed_commands: bool) -> (ErrorKind, &'static str) {
     let text = log.to_lowercase();
-    if text.contains("no matching module") {
+    if text.contains("no matching module") || text.contains("module data i can't load") {
         (ErrorKind::Unsupported, "lacks a module that the data requires")
     } else if CORRUPTION_MESSAGES.iter().any(|message| text.contains(message)) {
         (ErrorKind::Corrupt, "rejected the data as corrupt")

@@ -1,0 +1,30 @@
+//! Compares the modules of a server with those of the temporary server that restores on this host would start.
+
+use crate::config::Config;
+use holdfast_redis::Info;
+use std::{
+    path::PathBuf,
+    sync::{Arc, atomic::AtomicBool},
+};
+
+#[derive(Clone)]
+pub(super) struct ModuleCheck {
+    programs: Vec<PathBuf>,
+    /// The agent's sandbox permits writes only in its state directory.
+    dir: PathBuf,
+}
+
+impl ModuleCheck {
+    pub fn new(config: &Config) -> Self {
+        Self {
+            programs: super::programs(config),
+            dir: config.state_dir.clone(),
+        }
+    }
+
+    /// Starts an empty temporary server if the server that reported `info` has modules.
+    pub fn problem(&self, info: &Info, cancel: &Arc<AtomicBool>) -> Option<String> {
+        let version = info.version().ok()?;
+        holdfast_restore::redis::module_problem(&info.modules(), version, &self.programs, &self.dir, cancel)
+    }
+}
