@@ -27,6 +27,10 @@ const REPLY_MAX: u64 = 513 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Limit for a background save or AOF rewrite.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// The agent's unit has no `CAP_DAC_OVERRIDE`, so the permissions of a socket also apply to root.
+const SOCKET_ADVICE: &str = "connecting requires write permission on the socket: set `unixsocketperm 770` on the server and \
+    join the socket's group; for the agent, run `systemctl edit holdfast-agent`, add `SupplementaryGroups=GROUP` under \
+    [Service], and restart it";
 
 /// Opens connections to the servers of one instance.
 #[derive(Clone)]
@@ -105,12 +109,8 @@ impl Connection {
     }
 
     fn open(address: &Address, tls: Option<&Tls>, cancel: &Arc<AtomicBool>) -> Result<Self> {
-        let stream = transport::connect(address, tls, cancel).map_err(|error| {
-            RedisError::new(
-                ErrorKind::Unavailable,
-                format!("cannot connect to Redis at {address}: {error}"),
-            )
-        })?;
+        let stream =
+            transport::connect(address, tls, cancel).map_err(|error| connect_error(address, &error))?;
         Ok(Self {
             address: address.clone(),
             stream,
@@ -291,5 +291,31 @@ impl Connection {
     /// The socket. All replies must have been read, or the parser may have buffered some bytes.
     pub(crate) fn into_stream(self) -> Box<dyn Stream> {
         self.stream
+    }
+}
+
+fn connect_error(address: &Address, cause: &std::io::Error) -> RedisError {
+    let error = RedisError::new(
+        ErrorKind::Unavailable,
+        format!("cannot connect to Redis at {address}: {cause}"),
+    );
+    match (address, cause.kind()) {
+        (Address::Unix(_), std::io::ErrorKind::PermissionDenied) => error.with_advice(SOCKET_ADVICE),
+        _ => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_private_socket_is_reported_with_its_remedy() {
+        let error = connect_error(
+            &Address::Unix("/run/redis.sock".into()),
+            &std::io::ErrorKind::PermissionDenied.into(),
+        );
+        assert!(error.to_string().contains("SupplementaryGroups"), "{error}");
+        assert_eq!(error.kind(), ErrorKind::Unavailable);
     }
 }

@@ -9,7 +9,10 @@ use crate::{
     rdb::{self, VerifyingReader},
 };
 use redis::cmd;
-use std::io::{self, BufRead, BufReader, Read};
+use std::{
+    io::{self, BufRead, BufReader, Read},
+    time::{Duration, Instant},
+};
 
 /// Length of the random marker that ends a diskless transfer.
 const MARKER_LEN: usize = 40;
@@ -17,6 +20,8 @@ const MARKER_LEN: usize = 40;
 const LINE_MAX: u64 = 1024;
 /// A server sends one empty line per second while it prepares the RDB. This allows six hours.
 const KEEPALIVES_MAX: usize = 6 * 3600;
+/// Limit for a diskless transfer. The server's child process and its copied memory exist until the transfer ends.
+const DISKLESS_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 const BUFFER_LEN: usize = 256 << 10;
 /// The part of an RDB that is searched for the selected database.
 const RDB_START_LEN: u64 = 1024;
@@ -104,6 +109,7 @@ enum Framing {
         marker: Vec<u8>,
         pending: Vec<u8>,
         position: usize,
+        deadline: Instant,
     },
 }
 
@@ -126,6 +132,7 @@ impl<R: BufRead> Transfer<R> {
                 marker: marker.into(),
                 pending: Vec::new(),
                 position: 0,
+                deadline: Instant::now() + DISKLESS_TIMEOUT,
             },
             _ => Framing::Length(length.parse().map_err(|_| malformed())?),
         };
@@ -160,6 +167,15 @@ fn truncated() -> RedisError {
     RedisError::corrupt("the RDB is truncated: the server closed the replication link; check its log")
 }
 
+fn too_slow() -> RedisError {
+    let message = format!(
+        "the transfer was stopped after {} hours, because it keeps the server's fork alive; raise the bandwidth limit, or set \
+         `repl-diskless-sync no` on the server",
+        DISKLESS_TIMEOUT.as_secs() / 3600
+    );
+    RedisError::new(holdfast_core::ErrorKind::Timeout, message)
+}
+
 impl<R: BufRead> Read for Transfer<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match &mut self.framing {
@@ -175,7 +191,11 @@ impl<R: BufRead> Read for Transfer<R> {
                 marker,
                 pending,
                 position,
+                deadline,
             } => {
+                if Instant::now() >= *deadline {
+                    return Err(too_slow().into());
+                }
                 while pending.len() - *position <= MARKER_LEN {
                     pending.drain(..std::mem::take(position));
                     if pending == marker {
@@ -204,6 +224,21 @@ mod tests {
     fn receive(reply: &str, buffer: usize) -> Result<String> {
         let input = BufReader::with_capacity(buffer, reply.as_bytes());
         Ok(io::read_to_string(Transfer::begin(input)?)?)
+    }
+
+    #[test]
+    fn a_diskless_transfer_ends_at_its_deadline() {
+        let reply = format!("+FULLRESYNC id 0\r\n$EOF:{0}\r\ndata{0}", "m".repeat(MARKER_LEN));
+        let mut transfer = Transfer::begin(reply.as_bytes()).unwrap();
+        if let Framing::Marker { deadline, .. } = &mut transfer.framing {
+            *deadline = Instant::now();
+        }
+        assert!(
+            io::read_to_string(transfer)
+                .unwrap_err()
+                .to_string()
+                .contains("fork")
+        );
     }
 
     #[test]

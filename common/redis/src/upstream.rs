@@ -10,8 +10,10 @@ use std::time::Duration;
 
 /// Limit for the reply to `INFO`. A later reply could not confirm anything.
 const INFO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Seconds without traffic after which a replica's link counts as down. By default, a primary sends `PING` every 10 seconds.
-const SILENCE_MAX: u64 = 12;
+/// The default of `repl-ping-replica-period`, in seconds.
+const PING_PERIOD_DEFAULT: u64 = 10;
+/// Seconds by which a primary's `PING` may be late before the replica's link counts as down.
+const PING_DELAY_MAX: u64 = 2;
 /// A smaller backlog rarely outlasts a restart of the agent on a busy server.
 const BACKLOG_MIN: u64 = 16 << 20;
 /// Most replicas that are counted.
@@ -142,14 +144,22 @@ impl Monitor {
     }
 
     fn current_offset(&mut self, client: &Client, info: &Info) -> Result<u64> {
-        let is_silent = self.primary.is_none() && info.number("master_last_io_seconds_ago") > SILENCE_MAX;
-        if info.is_replica() && (info.text("master_link_status") != "up" || is_silent) {
+        if info.is_replica() && info.text("master_link_status") != "up" {
             let address = &self.server.address;
             return Err(unavailable(format!(
                 "the replica {address} is disconnected from its primary"
             )));
         }
         let Some(primary) = &mut self.primary else {
+            let silence = info.number("master_last_io_seconds_ago");
+            let overdue = silence.saturating_sub(PING_DELAY_MAX);
+            if overdue > PING_PERIOD_DEFAULT && overdue > self.server.ping_period()? {
+                return Err(unavailable(format!(
+                    "the replica {} has received nothing from its primary for {silence} seconds; if the primary has a longer \
+                     repl-ping-replica-period, set the same value on the replica and grant +config|get",
+                    self.server.address
+                )));
+            }
             return Ok(info.number("master_repl_offset"));
         };
         // A replica cannot tell how far it lags.
@@ -180,6 +190,18 @@ impl Polled {
         let reply: Vec<u8> = connection.query(cmd("INFO").arg("server").arg("replication"))?;
         self.connection = Some(connection);
         Ok(Info::parse(&String::from_utf8_lossy(&reply)))
+    }
+
+    /// The server's `repl-ping-replica-period`. A replica's value stands for that of its primary, which is not queried.
+    fn ping_period(&mut self) -> Result<u64> {
+        let Some(mut connection) = self.connection.take() else {
+            return Ok(PING_PERIOD_DEFAULT);
+        };
+        let reply: Option<Vec<(String, u64)>> =
+            connection.query_optional(cmd("CONFIG").arg("GET").arg("repl-ping-replica-period"))?;
+        self.connection = Some(connection);
+        let setting = reply.and_then(|mut settings| settings.pop());
+        Ok(setting.map_or(PING_PERIOD_DEFAULT, |(_, seconds)| seconds))
     }
 }
 
