@@ -54,7 +54,14 @@ fn every_method_restores_the_same_data_with_appendonly_on_or_off() {
         ));
         cluster.apply_redis(SOURCE, &format!("method: {method}"));
         let forks = server.info("total_forks");
-        assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
+        // Hash fields expire since Redis 7.4 and Valkey 9. Only Redis loads them incorrectly from an AOF.
+        let is_at_risk = method == "aof" && server.query::<String>("INFO keyspace").contains("subexpiry=1");
+        let (code, text) = if is_at_risk {
+            (4, "hash fields")
+        } else {
+            (0, "no problems found")
+        };
+        assert_reports(cluster.ctl(["check", SOURCE]), code, text);
         assert_eq!(server.info("total_forks"), forks);
         let dir = cluster.dir().join(format!("{method}-{diskless}"));
         for output in [cluster.backup(SOURCE).ok(), cluster.restore(SOURCE, &dir).ok()] {
@@ -63,7 +70,10 @@ fn every_method_restores_the_same_data_with_appendonly_on_or_off() {
                 method == "scan",
                 "{output:?}"
             );
+            assert_eq!(output.stderr.contains("hash fields"), is_at_risk, "{output:?}");
         }
+        let plan = ctl(&cluster, &format!("restore {SOURCE} --to unused --dry-run"));
+        assert_reports(plan, 0, "`dbfilename other.rdb` and `appendfilename other.aof`");
         for entry in entries(&dir) {
             assert_eq!(
                 entry.metadata().unwrap().permissions().mode() & 0o077,
@@ -171,6 +181,22 @@ fn matching_keys_are_restored_into_a_running_server() {
     let _ = restore("writable", "--keys * --replace --agent cache1").ok();
     server.assert_data(&digest, "a");
     assert!(entries(&cluster.dir().join("scratch")).is_empty());
+
+    server.run("SELECT 3; DEBUG POPULATE 3000 large 2000");
+    let _ = cluster.backup(SOURCE).ok();
+    let small = Server::start(
+        &cluster.dir().join("small"),
+        "--maxmemory 4mb --maxmemory-policy allkeys-lru",
+    );
+    assert_reports(restore(&small.url, "--keys large* --dry-run"), 0, "maxmemory");
+    let report = restore(&small.url, "--keys large* -o json").ok().json();
+    let count = |name: &str| report["counts"][name].as_u64().unwrap();
+    assert!(count("keys_evicted") > 0, "{report}");
+    // Every later client can make the server evict a few more keys.
+    assert!(
+        count("keys_restored").abs_diff(small.query("SELECT 3; DBSIZE")) < 100,
+        "{report}"
+    );
 }
 
 #[test]

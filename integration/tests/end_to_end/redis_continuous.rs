@@ -1,6 +1,7 @@
 //! Point-in-time recovery of Redis from its replication stream.
 
 mod load;
+mod settings;
 
 use crate::{
     one_store_and_the_kit::with_kit,

@@ -71,6 +71,56 @@ fn a_cluster_is_read_from_its_replicas_and_restored_as_a_new_cluster() {
 }
 
 #[test]
+fn a_backup_is_refused_during_an_atomic_slot_migration() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = ["a", "b"].map(|name| Server::start(&dir.path().join(name), CLUSTER_MODE));
+    let commands = nodes[0].query::<Vec<String>>("COMMAND LIST");
+    // It exists since Redis 8.4 and Valkey 9.
+    if !commands.iter().any(|name| name == "cluster|syncslots") {
+        return;
+    }
+    let is_valkey = !nodes[0].info("valkey_version").is_empty();
+    nodes[0].run("CLUSTER ADDSLOTSRANGE 0 8191");
+    nodes[1].run("CLUSTER ADDSLOTSRANGE 8192 16383");
+    Server::join(&nodes);
+    for (node, key) in (0..4000).map(|key| (&nodes[key % 2], key)) {
+        // The other node rejects the key.
+        let _ = node.try_query::<()>(&format!("SET {key} value"));
+    }
+    for node in &nodes {
+        node.run("ACL SETUSER minimal on nopass +info +psync +replconf +cluster|nodes");
+    }
+    let (mut cluster, url) = (Cluster::start(), &nodes[0].url);
+    cluster.add_redis_agent(&format!(
+        "[redis.main]\nurl = '{url}'\n[redis.minimal]\nurl = '{url}'\nuser = 'minimal'"
+    ));
+    cluster.apply_redis(SOURCE, "");
+    cluster.apply_redis("cache1/minimal", "");
+    nodes[0].run("CONFIG SET rdb-key-save-delay 15000");
+    if is_valkey {
+        let target = nodes[1].query::<String>("CLUSTER MYID");
+        nodes[0].run(&format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 8000 NODE {target}"));
+    } else {
+        nodes[1].run("CLUSTER MIGRATION IMPORT 0 8000");
+    }
+    nodes[0].wait_for(
+        if is_valkey {
+            "slot_migration_fork_in_progress"
+        } else {
+            "rdb_bgsave_in_progress"
+        },
+        "1",
+    );
+    nodes[0].run("CONFIG SET rdb-key-save-delay 0");
+    assert_reports(cluster.backup(SOURCE), 11, "resharding");
+    assert_reports(cluster.backup("cache1/minimal"), 11, "resharding");
+    wait::until("the migration to end", || {
+        (cluster.backup(SOURCE).code == 0).then_some(())
+    });
+    assert_reports(cluster.backup("cache1/minimal"), 0, "grant +cluster|");
+}
+
+#[test]
 fn sentinel_selects_a_replica_and_falls_back_to_the_primary() {
     let mut cluster = Cluster::start();
     let user = "--user backup on >secret +@all";

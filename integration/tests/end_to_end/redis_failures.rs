@@ -141,6 +141,12 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
     let bytes = fs::read(&increment).unwrap();
     fs::write(&increment, &bytes[..bytes.len() / 2]).unwrap();
     assert_reports(cluster.backup(SOURCE), 11, "size");
+    // A server in a container has its files elsewhere.
+    let (aof, moved) = (server.dir.join("appendonlydir"), server.dir.join("moved"));
+    fs::rename(&aof, &moved).unwrap();
+    assert_reports(cluster.ctl(["check", SOURCE]), 4, "container");
+    assert!(cluster.backup(SOURCE).stderr.contains("container"));
+    fs::rename(&moved, &aof).unwrap();
     fs::write(&increment, [b"?", &bytes[1..]].concat()).unwrap();
     assert_reports(cluster.backup(SOURCE), 1, "corrupt");
     server.run("CONFIG SET appendonly no");
@@ -149,6 +155,10 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
     // The child process dies, which leaves the previous RDB file in place.
     cluster.apply_redis(SOURCE, "method: bgsave");
     server.wait_for("rdb_bgsave_in_progress", "0");
+    server.run("BGSAVE");
+    server.wait_for("rdb_bgsave_in_progress", "0");
+    fs::remove_file(server.dir.join("dump.rdb")).unwrap();
+    assert_reports(cluster.ctl(["check", SOURCE]), 4, "container");
     server.run("SAVE; CONFIG SET rdb-key-save-delay 100000");
     let backup = cluster.ctl_beside(&["backup", "run", SOURCE, "--wait"]);
     let child = wait::until("BGSAVE to start", || {
