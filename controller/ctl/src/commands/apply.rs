@@ -223,7 +223,12 @@ async fn current(cluster: &Cluster, documents: &[Document]) -> Result<Current> {
         }
     }
     if has(|document| !matches!(document, Document::Store(_) | Document::Plan(_))) {
-        for row in policies(cluster).await? {
+        let rows = match policies(cluster).await {
+            // The first release has no policies.
+            Err(fault) if fault.kind == ErrorKind::Unsupported => Vec::new(),
+            rows => rows?,
+        };
+        for row in rows {
             let Ok(policy) = Policy::from_json(&row.document_text) else {
                 continue;
             };
