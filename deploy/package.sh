@@ -96,6 +96,7 @@ TEXT
         script "$name" after_install '[ "$1" = configure ]' >"$root/DEBIAN/postinst"
         script "$name" before_remove '[ "$1" = remove ]' >"$root/DEBIAN/prerm"
         script "$name" after_remove '[ "$1" = remove ] || [ "$1" = purge ]' >"$root/DEBIAN/postrm"
+        printf 'if [ "$1" = purge ]; then after_purge %s; fi\n' "$name" >>"$root/DEBIAN/postrm"
         chmod 755 "$root"/DEBIAN/p*
     fi
     dpkg-deb --root-owner-group --build "$root" "$out/${name}_${version}_$architecture.deb" >/dev/null

@@ -92,9 +92,11 @@ upgrade() {
     rm /etc/systemd/system/holdfast*
     dpkg --remove holdfastctl holdfast-agent holdfast-controller
     if systemctl --quiet is-active holdfast-agent holdfast-controller; then wrong "a removed service is running"; fi
+    [ -L /etc/systemd/system/multi-user.target.wants/holdfast-agent.service ] || wrong "a removal disabled the service"
     before=$(find /etc/holdfast /var/lib/holdfast-* -type f -exec sha256sum {} + | sort)
     dpkg --purge holdfastctl holdfast-agent holdfast-controller
     [ "$before" = "$(find /etc/holdfast /var/lib/holdfast-* -type f -exec sha256sum {} + | sort)" ] || wrong "purge changed data"
+    [ ! -L /etc/systemd/system/multi-user.target.wants/holdfast-agent.service ] || wrong "a purged service is enabled"
     dpkg -i /root/files/*.deb
     systemctl enable --now holdfast-controller holdfast-agent
     holdfastctl verify --read-data || wrong "the backups are corrupt after a purge"
