@@ -141,25 +141,16 @@ impl Config {
         Ok(config)
     }
 
-    /// What a running agent makes of `new`, which was read from its file: the settings of jobs that begin from then on, and the names
-    /// of those that changed and wait for a restart.
+    /// The configuration of a running agent after it has read `new`, and the names of the changed settings that need a restart.
     #[must_use]
     pub fn reloaded(&self, new: Self) -> (Self, Vec<&'static str>) {
-        let serves_wal = self.socket.is_some();
         let waiting = [
             ("state_dir", self.state_dir != new.state_dir),
-            ("socket", self.socket != new.socket),
             ("[telemetry]", self.telemetry != new.telemetry),
-            ("allow (for WAL)", serves_wal && self.allow != new.allow),
-            (
-                "[postgres] (for WAL)",
-                serves_wal && self.postgres != new.postgres,
-            ),
         ];
         let waiting = waiting.into_iter().filter(|(_, changed)| *changed);
         let jobs = Self {
             state_dir: self.state_dir.clone(),
-            socket: self.socket.clone(),
             telemetry: self.telemetry.clone(),
             ..new
         };
@@ -305,11 +296,10 @@ mod tests {
             (&jobs.state_dir, &jobs.allow),
             (&running.state_dir, &vec!["/srv".into()])
         );
-        // Who serves WAL asks its own settings whether it may read a cluster.
         let running = load("state_dir = '/x'\nsocket = '/run/s'").unwrap();
-        let (_, waiting) =
-            running.reloaded(load("state_dir = '/x'\nsocket = '/run/s'\nallow = ['/srv']").unwrap());
-        assert_eq!(waiting, ["allow (for WAL)"]);
+        let (applied, waiting) =
+            running.reloaded(load("state_dir = '/x'\nsocket = '/run/t'\nallow = ['/srv']").unwrap());
+        assert!(waiting.is_empty() && applied.socket == Some("/run/t".into()));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The running agent: one control stream to whichever controller answers, held open for ever.
 
+mod reload;
+
 use crate::{
     config::Config,
     error::{AgentError, Result},
@@ -26,8 +28,9 @@ use holdfast_proto::v1::{
     AgentHello, AgentMessage, ControllerMessage, RenewRequest, agent_message,
     agent_service_client::AgentServiceClient, controller_message,
 };
+use reload::Reloader;
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -86,13 +89,6 @@ async fn serve(
     );
     jobs.clear_scratch();
     tokio::spawn(Arc::clone(&jobs.standbys).monitor(jobs.settings(), stop.clone()));
-    tokio::spawn(read_settings_again(
-        reload,
-        Arc::clone(&config),
-        path.to_owned(),
-        Arc::clone(&state),
-        jobs.clone(),
-    ));
     // Distinguishes a restart from a reconnect.
     let boot_id = u64::from(std::process::id()) ^ boot_nanos();
     let archives = wal::Archives::start(
@@ -108,17 +104,16 @@ async fn serve(
         &metrics,
         stop.clone(),
     );
-    let wal = match &config.socket {
-        Some(socket) => Some(wal::serve(
-            socket,
-            Arc::clone(&state),
-            Arc::clone(&config),
-            tls.clone(),
-            archives.clone(),
-            stop.clone(),
-        )?),
-        None => None,
+    let mut socket = wal::Socket::new(Arc::clone(&state), tls.clone(), archives.clone(), stop.clone());
+    socket.move_to(config.socket.as_deref()).await?;
+    let reloader = Reloader {
+        path: path.to_owned(),
+        state: Arc::clone(&state),
+        jobs: jobs.clone(),
+        archives: archives.clone(),
+        socket,
     };
+    let reloader = tokio::spawn(reloader.run(reload, stop.clone()));
     notify::ready();
     notify::spawn_watchdog(stop.clone(), || true);
     tokio::spawn(watch_generation(state.addresses.clone(), tls.clone()));
@@ -171,44 +166,9 @@ async fn serve(
         pause = (pause * 2).min(RECONNECT_PAUSE.1);
     }
     tokio::join!(jobs.stop(STOP_PATIENCE), followers.stopped());
-    if let Some(wal) = wal {
-        let _ = tokio::time::timeout(STOP_PATIENCE, wal).await;
-    }
+    let _ = tokio::time::timeout(STOP_PATIENCE, reloader).await;
     let _ = tokio::time::timeout(STOP_PATIENCE, archives.close()).await;
     Ok(())
-}
-
-/// Each time the agent is told to read its settings again, jobs that begin from then on have the new ones.
-async fn read_settings_again(
-    mut reload: Signal,
-    running: Arc<Config>,
-    path: PathBuf,
-    state: Arc<State>,
-    jobs: Jobs,
-) {
-    while reload.recv().await.is_some() {
-        match Config::load(&path) {
-            Ok(new) => {
-                if let Err(error) = state.name_controllers(&new.controllers) {
-                    tracing::error!(%error, "keeping the previous controller addresses");
-                }
-                let (settings, waiting) = running.reloaded(new);
-                jobs.configure(Arc::new(settings));
-                match waiting.join(", ") {
-                    none if none.is_empty() => {
-                        tracing::info!("configuration reloaded; it applies to new jobs")
-                    }
-                    waiting => tracing::warn!(
-                        waiting,
-                        "configuration reloaded; restart the agent to apply the remaining changes"
-                    ),
-                }
-            }
-            Err(error) => {
-                tracing::error!(%error, "cannot reload the configuration; the agent keeps running, but would not start with this file");
-            }
-        }
-    }
 }
 
 fn is_refusal(fault: &Fault) -> bool {

@@ -279,7 +279,7 @@ pub fn check_allowed(path: &Path, allow: &[PathBuf]) -> Result<()> {
         return Ok(());
     }
     Err(AgentError::NotAllowed(format!(
-        "{} is not allowed on this host; add it to `allow` in agent.toml and restart the agent",
+        "{} is not allowed on this host; add it to `allow` in agent.toml and reload the agent",
         path.display()
     )))
 }

@@ -214,7 +214,7 @@ pub fn cluster_of<'c>(
 pub fn not_a_member(source: &SourceRef) -> AgentError {
     AgentError::NotAllowed(format!(
         "{source} belongs to another agent, and agent.toml on this host assigns no server to it; add this line \
-         to the server's section [postgres.NAME], and restart the agent:\n\
+         to the server's section [postgres.NAME], and reload the agent:\n\
          source = \"{source}\""
     ))
 }
@@ -235,7 +235,7 @@ pub fn cluster<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterConfig> 
         };
         AgentError::NotAllowed(format!(
             "the PostgreSQL cluster {name} is not allowed on this host; add these lines to agent.toml, with its data directory \
-             in `allow`, and restart the agent:\n[postgres.{key}]\nconnection = \"host={SOCKET_DIR} user={DEFAULT}\""
+             in `allow`, and reload the agent:\n[postgres.{key}]\nconnection = \"host={SOCKET_DIR} user={DEFAULT}\""
         ))
     })
 }

@@ -13,6 +13,7 @@ pub(super) use spooling::Spooling;
 
 use super::cluster_files::{Candidate, ClusterFiles, Stamp};
 use crate::{
+    config::Config,
     error::{AgentError, Result},
     journal::{Journal, Opened, Sealing, Session, blocking, is_over, wire},
     remote::data_client,
@@ -37,7 +38,10 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{sync::OnceCell, time::Instant};
+use tokio::{
+    sync::{OnceCell, watch},
+    time::Instant,
+};
 
 /// Files that the server has ready and that are taken along.
 const READY_MAX: usize = JOURNAL_PAGE_FILES - 1;
@@ -61,7 +65,7 @@ pub(super) struct Archive {
     source: SourceRef,
     state: Arc<State>,
     tls: ClientTls,
-    sealing: Sealing,
+    settings: watch::Receiver<Arc<Config>>,
     /// Kept with an earlier page, and not asked for yet.
     ahead: Mutex<HashMap<WalFile, Stamp>>,
     /// The timeline whose history is kept, or is not there.
@@ -71,8 +75,6 @@ pub(super) struct Archive {
     room: PageRoom,
     /// Where the server's files are, as the last client named them. None is kept open: their disk may be taken away.
     place: Mutex<Option<(PathBuf, u32)>>,
-    /// Directories that may be read.
-    allow: Vec<PathBuf>,
     /// What was last seen of the server.
     monitor: Mutex<Monitor>,
     /// The generation of the journal when it was last opened.
@@ -88,24 +90,21 @@ pub(super) struct Archive {
 }
 
 impl Archive {
-    /// `allow` are directories that may be read.
     pub fn new(
         journal: Arc<Journal>,
-        sealing: Sealing,
-        allow: Vec<PathBuf>,
+        settings: watch::Receiver<Arc<Config>>,
         spooling: Option<Spooling>,
     ) -> Self {
         Self {
             source: journal.source.clone(),
             state: Arc::clone(&journal.state),
             tls: journal.tls.clone(),
-            sealing,
+            settings,
             ahead: Mutex::default(),
             history: Mutex::default(),
             journal,
             room: PageRoom::new(),
             place: Mutex::default(),
-            allow,
             monitor: Mutex::default(),
             generation: AtomicU64::new(0),
             is_away: AtomicBool::new(false),
@@ -113,6 +112,15 @@ impl Archive {
             was_streamed: OnceCell::new(),
             refused: Mutex::default(),
         }
+    }
+
+    /// The directories that may be read.
+    fn allow(&self) -> Vec<PathBuf> {
+        self.settings.borrow().allow.clone()
+    }
+
+    fn sealing(&self) -> Sealing {
+        Sealing::for_wal(Arc::clone(&self.state.keys), &self.settings.borrow())
     }
 
     /// Keeps a file, and takes along what else is ready.
@@ -290,7 +298,7 @@ impl Archive {
         let begun = Instant::now();
         let sealed = self
             .journal
-            .upload(open, &self.sealing, Arc::clone(batch), new.clone())
+            .upload(open, &self.sealing(), Arc::clone(batch), new.clone())
             .await?;
         tracing::debug!(target: "holdfast::phase", phase = "wal-append");
         let answer = self.journal.append(open, &sealed).await?;

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     config::Config,
     error::{AgentError, Result},
-    journal::{Journals, Sealing},
+    journal::Journals,
     postgres::archiving_section,
     state::{State, source_called},
 };
@@ -38,7 +38,9 @@ pub struct Archives {
 
 struct Inner {
     state: Arc<State>,
-    config: Arc<Config>,
+    config: watch::Sender<Arc<Config>>,
+    /// What the last reload could not apply.
+    unapplied: Mutex<Vec<String>>,
     tls: ClientTls,
     stop: CancellationToken,
     archives: Mutex<BTreeMap<SourceRef, Arc<Archive>>>,
@@ -67,7 +69,8 @@ impl Archives {
             inner: Arc::new(Inner {
                 journals: Journals::new(Arc::clone(&state), tls.clone()),
                 state,
-                config,
+                config: watch::Sender::new(config),
+                unapplied: Mutex::default(),
                 tls,
                 stop,
                 archives: Mutex::default(),
@@ -81,6 +84,23 @@ impl Archives {
         let watched = this.clone();
         tokio::spawn(async move { watched.watch().await });
         Ok(this)
+    }
+
+    /// The current configuration.
+    pub(super) fn config(&self) -> Arc<Config> {
+        Arc::clone(&self.inner.config.borrow())
+    }
+
+    /// Applies a reloaded configuration, and probes the servers again.
+    pub(crate) fn configure(&self, config: Arc<Config>) {
+        self.inner.config.send_replace(config);
+        self.all().iter().for_each(|archive| archive.forget_admission());
+        self.inner.state.servers.refresh.notify_one();
+    }
+
+    /// Reports these problems for every source until the next call.
+    pub(crate) fn set_unapplied(&self, problems: Vec<String>) {
+        *self.inner.unapplied.lock() = problems;
     }
 
     /// The journal sessions, which followers must share with the archives.
@@ -119,6 +139,7 @@ impl Archives {
     #[must_use]
     pub fn report(&self, question: u64) -> QueueReport {
         let archives = self.inner.archives.lock();
+        let unapplied = self.inner.unapplied.lock().clone();
         let queues = archives.iter().map(|(source, archive)| {
             let waiting = archive.waiting();
             Queue {
@@ -130,7 +151,12 @@ impl Archives {
                 ready_files: waiting.ready_files,
                 ready_bytes: waiting.ready_bytes,
                 aside_files: waiting.fill.aside,
-                alerts: waiting.alerts().into_iter().map(|alert| alert.text).collect(),
+                alerts: waiting
+                    .alerts()
+                    .into_iter()
+                    .map(|alert| alert.text)
+                    .chain(unapplied.clone())
+                    .collect(),
                 mark: archive
                     .mark()
                     .map_or_else(Default::default, |mark| mark.to_vec().into()),
@@ -179,7 +205,7 @@ impl Archives {
 
     /// Asks the servers of all known sources for their state.
     async fn probe(&self) {
-        let Inner { state, config, .. } = &*self.inner;
+        let (state, config) = (&self.inner.state, &self.config());
         for source in state.servers.sources() {
             let Some((_, section)) = archiving_section(config, state, &source) else {
                 continue;
@@ -282,8 +308,8 @@ impl Inner {
     }
 
     fn make(&self, source: &SourceRef) -> Result<Arc<Archive>> {
-        let sealing = Sealing::for_wal(Arc::clone(&self.state.keys), &self.config);
-        let section = archiving_section(&self.config, &self.state, source);
+        let config = Arc::clone(&self.config.borrow());
+        let section = archiving_section(&config, &self.state, source);
         let limit = section
             .and_then(|(_, section)| section.spool)
             .map_or(0, |size| size.0);
@@ -298,8 +324,7 @@ impl Inner {
         };
         Ok(Arc::new(Archive::new(
             self.journals.of(source),
-            sealing,
-            self.config.allow.clone(),
+            self.config.subscribe(),
             spooling,
         )))
     }

@@ -39,7 +39,7 @@ pub(crate) fn check(uid: u32, cluster: &ClusterConfig, name: &str) -> Result<()>
     }
     Err(AgentError::NotAllowed(format!(
         "UID {uid} may not push or fetch WAL of {name}; only {user} may. If the server runs as another user, \
-         specify that user in agent.toml and restart the agent:\n\
+         specify that user in agent.toml and reload the agent:\n\
          [postgres.{name}]\n\
          user = \"NAME\""
     )))
@@ -66,7 +66,7 @@ pub(super) fn check_fetch(uid: u32, config: &Config, own: &Name, source: &Source
     Err(refused.unwrap_or_else(|| {
         AgentError::NotAllowed(format!(
             "agent.toml does not allow fetching WAL of {source} on this host; add this line to the section of \
-             the fetching server, and restart the agent:\n\
+             the fetching server, and reload the agent:\n\
              fetch = [\"{source}\"]"
         ))
     }))

@@ -32,6 +32,10 @@ pub(super) struct Waiting {
     pub trouble: Option<String>,
     /// Why a segment that differs from the streamed WAL was refused.
     pub refused: Option<String>,
+    /// Why `agent.toml` does not allow reading the server's WAL.
+    pub not_allowed: Option<String>,
+    /// A changed setting that needs a restart.
+    pub pending: Option<String>,
 }
 
 /// Something that somebody should look at: its kind, which stays, and its words, which change.
@@ -57,6 +61,12 @@ impl Waiting {
         let mut alert = |kind, text| alerts.push(Alert { kind, text });
         if let Some(refused) = &self.refused {
             alert("divergent", refused.clone());
+        }
+        if let Some(text) = &self.not_allowed {
+            alert("not-allowed", text.clone());
+        }
+        if let Some(text) = &self.pending {
+            alert("pending", text.clone());
         }
         if aside > 0 {
             alert(

@@ -30,6 +30,7 @@ use std::{
 use tokio::{
     net::{UnixListener, UnixStream},
     sync::Semaphore,
+    task::JoinHandle,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -50,11 +51,12 @@ const PATIENCE_MAX: Duration = Duration::from_secs(600);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often sessions are looked at that nothing is appended to.
 const IDLE_CHECK: Duration = Duration::from_secs(10);
+/// Longest wait for the socket to be closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The socket's service.
 struct Service {
     state: Arc<State>,
-    config: Arc<Config>,
     archives: Archives,
     fetcher: Fetcher,
 }
@@ -70,21 +72,75 @@ pub fn serve(
     tls: ClientTls,
     archives: Archives,
     stop: CancellationToken,
-) -> Result<tokio::task::JoinHandle<()>> {
+) -> Result<JoinHandle<()>> {
     let listener = listen(socket)?;
-    let fetcher = Fetcher::new(Arc::clone(&state), tls)?;
-    let service = Arc::new(Service {
-        state,
-        config,
-        archives,
-        fetcher,
-    });
-    let socket = socket.to_owned();
-    tracing::info!(socket = %socket.display(), "listening for WAL requests");
-    Ok(tokio::spawn(async move {
-        service.run(listener, stop).await;
-        let _ = fs::remove_file(&socket);
-    }))
+    archives.configure(config);
+    Ok(Service::new(state, tls, archives)?.spawn(listener, socket, stop))
+}
+
+/// The socket of a running agent, which a reload can open, move or close.
+pub(crate) struct Socket {
+    state: Arc<State>,
+    tls: ClientTls,
+    archives: Archives,
+    stop: CancellationToken,
+    /// Shared by successive sockets, so that requests in progress keep their files.
+    service: Option<Arc<Service>>,
+    listening: Option<(PathBuf, CancellationToken, JoinHandle<()>)>,
+}
+
+impl Socket {
+    /// Does not listen yet.
+    pub fn new(state: Arc<State>, tls: ClientTls, archives: Archives, stop: CancellationToken) -> Self {
+        Self {
+            state,
+            tls,
+            archives,
+            stop,
+            service: None,
+            listening: None,
+        }
+    }
+
+    /// Where it listens.
+    pub fn path(&self) -> Option<PathBuf> {
+        self.listening.as_ref().map(|(path, ..)| path.clone())
+    }
+
+    /// Listens at `path` from now on. After an error, it listens at the previous path.
+    pub async fn move_to(&mut self, path: Option<&Path>) -> Result<()> {
+        let previous = self.path();
+        if previous.as_deref() == path {
+            return Ok(());
+        }
+        // Closed first, because both paths may lead to the same file.
+        self.close().await;
+        let opened = path.map_or(Ok(()), |path| self.open(path));
+        if let (Err(_), Some(previous)) = (&opened, previous) {
+            self.open(&previous)?;
+        }
+        opened
+    }
+
+    /// Stops listening, and removes the socket.
+    pub async fn close(&mut self) {
+        if let Some((_, stop, task)) = self.listening.take() {
+            stop.cancel();
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, task).await;
+        }
+    }
+
+    fn open(&mut self, path: &Path) -> Result<()> {
+        let listener = listen(path)?;
+        let service = match self.service.clone() {
+            Some(service) => service,
+            None => Service::new(Arc::clone(&self.state), self.tls.clone(), self.archives.clone())?,
+        };
+        self.service = Some(Arc::clone(&service));
+        let stop = self.stop.child_token();
+        self.listening = Some((path.to_owned(), stop.clone(), service.spawn(listener, path, stop)));
+        Ok(())
+    }
 }
 
 fn listen(socket: &Path) -> Result<UnixListener> {
@@ -108,6 +164,29 @@ fn listen(socket: &Path) -> Result<UnixListener> {
 }
 
 impl Service {
+    fn new(state: Arc<State>, tls: ClientTls, archives: Archives) -> Result<Arc<Self>> {
+        let fetcher = Fetcher::new(Arc::clone(&state), tls)?;
+        Ok(Arc::new(Self {
+            state,
+            archives,
+            fetcher,
+        }))
+    }
+
+    fn spawn(
+        self: Arc<Self>,
+        listener: UnixListener,
+        socket: &Path,
+        stop: CancellationToken,
+    ) -> JoinHandle<()> {
+        let socket = socket.to_owned();
+        tracing::info!(socket = %socket.display(), "listening for WAL requests");
+        tokio::spawn(async move {
+            self.run(listener, stop).await;
+            let _ = fs::remove_file(&socket);
+        })
+    }
+
     async fn run(self: Arc<Self>, listener: UnixListener, stop: CancellationToken) {
         let places = Places::new(REQUESTS_MAX);
         let others = Arc::new(Semaphore::new(REFUSED_MAX));
@@ -236,19 +315,20 @@ impl Service {
         let source = self.source(source)?;
         let own = &self.state.membership.name;
         self.archives.learn_section(&source).await;
-        let section = archiving_section(&self.config, &self.state, &source).ok_or_else(|| {
+        let config = self.archives.config();
+        let section = archiving_section(&config, &self.state, &source).ok_or_else(|| {
             if source.agent != *own {
                 return not_a_member(&source);
             }
             AgentError::NotAllowed(format!(
                 "no PostgreSQL cluster {0} is allowed on this host; add these lines to agent.toml, with its data directory in \
-                 `allow`, and restart the agent:\n[postgres.{0}]",
+                 `allow`, and reload the agent:\n[postgres.{0}]",
                 source.source
             ))
         })?;
         let (name, section) = section;
         caller::check(caller, section, name.as_str())?;
-        let allow = self.config.allow.clone();
+        let allow = config.allow.clone();
         let opened = tokio::task::spawn_blocking(move || {
             let files = ClusterFiles::open(&data, caller, &allow)?;
             let name = files.name_of(&data, &path)?;
@@ -270,12 +350,13 @@ impl Service {
         let source = self.source(source)?;
         let (name, caller) = (wanted.name, wanted.caller);
         let own = &self.state.membership.name;
+        let config = self.archives.config();
         // What `agent.toml` says of a source holds, whichever section the controllers name.
-        match archiving_section(&self.config, &self.state, &source)
-            .filter(|_| section_of(&self.config, own, &source).is_none())
+        match archiving_section(&config, &self.state, &source)
+            .filter(|_| section_of(&config, own, &source).is_none())
         {
             Some((name, section)) => caller::check(caller, section, name.as_str())?,
-            None => caller::check_fetch(caller, &self.config, own, &source)?,
+            None => caller::check_fetch(caller, &config, own, &source)?,
         }
         // In this order: what is in the spool no more, the controllers hold.
         let spooled = match self.archives.existing(&source) {
@@ -309,7 +390,8 @@ impl Service {
             return text.parse().map_err(invalid);
         }
         let name: Name = text.parse().map_err(invalid)?;
-        let section = self.config.postgres.get(&name);
+        let config = self.archives.config();
+        let section = config.postgres.get(&name);
         let said = section.and_then(|section| section.source.clone());
         Ok(said.unwrap_or_else(|| SourceRef {
             agent: self.state.membership.name.clone(),
@@ -319,7 +401,8 @@ impl Service {
 
     /// Whether some section names this user.
     fn is_named(&self, caller: u32) -> bool {
-        let mut sections = self.config.postgres.iter();
+        let config = self.archives.config();
+        let mut sections = config.postgres.iter();
         caller == 0 || sections.any(|(name, section)| caller::check(caller, section, name.as_str()).is_ok())
     }
 }
@@ -341,7 +424,7 @@ async fn refuse(mut connection: UnixStream, caller: u32) -> Result<()> {
     );
     let why = format!(
         "UID {caller} may not push or fetch WAL on this host; if the server runs as that user, specify it in \
-         agent.toml and restart the agent:\n\
+         agent.toml and reload the agent:\n\
          [postgres.NAME]\n\
          user = \"NAME\""
     );

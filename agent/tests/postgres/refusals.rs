@@ -36,7 +36,7 @@ fn a_cluster_that_is_not_in_the_configuration_is_refused_with_the_lines_to_add()
     assert_says(
         &error,
         ErrorKind::Denied,
-        &["[postgres.other]\nconnection = ", "restart the agent"],
+        &["[postgres.other]\nconnection = ", "reload the agent"],
     );
     let error = cluster(&config, "a.b").unwrap_err();
     assert_says(&error, ErrorKind::Denied, &["[postgres.\"a.b\"]"]);

@@ -85,6 +85,7 @@ mod visible_snapshot_restores_bit_for_bit;
 mod wal_archive;
 mod wal_is_never_lost;
 mod wal_recoverable;
+mod wal_reload;
 mod wal_reset;
 mod wal_spool;
 mod wal_streaming;

@@ -37,7 +37,7 @@ impl Archive {
     ) -> Result<()> {
         let this = Arc::clone(self);
         let (files, inherited) = blocking(move || {
-            let files = ClusterFiles::open(&data, uid, &this.allow)?;
+            let files = ClusterFiles::open(&data, uid, &this.allow())?;
             let history = files.history_of(timeline)?;
             let inherited = files.inherited(&history)?;
             this.note_history(history);

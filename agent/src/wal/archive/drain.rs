@@ -378,7 +378,7 @@ impl Archive {
             Err(_) => {}
         }
         let found = match self.server_files(spooling).await {
-            Ok(files) => server_copy(&files, name, held, &self.sealing)
+            Ok(files) => server_copy(&files, name, held, &self.sealing())
                 .await
                 .map(|copy| (files, copy)),
             Err(error) => Err(error),
@@ -419,7 +419,7 @@ impl Archive {
         let (data, uid) = seen.or_else(|| spooling.tail.place()).ok_or_else(|| {
             AgentError::Invalid("the location of the server's files is no longer known".into())
         })?;
-        let allow = self.allow.clone();
+        let allow = self.allow();
         blocking(move || ClusterFiles::open(&data, uid, &allow).map(Arc::new)).await
     }
 }

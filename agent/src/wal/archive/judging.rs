@@ -51,7 +51,7 @@ impl Archive {
         kept: &JournalFile,
         batch: &Arc<Vec<Candidate>>,
     ) -> Result<bool> {
-        let (sealing, hashed) = (self.sealing.clone(), Arc::clone(batch));
+        let (sealing, hashed) = (self.sealing(), Arc::clone(batch));
         let content = blocking(move || sealing.content(&hashed[0])).await?;
         let wanted = &batch[0];
         if kept.len == wanted.len && kept.content[..] == content {

@@ -3,7 +3,7 @@
 use super::{Archive, blocking};
 use crate::{
     error::{AgentError, Result},
-    postgres::{ClusterConfig, Probe},
+    postgres::{ClusterConfig, Probe, archiving_section},
     wal::{
         cluster_files::{ClusterFiles, Postmaster, Ready},
         queue::Waiting,
@@ -31,6 +31,8 @@ pub(super) struct Monitor {
     postmaster: Option<Postmaster>,
     /// Why the last push failed.
     trouble: Option<String>,
+    /// Why `agent.toml` does not allow the files of a server that archives.
+    not_allowed: Option<String>,
 }
 
 impl Archive {
@@ -38,6 +40,20 @@ impl Archive {
     pub async fn probe(&self, section: &ClusterConfig) {
         let probe = Probe::of(section).await;
         self.monitor.lock().probe = probe;
+    }
+
+    /// Makes the next push check its cluster again, because the section may now name another server.
+    pub fn forget_admission(&self) {
+        self.monitor.lock().admitted = None;
+    }
+
+    /// Reports a `spool` setting that differs from the one with which the archive was opened.
+    fn pending_spool(&self, running: u64) -> Option<String> {
+        let config = Arc::clone(&self.settings.borrow());
+        let (name, section) = archiving_section(&config, &self.state, &self.source)?;
+        (section.spool.map_or(0, |size| size.0) != running).then(|| {
+            format!("the new value of `spool` in [postgres.{name}] of agent.toml is not in effect; restart the agent")
+        })
     }
 
     /// Refuses WAL of another cluster than the source's own server is of. While that does not answer, the journal decides.
@@ -137,16 +153,23 @@ impl Archive {
     /// What waits for the controllers; of the server's files, as they were when they were looked at.
     pub fn waiting(&self) -> Waiting {
         let spooling = self.spooling.as_ref();
-        let (ready, trouble) = {
+        let (ready, trouble, not_allowed) = {
             let monitor = self.monitor.lock();
-            (monitor.ready, monitor.trouble.clone())
+            (
+                monitor.ready,
+                monitor.trouble.clone(),
+                monitor.not_allowed.clone(),
+            )
         };
         let refused = self.refused.lock().clone();
+        let fill = spooling.map_or_else(Fill::default, |spooling| spooling.spool.fill());
         Waiting {
+            not_allowed,
+            pending: self.pending_spool(fill.limit),
             refused: refused
                 .filter(|(at, _)| at.elapsed() < REFUSAL_REPORTED)
                 .map(|(_, text)| text),
-            fill: spooling.map_or_else(Fill::default, |spooling| spooling.spool.fill()),
+            fill,
             dir: spooling.map_or_else(String::new, |s| s.spool.dir().display().to_string()),
             ready_files: ready.files,
             ready_bytes: ready.bytes,
@@ -166,7 +189,15 @@ impl Archive {
             None => self.place.lock().clone().map(|(data, _)| data),
         };
         // No file is read but the control file, so whose they are does not matter.
-        match data.map(|data| ClusterFiles::open(&data, 0, &self.allow).map(|files| files.ready_summary())) {
+        let ready =
+            data.map(|data| ClusterFiles::open(&data, 0, &self.allow()).map(|files| files.ready_summary()));
+        self.monitor.lock().not_allowed = match &ready {
+            Some(Err(error @ AgentError::NotAllowed(_))) => {
+                Some(format!("its WAL cannot be archived: {error}"))
+            }
+            _ => None,
+        };
+        match ready {
             Some(Ok(ready)) => self.monitor.lock().ready = ready,
             Some(Err(error)) if error.kind() != ErrorKind::NotFound => {
                 tracing::debug!(%error, source = %self.source, "cannot inspect the server");

@@ -277,7 +277,7 @@ impl Archive {
         these: Vec<Candidate>,
         writing: OwnedMutexGuard<bool>,
     ) -> Result<Put> {
-        let (spool, sealing) = (Arc::clone(&spooling.spool), self.sealing.clone());
+        let (spool, sealing) = (Arc::clone(&spooling.spool), self.sealing());
         let system_id = files.cluster.system_id.0;
         let stop = spooling.stop.clone();
         let is_ahead = these.len() > 1;
@@ -301,7 +301,7 @@ impl Archive {
     }
 
     async fn content_of(&self, files: &Arc<ClusterFiles>, name: WalFile) -> Result<[u8; 32]> {
-        let (candidate, sealing) = (one(files, name).await?, self.sealing.clone());
+        let (candidate, sealing) = (one(files, name).await?, self.sealing());
         tokio::task::spawn_blocking(move || sealing.content(&candidate))
             .await
             .map_err(|error| AgentError::Internal(error.to_string()))?

@@ -1,0 +1,81 @@
+//! Applies `agent.toml` to the running agent on `SIGHUP`, and reports what it could not apply.
+
+use crate::{
+    config::Config,
+    jobs::Jobs,
+    state::State,
+    wal::{Archives, Socket},
+};
+use std::{path::PathBuf, sync::Arc};
+use tokio::signal::unix::Signal;
+use tokio_util::sync::CancellationToken;
+
+/// The components that hold settings. Followers, watches and the standby monitor subscribe to those of the jobs.
+pub(super) struct Reloader {
+    pub path: PathBuf,
+    pub state: Arc<State>,
+    pub jobs: Jobs,
+    pub archives: Archives,
+    pub socket: Socket,
+}
+
+impl Reloader {
+    /// Reloads on every signal until the agent stops, and then closes the socket.
+    pub async fn run(mut self, mut signal: Signal, stop: CancellationToken) {
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => break,
+                Some(()) = signal.recv() => {}
+            }
+            let problems = self.reload().await;
+            self.archives.set_unapplied(problems);
+        }
+        self.socket.close().await;
+    }
+
+    /// Returns the problems that put PostgreSQL sources at risk: a server depends on the agent's next start.
+    async fn reload(&mut self) -> Vec<String> {
+        let new = match Config::load(&self.path) {
+            Ok(new) => new,
+            Err(error) => {
+                tracing::error!(%error, "cannot reload the configuration; the agent keeps running, but would not start with this file");
+                // The error can quote the file, so it stays on this host.
+                return vec![
+                    "agent.toml is invalid, so it was not reloaded and the agent would not start again; run \
+                     `holdfast-agent run --check` on its host, correct the file and reload the agent"
+                        .into(),
+                ];
+            }
+        };
+        if let Err(error) = self.state.name_controllers(&new.controllers) {
+            tracing::error!(%error, "keeping the previous controller addresses");
+        }
+        let running = Arc::clone(&self.jobs.settings().borrow());
+        let mut problems = Vec::new();
+        if running.state_dir != new.state_dir {
+            problems.push(
+                "the new value of `state_dir` in agent.toml is not in effect; restart the agent".into(),
+            );
+        }
+        let (mut settings, waiting) = running.reloaded(new);
+        if let Err(error) = self.socket.move_to(settings.socket.as_deref()).await {
+            tracing::error!(%error, "cannot apply the new value of `socket`");
+            problems.push(format!(
+                "the new value of `socket` in agent.toml is not in effect: {error}; correct it and reload the agent"
+            ));
+            settings.socket = self.socket.path();
+        }
+        let settings = Arc::new(settings);
+        self.archives.configure(Arc::clone(&settings));
+        self.jobs.configure(settings);
+        if waiting.is_empty() {
+            tracing::info!("configuration reloaded; it applies to new jobs, streams and WAL archiving");
+        } else {
+            tracing::warn!(
+                waiting = waiting.join(", "),
+                "configuration reloaded; restart the agent to apply the remaining changes"
+            );
+        }
+        problems
+    }
+}

@@ -1,0 +1,64 @@
+//! A reload applies to WAL archiving, and whatever it cannot apply puts the source at risk.
+
+use holdfast_integration::{
+    harness::{
+        Archiving, Cluster,
+        archiving::{AGENT, SOURCE},
+    },
+    wait,
+};
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs;
+
+/// Changes the text of an agent's `agent.toml`, and waits until the agent has read it.
+pub fn reload(cluster: &Cluster, name: &str, change: impl FnOnce(String) -> String) {
+    let (config, agent) = (&cluster.agent(name).config, cluster.agent_process(name));
+    fs::write(config, change(fs::read_to_string(config).unwrap())).unwrap();
+    let mark = agent.mark();
+    kill_process(
+        Pid::from_raw(agent.pid().try_into().unwrap()).unwrap(),
+        Signal::HUP,
+    )
+    .unwrap();
+    let is_done = |line: &str| line.contains("configuration reloaded") || line.contains("cannot reload");
+    assert!(agent.wait_for_line(mark, wait::PATIENCE, is_done).is_some());
+}
+
+#[test]
+fn a_reload_reaches_the_wal_archive_or_is_reported() {
+    let world = Archiving::start("");
+    let cluster = &world.cluster;
+    let _ = cluster.backup(SOURCE).ok();
+    let good = fs::read_to_string(&cluster.agent(AGENT).config).unwrap();
+    let wait_for_status = |code: i32, text: &str| {
+        wait::until(&format!("status to exit with {code} and report {text:?}"), || {
+            let status = cluster.ctl(["status", "--check", "-o", "json"]);
+            (status.code == code && status.text().contains(text)).then_some(())
+        });
+    };
+    let socket = world.path("agent.sock").display().to_string();
+    let data = world.server.data().display().to_string();
+
+    // The path in `allow` is the only one that ends with the data directory.
+    reload(cluster, AGENT, |text| {
+        text.replace(&format!("{data}\"]"), &format!("{data}/base\"]"))
+    });
+    wait_for_status(4, "its WAL cannot be archived");
+    reload(cluster, AGENT, |_| format!("{good}spool = \"32MiB\"\n"));
+    wait_for_status(4, "`spool` in [postgres.main]");
+    reload(cluster, AGENT, |_| {
+        good.replace(&socket, &format!("{data}/PG_VERSION/socket"))
+    });
+    wait_for_status(4, "`socket` in agent.toml");
+    assert!(world.path("agent.sock").exists());
+    reload(cluster, AGENT, |_| format!("mistake = 1\n{good}"));
+    wait_for_status(4, "agent.toml is invalid");
+
+    reload(cluster, AGENT, |_| {
+        format!("state_dir = {:?}", cluster.agent(AGENT).state_dir)
+    });
+    assert!(!world.path("agent.sock").exists());
+    reload(cluster, AGENT, |_| good.clone());
+    world.archive_all();
+    wait_for_status(0, "");
+}
