@@ -34,5 +34,6 @@ pub(crate) use probe::Probe;
 pub use rules::{ClusterRules, RelationPages};
 pub(crate) use session::{Session, column};
 pub use staging::Staging;
-pub(crate) use stream::WalFollower;
+pub(crate) use standby::NOT_RECEIVING;
+pub(crate) use stream::{WalFollower, will_confirm};
 pub use take::{Held, Looked, Order, Part, Passes, Taken, look, take};

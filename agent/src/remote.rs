@@ -57,6 +57,7 @@ pub struct GrpcRemote {
     cancel: Arc<AtomicBool>,
     /// How long controllers may be away before a call fails.
     interruption: Duration,
+    pause_max: Duration,
 }
 
 impl GrpcRemote {
@@ -82,6 +83,7 @@ impl GrpcRemote {
             limits,
             cancel,
             interruption: limits::INTERRUPTION_MAX,
+            pause_max: limits::RECONNECT_PAUSE.1,
         }
     }
 
@@ -89,6 +91,12 @@ impl GrpcRemote {
     #[must_use]
     pub fn within(mut self, interruption: Duration) -> Self {
         self.interruption = interruption;
+        self
+    }
+
+    /// Limits the pause between two attempts of a call.
+    pub(crate) fn pausing_at_most(mut self, pause: Duration) -> Self {
+        self.pause_max = pause;
         self
     }
 
@@ -105,7 +113,7 @@ impl GrpcRemote {
         let span = tracing::Span::current();
         let tries = tracing::Instrument::instrument(
             async {
-                let mut backoff = Backoff::within(self.interruption);
+                let mut backoff = Backoff::within(self.interruption).at_most(self.pause_max);
                 loop {
                     match call(self.client()).await {
                         Ok(answer) => return Ok(answer),

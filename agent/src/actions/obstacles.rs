@@ -4,6 +4,7 @@ use super::{config::StandbyConfig, replica::Replica};
 use crate::{
     error::{AgentError, Result},
     jobs::JobContext,
+    postgres::will_confirm,
     restore_job::{explained, journal},
 };
 use holdfast_core::ErrorKind;
@@ -61,11 +62,15 @@ impl Obstacles {
                 format!("rebuild the standby first, or run `holdfastctl journal reset {source}` afterwards"),
             ));
         }
-        if replica.is_synchronous {
+        let names = &replica.standby_names;
+        if !names.is_empty() && !will_confirm(context, source, &section.data_dir, names).await {
             found.push(finding(
                 "synchronous_standby_names is set, so commits after the promotion wait until a standby connects"
                     .into(),
-                "clear the setting on this server and reload it".into(),
+                format!(
+                    "list only the agent there and let this host's agent stream the server as a member of {source} \
+                     with `streaming: sync`, or clear the setting on this server and reload it"
+                ),
             ));
         }
         Ok(Self {

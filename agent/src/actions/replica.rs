@@ -13,7 +13,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 const TIMEOUT: Duration = Duration::from_secs(10);
 const ACTION: &str = "query the standby";
 const QUERY: &str = "SELECT current_setting('data_directory'), pg_is_in_recovery(), \
-    current_setting('transaction_read_only') = 'off', current_setting('synchronous_standby_names') <> '', \
+    current_setting('transaction_read_only') = 'off', current_setting('synchronous_standby_names'), \
     coalesce(r.status = 'streaming', false), \
     (greatest(r.latest_end_lsn, pg_last_wal_receive_lsn()) - pg_last_wal_replay_lsn())::int8, \
     pg_last_wal_receive_lsn()::text, pg_last_wal_replay_lsn()::text, \
@@ -36,8 +36,8 @@ pub(super) struct Replica {
     /// `None` on a standby.
     pub timeline: Option<u32>,
     pub system_id: u64,
-    /// Once it is a primary, its commits wait for a synchronous standby.
-    pub is_synchronous: bool,
+    /// `synchronous_standby_names`, which takes effect once it is a primary.
+    pub standby_names: String,
     pub is_streaming: bool,
     /// Replay was paused by a user, or by the server because the primary raised a limit such as `max_connections`.
     pub is_paused: bool,
@@ -91,7 +91,7 @@ impl Replica {
             accepts_writes: column(&row, 2)?,
             timeline: column::<Option<&str>>(&row, 15)?.and_then(|hex| u32::from_str_radix(hex, 16).ok()),
             system_id: column::<i64>(&row, 16)?.cast_unsigned(),
-            is_synchronous: column(&row, 3)?,
+            standby_names: column(&row, 3)?,
             is_streaming: column(&row, 4)?,
             is_paused: column(&row, 12)?,
             wal_end: number(13)?.map(Lsn),

@@ -45,6 +45,8 @@ const IDLE: Duration = Duration::from_secs(30);
 const APPEND_PAUSES_MILLIS: [u64; 6] = [50, 100, 200, 500, 1000, 2000];
 /// How long an upload waits for controllers that are away: the server, or the spool's drain, tries again.
 const INTERRUPTION: Duration = Duration::from_secs(25);
+/// Longest pause between attempts to upload. Synchronous commits wait while a finished segment is archived.
+const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Longest wait for a session to be opened or closed. A stream and an archive may both be waiting for it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -341,6 +343,7 @@ impl Journal {
             open.over(),
         )
         .within(INTERRUPTION)
+        .pausing_at_most(UPLOAD_PAUSE_MAX)
     }
 
     /// Seals and uploads the files with the `chosen` indexes.

@@ -7,7 +7,7 @@ use super::{
     finding::Finding,
     server::{About, Server, Tablespace, Unfit},
     session::{Session, column},
-    stream,
+    standby, stream,
     take::Order,
 };
 use crate::{
@@ -68,6 +68,14 @@ pub async fn check(order: &Order, asked: Asked<'_>) -> Result<Vec<Finding>> {
     if has_rights {
         let server = about.server(&session).await?;
         found.extend(findings(&facts(&session, &server, asked).await?));
+        if server.is_standby && standby::alone_at(&session).await?.is_some() {
+            found.push(Finding {
+                what: "standby".into(),
+                why: standby::NOT_RECEIVING.into(),
+                fix: "check primary_conninfo and the standby's log, or back up another server of the cluster"
+                    .into(),
+            });
+        }
         found.extend(stream::check(&session, &order.settings, asked.full_name, asked.streaming).await?);
     }
     Ok(found)

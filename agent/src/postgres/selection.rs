@@ -30,7 +30,8 @@ impl Places {
     /// # Errors
     /// `NotAllowed`, or `Io` for what is not there.
     pub fn open(server: &Server, order: &Order) -> Result<Self> {
-        let (data_dir, data) = open_allowed(&server.data_directory, &order.allow)?;
+        let (data_dir, data) =
+            open_allowed(&super::server::locate_data(&server.data_directory)?, &order.allow)?;
         let (wal_dir, wal) = open_allowed(&data.join("pg_wal"), &order.allow)?;
         Ok(Self {
             data,

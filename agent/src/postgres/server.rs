@@ -4,7 +4,7 @@ use super::session::{Session, column};
 use crate::error::{AgentError, Result};
 use holdfast_core::ErrorKind;
 use holdfast_postgres::{PgVersion, SystemId};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const ABOUT: &str = "SELECT current_setting('server_version_num')::int4, current_setting('server_version'), \
     pg_is_in_recovery(), current_setting('wal_level'), current_user::text, \
@@ -16,6 +16,10 @@ const MAY_EXECUTE: &str =
 const DATA_DIRECTORY: &str = "SELECT current_setting('data_directory')";
 const TABLESPACES: &str = "SELECT oid, spcname::text, pg_tablespace_location(oid) FROM pg_tablespace \
     WHERE spcname NOT IN ('pg_default', 'pg_global') ORDER BY oid";
+
+/// What to do if the server's paths do not lead to its files on this host.
+pub(super) const CONTAINER_ADVICE: &str = "if the server runs in a container, mount its volume at the same path on the \
+    host and in the container, or back it up with a `postgres_dump` source";
 
 /// A server that can be backed up.
 #[derive(Debug)]
@@ -173,6 +177,21 @@ impl Server {
     }
 }
 
+/// Resolves the links in the data directory that a server reports.
+pub(super) fn locate_data(dir: &Path) -> Result<PathBuf> {
+    dir.canonicalize().map_err(|error| match error.kind() {
+        std::io::ErrorKind::NotFound => AgentError::Server {
+            action: "open the PostgreSQL server's data directory",
+            message: format!(
+                "{} does not exist on this host; {CONTAINER_ADVICE}",
+                dir.display()
+            ),
+            kind: ErrorKind::NotFound,
+        },
+        _ => AgentError::io("open", dir)(error),
+    })
+}
+
 /// What begins and ends a backup in that version.
 fn functions(version: PgVersion) -> [&'static str; 2] {
     if version >= PgVersion::V15 {
@@ -182,5 +201,18 @@ fn functions(version: PgVersion) -> [&'static str; 2] {
             "pg_start_backup(text, boolean, boolean)",
             "pg_stop_backup(boolean, boolean)",
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_data_directory_gives_advice_about_containers() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(locate_data(dir.path()).is_ok());
+        let error = locate_data(&dir.path().join("inside")).unwrap_err();
+        assert!(error.to_string().contains(CONTAINER_ADVICE), "{error}");
     }
 }

@@ -19,6 +19,10 @@ const ACTION: &str = "back up the standby";
 /// A standby that gets no WAL and has seen nothing of its cluster for so long is doubtful: few clusters are idle as long.
 const SILENT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// The warning about a standby without a WAL receiver.
+pub(crate) const NOT_RECEIVING: &str =
+    "the server is a standby that receives no WAL from a primary, so it may lack recent commits";
+
 /// Whether another server sends WAL, and what is replayed.
 const POSITION: &str = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver), pg_last_wal_replay_lsn()::text, \
     greatest(timeline_id, min_recovery_end_timeline), current_setting('wal_segment_size') \

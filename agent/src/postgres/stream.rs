@@ -11,23 +11,24 @@ mod segment_file;
 mod slot;
 mod transfer;
 
-use super::{cluster_config::cluster_of, finding::Finding, session::Session};
+use super::{cluster_config::cluster_of, finding::Finding, server::locate_data, session::Session};
 use crate::{
     error::{AgentError, Result},
     files::check_allowed,
     follow::{FollowerContext, FollowerState},
+    jobs::JobContext,
     journal::{Resume, StreamWriter, WriterOptions},
 };
-use concerns::{Concerns, advice, concerns, finding, leftovers, summary};
+use concerns::{Concerns, advice, concerns, finding, is_filling_disk, leftovers, summary};
 use connection::{Replication, unavailable};
 use fork::Fork;
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
 use holdfast_net::durable;
-use holdfast_postgres::{Lsn, ServerIdentity};
+use holdfast_postgres::{Lsn, ServerIdentity, StandbyNames};
 use holdfast_proto::v1::PostgresSpec;
 use parking_lot::Mutex;
-use slot::{ServerView, Slot, drop_slot, slot_name};
-use std::{convert::Infallible, time::Duration};
+use slot::{AUXILIARY_NAME, ServerView, Slot, drop_slot, slot_name};
+use std::{convert::Infallible, path::Path, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Config;
 use transfer::{Transfer, superseded};
@@ -66,6 +67,9 @@ struct Memory {
     is_refused: bool,
 }
 
+/// Published while a synchronous follower runs: how it reaches its server.
+struct SynchronousFollower(Config);
+
 /// One run of the follower.
 struct Run<'a> {
     follower: &'a WalFollower,
@@ -89,6 +93,9 @@ impl WalFollower {
         let run = self.prepare(context)?;
         self.memory.lock().fork = Fork::load(&context.dir);
         run.publish();
+        if self.is_synchronous {
+            context.publish(Arc::new(SynchronousFollower(run.settings.clone())));
+        }
         let work = async {
             let view = run.wait_for_primary().await?;
             tokio::select! {
@@ -114,7 +121,7 @@ impl WalFollower {
             run => run?,
         };
         drop_slot(&run.settings, &run.slot).await?;
-        let view = ServerView::of(&run.settings, &run.slot).await?;
+        let view = ServerView::by_any_connection(&run.settings, &run.slot).await?;
         match leftovers(&view, &run.slot).first() {
             Some(left) => Err(AgentError::Invalid(summary(left))),
             None => Ok(()),
@@ -138,7 +145,7 @@ impl Run<'_> {
     async fn wait_for_primary(&self) -> Result<ServerView> {
         let mut seen = Instant::now();
         loop {
-            match ServerView::of(&self.settings, &self.slot).await {
+            match ServerView::by_any_connection(&self.settings, &self.slot).await {
                 Ok(view) if view.is_standby => {
                     if view.slot != Slot::Missing {
                         self.drop_slot().await?;
@@ -156,8 +163,16 @@ impl Run<'_> {
                     seen = Instant::now();
                     sleep(STANDBY_POLL).await;
                 }
-                Ok(view) => {
+                Ok(mut view) => {
                     self.assess(&view);
+                    if is_filling_disk(&view) {
+                        tracing::error!(
+                            source = %self.context.source, retained = view.retained, free = view.free,
+                            "dropping the replication slot before it fills the server's disk; WAL that was not stored may be lost"
+                        );
+                        self.drop_slot().await?;
+                        view.slot = Slot::Missing;
+                    }
                     self.context
                         .report(|report| report.state = FollowerState::Starting);
                     return Ok(view);
@@ -233,8 +248,7 @@ impl Run<'_> {
     }
 
     async fn stream(&self, view: &ServerView) -> Result<()> {
-        let data = &view.data_directory;
-        let data = data.canonicalize().map_err(AgentError::io("open", data))?;
+        let data = locate_data(&view.data_directory)?;
         check_allowed(&data, &self.context.config.allow)?;
         let mut connection = Replication::connect(&self.settings, &self.slot).await?;
         let identity = connection.identify().await?;
@@ -322,11 +336,16 @@ impl Run<'_> {
                 tracing::warn!(source = %self.context.source, "the replication slot was dropped; requesting a backup");
                 self.context.request_backup();
             }
-            self.drop_slot().await?;
+            self.mark("")?;
+            if slot == Slot::Invalid {
+                connection.drop_slot(&self.slot).await?;
+            }
             is_marked = false;
             connection.create_slot(&self.slot).await?;
             tracing::info!(source = %self.context.source, slot = self.slot, "created the replication slot");
-            slot = ServerView::of(&self.settings, &self.slot).await?.slot;
+            slot = ServerView::by_any_connection(&self.settings, &self.slot)
+                .await?
+                .slot;
         }
         let Slot::Retains(start) = slot else {
             return Err(unavailable("the new replication slot was dropped or invalidated"));
@@ -348,6 +367,35 @@ impl Run<'_> {
     }
 }
 
+/// Whether this agent alone can confirm the commits of the standby in `data_dir` after its promotion. `setting` is the
+/// standby's `synchronous_standby_names`.
+pub(crate) async fn will_confirm(
+    context: &JobContext,
+    source: &SourceRef,
+    data_dir: &Path,
+    setting: &str,
+) -> bool {
+    let (slot, names) = (slot_name(source), StandbyNames::parse(setting));
+    // Without its count, a list requires one confirmation.
+    let list = setting.split_once('(').map_or(setting, |(_, list)| list);
+    if !names.matches(&slot) || names != StandbyNames::parse(list) {
+        return false;
+    }
+    let Some(follower) = context.state.followers.get::<SynchronousFollower>(source) else {
+        return false;
+    };
+    let followed = async {
+        let mut connection = Replication::connect(&follower.0, AUXILIARY_NAME).await?;
+        let shown = connection.show("data_directory").await;
+        connection.close().await;
+        let data = locate_data(Path::new(&shown?))?;
+        check_allowed(&data, &context.config.allow).map(|()| data)
+    };
+    followed
+        .await
+        .is_ok_and(|data| data_dir.canonicalize().is_ok_and(|own| own == data))
+}
+
 /// What `check` finds about streaming. `streaming` is the source's setting.
 pub(super) async fn check(
     session: &Session,
@@ -366,7 +414,7 @@ pub(super) async fn check(
     } = concerns(&view, &slot, streaming == "sync");
     problems.extend(warnings);
     problems.extend(advice(&view));
-    match Replication::connect(settings, "holdfast").await {
+    match Replication::connect(settings, AUXILIARY_NAME).await {
         Ok(mut connection) => connection.close().await,
         Err(error) => {
             let role = settings.get_user().unwrap_or_default();

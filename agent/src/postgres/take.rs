@@ -6,7 +6,7 @@ use super::{
     configuration, control_file,
     manifest::{self, Manifest, ManifestTablespace},
     selection::{self, Places},
-    server::{Server, Tablespace},
+    server::{CONTAINER_ADVICE, Server, Tablespace},
     session::Session,
     standby,
     wal::Needed,
@@ -286,7 +286,7 @@ fn check_control(server: &Server, control: &ControlFile, start: Lsn) -> Result<(
     Err(AgentError::Server {
         action: "back up the PostgreSQL server",
         message: format!(
-            "the files in {} do not belong to the connected server: {why}",
+            "the files in {} do not belong to the connected server: {why}; {CONTAINER_ADVICE}",
             server.data_directory.display()
         ),
         kind: ErrorKind::Invalid,

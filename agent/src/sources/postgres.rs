@@ -119,6 +119,11 @@ impl Capture for PostgresCapture {
         self.held = Some(held);
         Ok(outcome)
     }
+
+    fn warnings(&self) -> Vec<String> {
+        let warning = self.server.alone_at.map(|_| postgres::NOT_RECEIVING.to_owned());
+        warning.into_iter().collect()
+    }
 }
 
 impl Passes for SnapshotWriter<'_> {

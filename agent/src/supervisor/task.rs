@@ -24,8 +24,10 @@ use tokio_util::sync::CancellationToken;
 const SETTINGS: &str = "source";
 /// Longest settings file that is read.
 const SETTINGS_MAX: usize = 1 << 20;
-/// The first and the longest pause before a follower is restarted. Synchronous commits may be waiting.
+/// The first and the longest pause before a follower is restarted.
 const RESTART_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+/// The longest pause after a transient failure while synchronous commits are waiting.
+const SYNCHRONOUS_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A run that lasted this long resets the pause.
 const STABLE: Duration = Duration::from_secs(30);
 /// The longest pause between attempts to clean up.
@@ -101,6 +103,9 @@ impl Task {
             while !stop.is_cancelled() {
                 let began = Instant::now();
                 let result = self.attempt(Step::Follow, self.context(config, stop)).await;
+                if self.is_synchronous() && result.as_ref().is_err_and(|error| error.kind().is_transient()) {
+                    pause = pause.min(SYNCHRONOUS_PAUSE_MAX);
+                }
                 if let Err(error) = result
                     && !stop.is_cancelled()
                 {
@@ -213,6 +218,11 @@ impl Task {
             Ok(())
         })
         .await
+    }
+
+    fn is_synchronous(&self) -> bool {
+        let postgres = self.settings.postgres.as_ref();
+        postgres.is_some_and(|spec| spec.streaming == "sync")
     }
 
     fn follower(&self) -> Result<Box<dyn Follower>> {

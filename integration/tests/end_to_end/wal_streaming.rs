@@ -1,5 +1,8 @@
 //! WAL streaming as the server sees it: what is confirmed and when, lost slots, failovers, and servers with another history.
 
+mod full_server;
+mod promotion;
+
 use holdfast_integration::{
     harness::{
         Archiving, Cluster, Output, Process, Server,

@@ -164,7 +164,10 @@ fn reading(facts: &Facts, found: &mut Found) {
         found.add(
             &path.display().to_string(),
             format!("the agent cannot read it: {why}"),
-            "check that it exists, and run the agent as its owner or as root (`User=` in the agent's unit)",
+            format!(
+                "check that it exists, and run the agent as its owner or as root (`User=` in the agent's unit); {}",
+                crate::postgres::server::CONTAINER_ADVICE
+            ),
         );
     }
     for path in &facts.moved {
@@ -224,7 +227,7 @@ fn archiving(facts: &Facts, found: &mut Found) {
             "socket",
             "the agent has no socket for local servers, so WAL cannot be archived",
             format!(
-                "add this line to agent.toml, before its first section, and restart the agent:\nsocket = {}",
+                "add this line to agent.toml, before its first section, and reload the agent:\nsocket = {}",
                 toml::Value::String(socket.display().to_string())
             ),
         );
@@ -237,7 +240,7 @@ fn archiving(facts: &Facts, found: &mut Found) {
                 "the server runs as {user}, but agent.toml does not allow that user to push or fetch WAL"
             ),
             format!(
-                "set this line in section [postgres.{}] of agent.toml, and restart the agent:\nuser = {}",
+                "set this line in section [postgres.{}] of agent.toml, and reload the agent:\nuser = {}",
                 facts.name,
                 toml::Value::String(user.clone())
             ),

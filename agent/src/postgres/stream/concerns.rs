@@ -9,6 +9,8 @@ use holdfast_postgres::RESTORED_SETTING;
 const NORMAL_SEGMENTS: u64 = 2;
 /// A warning appears when the retained WAL exceeds the free space divided by this.
 const FREE_SHARE: u64 = 4;
+/// The agent gives up the slot when it retains this many times the free space.
+const RELEASE_FACTOR: u64 = 9;
 /// The suggested slot limit in MiB when the free space is unknown.
 const DEFAULT_LIMIT_MIB: u64 = 10 << 10;
 const NAMES: &str = "synchronous_standby_names";
@@ -42,6 +44,14 @@ pub(super) fn concerns(view: &ServerView, slot: &str, is_synchronous: bool) -> C
         found.problems.push(finding(NAMES, why, fix));
     }
     found
+}
+
+/// Whether the slot is about to fill the server's disk.
+pub(super) fn is_filling_disk(view: &ServerView) -> bool {
+    view.retained > NORMAL_SEGMENTS * u64::from(view.segment_size.bytes())
+        && view
+            .free
+            .is_some_and(|free| view.retained / RELEASE_FACTOR > free)
 }
 
 /// Settings that only `check` mentions.
@@ -260,6 +270,23 @@ mod tests {
                 (warnings, problems),
                 "{view:?}"
             );
+        }
+    }
+
+    #[test]
+    fn only_a_large_slot_on_a_nearly_full_disk_is_released() {
+        for (retained, free, is_released) in [
+            (10 * GIB, Some(GIB), true),
+            (8 * GIB, Some(GIB), false),
+            (10 * GIB, None, false),
+            (100, Some(0), false),
+        ] {
+            let view = ServerView {
+                retained,
+                free,
+                ..healthy()
+            };
+            assert_eq!(is_filling_disk(&view), is_released, "{view:?}");
         }
     }
 

@@ -60,6 +60,8 @@ impl Replication {
             ("user", user),
             ("replication", "true"),
             ("application_name", name),
+            // `transaction_read_only` then shows whether the server is in recovery.
+            ("default_transaction_read_only", "off"),
         ];
         parameters.extend(settings.get_options().map(|options| ("options", options)));
         let password = || {
@@ -136,6 +138,27 @@ impl Replication {
         self.command(&command).await.map(drop)
     }
 
+    /// Drops a slot if it exists, and returns whether it did. This fails while a connection uses the slot.
+    pub async fn drop_slot(&mut self, slot: &str) -> Result<bool> {
+        let command = format!("DROP_REPLICATION_SLOT {slot}");
+        let row = self.command_unless(&command, Some(&SqlState::UNDEFINED_OBJECT));
+        Ok(row.await?.is_some())
+    }
+
+    /// Runs `READ_REPLICATION_SLOT`, which needs PostgreSQL 15. Returns whether the slot exists, and its `restart_lsn`.
+    pub async fn read_slot(&mut self, slot: &str) -> Result<(bool, Option<Lsn>)> {
+        let row = self.command(&format!("READ_REPLICATION_SLOT {slot}")).await?;
+        let start = text(&row, 1).map(|start| start.parse()).transpose()?;
+        Ok((text(&row, 0).is_some(), start))
+    }
+
+    /// The value of a setting; empty if the server does not know it.
+    pub async fn show(&mut self, name: &str) -> Result<String> {
+        let command = format!("SHOW {name}");
+        let row = self.command_unless(&command, Some(&SqlState::UNDEFINED_OBJECT));
+        Ok(row.await?.and_then(|row| text(&row, 0)).unwrap_or_default())
+    }
+
     /// Requests WAL. The server's answer, including a refusal, arrives through [`Self::receive`].
     pub async fn start(&mut self, slot: &str, leg: Leg) -> Result<()> {
         let Leg { timeline, from, .. } = leg;
@@ -175,9 +198,14 @@ impl Replication {
 
     /// Runs a command, and returns its only row.
     async fn command(&mut self, command: &str) -> Result<Row> {
+        Ok(self.command_unless(command, None).await?.unwrap_or_default())
+    }
+
+    /// As [`Self::command`], but the `expected` error gives `None`.
+    async fn command_unless(&mut self, command: &str, expected: Option<&SqlState>) -> Result<Option<Row>> {
         in_time(async {
             self.query(command).await?;
-            let mut result = Ok(Row::new());
+            let mut result = Ok(Some(Row::new()));
             loop {
                 let message = match self.receive().await {
                     Ok(message) => message,
@@ -186,7 +214,12 @@ impl Replication {
                 };
                 match ServerMessage::parse(&message)? {
                     ServerMessage::Row(row) => {
-                        result = Ok(row.into_iter().map(|value| value.map(<[u8]>::to_vec)).collect());
+                        result = Ok(Some(
+                            row.into_iter().map(|value| value.map(<[u8]>::to_vec)).collect(),
+                        ));
+                    }
+                    ServerMessage::Error { code, .. } if expected == Some(&SqlState::from_code(&code)) => {
+                        result = Ok(None);
                     }
                     ServerMessage::Error { code, text } => result = Err(refusal(&code, text)),
                     ServerMessage::Ready => return result,
@@ -206,6 +239,10 @@ impl Replication {
     async fn send(&mut self, bytes: &[u8]) -> Result<()> {
         self.socket.write_all(bytes).await.map_err(lost)
     }
+}
+
+fn text(row: &Row, index: usize) -> Option<String> {
+    Some(String::from_utf8_lossy(row.get(index)?.as_ref()?).into_owned())
 }
 
 /// The settings name one server on this host; the agent does not use TLS for it.

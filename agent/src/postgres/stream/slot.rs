@@ -1,12 +1,22 @@
 //! The replication slot of a source, and the server's state as far as it concerns streaming.
+//!
+//! Commits that wait for the agent can occupy every SQL connection, and they keep their locks. Whatever streaming depends on
+//! therefore also works over a replication connection, which has its own limit.
 
+use super::connection::{Replication, unavailable};
 use crate::{
     error::{AgentError, Result},
+    journal::blocking,
     postgres::session::{Session, column},
 };
-use holdfast_core::{ErrorKind, SourceRef};
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
 use holdfast_postgres::{Lsn, RESTORED_SETTING, SegmentSize, StandbyNames};
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 use tokio_postgres::{Config, Row};
 
 /// PostgreSQL's limit for slot and application names.
@@ -15,6 +25,15 @@ const NAME_MAX: usize = 63;
 const HASH_LEN: usize = 8;
 /// The longest wait for a query, including the login.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// The same if a replication connection can be used instead.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The first version with `READ_REPLICATION_SLOT`, as in `server_version_num`.
+const READ_SLOT_SINCE: u32 = 150_000;
+/// A slot's state file starts with this number, and has `restart_lsn` at this offset.
+const STATE_MAGIC: u32 = 0x0105_1CA1;
+const STATE_RESTART_LSN: usize = 96;
+/// Not matched by the agent's entry in `synchronous_standby_names`.
+pub(super) const AUXILIARY_NAME: &str = "holdfast";
 const ACTION: &str = "query the PostgreSQL server's replication state";
 
 /// The name of the source's slot, and the `application_name` of its connection. It is the same on every member, and safe to
@@ -68,7 +87,62 @@ pub(super) struct ServerView {
 impl ServerView {
     /// Queries the server in a short session, because an open one would block a smart shutdown.
     pub async fn of(settings: &Config, slot: &str) -> Result<Self> {
-        Self::from_row(&query_once(settings, ACTION, &Self::query(slot)).await?).await
+        Self::from_row(&query_once(settings, ACTION, &Self::query(slot), TIMEOUT).await?).await
+    }
+
+    /// As [`Self::of`], but over a replication connection if SQL fails or is slow. Fields that only SQL shows are then empty.
+    pub async fn by_any_connection(settings: &Config, slot: &str) -> Result<Self> {
+        let sql_error = match query_once(settings, ACTION, &Self::query(slot), SHORT_TIMEOUT).await {
+            Ok(row) => return Self::from_row(&row).await,
+            Err(error) => error,
+        };
+        let mut connection = match Replication::connect(settings, AUXILIARY_NAME).await {
+            Ok(connection) => connection,
+            Err(_) if sql_error.kind() == ErrorKind::Timeout => return Self::of(settings, slot).await,
+            // It has the advice about logins and poolers.
+            Err(_) if !sql_error.kind().is_transient() => return Err(sql_error),
+            Err(error) if error.kind().is_transient() => return Err(sql_error),
+            Err(error) => return Err(error),
+        };
+        let view = Self::from_replication(&mut connection, slot).await;
+        connection.close().await;
+        view
+    }
+
+    async fn from_replication(connection: &mut Replication, slot: &str) -> Result<Self> {
+        let data_directory = PathBuf::from(connection.show("data_directory").await?);
+        let version = connection.show("server_version_num").await?;
+        let slot = if version
+            .parse()
+            .is_ok_and(|version: u32| version >= READ_SLOT_SINCE)
+        {
+            match connection.read_slot(slot).await? {
+                (false, _) => Slot::Missing,
+                (true, start) => start.map_or(Slot::Invalid, Slot::Retains),
+            }
+        } else {
+            let path = data_directory.join("pg_replslot").join(slot).join("state");
+            blocking(move || saved_slot(&path)).await?
+        };
+        let end = connection.identify().await?.position;
+        Ok(Self {
+            is_standby: connection.show("transaction_read_only").await? == "on",
+            segment_size: SegmentSize::from_setting(&connection.show("wal_segment_size").await?)?,
+            slot,
+            retained: match slot {
+                Slot::Retains(start) => end.bytes_since(start).unwrap_or(0),
+                _ => 0,
+            },
+            slot_limit: None,
+            free: free_space(&data_directory).await,
+            standby_names: StandbyNames::parse(&connection.show("synchronous_standby_names").await?),
+            synchronous_commit: connection.show("synchronous_commit").await?,
+            unsynchronised: 0,
+            sync_state: None,
+            has_idle_archiver: false,
+            is_restored: connection.show(RESTORED_SETTING).await? == "on",
+            data_directory,
+        })
     }
 
     /// Queries the server in an existing session.
@@ -99,9 +173,7 @@ impl ServerView {
             Ok::<_, AgentError>(number.and_then(|number| u64::try_from(number).ok()))
         };
         let data_directory = PathBuf::from(column::<&str>(row, 1)?);
-        let wal = data_directory.join("pg_wal");
-        let space = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&wal).ok());
-        let space = space.await.ok().flatten();
+        let free = free_space(&data_directory).await;
         Ok(Self {
             is_standby: column(row, 0)?,
             data_directory,
@@ -113,7 +185,7 @@ impl ServerView {
             },
             retained: count(5)?.unwrap_or(0),
             slot_limit: count(6)?,
-            free: space.map(|space| space.f_bavail.saturating_mul(space.f_frsize)),
+            free,
             standby_names: StandbyNames::parse(column(row, 7)?),
             synchronous_commit: column(row, 8)?,
             unsynchronised: count(9)?.unwrap_or(0),
@@ -124,24 +196,58 @@ impl ServerView {
     }
 }
 
+async fn free_space(data_directory: &Path) -> Option<u64> {
+    let wal = data_directory.join("pg_wal");
+    let space = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&wal).ok());
+    let space = space.await.ok().flatten()?;
+    Some(space.f_bavail.saturating_mul(space.f_frsize))
+}
+
+/// The slot as of its creation or the last checkpoint, which is when the server removes WAL. Blocks.
+fn saved_slot(path: &Path) -> Result<Slot> {
+    let mut head = [0; STATE_RESTART_LSN + 8];
+    match std::fs::File::open(path).and_then(|mut file| io::Read::read_exact(&mut file, &mut head)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Slot::Missing),
+        read => read.map_err(AgentError::io("read", path))?,
+    }
+    match head.last_chunk().map(|bytes| Lsn(u64::from_ne_bytes(*bytes))) {
+        Some(start) if head.starts_with(&STATE_MAGIC.to_ne_bytes()) => Ok(if start.is_zero() {
+            Slot::Invalid
+        } else {
+            Slot::Retains(start)
+        }),
+        _ => Err(unavailable(format!(
+            "{} is not the state of a replication slot",
+            path.display()
+        ))),
+    }
+}
+
 /// Drops the slot if it exists. This fails while a connection uses it.
 pub(super) async fn drop_slot(settings: &Config, slot: &str) -> Result<()> {
     let sql = format!(
         "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots WHERE slot_name = '{slot}'"
     );
-    let row = query_once(settings, "drop the replication slot", &sql).await?;
-    if column::<i64>(&row, 0)? > 0 {
+    let was_dropped = if let Ok(mut connection) = Replication::connect(settings, AUXILIARY_NAME).await {
+        let dropped = connection.drop_slot(slot).await;
+        connection.close().await;
+        dropped?
+    } else {
+        let row = query_once(settings, "drop the replication slot", &sql, TIMEOUT).await?;
+        column::<i64>(&row, 0)? > 0
+    };
+    if was_dropped {
         tracing::info!(slot, "dropped the replication slot");
     }
     Ok(())
 }
 
-async fn query_once(settings: &Config, action: &'static str, sql: &str) -> Result<Row> {
+async fn query_once(settings: &Config, action: &'static str, sql: &str, limit: Duration) -> Result<Row> {
     let query = async {
         let session = Session::open(settings, &Arc::default()).await?;
         session.last_row(action, sql).await
     };
-    tokio::time::timeout(TIMEOUT, query).await.unwrap_or_else(|_| {
+    tokio::time::timeout(limit, query).await.unwrap_or_else(|_| {
         Err(AgentError::Server {
             action,
             message: "the server did not respond in time".into(),
@@ -154,6 +260,22 @@ async fn query_once(settings: &Config, action: &'static str, sql: &str) -> Resul
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
+
+    #[test]
+    fn a_slot_is_read_from_its_state_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state");
+        assert_eq!(saved_slot(&path).unwrap(), Slot::Missing);
+        let mut state = [0; 200];
+        std::fs::write(&path, state).unwrap();
+        assert!(saved_slot(&path).is_err());
+        state[..4].copy_from_slice(&STATE_MAGIC.to_ne_bytes());
+        for (start, slot) in [(0_u64, Slot::Invalid), (77, Slot::Retains(Lsn(77)))] {
+            state[96..104].copy_from_slice(&start.to_ne_bytes());
+            std::fs::write(&path, state).unwrap();
+            assert_eq!(saved_slot(&path).unwrap(), slot);
+        }
+    }
 
     #[test]
     fn different_sources_have_different_valid_slot_names() {

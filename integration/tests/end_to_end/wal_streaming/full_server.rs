@@ -1,0 +1,154 @@
+//! Synchronous commits resume after every interruption, although the application occupies all ordinary connections.
+
+use super::{NAMES, TABLE, wait_for};
+use holdfast_integration::{
+    harness::{
+        Archiving, Cluster, Process, Server,
+        archiving::{AGENT, SOURCE},
+        streaming::SLOT,
+    },
+    seed, wait,
+};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+/// Three of the ten connections are reserved for superusers.
+const SETTINGS: &str = "max_connections = 10\nautovacuum = off\nwal_keep_size = '256MB'";
+const ORDINARY_CONNECTIONS: usize = 7;
+const CLIENTS: usize = 12;
+const COUNT: &str = "SELECT count(*) FROM t";
+/// The WAL fills a segment every few seconds, so that some interruptions hit an upload.
+const SCRIPT: &str = "INSERT INTO t SELECT repeat('-', 1900);";
+
+#[derive(Debug, Clone, Copy)]
+enum Interruption {
+    Restart,
+    Upgrade,
+    ControllerOutage,
+    /// The agent is killed, and its slot is dropped.
+    LostSlot,
+}
+
+#[test]
+fn commits_resume_without_a_free_connection() {
+    let mut world = Archiving::start_streaming(Cluster::start(), "sync", SETTINGS);
+    world.server.execute(&format!(
+        "{TABLE}; CREATE ROLE app LOGIN; GRANT INSERT ON t TO app; \
+         CREATE ROLE holdfast LOGIN REPLICATION IN ROLE pg_read_all_settings"
+    ));
+    let _ = world.cluster.backup(SOURCE).ok();
+    world.server.set(NAMES, SLOT);
+    world.cluster.kill_agent(AGENT);
+    let config = &world.cluster.agent(AGENT).config;
+    let text = fs::read_to_string(config).unwrap();
+    fs::write(config, text.replace("user=postgres", "user=holdfast")).unwrap();
+    fs::write(world.path("insert.sql"), SCRIPT).unwrap();
+    let mut agent = start_agent(&world);
+    let mut clients = Vec::new();
+
+    let rounds = seed::count(1, 10);
+    for (interruption, rounds) in [
+        (Interruption::Restart, rounds),
+        (Interruption::Upgrade, rounds),
+        (Interruption::ControllerOutage, rounds),
+        (Interruption::LostSlot, 1),
+    ] {
+        let mut pauses = Vec::new();
+        for _ in 0..rounds {
+            fill_connections(&world, &mut clients);
+            wait_for_commits(&world.server, world.server.number(COUNT));
+            interrupt(&mut world, &agent, interruption);
+            let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+            wait_for(
+                &world.server,
+                &format!("count(*) = {ORDINARY_CONNECTIONS} {waiting}"),
+            );
+            let (before, back) = (world.server.number(COUNT), Instant::now());
+            match interruption {
+                Interruption::ControllerOutage => world.cluster.start_controller(None),
+                _ => agent = start_agent(&world),
+            }
+            wait_for_commits(&world.server, before);
+            pauses.push(back.elapsed());
+        }
+        let longest = pauses.iter().max().unwrap();
+        println!(
+            "{interruption:?}: commits resumed at most {longest:.1?} after the process was started: {pauses:.1?}"
+        );
+    }
+
+    clients.iter().for_each(Process::kill);
+    wait_for(
+        &world.server,
+        "count(*) = 0 FROM pg_stat_activity WHERE usename = 'app'",
+    );
+    let (copy, _) = world.started_copy("copy", &["restore", SOURCE]);
+    assert_eq!(copy.number(COUNT), world.server.number(COUNT));
+}
+
+/// Runs the installed copy of the program, which an upgrade replaces.
+fn start_agent(world: &Archiving) -> Process {
+    let mut command = world.cluster.command(&world.path("holdfast-agent"));
+    command
+        .args(["run", "--config"])
+        .arg(&world.cluster.agent(AGENT).config);
+    Process::start(AGENT, command, None)
+}
+
+/// pgbench exits if the server refuses a connection, so each client is a process that is started again.
+fn fill_connections(world: &Archiving, clients: &mut Vec<Process>) {
+    wait::until("the application to occupy all connections", || {
+        clients.retain(|client| client.exited().is_none());
+        clients.resize_with(CLIENTS, || {
+            let mut pgbench = world.server.client("pgbench");
+            pgbench.args([
+                "--no-vacuum",
+                "--username=app",
+                "--rate=20",
+                "--time=3600",
+                "--file",
+            ]);
+            pgbench.arg(world.path("insert.sql"));
+            Process::start("pgbench", pgbench, None)
+        });
+        let busy = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'app' AND query LIKE 'INSERT%'";
+        (world.server.query(busy) == ORDINARY_CONNECTIONS.to_string()).then_some(())
+    });
+}
+
+/// A commit that waits for the agent is not visible yet.
+fn wait_for_commits(server: &Server, before: i64) {
+    wait_for(
+        server,
+        &format!("count(*) > {before} + {ORDINARY_CONNECTIONS} FROM t"),
+    );
+}
+
+fn interrupt(world: &mut Archiving, agent: &Process, interruption: Interruption) {
+    match interruption {
+        Interruption::Restart => assert!(agent.terminate().success()),
+        Interruption::Upgrade => {
+            // As a package does: the new file replaces that of the running program, and the service is then restarted.
+            fs::copy(world.cluster.binaries().agent(), world.path("new")).unwrap();
+            rustix::fs::rename(world.path("new"), world.path("holdfast-agent")).unwrap();
+            assert!(agent.terminate().success());
+        }
+        Interruption::ControllerOutage => {
+            world.cluster.stop_controller();
+            if seed::long() {
+                wait::pause_for(Duration::from_secs(30));
+            }
+            // The agent has given up its connection, and needs a new one.
+            wait_for(&world.server, "NOT active FROM pg_replication_slots");
+        }
+        Interruption::LostSlot => {
+            agent.kill();
+            wait_for(&world.server, "NOT active FROM pg_replication_slots");
+            world
+                .server
+                .execute(&format!("SELECT pg_drop_replication_slot('{SLOT}')"));
+        }
+    }
+}
