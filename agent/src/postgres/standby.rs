@@ -19,7 +19,7 @@ const ACTION: &str = "back up the standby";
 /// A standby that gets no WAL and has seen nothing of its cluster for so long is doubtful: few clusters are idle as long.
 const SILENT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The warning about a standby without a WAL receiver.
+/// What `check` and backups report about a standby without a WAL receiver.
 pub(crate) const NOT_RECEIVING: &str =
     "the server is a standby that receives no WAL from a primary, so it may lack recent commits";
 

@@ -120,9 +120,9 @@ impl Capture for PostgresCapture {
         Ok(outcome)
     }
 
-    fn warnings(&self) -> Vec<String> {
-        let warning = self.server.alone_at.map(|_| postgres::NOT_RECEIVING.to_owned());
-        warning.into_iter().collect()
+    fn notes(&self) -> Vec<String> {
+        let note = self.server.alone_at.map(|_| postgres::NOT_RECEIVING.to_owned());
+        note.into_iter().collect()
     }
 }
 

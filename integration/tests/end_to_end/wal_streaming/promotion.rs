@@ -1,6 +1,6 @@
 //! A standby that inherits `synchronous_standby_names` is promoted without force if its agent will confirm the commits.
 
-use super::{NAMES, TABLE, add_member, wait_for, wait_for_status, write};
+use super::{NAMES, TABLE, add_member, wait_for, write};
 use crate::wal_reload::reload;
 use holdfast_integration::{
     harness::{
@@ -49,11 +49,11 @@ fn the_standby_of_a_synchronous_source_is_promoted_without_force() {
     let checked = world.cluster.ctl(["check", SOURCE, "-o", "json"]).text();
     assert!(checked.contains(stale), "{checked}");
     reload(&world.cluster, AGENT, |text| text.replace(&copy, &primary));
-    let _ = world
+    let backup = world
         .cluster
         .ctl(["backup", "run", SOURCE, "--agent", "db2", "--wait"])
         .ok();
-    wait_for_status(&world, stale);
+    assert!((backup.text() + &backup.stderr).contains(stale));
 
     let _ = world.cluster.ctl(["plan", "run", "over"]).ok();
     write(&standby, "a");
