@@ -173,7 +173,7 @@ fn restore_repositories(
     {
         notes.push("a mirror of a remote lacks the server's configuration, hooks and hidden refs".into());
     }
-    notes.extend(manifest::partial_clones_note(selected.iter().copied()));
+    notes.extend(manifest::dependency_notes(&selected));
     notes.extend(partial_note(job).filter(|_| only.is_none()));
     Ok(Report {
         summary,

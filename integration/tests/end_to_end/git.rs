@@ -125,6 +125,11 @@ fn repositories_refs_and_bundles_are_restored() {
         2,
         "partial clone",
     );
+    assert_reports(
+        restore("--repository checkout --to x --dry-run"),
+        0,
+        "git worktree prune",
+    );
     assert!(entries(&dir.join("scratch")).is_empty());
 
     // One repository on the agent. A deleted branch returns to it, and a rewritten one is not overwritten.

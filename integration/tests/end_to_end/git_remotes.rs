@@ -52,6 +52,7 @@ fn remotes_are_mirrored_and_fail_independently() {
     cluster.add_git_agent(
         &(section("app", port)
             + &section("empty", port)
+            + "lfs = false\n"
             + &section("shallow", port)
             + &section("silent", silent_port)),
     );
@@ -71,7 +72,11 @@ fn remotes_are_mirrored_and_fail_independently() {
         "commit -q --amend -m rewritten; push -qf ../served/app.git trunk :doomed",
     );
     let _ = cluster.backup(SOURCE).ok();
-    let _ = ctl(&cluster, &format!("restore {SOURCE} --to all")).ok();
+    assert_reports(
+        ctl(&cluster, &format!("restore {SOURCE} --to all")),
+        0,
+        "lfs.storage: /holdfast-git/remotes/empty.git",
+    );
     assert_eq!(checked_refs(&dir.join("all/app.git")), checked_refs(&app));
     assert_eq!(git(&dir.join("all/empty.git"), "for-each-ref"), "");
     assert_eq!(

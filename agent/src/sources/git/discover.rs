@@ -250,6 +250,8 @@ impl Search<'_> {
         let mut repository = Repository {
             path: name,
             is_partial_clone: has_promisor_pack(dir),
+            omits_lfs: has_external_lfs(&read_small(dir, "config").unwrap_or_default()),
+            has_worktrees: entries.contains_key(Path::new("worktrees")),
             ..Repository::default()
         };
         let listed = read_small(dir, ALTERNATES_FILE).unwrap_or_default();
@@ -258,7 +260,7 @@ impl Search<'_> {
             Ok(trees) => repository.alternates = trees,
             Err(problem) => repository.problem = repository.problem.or(Some(problem)),
         }
-        if has_external_lfs(&read_small(dir, "config").unwrap_or_default()) {
+        if repository.omits_lfs {
             let why = "lfs.storage is outside the repository; back up that directory with a files source";
             self.inventory
                 .warnings

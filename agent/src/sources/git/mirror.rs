@@ -93,6 +93,11 @@ impl Mirrors {
         let mut inventory = Inventory::default();
         inventory.manifest.base = REMOTES_DIR.into();
         inventory.search(&scope, REMOTES_DIR.into(), dir.into(), &self.dir)?;
+        for repository in &mut inventory.manifest.repositories {
+            repository.omits_lfs = remotes.iter().any(|(name, remote)| {
+                remote.lfs == Some(false) && repository.path == format!("{REMOTES_DIR}/{name}.git")
+            });
+        }
         for (name, why) in failures {
             let (path, why) = (
                 format!("{REMOTES_DIR}/{name}.git"),

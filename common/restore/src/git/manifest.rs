@@ -44,6 +44,12 @@ pub struct Repository {
     /// Whether it fetches missing objects from another repository on demand.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_partial_clone: bool,
+    /// Whether its LFS objects, if it has any, are outside the snapshot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub omits_lfs: bool,
+    /// Whether it has linked working trees, which it refers to by their paths.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_worktrees: bool,
 }
 
 impl Repository {
@@ -66,6 +72,27 @@ pub fn partial_clones_note<'r>(repositories: impl IntoIterator<Item = &'r Reposi
             list(&paths)
         )
     })
+}
+
+/// Notes that name the repositories which depend on something outside the snapshot.
+pub(super) fn dependency_notes(repositories: &[&Repository]) -> Vec<String> {
+    let note = |text: &str, applies: fn(&Repository) -> bool| {
+        let affected = repositories.iter().filter(|repository| applies(repository));
+        let paths: Vec<_> = affected.map(|repository| escape(&repository.path)).collect();
+        (!paths.is_empty()).then(|| format!("{text}: {}", list(&paths)))
+    };
+    let notes = [
+        partial_clones_note(repositories.iter().copied()),
+        note(
+            "the snapshot has no LFS objects of these repositories, because of `lfs = false` or lfs.storage",
+            |repository| repository.omits_lfs,
+        ),
+        note(
+            "these repositories refer to linked working trees that are not restored; run `git worktree prune`",
+            |repository| repository.has_worktrees,
+        ),
+    ];
+    notes.into_iter().flatten().collect()
 }
 
 /// The deepest directory that contains all `roots`.
