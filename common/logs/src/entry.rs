@@ -75,8 +75,10 @@ impl Entry {
 
     /// Updates what follows from having read the file to its end.
     pub fn settle(&mut self, file: &File) {
-        self.is_idle = self.is_drained && file.is_settled();
-        let is_final = self.is_complete || file.is_settled() || !file.is_plain();
+        // Content beyond the listed size was written after the listing, however idle the file was before.
+        let is_settled = file.is_settled() && !(file.is_plain() && self.position.offset > file.stamp.size);
+        self.is_idle = self.is_drained && is_settled;
+        let is_final = self.is_complete || is_settled || !file.is_plain();
         self.is_complete = self.is_drained && !self.is_current && is_final;
         if self.is_complete && file.role == Role::Rotated {
             self.position.forget_prefix();

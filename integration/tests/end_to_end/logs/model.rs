@@ -25,6 +25,8 @@ struct Setup {
     /// The writer reopens its file only after the compression.
     reopens_late: bool,
     reuses_inodes: bool,
+    /// Files end with NUL bytes, which later lines replace.
+    preallocates: bool,
     /// The length of a line that starts every file.
     banner: usize,
 }
@@ -37,6 +39,17 @@ struct Inode {
     is_unfinished: bool,
     modified: i64,
     changed_at: u64,
+}
+
+impl Inode {
+    /// Includes the padding.
+    fn size(&self, setup: Setup) -> usize {
+        if setup.preallocates && !self.is_unfinished && !self.data.is_empty() {
+            (self.data.len() + 4).next_multiple_of(2048)
+        } else {
+            self.data.len()
+        }
+    }
 }
 
 enum Step {
@@ -186,6 +199,7 @@ impl World {
             reopens_late: !is_copytruncate && rng.chance(0.3),
             // Without inodes or first lines to tell them apart, a deleted file can be mistaken for its successor.
             reuses_inodes: !deletes && rng.chance(0.5),
+            preallocates: seed.is_multiple_of(4),
             banner: if deletes { 0 } else { [0, 20, 1500][rng.index(3)] },
         };
         let mut world = Self {
@@ -257,7 +271,7 @@ impl World {
             encoding: names::split_encoding(name.as_bytes()).1,
             stamp: Stamp {
                 inode: inode.number,
-                size: inode.data.len() as u64,
+                size: inode.size(self.setup) as u64,
                 modified: inode.modified,
             },
             idle: Duration::from_millis(self.now - inode.changed_at),
@@ -423,20 +437,24 @@ impl World {
 
 impl Files for World {
     fn read(&mut self, file: &File, offset: u64, len: usize) -> Result<Vec<u8>, ReadError> {
+        let setup = self.setup;
         let inode = self.open(file)?;
         let rest = inode.data.get(offset as usize..).unwrap_or_default();
         if inode.is_unfinished && rest.len() < len {
             return Err(ReadError::Damaged);
         }
-        Ok(rest[..len.min(rest.len())].to_vec())
+        let mut bytes = rest[..len.min(rest.len())].to_vec();
+        bytes.resize(len.min(inode.size(setup).saturating_sub(offset as usize)), 0);
+        Ok(bytes)
     }
 
     fn content_len(&mut self, file: &File) -> Result<u64, ReadError> {
+        let setup = self.setup;
         let inode = self.open(file)?;
         if inode.is_unfinished {
             return Err(ReadError::Damaged);
         }
-        Ok(inode.data.len() as u64)
+        Ok(inode.size(setup) as u64)
     }
 
     fn hold(&mut self, _: &[u8], file: &File) {
