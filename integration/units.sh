@@ -40,6 +40,8 @@ boot() {
     find "$root"/usr/lib/systemd/system -path '*.wants/*' ! -name 'systemd-journald*' -delete
     ln -sf /dev/null "$root/etc/systemd/system/network-online.target"
     sed -i '/^holdfast:/d' "$root"/etc/{passwd,group,shadow,gshadow}
+    # The test host is an ordinary server, whereas container images forbid packages to restart services.
+    rm -f "$root/usr/sbin/policy-rc.d"
     cp -r "$dir/files" "$root/root/files"
     if [ -n "$bin" ]; then
         install "$bin"/holdfast-{controller,agent} "$bin/holdfastctl" "$root/usr/bin/"
