@@ -1,12 +1,16 @@
 //! Plans and runs the dump of a server.
 
+mod omissions;
+
 use crate::{
     Client, Content, DumpError, Result, Settings,
+    client::MONETARY_LOCALE,
     manifest::{self, Database, Manifest},
     selection::{self, RELATIONS, Relation},
     watch,
 };
 use holdfast_core::{ErrorKind, HasKind as _, count_of};
+use omissions::Omissions;
 use serde::Deserialize;
 use std::{collections::BTreeSet, io::Read};
 
@@ -22,6 +26,7 @@ const SERVER: &str = "SELECT json_build_object(
     'roles', ARRAY(SELECT rolname FROM pg_roles ORDER BY 1),
     'tablespaces', ARRAY(SELECT spcname FROM pg_tablespace ORDER BY 1),
     'reads_passwords', has_table_privilege('pg_authid', 'SELECT'),
+    'is_standby', pg_is_in_recovery(),
     'cancels_queries', pg_is_in_recovery() AND NOT current_setting('hot_standby_feedback')::bool
         AND current_setting('max_standby_streaming_delay') <> '-1')";
 /// User-defined objects have OIDs from 16384.
@@ -39,6 +44,7 @@ struct ServerState {
     roles: Vec<String>,
     tablespaces: Vec<String>,
     reads_passwords: bool,
+    is_standby: bool,
     cancels_queries: bool,
 }
 
@@ -156,16 +162,27 @@ impl Plan {
                         }),
                 );
         }
-        if server.cancels_queries {
-            plan.problems.push(Problem {
+        if server.is_standby {
+            plan.check_standby(server.cancels_queries)?;
+        }
+        plan.note_limitations();
+        Ok(plan)
+    }
+
+    fn check_standby(&mut self, cancels_queries: bool) -> Result<()> {
+        if cancels_queries {
+            self.problems.push(Problem {
                 subject: "standby".into(),
                 description: "the server cancels long dumps that conflict with recovery".into(),
                 remedy: "set hot_standby_feedback = on, or max_standby_streaming_delay = -1",
                 is_fatal: false,
             });
         }
-        plan.note_limitations();
-        Ok(plan)
+        if let Some(problem) = omissions::stale_standby(&self.client)? {
+            self.manifest.notes.push(problem.description.clone());
+            self.problems.push(problem);
+        }
+        Ok(())
     }
 
     /// Returns the patterns that matched.
@@ -182,7 +199,17 @@ impl Plan {
         let query = format!("SELECT json_build_array(({RELATIONS}), ({IS_EMPTY}), ({large_objects}))");
         let (relations, is_empty, _): (Vec<Relation>, bool, u64) =
             self.client.in_database(name).query(&query)?;
-        let selection = selection::select(&relations, settings);
+        let mut selection = selection::select(&relations, settings);
+        let omissions = Omissions::find(&self.client.in_database(name))?;
+        for table in omissions.unreadable_tables() {
+            if !selection.omitted.contains(&table) {
+                selection.omitted.push(table);
+            }
+        }
+        let notes = omissions.notes(settings.content).into_iter();
+        self.manifest
+            .notes
+            .extend(notes.map(|note| format!("database {name:?}: {note}")));
         for (description, remedy) in selection.problems {
             self.fatal(&format!("database {name:?}"), description, remedy);
         }
@@ -191,6 +218,9 @@ impl Plan {
             encoding,
             is_empty,
             omitted_tables: selection.omitted,
+            lc_monetary: Some(MONETARY_LOCALE.into()),
+            time_zone: Some(omissions.time_zone),
+            extensions: omissions.extensions,
         });
         Ok(selection.matched)
     }
@@ -249,6 +279,7 @@ impl Plan {
         let mut warnings = Vec::new();
         for database in &self.manifest.databases {
             let (client, name) = (self.client.in_database(&database.name), &database.name);
+            let client = client.with_setting("lc_monetary", MONETARY_LOCALE);
             let mut process = client.connected("pg_dump")?;
             // Compressed archives would not be deduplicated.
             process

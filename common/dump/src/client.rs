@@ -22,6 +22,29 @@ const NETWORK_TIMEOUTS: &str =
 const SESSION: &str = "SET search_path = pg_catalog; SET statement_timeout = 0; SET standard_conforming_strings = on; \
     SET client_min_messages = error;\n";
 
+/// Settings that could end a dump or a load or change its values, with their neutral values and first major versions.
+/// `pg_dump` and `pg_restore` set only some of them.
+const NEUTRAL_SETTINGS: [(&str, &str, u32); 14] = [
+    ("statement_timeout", "0", 0),
+    ("lock_timeout", "0", 0),
+    ("idle_in_transaction_session_timeout", "0", 0),
+    ("idle_session_timeout", "0", 14),
+    ("transaction_timeout", "0", 17),
+    ("default_transaction_isolation", "read committed", 0),
+    ("array_nulls", "on", 0),
+    ("transform_null_equals", "off", 0),
+    ("standard_conforming_strings", "on", 0),
+    ("quote_all_identifiers", "off", 0),
+    ("IntervalStyle", "postgres", 0),
+    ("extra_float_digits", "3", 0),
+    ("xmloption", "content", 0),
+    ("gin_fuzzy_search_limit", "0", 0),
+];
+/// The monetary locale of dumps and table copies. Every server has it, and it preserves the stored value.
+pub(crate) const MONETARY_LOCALE: &str = "C";
+/// Sent at login with its default value. A pooler refuses it, drops it, or applies it with `SET`.
+const PROBE_SETTING: (&str, &str) = ("geqo_seed", "0");
+
 /// A reachable server, a database on it, and the programs to use.
 #[derive(Clone)]
 pub struct Client {
@@ -39,7 +62,7 @@ impl Client {
     /// Connects with the first `psql` in the server's `bin_dir`, or else in `bin_dirs`.
     ///
     /// # Errors
-    /// If the programs are missing, or the server is unreachable or too old.
+    /// If the programs are missing, or the server is unreachable, too old or behind a connection pooler.
     pub fn connect(server: &Server, bin_dirs: &[PathBuf], cancel: Arc<AtomicBool>) -> Result<Self> {
         let mut candidates = server
             .config
@@ -64,7 +87,7 @@ impl Client {
             })?,
             candidates,
         };
-        client.major = client.query("SELECT current_setting('server_version_num')::int / 10000")?;
+        client.major = client.probe()?;
         if client.major < OLDEST_MAJOR {
             let message = format!(
                 "PostgreSQL {} is not supported; the oldest supported version is {OLDEST_MAJOR}",
@@ -75,8 +98,49 @@ impl Client {
         Ok(client)
     }
 
+    /// Returns the server's major version. It changes no setting, because a pooler would pass that on to other clients.
+    fn probe(&self) -> Result<u32> {
+        let (name, value) = PROBE_SETTING;
+        let query = format!(
+            "SELECT pg_catalog.current_setting('server_version_num'), source FROM pg_catalog.pg_settings \
+             WHERE name OPERATOR(pg_catalog.=) '{name}';"
+        );
+        let client = self.with_setting(name, value);
+        let output = match client.psql()?.output(query.as_bytes(), Some(QUERY_TIMEOUT)) {
+            Err(error) if error.to_string().contains("unsupported startup parameter") => Vec::new(),
+            output => output?,
+        };
+        let output = String::from_utf8_lossy(&output);
+        let version = output
+            .trim()
+            .strip_suffix("|client")
+            .and_then(|version| version.parse::<u32>().ok());
+        version.map(|version| version / 10000).ok_or_else(|| {
+            DumpError::new(
+                ErrorKind::Unsupported,
+                "the connection leads to a connection pooler such as PgBouncer, which would pass Holdfast's session settings \
+                 on to the application; use the host and port of the PostgreSQL server itself",
+            )
+        })
+    }
+
+    /// The same database, with a setting for every session.
+    pub(crate) fn with_setting(&self, name: &str, value: &str) -> Self {
+        let mut client = self.clone();
+        let options = &mut client.server.options;
+        options.extend([" -c ", name, "="]);
+        for character in value.chars() {
+            if !character.is_ascii_alphanumeric() {
+                options.push('\\');
+            }
+            options.push(character);
+        }
+        client
+    }
+
     /// Selects programs that can read data of version `source` and write SQL that this server accepts.
     /// With the server's own version, it selects exactly that version.
+    /// The client's sessions then ignore settings that would disturb a dump or a load.
     ///
     /// # Errors
     /// `Unsupported` if the server is older than `source` or no such programs are installed.
@@ -98,7 +162,8 @@ impl Client {
             );
             DumpError::new(ErrorKind::Unsupported, message)
         })?;
-        Ok(self)
+        let settings = NEUTRAL_SETTINGS.iter().filter(|setting| major >= setting.2);
+        Ok(settings.fold(self, |client, (name, value, _)| client.with_setting(name, value)))
     }
 
     fn has_version(&self, dir: &Path, versions: &RangeInclusive<u32>) -> bool {

@@ -2,34 +2,48 @@
 //!
 //! The database is built under a temporary name and renamed when it is complete. A failed restore therefore
 //! leaves nothing that looks like a result, and a replaced database is retained under another name.
+//! Once all rows are loaded, an error no longer drops the database.
+
+mod contents;
+mod load;
 
 use crate::{
     Client, DumpError, Result,
     client::QUERY_TIMEOUT,
+    failure::{self, Failure},
     manifest::Database,
-    process::Process,
     sql::{self, Statement, identifier, literal, position},
-    table::{self, Table},
+    table,
 };
-use holdfast_core::{ErrorKind, JobId};
+use contents::Entry;
+use holdfast_core::{ErrorKind, HasKind as _, JobId};
 use std::{
-    fs::File,
     io::{BufRead as _, BufReader, Read as _},
-    os::unix::fs::FileExt as _,
     path::Path,
     sync::Arc,
 };
 
 /// The archive entries that describe the database itself. `pg_restore` applies them only under the original name.
 const DATABASE_ENTRIES: [&str; 4] = [
-    "DATABASE ",
-    "ACL - DATABASE ",
-    "COMMENT - DATABASE ",
-    "SECURITY LABEL - DATABASE ",
+    "DATABASE",
+    "ACL - DATABASE",
+    "COMMENT - DATABASE",
+    "SECURITY LABEL - DATABASE",
 ];
+/// How to load an archive selectively.
+pub const MANUAL_RESTORE: &str =
+    "to omit objects, write the archive with --to DIR and load it with `pg_restore --use-list`";
 
-/// The start of an archive that contains its session settings.
-const HEADER_LEN: u64 = 4096;
+/// The outcome of a restore.
+#[derive(Debug, Default)]
+pub struct Restored {
+    /// The new name of the database that was replaced.
+    pub replaced: Option<String>,
+    /// How the database differs from the dump.
+    pub notes: Vec<String>,
+    /// Why an extension was skipped, if one was.
+    pub skipped_extension: Option<DumpError>,
+}
 
 /// An archive file and how to load it.
 pub struct Archive<'a> {
@@ -50,104 +64,198 @@ pub struct Archive<'a> {
 }
 
 impl Archive<'_> {
-    /// Restores the database as `name`. With `replace`, returns the new name of the existing database.
+    /// Like [`Self::restore_database`], but returns only the new name of the replaced database.
     ///
     /// # Errors
-    /// The first error of the server. The incomplete database is dropped.
+    /// Those of [`Self::restore_database`].
     pub fn restore(&self, name: &str, replace: bool) -> Result<Option<String>> {
+        Ok(self.restore_database(name, replace)?.replaced)
+    }
+
+    /// Restores the database as `name`. Objects that no table needs are skipped with a note if they fail.
+    ///
+    /// # Errors
+    /// Those of the server. The database is dropped if rows are missing or the restore was cancelled.
+    /// Otherwise it is retained, and the error names it.
+    pub fn restore_database(&self, name: &str, replace: bool) -> Result<Restored> {
         let id = JobId::generate().to_string().to_lowercase();
-        let temporary = format!("holdfast_restoring_{id}");
+        let mut current = format!("holdfast_restoring_{id}");
         let replaced = replace.then(|| format!("holdfast_replaced_{id}"));
-        let result = self.create(&temporary).and_then(|properties| {
-            let client = self.client.in_database(&temporary);
-            // In one parallel run, a partitioned table's triggers can be created before its rows are loaded.
-            let jobs = format!("--jobs={}", self.jobs);
-            self.load(
-                &client,
-                &[jobs.clone(), "--section=pre-data".into(), "--section=data".into()],
-            )?;
-            self.load(&client, &[jobs, "--section=post-data".into()])?;
-            // It evaluates the expressions of indexes.
-            let path = literal(self.search_path.unwrap_or_default());
-            client.execute(&format!(
-                "SELECT set_config('search_path', {path}, false); ANALYZE;"
-            ))?;
-            let rename = |from, to| {
-                format!(
-                    "ALTER DATABASE {} RENAME TO {};\n",
-                    identifier(from),
-                    identifier(to)
-                )
-            };
-            let aside = replaced
-                .as_deref()
-                .map(|replaced| rename(name, replaced))
-                .unwrap_or_default();
-            // A session cannot rename its own database.
-            let other = match self.client.database.as_str() {
-                "template1" if name == "template1" => "postgres",
-                current if current == name => "template1",
-                current => current,
-            };
-            let script = format!(
-                "BEGIN READ WRITE;\n{properties}{aside}{}COMMIT;",
-                rename(&temporary, name)
-            );
-            self.client.in_database(other).execute(&script)
+        let entries = self.entries(&[])?;
+        let needs_name = !replace && self.is_cron_database(name, &entries)?;
+        let loaded = self.create(&current).and_then(|()| {
+            if needs_name {
+                // The limit keeps the application out. It does not apply to the superuser that `pg_cron` requires.
+                let limit = format!("ALTER DATABASE {current} CONNECTION LIMIT 0;");
+                self.admin(name)
+                    .execute(&format!("BEGIN; {limit} {} COMMIT;", rename(&current, name)))?;
+                name.clone_into(&mut current);
+            }
+            self.load_tables(&self.writer(&current), &entries)
         });
-        let Err(error) = result else {
-            return Ok(replaced);
-        };
-        let mut client = self.client.clone();
-        client.cancel = Arc::default();
-        let drop = format!(
-            "SET default_transaction_read_only = off; DROP DATABASE IF EXISTS {temporary} WITH (FORCE); SELECT 0"
-        );
-        Err(match client.query::<u8>(&drop) {
-            Ok(_) => error,
-            Err(_) => error.context(format!(
-                "the incomplete database {temporary} could not be dropped"
-            )),
+        let mut failures = loaded.map_err(|error| self.discard(&current, error))?;
+        let finished = self
+            .load_rest(&self.writer(&current), &entries, &mut failures)
+            .and_then(|()| {
+                failures.extend(self.load_jobs(&self.writer(&current), &entries)?);
+                if needs_name {
+                    self.admin(name).execute(&format!(
+                        "ALTER DATABASE {} CONNECTION LIMIT -1;",
+                        identifier(name)
+                    ))?;
+                }
+                failures.extend(self.set_properties(&current)?);
+                if needs_name {
+                    Ok(())
+                } else {
+                    self.publish(&current, name, replaced.as_deref())
+                }
+            });
+        finished.map_err(|error| self.retain(&current, name, error))?;
+        let mut notes = failure::notes(&failures);
+        if needs_name && !self.client.server.is_scratch {
+            notes.push("the restored jobs of pg_cron now run on the target; see the table cron.job".into());
+        }
+        let skipped_extension = failures
+            .iter()
+            .find(|failure| failure.is_extension())
+            .map(Failure::to_error);
+        Ok(Restored {
+            replaced,
+            notes,
+            skipped_extension,
         })
     }
 
+    /// `pg_cron` can be created only in the database that the server's settings name.
+    fn is_cron_database(&self, name: &str, entries: &[Entry]) -> Result<bool> {
+        // The statements that set a database's properties are in the archive's encoding.
+        let is_expressible = name.is_ascii() || self.source.encoding == "UTF8";
+        Ok(is_expressible
+            && entries.iter().any(|entry| entry.is_any(&["EXTENSION - pg_cron"]))
+            && self.client.query(&format!(
+                "SELECT to_json(current_setting('is_superuser')::bool
+                    AND EXISTS (SELECT FROM pg_settings WHERE name = 'cron.database_name' AND setting = {}))",
+                literal(name)
+            ))?)
+    }
+
+    fn writer(&self, database: &str) -> Client {
+        self.client
+            .in_database(database)
+            .with_setting("default_transaction_read_only", "off")
+    }
+
+    /// A client that can rename the database `name`. A session cannot rename its own database.
+    fn admin(&self, name: &str) -> Client {
+        let other = match self.client.database.as_str() {
+            "template1" if name == "template1" => "postgres",
+            current if current == name => "template1",
+            current => current,
+        };
+        self.writer(other)
+            .with_setting("lock_timeout", table::LOCK_WAIT_MAX)
+    }
+
+    /// Gives the finished database its name. Monitoring tools connect to every database, which prevents a rename.
+    fn publish(&self, temporary: &str, name: &str, replaced: Option<&str>) -> Result<()> {
+        let mut admin = self.admin(name);
+        let allow = |allowed| format!("ALTER DATABASE {temporary} ALLOW_CONNECTIONS {allowed};");
+        let disconnect = format!(
+            "{} SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{temporary}' AND usename IS NOT NULL;",
+            allow(false)
+        );
+        // The role may not be allowed to end the sessions. The rename then reports them.
+        if let Err(error) = admin.execute(&disconnect) {
+            tracing::debug!(%error, "cannot disconnect the sessions of the restored database");
+        }
+        let aside = replaced
+            .map(|replaced| rename(name, replaced))
+            .unwrap_or_default();
+        let script = format!("BEGIN;\n{}{aside}{}COMMIT;", allow(true), rename(temporary, name));
+        let Err(error) = admin.execute(&script) else {
+            return Ok(());
+        };
+        admin.cancel = Arc::default();
+        Err(match admin.query::<u8>(&format!("{} SELECT 0", allow(true))) {
+            Ok(_) => error,
+            Err(_) => error.advise(format!("run {}", allow(true).trim_end_matches(';'))),
+        })
+    }
+
+    /// Drops a database that lacks rows.
+    fn discard(&self, database: &str, error: DumpError) -> DumpError {
+        let mut client = self.writer(&self.client.database);
+        client.cancel = Arc::default();
+        let drop = format!(
+            "DROP DATABASE IF EXISTS {} WITH (FORCE); SELECT 0",
+            identifier(database)
+        );
+        match client.query::<u8>(&drop) {
+            Ok(_) if error.kind() == ErrorKind::Interrupted => error,
+            Ok(_) => error.advise(MANUAL_RESTORE),
+            Err(_) => error.context(format!("the incomplete database {database} could not be dropped")),
+        }
+    }
+
+    /// Explains how to use a database that has all its rows.
+    fn retain(&self, database: &str, name: &str, error: DumpError) -> DumpError {
+        if error.kind() == ErrorKind::Interrupted || self.client.server.is_scratch {
+            return self.discard(database, error);
+        }
+        let finish = if database == name {
+            format!("ALTER DATABASE {} CONNECTION LIMIT -1", identifier(name))
+        } else {
+            format!("ALTER DATABASE {database} RENAME TO {}", identifier(name))
+        };
+        error.advise(format!(
+            "the rows of all tables were loaded, and the unfinished database is retained as {database}; complete it and check \
+             its settings and scheduled jobs (--to DIR writes the archive) and run `{finish}`, or drop it and restore again"
+        ))
+    }
+
     /// Creates an empty database with the original's encoding, locale, owner and privileges.
-    /// Returns a script for the other properties, which could disturb the load.
-    fn create(&self, name: &str) -> Result<String> {
-        let mut list = self.pg_restore(self.client.offline("pg_restore"));
-        list.command.args(["--create", "--list"]);
-        let list = list.output(&[], Some(QUERY_TIMEOUT))?;
-        let list = String::from_utf8_lossy(&list);
-        let entries = list.lines().filter(|line| {
-            let description = line.splitn(4, ' ').nth(3).unwrap_or_default();
-            DATABASE_ENTRIES
-                .iter()
-                .any(|entry| description.starts_with(entry))
-        });
+    fn create(&self, name: &str) -> Result<()> {
+        let script = self.statements(name, true)?.concat();
+        self.writer(&self.client.database).execute(&script).map(drop)
+    }
+
+    /// Applies the settings and other properties, which could have disturbed the load. Returns those that failed.
+    fn set_properties(&self, name: &str) -> Result<Vec<Failure>> {
+        let (admin, mut failures) = (self.admin(name), Vec::new());
+        for statement in self.statements(name, false)? {
+            if let Err(error) = admin.execute(&statement) {
+                let error = error.unless_cancelled()?.context("a property of the database");
+                failures.push(Failure::new(String::new(), error));
+            }
+        }
+        Ok(failures)
+    }
+
+    /// The script lines that define the database, for use either before or after the load.
+    fn statements(&self, name: &str, before_load: bool) -> Result<Vec<String>> {
+        let entries = self.entries(&["--create"])?;
+        let entries: Vec<_> = entries
+            .iter()
+            .filter(|entry| entry.is_any(&DATABASE_ENTRIES))
+            .collect();
         let mut script = self.pg_restore(self.client.offline("pg_restore"));
         script
             .command
             .args(["--create", "--use-list=/dev/stdin", "--file=-"]);
-        let script = script.output(
-            entries.collect::<Vec<_>>().join("\n").as_bytes(),
-            Some(QUERY_TIMEOUT),
-        )?;
-        let (mut early, mut late) = (
-            String::from("SET default_transaction_read_only = off;\n"),
-            String::new(),
-        );
-        for statement in sql::split(&script)
-            .into_iter()
-            .filter_map(|statement| self.retarget(statement, name))
-        {
-            let is_early = ["CREATE", "OWNER", "GRANT", "REVOKE"]
+        let script = script.output(contents::list(&entries).as_bytes(), Some(QUERY_TIMEOUT))?;
+        let name = identifier(name);
+        let is_early = |statement: &Statement<'_>| {
+            ["CREATE", "OWNER", "GRANT", "REVOKE"]
                 .iter()
-                .any(|keyword| position(&statement, keyword).is_some());
-            let script = if is_early { &mut early } else { &mut late };
-            script.push_str(&sql::verbatim(&statement.join(&b' '), &self.source.encoding));
-        }
-        self.client.execute(&early)?;
-        Ok(late)
+                .any(|keyword| position(statement, keyword).is_some())
+        };
+        Ok(sql::split(&script)
+            .into_iter()
+            .filter_map(|statement| self.retarget(statement, &name))
+            .filter(|statement| is_early(statement) == before_load)
+            .map(|statement| sql::verbatim(&statement.join(&b' '), &self.source.encoding))
+            .collect())
     }
 
     fn retarget<'s>(&self, mut statement: Statement<'s>, name: &'s str) -> Option<Statement<'s>> {
@@ -162,79 +270,32 @@ impl Archive<'_> {
     /// Loads a dump of rows into the existing database `name`, in one transaction.
     ///
     /// # Errors
-    /// The first error of the server.
+    /// The first error of the server, or that of [`check_triggers`].
     pub fn load_rows(&self, name: &str) -> Result<()> {
-        let mut client = self.client.in_database(name);
         // The target's triggers would otherwise change the restored rows.
-        client.server.options += " -c session_replication_role=replica";
+        let client = self
+            .writer(name)
+            .with_setting("session_replication_role", "replica");
+        check_triggers(&client)?;
         self.load(&client, &["--single-transaction".into()])
     }
 
-    /// On a scratch server, restores all definitions but only the rows of `table`.
+    /// Like [`Self::extract_table`], without the notes.
     ///
     /// # Errors
-    /// The first error of the server.
+    /// Those of [`Self::extract_table`].
     pub fn restore_table(&self, name: &str, table: &str) -> Result<()> {
+        self.extract_table(name, table).map(drop)
+    }
+
+    /// On a scratch server, restores all definitions but only the rows of `table`.
+    /// Returns notes on the table's definitions that could not be restored.
+    ///
+    /// # Errors
+    /// If the table or its rows cannot be loaded.
+    pub fn extract_table(&self, name: &str, table: &str) -> Result<Vec<String>> {
         self.create(name)?;
-        let mut client = self.client.in_database(name);
-        // Disables triggers, including those of foreign keys.
-        client.server.options += " -c session_replication_role=replica";
-        self.load(&client, &["--schema-only".into()])?;
-        let mut arguments = vec!["--data-only".to_owned()];
-        for (schema, name) in Table::require(&client, table)?.relations() {
-            arguments.extend([format!("--schema={schema}"), format!("--table={name}")]);
-        }
-        self.load(&client, &arguments)
-    }
-
-    fn load(&self, client: &Client, arguments: &[String]) -> Result<()> {
-        let mut client = client.clone();
-        if let Some(path) = self.search_path {
-            self.keep_session_search_path()?;
-            client.server.options += " -c search_path=";
-            for character in path.chars() {
-                if !character.is_ascii_alphanumeric() {
-                    client.server.options.push('\\');
-                }
-                client.server.options.push(character);
-            }
-        }
-        let mut process = self.pg_restore(client.connected("pg_restore")?);
-        // A restored subscription would share the original's replication slot.
-        process
-            .command
-            .args(["--exit-on-error", "--no-subscriptions"])
-            .args(arguments);
-        process.output(&[], None).map(drop)
-    }
-
-    /// `pg_restore` has no option for the search path: each connection runs a statement that is stored in the archive.
-    /// This overwrites it with one of the same length, so that all offsets remain valid.
-    fn keep_session_search_path(&self) -> Result<()> {
-        let file = File::options().read(true).write(true).open(self.path)?;
-        let mut header = Vec::new();
-        (&file).take(HEADER_LEN).read_to_end(&mut header)?;
-        let old = sql::EMPTY_SEARCH_PATH.as_bytes();
-        // An earlier load may already have replaced it.
-        if let Some(offset) = header.windows(old.len()).position(|window| window == old) {
-            let new = format!("{:1$}", "RESET search_path;", old.len());
-            file.write_all_at(new.as_bytes(), offset as u64)?;
-        }
-        Ok(())
-    }
-
-    fn pg_restore<'p>(&self, mut process: Process<'p>) -> Process<'p> {
-        process.command.arg(self.path);
-        process.command.args(
-            self.no_owner
-                .then_some(["--no-owner", "--no-privileges"])
-                .into_iter()
-                .flatten(),
-        );
-        process
-            .command
-            .args(self.no_tablespaces.then_some("--no-tablespaces"));
-        process
+        self.load_one_table(&self.writer(name), table)
     }
 
     /// Reads the whole archive and counts its rows. `pg_restore --list` would accept a truncated archive.
@@ -270,6 +331,35 @@ impl Archive<'_> {
             },
         )
     }
+}
+
+fn rename(from: &str, to: &str) -> String {
+    format!(
+        "ALTER DATABASE {} RENAME TO {};\n",
+        identifier(from),
+        identifier(to)
+    )
+}
+
+/// Checks that no trigger in the client's database fires while a dump of rows is loaded.
+///
+/// # Errors
+/// `Conflict` if `session_replication_role` does not disable an `INSERT` trigger.
+pub fn check_triggers(client: &Client) -> Result<()> {
+    let triggers: Vec<String> = client.query(
+        "SELECT to_json(ARRAY(SELECT format('%I on %s', tgname, tgrelid::regclass) FROM pg_trigger
+         WHERE tgenabled IN ('A', 'R') AND tgtype & 4 <> 0 ORDER BY 1))",
+    )?;
+    let Some(first) = triggers.first() else {
+        return Ok(());
+    };
+    let message = format!(
+        "database {:?} has {} set to ENABLE ALWAYS or ENABLE REPLICA, such as {first}, which could change the restored rows; \
+         run ALTER TABLE ... DISABLE TRIGGER before the restore, and enable them again afterwards",
+        client.database,
+        holdfast_core::count_of(triggers.len(), "trigger")
+    );
+    Err(DumpError::new(ErrorKind::Conflict, message))
 }
 
 /// The number of other programs' sessions in a database, or `None` if it does not exist.

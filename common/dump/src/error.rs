@@ -1,5 +1,6 @@
 //! Errors. Their text reaches the controllers, so it contains no rows, addresses or passwords.
 
+use crate::failure::Failure;
 use holdfast_core::{ErrorKind, HasKind};
 use std::io;
 
@@ -47,11 +48,26 @@ const CAUSES: &[(&str, ErrorKind, &str)] = &[
         "enable TLS on the server, or add sslmode=disable to the connection",
     ),
     ("pg_hba.conf", ErrorKind::Denied, ""),
+    (
+        "permission denied to create extension",
+        ErrorKind::Denied,
+        "ask a superuser to create it",
+    ),
     ("permission denied", ErrorKind::Denied, ""),
+    (
+        "can only create extension in database",
+        ErrorKind::Unsupported,
+        "pg_cron and its jobs can be restored only into the database that cron.database_name specifies",
+    ),
+    (
+        "invalid input syntax for type money",
+        ErrorKind::Unsupported,
+        "this dump needs the lc_monetary of its source; restore the database into a server with that setting, or take a new dump",
+    ),
     (
         "ERROR:  role \"",
         ErrorKind::Conflict,
-        "create the role on the target, or use --no-owner",
+        "create the role on the target; --no-owner omits owners and privileges, but not policies",
     ),
     ("No space left", ErrorKind::NoSpace, ""),
     ("quota exceeded", ErrorKind::NoSpace, ""),
@@ -59,12 +75,20 @@ const CAUSES: &[(&str, ErrorKind, &str)] = &[
     ("shared memory", ErrorKind::Unavailable, ""),
     ("Input/output error", ErrorKind::Unavailable, ""),
     (
+        "shared_preload_libraries",
+        ErrorKind::Unsupported,
+        "restore the whole database or cluster into a server that preloads the library",
+    ),
+    (
         "extension",
         ErrorKind::Unsupported,
         "install the extension for the server that loads the dump",
     ),
-    ("could not access file", ErrorKind::Unsupported, ""),
-    ("shared_preload_libraries", ErrorKind::Unsupported, ""),
+    (
+        "could not access file",
+        ErrorKind::Unsupported,
+        "install the library for the server that loads the data",
+    ),
     ("security label provider", ErrorKind::Unsupported, ""),
     (
         "locale",
@@ -84,6 +108,8 @@ pub struct DumpError {
     message: String,
     /// A program reported an error that no known property of the host or connection explains.
     is_unexplained: bool,
+    /// The statements that failed, if the program continued after each and finished.
+    failures: Vec<Failure>,
 }
 
 impl DumpError {
@@ -93,6 +119,7 @@ impl DumpError {
             kind,
             message: message.into(),
             is_unexplained: false,
+            failures: Vec::new(),
         }
     }
 
@@ -112,6 +139,35 @@ impl DumpError {
     pub fn context(self, context: impl std::fmt::Display) -> Self {
         let message = format!("{context}: {}", self.message);
         Self { message, ..self }
+    }
+
+    /// Appends what to do next.
+    #[must_use]
+    pub fn advise(self, advice: impl std::fmt::Display) -> Self {
+        let message = format!("{}; {advice}", self.message);
+        Self { message, ..self }
+    }
+
+    /// Separates a cancellation, which must be passed on, from an error that the caller tolerates.
+    pub(crate) fn unless_cancelled(self) -> Result<Self> {
+        if self.kind == ErrorKind::Interrupted {
+            Err(self)
+        } else {
+            Ok(self)
+        }
+    }
+
+    pub(crate) fn with_failures(self, failures: Vec<Failure>) -> Self {
+        Self { failures, ..self }
+    }
+
+    /// The statements that failed, or this error if the program did not finish.
+    pub(crate) fn into_failures(self) -> Result<Vec<Failure>> {
+        if self.failures.is_empty() {
+            Err(self)
+        } else {
+            Ok(self.failures)
+        }
     }
 
     /// For test restores: an error that the host does not explain means that the dump is unusable.
@@ -152,6 +208,7 @@ impl DumpError {
                 advice.map_or_else(String::new, |advice| format!("; {advice}"))
             ),
             is_unexplained: cause.is_none(),
+            failures: Vec::new(),
         })
     }
 }

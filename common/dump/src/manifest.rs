@@ -47,6 +47,15 @@ pub struct Database {
     pub is_empty: bool,
     /// The quoted names of the tables whose rows were not dumped.
     pub omitted_tables: Vec<String>,
+    /// The locale of the archive's `money` values. Older dumps do not record it and use that of their source.
+    #[serde(default)]
+    pub lc_monetary: Option<String>,
+    /// The time zone in which a restore computes its materialized views. Older dumps do not record it.
+    #[serde(default)]
+    pub time_zone: Option<String>,
+    /// The names of its extensions. Older dumps do not record them.
+    #[serde(default)]
+    pub extensions: Vec<String>,
 }
 
 impl Database {

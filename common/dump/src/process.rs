@@ -1,6 +1,6 @@
 //! Runs a client program, stops it on cancellation, and turns its failure into an error.
 
-use crate::{DumpError, Result};
+use crate::{DumpError, Result, failure::Failure};
 use holdfast_core::ErrorKind;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::{
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a program may take to cancel its query before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The end of the standard error output that is retained. Warnings can precede the error.
-const STDERR_MAX: usize = 1 << 20;
+pub(crate) const STDERR_MAX: usize = 1 << 20;
 /// The largest output that is held in memory: a catalog query or a table's definition.
 const OUTPUT_MAX: u64 = 64 << 20;
 
@@ -71,13 +71,11 @@ impl Process<'_> {
             return transferred;
         }
         let stderr = stderr.unwrap_or_default();
-        Err(
-            DumpError::from_stderr(&name, &String::from_utf8_lossy(&stderr), &self.hidden)
-                .or(transferred.err())
-                .unwrap_or_else(|| {
-                    DumpError::new(ErrorKind::Unavailable, format!("{name} failed ({status})"))
-                }),
-        )
+        let stderr = String::from_utf8_lossy(&stderr);
+        Err(DumpError::from_stderr(&name, &stderr, &self.hidden)
+            .map(|error| error.with_failures(Failure::parse_all(&stderr, &self.hidden)))
+            .or(transferred.err())
+            .unwrap_or_else(|| DumpError::new(ErrorKind::Unavailable, format!("{name} failed ({status})"))))
     }
 
     /// Runs the program with `input` and returns its output.

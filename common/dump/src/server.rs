@@ -52,8 +52,9 @@ pub struct Server {
     /// The database that the connection string names.
     pub database: Option<String>,
     pub(crate) config: ServerConfig,
-    /// Session settings. Connection poolers reject them, so they are used only where they are essential.
+    /// Session settings. They override those of the server, the database and the role.
     pub(crate) options: String,
+    pub(crate) is_scratch: bool,
     host: String,
     port: u16,
     uses_tls: bool,
@@ -113,6 +114,7 @@ impl Server {
             database: parsed.get_dbname().map(String::from),
             config: config.clone(),
             options: String::new(),
+            is_scratch: false,
             host,
             port: parsed.get_ports().first().copied().unwrap_or(DEFAULT_PORT),
             uses_tls: wants_tls || !(is_local || is_disabled),
@@ -127,6 +129,7 @@ impl Server {
             database: None,
             config: ServerConfig::default(),
             options: options.into(),
+            is_scratch: true,
             host: socket_dir.display().to_string(),
             port,
             uses_tls: false,

@@ -8,21 +8,20 @@ pub use merge::Triggers;
 
 use crate::{
     Client, DumpError, Result,
+    client::MONETARY_LOCALE,
     sql::{EMPTY_SEARCH_PATH, identifier, list, literal, quoted, verbatim},
 };
 use description::{Column, Lookup};
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, HasKind as _};
 use merge::{COUNT, Merge, ROWS};
 use std::io::{BufRead as _, BufReader, BufWriter, Read as _, Write};
 
 /// Longer rows are processed in several parts.
 pub(crate) const LINE_PART_MAX: u64 = 1 << 20;
-/// Makes the text form of every value exact, and a row filter an error.
-const COPY_SETTINGS: &str = "SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 3; \
-    SET xmloption = content; SET array_nulls = on; SET lc_monetary = 'C'; SET row_security = off; SET statement_timeout = 0; \
-    SET idle_in_transaction_session_timeout = 0;\n";
+/// Makes the text form of dates exact, and a row filter an error. The client neutralises the other settings.
+const COPY_SETTINGS: &str = "SET DateStyle = ISO; SET row_security = off;\n";
 /// While the restore waits for a lock, the application's sessions queue behind it.
-const LOCK_TIMEOUT: &str = "SET lock_timeout = '30s';";
+pub(crate) const LOCK_WAIT_MAX: &str = "30s";
 
 /// Which rows to copy, and how.
 #[derive(Debug, Clone, Default)]
@@ -63,6 +62,10 @@ pub struct Outcome {
 /// # Errors
 /// If the request is refused or either server fails. The target's transaction is then rolled back.
 pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) -> Result<Outcome> {
+    let source = &source.with_setting("lc_monetary", MONETARY_LOCALE);
+    let target = &target
+        .with_setting("lc_monetary", MONETARY_LOCALE)
+        .with_setting("lock_timeout", LOCK_WAIT_MAX);
     let table = Table::require(source, &request.table)?;
     let destination = Lookup::find(target, request.rename.as_ref().unwrap_or(&request.table))?;
     // A generated column that is missing on the target, or ordinary there, needs the stored value.
@@ -114,7 +117,7 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
     if selected == 0 && (request.condition.is_some() || destination.table.is_some()) {
         return Err(DumpError::new(
             ErrorKind::NotFound,
-            "no row in the backup matches; nothing was changed",
+            "no row in the backup matches; nothing was changed; check --where, or select another time with --at",
         ));
     }
     let mut outcome = Outcome {
@@ -124,31 +127,9 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
         written: 0,
         notes,
     };
-    if outcome.is_created && request.rename.is_none() && table.dependents > 0 {
-        outcome.notes.push(format!(
-            "dependent views, foreign keys and child tables are not restored; the table had {}",
-            table.dependents
-        ));
-    }
-    if outcome.is_created && request.rename.is_none() && !table.attachments.is_empty() {
-        let names = (table.attachments.iter()).map(|(kind, name)| format!("{kind} {name:?}"));
-        outcome.notes.push(format!(
-            "publication memberships and extended statistics are not restored; the table had {}",
-            list(names)
-        ));
-    }
-    if outcome.is_created && (request.rename.is_some() || request.no_owner) {
-        outcome
-            .notes
-            .push("only its owner has privileges on the new table".into());
-    }
-    if table.has_children {
-        outcome.notes.push(
-            "the rows of its child tables are not restored; restore each child table separately".into(),
-        );
-    }
+    outcome.notes.extend(copy.differences());
     if !dry_run {
-        outcome.written = copy.run(target, selected)?;
+        outcome.written = copy.run(target, selected).map_err(|error| copy.advise(error))?;
     }
     Ok(outcome)
 }
@@ -166,6 +147,11 @@ struct TableCopy<'c> {
 impl TableCopy<'_> {
     fn check(&self, target: &Client) -> Result<()> {
         let name = self.destination.quoted();
+        if self.table.has_foreign_partition {
+            let message = "the table has a foreign table as a partition, whose rows are not in the backup; \
+                restore each local partition with --table";
+            return Err(DumpError::new(ErrorKind::Unsupported, message));
+        }
         let problem = match &self.destination.table {
             None if self.table.is_partition && self.request.rename.is_none() => {
                 "is a partition; create it first"
@@ -193,6 +179,52 @@ impl TableCopy<'_> {
         ))
     }
 
+    /// How the result differs from the table in the backup.
+    fn differences(&self) -> Vec<String> {
+        let (table, request, mut notes) = (self.table, self.request, Vec::new());
+        let is_created = self.destination.table.is_none();
+        if is_created && request.rename.is_none() && table.dependents > 0 {
+            notes.push(format!(
+                "dependent views, foreign keys and child tables are not restored; the table had {}",
+                table.dependents
+            ));
+        }
+        if is_created && request.rename.is_none() && !table.attachments.is_empty() {
+            let names = (table.attachments.iter()).map(|(kind, name)| format!("{kind} {name:?}"));
+            notes.push(format!(
+                "publication memberships and extended statistics are not restored; the table had {}",
+                list(names)
+            ));
+        }
+        if is_created && (request.rename.is_some() || request.no_owner) {
+            notes.push("only its owner has privileges on the new table".into());
+        }
+        if table.has_children {
+            notes.push(
+                "the rows of its child tables are not restored; restore each child table separately".into(),
+            );
+        }
+        notes.extend(self.merge().iter().flat_map(|merge| merge.differences(table)));
+        notes
+    }
+
+    /// Adds the next step to an error that the target reported for a statement.
+    fn advise(&self, error: DumpError) -> DumpError {
+        if error.kind() == ErrorKind::Interrupted || !error.to_string().contains("ERROR:") {
+            return error;
+        }
+        error.advise(match (&self.destination.table, &self.request.rename) {
+            (Some(_), _) => "no rows were restored; --as NAME restores them into a new table",
+            (None, None) => {
+                "the table was not created; create or restore what it depends on first, or use --as NAME to restore \
+                 only its columns and rows"
+            }
+            (None, Some(_)) => {
+                "the table was not created; it needs the privilege to create it and the types of its columns on the target"
+            }
+        })
+    }
+
     fn merge(&self) -> Option<Merge<'_>> {
         Some(Merge {
             name: self.destination.quoted(),
@@ -209,15 +241,15 @@ impl TableCopy<'_> {
         };
         match self.request.triggers {
             Some(Triggers::Fire) => Ok(Some(format!(
-                "these triggers fire for written rows and may change them: {names}"
+                "these triggers or rules fire for written rows and may change them: {names}"
             ))),
             Some(Triggers::Disable) => Ok(Some(format!(
-                "these triggers do not fire for the restored rows: {names}"
+                "these triggers or rules do not fire for the restored rows: {names}"
             ))),
             None => Err(DumpError::new(
                 ErrorKind::Conflict,
                 format!(
-                    "{} has triggers that may change the restored rows or other tables: {names}; add `--triggers disable` \
+                    "{} has triggers or rules that may change the restored rows or other tables: {names}; add `--triggers disable` \
                      to restore the rows exactly, or `--triggers fire` to treat them as new writes",
                     self.destination.quoted()
                 ),
@@ -260,13 +292,13 @@ impl TableCopy<'_> {
                 merge.script(self.request.triggers) + &self.advance_sequences(),
             ),
         };
-        let encoding = literal(&self.table.encoding);
+        let (encoding, column_names) = (literal(&self.table.encoding), merge::column_names(&self.columns));
         let output = target.psql()?.exchange(|| Ok(()), |stdin| {
             let mut script = BufWriter::with_capacity(LINE_PART_MAX as usize, stdin);
             write!(
                 script,
-                "SET client_min_messages = error; {LOCK_TIMEOUT} BEGIN READ WRITE;\n{before}RESET search_path; {COPY_SETTINGS}\
-                 COPY {into} ({columns}) FROM STDIN (ENCODING {encoding});\n"
+                "SET client_min_messages = error; BEGIN READ WRITE;\n{before}RESET search_path; {COPY_SETTINGS}\
+                 COPY {into} {column_names} FROM STDIN (ENCODING {encoding});\n"
             )?;
             if self.send_rows(&mut script)? != selected {
                 return Err(DumpError::invalid("the number of matching rows changed; --where must not be volatile"));
@@ -401,7 +433,7 @@ impl TableCopy<'_> {
         let path = literal(self.request.search_path.as_deref().unwrap_or_default());
         let set_path = format!("SELECT pg_catalog.set_config('search_path', {path}, false);");
         Ok(sql
-            .replacen("SET lock_timeout = 0;", LOCK_TIMEOUT, 1)
+            .replacen("SET lock_timeout = 0;", "", 1)
             .replacen(EMPTY_SEARCH_PATH, &set_path, 1))
     }
 

@@ -13,7 +13,7 @@ use crate::{
 };
 use archives::Dump;
 use holdfast_core::{ErrorKind, count_of};
-use holdfast_dump::{Client, Content, DumpError, Server, database};
+use holdfast_dump::{Client, Content, DumpError, Server, database, manifest::Database};
 use serde::{Deserialize, Serialize};
 use std::{ops::RangeInclusive, path::PathBuf, sync::Arc};
 
@@ -99,9 +99,14 @@ impl DumpRestorer {
         Ok(Client::connect(server, &self.bin_dirs, Arc::clone(&job.options.cancel))?.for_version(major)?)
     }
 
-    /// Starts a scratch server that has the dump's roles.
-    fn start_scratch(&self, job: &mut RestoreJob<'_>, dump: &Dump) -> Result<(ScratchServer, Client)> {
-        let scratch = ScratchServer::init(job, dump.manifest.major)?;
+    /// Starts a scratch server that has the dump's roles. `databases` lists what it will load, and under which names.
+    fn start_scratch(
+        &self,
+        job: &mut RestoreJob<'_>,
+        dump: &Dump,
+        databases: &[(&Database, &str)],
+    ) -> Result<(ScratchServer, Client)> {
+        let scratch = ScratchServer::init(job, dump.manifest.major, databases)?;
         let client = self.connect(
             job,
             &scratch.server(crate::postgres::SCRATCH_SUPERUSER, true),
@@ -123,18 +128,30 @@ impl DumpRestorer {
 
     fn load_all(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
         let dump = Dump::read(job)?;
-        let (_scratch, client) = self.start_scratch(job, &dump)?;
-        let mut rows = 0;
-        for (index, source) in dump.manifest.databases.iter().enumerate() {
+        let sources = &dump.manifest.databases;
+        let names: Vec<_> = (0..sources.len()).map(|index| format!("test{index}")).collect();
+        let databases: Vec<_> = sources.iter().zip(names.iter().map(String::as_str)).collect();
+        let (_scratch, client) = self.start_scratch(job, &dump, &databases)?;
+        let (mut rows, mut notes) = (0, dump.manifest.notes.clone());
+        for (source, name) in databases {
             rows += dump.with_archive(job, &client, source, &self.options, |archive| {
                 let dumped = archive.count_rows()?;
                 if dump.manifest.content == Content::Data {
                     return Ok(dumped);
                 }
-                let name = format!("test{index}");
-                archive.restore(&name, false)?;
+                let restored = archive.restore_database(name, false)?;
+                // The dump may be intact, but this host cannot show it.
+                if let Some(error) = restored.skipped_extension {
+                    return Err(DumpError::new(ErrorKind::Unsupported, error.to_string()));
+                }
+                notes.extend(
+                    restored
+                        .notes
+                        .iter()
+                        .map(|note| format!("database {:?}: {note}", source.name)),
+                );
                 // Extensions insert rows of their own.
-                let loaded = database::count_rows(&client.in_database(&name), true)?;
+                let loaded = database::count_rows(&client.in_database(name), true)?;
                 if loaded < dumped {
                     return Err(DumpError::new(
                         ErrorKind::Corrupt,
@@ -157,7 +174,7 @@ impl DumpRestorer {
                 count_of(databases, "database"),
                 count_of(rows, "row")
             ),
-            notes: dump.manifest.notes,
+            notes,
             counts: [("databases", databases), ("rows", rows)].into(),
         })
     }

@@ -18,6 +18,10 @@ pub(super) struct Lookup {
 
 /// A table's description.
 #[derive(Deserialize)]
+#[allow(
+    clippy::struct_excessive_bools,
+    reason = "independent properties from the catalog"
+)]
 pub struct Table {
     /// Whether it or a partition is unlogged. Physical backups contain no rows of such tables.
     pub is_unlogged: bool,
@@ -29,7 +33,10 @@ pub struct Table {
     pub(super) columns: Vec<Column>,
     pub(super) key: Vec<String>,
     pub(super) sequences: Vec<Sequence>,
-    /// The enabled triggers of the table and its partitions, except those of foreign keys and unique constraints.
+    /// Rules and deferrable or temporal keys preclude `ON CONFLICT`.
+    pub(super) allows_upsert: bool,
+    pub(super) has_foreign_partition: bool,
+    /// The table's enabled rules, and the enabled triggers of it and its partitions, except those of constraints.
     pub(super) triggers: Vec<Trigger>,
     /// The kind and name of the publications and extended statistics that refer to it.
     pub(super) attachments: Vec<(String, String)>,
@@ -65,8 +72,10 @@ pub(super) struct Trigger {
     pub(super) name: String,
     pub(super) on_insert: bool,
     pub(super) on_update: bool,
-    /// Whether it was enabled with `ENABLE ALWAYS`.
-    pub(super) is_always: bool,
+    /// `TRIGGER` or `RULE`.
+    pub(super) kind: String,
+    /// When it fires, as in `pg_trigger.tgenabled`.
+    pub(super) mode: char,
 }
 
 impl Lookup {

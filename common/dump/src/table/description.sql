@@ -39,12 +39,21 @@ SELECT coalesce((SELECT json_build_object(
             ) uses (id, number, is_owned) GROUP BY id, number) u
             JOIN pg_sequence ON seqrelid = u.id JOIN pg_class s ON s.oid = seqrelid
             JOIN pg_namespace n ON n.oid = s.relnamespace JOIN pg_attribute ON attrelid = r.oid AND attnum = u.number),
+        'allows_upsert', NOT EXISTS (SELECT FROM pg_rewrite WHERE ev_class = r.oid AND ev_type IN ('2', '3'))
+            AND NOT EXISTS (SELECT FROM pg_index JOIN tree ON tree.oid = indrelid
+                WHERE indisunique AND (indisexclusion OR NOT indimmediate)),
+        'has_foreign_partition', EXISTS (SELECT FROM tree JOIN pg_foreign_table ON ftrelid = tree.oid),
         'triggers', ARRAY(
-            SELECT json_build_object('schema', nspname, 'table', relname, 'name', tgname,
-                'on_insert', tgtype & 4 <> 0, 'on_update', tgtype & 16 <> 0, 'is_always', tgenabled = 'A')
-            FROM tree JOIN pg_trigger ON tgrelid = tree.oid
-            WHERE tgenabled IN ('O', 'A') AND NOT EXISTS (SELECT FROM pg_constraint k WHERE k.oid = tgconstraint AND contype <> 't')
-            ORDER BY level, tgname),
+            SELECT json_build_object('schema', nspname, 'table', relname, 'name', t.name, 'kind', kind,
+                'on_insert', on_insert, 'on_update', on_update, 'mode', mode)
+            FROM tree JOIN (
+                SELECT tgrelid, tgname, 'TRIGGER', tgtype & 4 <> 0, tgtype & 16 <> 0, tgenabled FROM pg_trigger
+                WHERE NOT EXISTS (SELECT FROM pg_constraint k WHERE k.oid = tgconstraint AND contype <> 't')
+                UNION ALL
+                SELECT ev_class, rulename, 'RULE', ev_type = '3', ev_type = '2', ev_enabled FROM pg_rewrite WHERE ev_class = r.oid
+            ) t (relation, name, kind, on_insert, on_update, mode) ON relation = tree.oid
+            WHERE mode::text IN ('A', CASE current_setting('session_replication_role') WHEN 'replica' THEN 'R' ELSE 'O' END)
+            ORDER BY level, t.name),
         'attachments', ARRAY(
             SELECT json_build_array('publication', pubname) FROM pg_publication p
             WHERE p.oid IN (SELECT prpubid FROM pg_publication_rel JOIN tree ON tree.oid = prrelid)

@@ -20,6 +20,17 @@ pub enum Triggers {
     Disable,
 }
 
+/// The column list of `COPY` or `INSERT`. SQL has no empty list.
+pub(super) fn column_names(columns: &[&Column]) -> String {
+    if columns.is_empty() {
+        return String::new();
+    }
+    format!(
+        "({})",
+        list(columns.iter().map(|column| identifier(&column.name)))
+    )
+}
+
 pub(super) struct Merge<'m> {
     /// The quoted name of the table.
     pub name: String,
@@ -40,11 +51,33 @@ impl Merge<'_> {
         (!names.is_empty()).then(|| list(names.iter().map(|name| format!("{name:?}"))))
     }
 
+    /// The columns whose values may differ from those in the backup.
+    pub fn differences(&self, backup: &Table) -> Vec<String> {
+        let describe = |column: &Column| {
+            let (name, now) = (&column.name, &column.r#type);
+            let original = backup.columns.iter().find(|original| original.name == *name);
+            Some(match original {
+                None => format!("column {name:?} is not in the backup, so inserted rows get its default"),
+                Some(original) if column.is_generated && !original.is_generated => {
+                    format!("column {name:?} is generated on the target, so its values are computed again")
+                }
+                Some(Column { r#type: before, .. }) if before != now => {
+                    format!("the values of column {name:?} are converted from {before} to {now}")
+                }
+                Some(_) if self.replace && column.is_always_identity && !self.table.key.contains(name) => {
+                    format!("the identity column {name:?} keeps its value in replaced rows")
+                }
+                Some(_) => return None,
+            })
+        };
+        self.table.columns.iter().filter_map(describe).collect()
+    }
+
     /// A script that also sets the variable `written`.
     pub fn script(&self, triggers: Option<Triggers>) -> String {
         match triggers.filter(|_| self.triggers().next().is_some()) {
             None => self.upsert(),
-            Some(Triggers::Fire) => self.with_triggers(),
+            Some(Triggers::Fire) => self.update_and_insert(),
             // A table cannot be altered while it has deferred checks.
             Some(Triggers::Disable) => format!(
                 "SET CONSTRAINTS ALL IMMEDIATE;\n{}{}{}",
@@ -58,13 +91,15 @@ impl Merge<'_> {
     /// Unlike `session_replication_role`, this needs no superuser and keeps foreign keys checked.
     fn switch_triggers(&self, enable: bool) -> String {
         let statement = |trigger: &Trigger| {
-            let action = match (enable, trigger.is_always) {
+            let action = match (enable, trigger.mode) {
                 (false, _) => "DISABLE",
-                (true, false) => "ENABLE",
-                (true, true) => "ENABLE ALWAYS",
+                (true, 'A') => "ENABLE ALWAYS",
+                (true, 'R') => "ENABLE REPLICA",
+                (true, _) => "ENABLE",
             };
+            let kind = if trigger.kind == "RULE" { "RULE" } else { "TRIGGER" };
             let (table, name) = (quoted(&trigger.schema, &trigger.table), identifier(&trigger.name));
-            format!("ALTER TABLE ONLY {table} {action} TRIGGER {name};\n")
+            format!("ALTER TABLE ONLY {table} {action} {kind} {name};\n")
         };
         self.triggers().map(statement).collect()
     }
@@ -72,8 +107,9 @@ impl Merge<'_> {
     fn insert(&self) -> String {
         let columns = list(self.columns.iter().map(|column| identifier(&column.name)));
         format!(
-            "INSERT INTO {} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM {ROWS} r",
-            self.name
+            "INSERT INTO {} {} OVERRIDING SYSTEM VALUE SELECT {columns} FROM {ROWS} r",
+            self.name,
+            column_names(self.columns)
         )
     }
 
@@ -92,14 +128,18 @@ impl Merge<'_> {
         if self.table.key.is_empty() {
             return format!("{};\n{COUNT}", self.insert());
         }
+        if !self.table.allows_upsert {
+            return self.update_and_insert();
+        }
         let key = list(self.table.key.iter().map(|name| identifier(name)));
         let action =
             (self.assignments("excluded")).map_or("NOTHING".into(), |set| format!("UPDATE SET {set}"));
         format!("{} ON CONFLICT ({key}) DO {action};\n{COUNT}", self.insert())
     }
 
-    /// `ON CONFLICT` would fire `BEFORE INSERT` triggers even for rows that exist.
-    fn with_triggers(&self) -> String {
+    /// Avoids `ON CONFLICT`, which would fire `BEFORE INSERT` triggers even for rows that exist.
+    /// Existing rows are removed from the input first, because a rule evaluates the input again after the insert.
+    fn update_and_insert(&self) -> String {
         let only = if self.table.kind == 'p' { "" } else { "ONLY" };
         let (table, insert) = (format!("{only} {} t", self.name), self.insert());
         let (script, is_incomplete) = if self.table.key.is_empty() {
@@ -120,13 +160,14 @@ impl Merge<'_> {
             });
             (
                 format!(
-                    "{update}{insert} WHERE {is_missing};\nSELECT :written + :ROW_COUNT AS written \\gset\n"
+                    "{update}DELETE FROM {ROWS} r USING {table} WHERE {same_key};\n{insert};\n\
+                     SELECT :written + :ROW_COUNT AS written \\gset\n"
                 ),
                 format!("EXISTS (SELECT FROM {ROWS} r WHERE {is_missing})"),
             )
         };
         let check = format!(
-            "BEGIN IF {is_incomplete} THEN RAISE 'a trigger discarded a restored row or changed its key, \
+            "BEGIN IF {is_incomplete} THEN RAISE 'a trigger or rule discarded a restored row or changed its key, \
              so no rows were restored; use --triggers disable'; END IF; END"
         );
         format!(

@@ -7,7 +7,8 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, HasKind as _, count_of};
 use holdfast_dump::{
-    Client, Content, DumpError, database,
+    Client, Content, DumpError,
+    database::{self, MANUAL_RESTORE, Restored},
     manifest::{Database, GLOBALS_PATH},
     roles,
 };
@@ -89,12 +90,12 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
     for (index, Step { source, name, exists }) in steps.into_iter().enumerate() {
         let restored = dump.with_archive(job, &client, source, options, |archive| {
             if has_definitions {
-                archive.restore(name, exists)
+                archive.restore_database(name, exists)
             } else {
-                archive.load_rows(name).map(|()| None)
+                archive.load_rows(name).map(|()| Restored::default())
             }
         });
-        let replaced = match restored {
+        let Restored { replaced, notes, .. } = match restored {
             Err(error) if names.len() > 1 => {
                 let mut message = error.to_string();
                 if index > 0 {
@@ -109,6 +110,9 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
             }
             restored => restored?,
         };
+        report
+            .notes
+            .extend(notes.iter().map(|note| format!("database {name:?}: {note}")));
         report.notes.extend(replaced.map(|replaced| format!("the previous database {name:?} was renamed to {replaced}; drop it when it is no longer needed")));
     }
     Ok(report)
@@ -120,6 +124,22 @@ fn listed(items: &[String]) -> String {
         0 => first,
         more => format!("{first} and {more} more"),
     }
+}
+
+fn check_extensions(client: &Client, source: &Database) -> Result<()> {
+    let available: Vec<String> =
+        client.query("SELECT to_json(ARRAY(SELECT name FROM pg_available_extensions))")?;
+    let mut missing = source.extensions.clone();
+    missing.retain(|name| !available.contains(name));
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "database {:?} has extensions that the target lacks ({}); install them on the target; {MANUAL_RESTORE}",
+        source.name,
+        listed(&missing)
+    );
+    Err(DumpError::new(ErrorKind::Unsupported, message).into())
 }
 
 /// Checks every database before the first one is changed.
@@ -155,6 +175,11 @@ fn plan<'s>(client: &Client, dump: &'s Dump, options: &'s Options) -> Result<Vec
         };
         if let Some(problem) = problem {
             return Err(DumpError::new(ErrorKind::Conflict, format!("database {name:?} {problem}")).into());
+        }
+        if is_rows_only {
+            database::check_triggers(&client.in_database(name))?;
+        } else {
+            check_extensions(client, source)?;
         }
         steps.push(Step {
             source,

@@ -42,7 +42,7 @@ impl PhysicalTableRestorer {
         if Table::require(&source, name)?.is_unlogged {
             return Err(DumpError::new(
                 ErrorKind::Unsupported,
-                "physical backups contain no rows of unlogged tables",
+                "physical backups contain no rows of unlogged tables; restore the table from a dump of the primary (source kind postgres_dump)",
             )
             .into());
         }
@@ -63,7 +63,12 @@ impl PhysicalTableRestorer {
             server.database = Some(database.into());
             self.restore.connect(job, &server, self.backup.manifest.version)
         };
-        let client = connect(&self.restore.target()?.user, false).or_else(|_| connect("postgres", false));
+        // Only a superuser can override restored settings that prevent a login, such as a missing library.
+        let user = &self.restore.target()?.user;
+        let client = connect(user, true)
+            .or_else(|_| connect("postgres", true))
+            .or_else(|_| connect(user, false))
+            .or_else(|_| connect("postgres", false));
         let client = client.map_err(|error| {
             DumpError::new(
                 error.kind(),
@@ -114,15 +119,17 @@ pub(super) fn from_dump(
         .map(|database| database.name.as_str());
     let (database, target) = connect_target(restorer, job, only, manifest.major)?;
     let database = manifest.database(&database)?;
-    let (_scratch, client) = restorer.start_scratch(job, dump).map_err(without_resume_hint)?;
+    let (_scratch, client) = restorer
+        .start_scratch(job, dump, &[(database, SCRATCH_DATABASE)])
+        .map_err(without_resume_hint)?;
     // A function that needs a search path must not block an unrelated table. The scratch server has nothing to protect.
     let mut options = restorer.options.clone();
     options.search_path.get_or_insert_with(|| "public".into());
-    dump.with_archive(job, &client, database, &options, |archive| {
+    let notes = dump.with_archive(job, &client, database, &options, |archive| {
         match restorer.condition {
             // The condition may refer to other tables.
-            Some(_) => archive.restore(SCRATCH_DATABASE, false).map(drop),
-            None => archive.restore_table(SCRATCH_DATABASE, name),
+            Some(_) => archive.restore(SCRATCH_DATABASE, false).map(|_| Vec::new()),
+            None => archive.extract_table(SCRATCH_DATABASE, name),
         }
     })?;
     let source = client.in_database(SCRATCH_DATABASE);
@@ -132,11 +139,13 @@ pub(super) fn from_dump(
     {
         return Err(DumpError::new(
             ErrorKind::NotFound,
-            format!("the rows of {omitted} were excluded from the dump"),
+            format!("the rows of {omitted} were excluded from the dump; select another snapshot or source"),
         )
         .into());
     }
-    copy(restorer, job, &source, &target, name)
+    let mut report = copy(restorer, job, &source, &target, name)?;
+    report.notes.extend(notes);
+    Ok(report)
 }
 
 /// Returns the name of the source database and a client for the target database. Each defaults to the other.

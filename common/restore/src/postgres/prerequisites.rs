@@ -117,7 +117,7 @@ fn is_on(text: &str) -> bool {
 }
 
 /// The server's `$libdir`, which always contains PL/pgSQL. `None` for an unknown layout.
-fn library_dir(bin: &Path) -> Option<PathBuf> {
+pub(super) fn library_dir(bin: &Path) -> Option<PathBuf> {
     let program = bin.join("postgres").canonicalize().ok()?;
     let prefix = program.parent()?.parent()?;
     let mut dirs = LIBRARY_DIRS.iter().map(|dir| prefix.join(dir));

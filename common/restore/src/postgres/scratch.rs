@@ -5,12 +5,12 @@
 
 use super::{
     Backup, DataDir, Network, PostgresError, RecoverTo, Request, RunAs, Start, Until, apply,
-    data_dir::failed, programs, scratch_settings, start,
+    data_dir::failed, prerequisites::library_dir, programs, scratch_settings, start,
 };
 use crate::{RestoreError, Result, restorer::RestoreJob, scratch_processes};
 use holdfast_core::{ErrorKind, limits::PG_SETTINGS_MAX};
-use holdfast_dump::{DumpError, Server};
-use holdfast_postgres::{PgError, SegmentSize, StandbyLimits};
+use holdfast_dump::{DumpError, Server, manifest::Database};
+use holdfast_postgres::{PgError, SegmentSize, StandbyLimits, quote_setting};
 use std::{
     ffi::OsString,
     fs::{self, Permissions},
@@ -30,6 +30,25 @@ const INITDB_SEGMENT_LEN: u64 = 16 << 20;
 const DATA_DIR: &str = "data";
 const SOCKET_DIR: &str = "s";
 const AUTO_SETTINGS: &str = "postgresql.auto.conf";
+/// Extensions that cannot be created or used unless their library is preloaded, in the order in which they must be loaded.
+const PRELOADED: [&str; 16] = [
+    "citus",
+    "timescaledb",
+    "pg_stat_statements",
+    "pg_cron",
+    "pg_duckdb",
+    "pg_net",
+    "pg_qualstats",
+    "pg_search",
+    "pg_squeeze",
+    "pg_stat_kcache",
+    "pg_stat_monitor",
+    "pg_tle",
+    "pg_wait_sampling",
+    "pgaudit",
+    "pglogical",
+    "vchord",
+];
 
 /// The server is stopped when this is dropped. The caller removes the directory.
 pub(crate) struct ScratchServer {
@@ -45,8 +64,8 @@ impl Drop for ScratchServer {
 }
 
 impl ScratchServer {
-    /// Starts an empty server.
-    pub fn init(job: &RestoreJob<'_>, major: u32) -> Result<Self> {
+    /// Starts an empty server that can load these databases under these names.
+    pub fn init(job: &RestoreJob<'_>, major: u32, databases: &[(&Database, &str)]) -> Result<Self> {
         let this = Self::prepare(job)?;
         let bin = find_programs(major)?;
         let data = this.make_private_dir(DATA_DIR, NOBODY)?;
@@ -73,7 +92,8 @@ impl ScratchServer {
             return Err(DumpError::new(ErrorKind::Io, message).into());
         }
         let segment = SegmentSize::new(INITDB_SEGMENT_LEN).map_err(invalid_settings)?;
-        this.start(job, major, segment, None)?;
+        let extensions = extension_settings(&bin, databases).map_err(invalid_settings)?;
+        this.start(job, major, segment, None, &extensions)?;
         Ok(this)
     }
 
@@ -133,6 +153,7 @@ impl ScratchServer {
             manifest.version,
             manifest.wal_segment_size,
             backup.standby_limits(),
+            "",
         )?;
         let mut notes = Vec::new();
         if let Some(way) = restored.way {
@@ -194,13 +215,15 @@ impl ScratchServer {
         major: u32,
         segment: SegmentSize,
         limits: Option<StandbyLimits>,
+        more_settings: &str,
     ) -> Result<()> {
         let dir = self.dir.join(DATA_DIR);
         let data = DataDir::open(&dir)?;
         let socket = self.make_private_dir(SOCKET_DIR, data.owner())?;
         let (config, access) = (self.dir.join("postgresql.conf"), self.dir.join("pg_hba.conf"));
-        let settings =
-            scratch_settings::settings(major, segment, limits, &socket, &access).map_err(invalid_settings)?;
+        let settings = scratch_settings::settings(major, segment, limits, &socket, &access)
+            .map_err(invalid_settings)?
+            + more_settings;
         for (path, text) in [(&config, settings.as_str()), (&access, scratch_settings::ACCESS)] {
             fs::write(path, text).map_err(failed("write", path))?;
             set_mode(path, 0o644)?;
@@ -245,6 +268,35 @@ impl ScratchServer {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Preloads the installed libraries that the databases' extensions need. Their background workers do not start,
+/// so no restored job runs.
+fn extension_settings(bin: &Path, databases: &[(&Database, &str)]) -> Result<String, PgError> {
+    let user = |extension: &str| {
+        let mut users = databases.iter();
+        users.find(|(database, _)| database.extensions.iter().any(|name| name == extension))
+    };
+    let dir = library_dir(bin);
+    let is_installed = |name: &str| {
+        dir.as_ref()
+            .is_some_and(|dir| dir.join(format!("{name}.so")).is_file())
+    };
+    let libraries: Vec<_> = PRELOADED
+        .into_iter()
+        .filter(|name| user(name).is_some() && is_installed(name))
+        .collect();
+    if libraries.is_empty() {
+        return Ok(String::new());
+    }
+    let cron = match user("pg_cron") {
+        Some((_, name)) => format!("cron.database_name = {}\n", quote_setting(name)?),
+        None => String::new(),
+    };
+    Ok(format!(
+        "shared_preload_libraries = '{}'\nmax_worker_processes = 0\n{cron}",
+        libraries.join(",")
+    ))
 }
 
 fn find_programs(major: u32) -> Result<PathBuf> {

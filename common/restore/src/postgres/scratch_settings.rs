@@ -24,7 +24,7 @@ pub const ACCESS: &str = "local all all trust\n";
 /// What every session of ours asks for: settings of roles and databases come with the cluster, and count more than those of files.
 /// Only superusers may.
 pub const SESSION: &str = "-c session_preload_libraries= -c local_preload_libraries= -c statement_timeout=0 -c lock_timeout=0 \
-    -c default_transaction_read_only=off";
+    -c default_transaction_read_only=off -c role=none";
 
 /// Beside that, where rows are counted: in the table itself, not in an index of it. (Not for `pg_amcheck`, which looks each relation
 /// up in the catalog.)

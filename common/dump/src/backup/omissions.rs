@@ -1,0 +1,116 @@
+//! Finds what `pg_dump` omits without an error, and whether a standby is behind its primary.
+
+use super::Problem;
+use crate::{Client, Content, Result, sql::quoted};
+use holdfast_core::count_of;
+use serde::Deserialize;
+
+/// A standby that has received WAL but replayed no commit for this many seconds is reported.
+const REPLAY_LAG_MAX: u32 = 300;
+
+/// The condition on user mappings negates the one under which `pg_user_mappings` shows their options.
+const DATABASE: &str = "SELECT json_build_object(
+    'extensions', ARRAY(SELECT extname FROM pg_extension ORDER BY 1),
+    'time_zone', current_setting('TimeZone'),
+    'hidden_mappings', (SELECT count(*) FROM pg_user_mappings m JOIN pg_foreign_server s ON s.oid = m.srvid
+        WHERE NOT (current_setting('is_superuser')::bool OR (m.umuser = 0 AND pg_has_role(s.srvowner, 'USAGE'))
+            OR (m.umuser <> 0 AND m.usename = current_user
+                AND (pg_has_role(s.srvowner, 'USAGE') OR has_server_privilege(s.oid, 'USAGE'))))),
+    'subscriptions', (SELECT count(subname) FROM pg_subscription
+        WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())),
+    'foreign_tables', (SELECT count(*) FROM pg_class WHERE relkind = 'f'),
+    'unlogged_on_standby', ARRAY(SELECT json_build_array(nspname, relname) FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
+        WHERE relkind = 'r' AND relpersistence = 'u' AND pg_is_in_recovery() ORDER BY nspname, relname),
+    'has_local_money', 1000::money::text <> '$1,000.00' AND EXISTS (SELECT FROM pg_attribute
+        WHERE atttypid IN (SELECT oid FROM pg_type WHERE 'money'::regtype IN (oid, typelem, typbasetype)) AND attrelid >= 16384))";
+
+/// What the archive of one database lacks, and what a restore needs to know beforehand.
+#[derive(Deserialize)]
+pub(super) struct Omissions {
+    pub extensions: Vec<String>,
+    pub time_zone: String,
+    hidden_mappings: u64,
+    subscriptions: u64,
+    foreign_tables: u64,
+    unlogged_on_standby: Vec<(String, String)>,
+    has_local_money: bool,
+}
+
+impl Omissions {
+    pub fn find(client: &Client) -> Result<Self> {
+        client.query(DATABASE)
+    }
+
+    /// The quoted names of the tables that the server cannot read.
+    pub fn unreadable_tables(&self) -> impl Iterator<Item = String> {
+        (self.unlogged_on_standby.iter()).map(|(schema, name)| quoted(schema, name))
+    }
+
+    pub fn notes(&self, content: Content) -> Vec<String> {
+        let (has_definitions, has_rows) = (content != Content::Data, content != Content::Schema);
+        let mut notes = Vec::new();
+        if has_definitions && self.hidden_mappings > 0 {
+            notes.push(format!(
+                "the options of {}, such as user and password, were not dumped, because only a superuser can read them; \
+                 set them with ALTER USER MAPPING after a restore",
+                count_of(self.hidden_mappings, "user mapping")
+            ));
+        }
+        if has_definitions && self.subscriptions > 0 {
+            notes.push(format!(
+                "a restore omits {}",
+                count_of(self.subscriptions, "subscription")
+            ));
+        }
+        if has_rows && self.foreign_tables > 0 {
+            notes.push(format!(
+                "the rows of {} were not dumped",
+                count_of(self.foreign_tables, "foreign table")
+            ));
+        }
+        if has_rows && !self.unlogged_on_standby.is_empty() {
+            notes.push(format!(
+                "a standby has no rows of {}; dump the primary to include them",
+                count_of(self.unlogged_on_standby.len(), "unlogged table")
+            ));
+        }
+        if self.has_local_money {
+            notes.push(
+                "money values are dumped in the locale C; if you run pg_restore yourself, set PGOPTIONS='-c lc_monetary=C'".into(),
+            );
+        }
+        notes
+    }
+}
+
+/// Reports a standby whose rows may be older than the primary's.
+pub(super) fn stale_standby(client: &Client) -> Result<Option<Problem>> {
+    let state = client.query::<(Option<String>, Option<String>)>(&format!(
+        "SELECT json_build_array(CASE
+            WHEN pg_is_wal_replay_paused() THEN 'has paused its replay'
+            WHEN NOT EXISTS (SELECT FROM pg_stat_wal_receiver) THEN 'receives no WAL from a primary'
+            WHEN pg_last_wal_receive_lsn() > pg_last_wal_replay_lsn()
+                AND pg_last_xact_replay_timestamp() < now() - interval '{REPLAY_LAG_MAX} s' THEN 'is behind in its replay' END,
+         to_char(pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS'))"
+    ));
+    let (reason, replayed) = match state {
+        Ok(state) => state,
+        // Some managed services do not provide these functions.
+        Err(error) => (
+            Some(format!(
+                "does not report its state ({})",
+                error.unless_cancelled()?
+            )),
+            None,
+        ),
+    };
+    Ok(reason.map(|reason| Problem {
+        subject: "standby".into(),
+        description: format!(
+            "the standby {reason}, so the dump may lack recent changes{}",
+            replayed.map_or_else(String::new, |time| format!(" (last replayed commit: {time} UTC)"))
+        ),
+        remedy: "check its replication, or dump the primary",
+        is_fatal: false,
+    }))
+}

@@ -1,0 +1,71 @@
+//! The table of contents of an archive, as `pg_restore --list` prints it.
+
+use std::collections::HashSet;
+
+/// One line of the list: `ID; CATALOG OID KIND SCHEMA NAME OWNER`.
+pub(super) struct Entry {
+    line: String,
+}
+
+impl Entry {
+    pub fn parse_all(list: &[u8]) -> Vec<Self> {
+        let list = String::from_utf8_lossy(list);
+        let lines = list.lines().filter(|line| !line.starts_with(';'));
+        lines.map(|line| Self { line: line.into() }).collect()
+    }
+
+    /// The text after the kind, if the entry is of that kind.
+    pub fn after(&self, kind: &str) -> Option<&str> {
+        // `TABLE DATA` could also be a table in the schema "DATA". Only definitions have a catalog.
+        let mut fields = self.line.splitn(4, ' ').skip(1);
+        if (kind.ends_with(" DATA") || kind.ends_with(" SET")) && fields.next() != Some("0") {
+            return None;
+        }
+        fields.last()?.strip_prefix(kind)?.strip_prefix(' ')
+    }
+
+    pub fn is_any(&self, kinds: &[&str]) -> bool {
+        kinds.iter().any(|kind| self.after(kind).is_some())
+    }
+
+    /// The schema, name and owner of the table or sequence whose data this is.
+    fn data_of(&self) -> Option<&str> {
+        self.after("TABLE DATA").or_else(|| self.after("SEQUENCE SET"))
+    }
+
+    /// Whether this is data in the schema of `pg_cron`.
+    pub fn is_cron_data(&self) -> bool {
+        self.data_of().is_some_and(|name| name.starts_with("cron "))
+    }
+}
+
+/// The input of `pg_restore --use-list`.
+pub(super) fn list(entries: &[&Entry]) -> String {
+    entries.iter().flat_map(|entry| [&entry.line, "\n"]).collect()
+}
+
+/// Separates the data of tables and sequences that extensions create (first) from all other entries.
+pub(super) fn split_extension_data(entries: &[Entry]) -> (Vec<&Entry>, Vec<&Entry>) {
+    let definitions = entries.iter().filter(|entry| entry.data_of().is_none());
+    let defined: HashSet<_> = definitions
+        .filter_map(|entry| entry.after("TABLE").or_else(|| entry.after("SEQUENCE")))
+        .collect();
+    entries
+        .iter()
+        .partition(|entry| entry.data_of().is_some_and(|name| !defined.contains(name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_without_a_definition_belongs_to_an_extension() {
+        let entries = Entry::parse_all(
+            b"; comment\n1; 1259 5 TABLE DATA t app\n2; 0 5 TABLE DATA DATA t app\n3; 0 6 TABLE DATA cron job app\n",
+        );
+        let (extension, other) = split_extension_data(&entries);
+        assert_eq!(list(&extension), "3; 0 6 TABLE DATA cron job app\n");
+        assert!(extension[0].is_cron_data() && other.len() == 2);
+    }
+}

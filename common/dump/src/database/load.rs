@@ -1,0 +1,281 @@
+//! Runs `pg_restore` on parts of an archive: definitions first, then rows, then constraints and triggers.
+
+use super::{
+    Archive,
+    contents::{self, Entry},
+};
+use crate::{
+    Client, DumpError, Result,
+    client::QUERY_TIMEOUT,
+    failure::{self, Failure},
+    process::Process,
+    sql::{self, literal},
+    table::Table,
+};
+use std::{fs::File, io::Read as _, os::unix::fs::FileExt as _};
+
+/// The start of an archive that contains its session settings.
+const HEADER_LEN: u64 = 4096;
+const PRE_DATA: &str = "--section=pre-data";
+const DATA: &str = "--section=data";
+const POST_DATA: &str = "--section=post-data";
+/// The entries that a foreign key needs, and the foreign keys.
+const KEYS: [&str; 3] = ["INDEX", "CONSTRAINT", "FK CONSTRAINT"];
+/// The entries after the rows that may be peripheral.
+const OPTIONAL: [&str; 7] = [
+    "COMMENT",
+    "DEFAULT ACL",
+    "EVENT TRIGGER",
+    "POLICY",
+    "PUBLICATION",
+    "ROW SECURITY",
+    "STATISTICS",
+];
+const REFRESH: &str = "MATERIALIZED VIEW DATA";
+
+impl Archive<'_> {
+    /// Loads the definitions and rows of all tables. Returns the peripheral statements that failed.
+    pub(super) fn load_tables(&self, client: &Client, entries: &[Entry]) -> Result<Vec<Failure>> {
+        let (mut extension_data, other) = contents::split_extension_data(entries);
+        extension_data.retain(|entry| !entry.is_cron_data());
+        // Privileges come first, so that a missing role is found early. Other roles could lose the right to insert.
+        let is_superuser: bool = client.query("SELECT to_json(current_setting('is_superuser')::bool)")?;
+        let (privileges, other): (Vec<_>, Vec<_>) =
+            (other.into_iter()).partition(|entry| !is_superuser && entry.is_any(&["ACL"]));
+        let mut failures = self.try_load(client, &[PRE_DATA], &other)?;
+        require_peripheral(&failures)?;
+        self.load_entries(client, &[&self.jobs_option(), DATA], &other)?;
+        failures.extend(self.load_extension_data(client, &extension_data, &failures)?);
+        // Privileges take the section of the preceding entry, which this list lacks, so no section is selected.
+        failures.extend(self.try_load(client, &[], &privileges)?);
+        Ok(failures)
+    }
+
+    /// Creates indexes, constraints and triggers, and analyses the tables. Adds the statements that failed to `failures`.
+    ///
+    /// # Errors
+    /// If one of `failures` is not peripheral. Everything else has then been loaded, except scheduled jobs.
+    pub(super) fn load_rest(
+        &self,
+        client: &Client,
+        entries: &[Entry],
+        failures: &mut Vec<Failure>,
+    ) -> Result<()> {
+        let (refreshes, other): (Vec<_>, Vec<_>) = entries.iter().partition(|entry| entry.is_any(&[REFRESH]));
+        // The messages of parallel workers can be interleaved, so statements that may fail run in sequence.
+        let (optional, essential): (Vec<_>, Vec<_>) =
+            other.into_iter().partition(|entry| entry.is_any(&OPTIONAL));
+        let jobs = self.jobs_option();
+        failures.extend(self.try_load(client, &[&jobs, POST_DATA], &essential)?);
+        failures.extend(self.try_load(client, &[POST_DATA], &optional)?);
+        failures.extend(self.refresh_views(client, &refreshes)?);
+        // It evaluates the expressions of indexes.
+        let path = literal(self.search_path.unwrap_or_default());
+        if let Err(error) = client.execute(&format!(
+            "SELECT set_config('search_path', {path}, false); ANALYZE;"
+        )) {
+            failures.push(Failure::new("ANALYZE".into(), error.unless_cancelled()?));
+        }
+        require_peripheral(failures)
+    }
+
+    /// Computes the materialized views, with the source's time zone and the target's monetary locale.
+    fn refresh_views(&self, client: &Client, views: &[&Entry]) -> Result<Vec<Failure>> {
+        let (mut client, mut failures) = (client.clone(), Vec::new());
+        if let Some(zone) = self.source.time_zone.as_deref().filter(|_| !views.is_empty()) {
+            let in_zone = client.with_setting("TimeZone", zone);
+            match in_zone.query::<u8>("SELECT 0") {
+                Ok(_) => client = in_zone,
+                Err(error) => failures.push(Failure::new("SET TimeZone".into(), error.unless_cancelled()?)),
+            }
+        }
+        match tolerate(self.run_entries(&client, &[&self.jobs_option(), POST_DATA], views)) {
+            Ok(failed) => failures.extend(failed),
+            Err(error) => failures.push(Failure::new(
+                "REFRESH MATERIALIZED VIEW".into(),
+                error.unless_cancelled()?,
+            )),
+        }
+        for failure in &mut failures {
+            failure.is_optional = true;
+        }
+        Ok(failures)
+    }
+
+    /// Loads the jobs of `pg_cron`, which may start at once.
+    pub(super) fn load_jobs(&self, client: &Client, entries: &[Entry]) -> Result<Vec<Failure>> {
+        let mut jobs = contents::split_extension_data(entries).0;
+        jobs.retain(|entry| entry.is_cron_data());
+        self.try_load(client, &[DATA], &jobs)
+    }
+
+    /// The tables of a skipped extension do not exist, so their rows are skipped too.
+    fn load_extension_data(
+        &self,
+        client: &Client,
+        data: &[&Entry],
+        earlier: &[Failure],
+    ) -> Result<Vec<Failure>> {
+        let mut failures = self.try_load(client, &[DATA], data)?;
+        if earlier.iter().any(Failure::is_extension) {
+            for failure in &mut failures {
+                failure.is_optional = failure.error.to_string().contains(" does not exist");
+            }
+        }
+        Ok(failures)
+    }
+
+    /// Loads all definitions, but only the rows of `table`. Returns notes on definitions of the table that failed.
+    /// Other objects may fail, for example because this host lacks their extension.
+    pub(super) fn load_one_table(&self, client: &Client, table: &str) -> Result<Vec<String>> {
+        let entries = self.entries(&[])?;
+        let needed = entries
+            .iter()
+            .filter(|entry| !entry.is_any(&[REFRESH, "EVENT TRIGGER"]));
+        let (keys, other): (Vec<_>, Vec<_>) = needed.partition(|entry| entry.is_any(&KEYS));
+        let mut failures = self.try_load(client, &[PRE_DATA], &other)?;
+        let table = Table::require(client, table).map_err(|error| {
+            let name = sql::unquote(table.rsplit('.').next().unwrap_or_default().as_bytes());
+            let is_own =
+                |failure: &&Failure| failure.mentions(&name) || failure.mentions(&name.to_lowercase());
+            failures
+                .iter()
+                .find(is_own)
+                .map_or(error, |own| explain(own, &failures))
+        })?;
+        let is_own = |failure: &Failure| {
+            table
+                .relations()
+                .any(|(schema, name)| failure.mentions(&format!("{schema}.{name}")))
+        };
+        // Rows would be missing without a partition.
+        if let Some(failure) = (failures.iter())
+            .find(|failure| is_own(failure) && failure.statement.contains(" ATTACH PARTITION "))
+        {
+            return Err(explain(failure, &failures));
+        }
+        // The referenced tables remain empty, so foreign keys are created first and are not checked.
+        failures.extend(self.try_load(client, &[POST_DATA], &keys)?);
+        let mut arguments = vec!["--data-only".to_owned()];
+        for (schema, name) in table.relations() {
+            arguments.extend([format!("--schema={schema}"), format!("--table={name}")]);
+        }
+        self.load(
+            &client.with_setting("session_replication_role", "replica"),
+            &arguments,
+        )
+        .map_err(|error| {
+            error.advise("if the table needs rows of other tables, add `--where true` to load them too")
+        })?;
+        failures.extend(self.try_load(client, &[POST_DATA], &other)?);
+        failures.retain(is_own);
+        let notes = failure::notes(&failures).into_iter();
+        Ok(notes.map(|note| format!("the scratch server {note}")).collect())
+    }
+
+    /// The archive's table of contents.
+    pub(super) fn entries(&self, arguments: &[&str]) -> Result<Vec<Entry>> {
+        let mut list = self.pg_restore(self.client.offline("pg_restore"));
+        list.command.arg("--list").args(arguments);
+        Ok(Entry::parse_all(&list.output(&[], Some(QUERY_TIMEOUT))?))
+    }
+
+    /// Stops at the first error.
+    pub(super) fn load(&self, client: &Client, arguments: &[String]) -> Result<()> {
+        let arguments = arguments.iter().map(String::as_str).chain(["--exit-on-error"]);
+        self.run(&self.in_dump_locale(client), &arguments.collect::<Vec<_>>(), "")
+    }
+
+    /// Stops at the first error.
+    fn load_entries(&self, client: &Client, arguments: &[&str], entries: &[&Entry]) -> Result<()> {
+        let arguments = [arguments, &["--exit-on-error"]].concat();
+        self.run_entries(&self.in_dump_locale(client), &arguments, entries)
+    }
+
+    /// Continues after errors, and returns them.
+    fn try_load(&self, client: &Client, arguments: &[&str], entries: &[&Entry]) -> Result<Vec<Failure>> {
+        tolerate(self.run_entries(&self.in_dump_locale(client), arguments, entries))
+    }
+
+    fn run_entries(&self, client: &Client, arguments: &[&str], entries: &[&Entry]) -> Result<()> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let arguments = [arguments, &["--use-list=/dev/stdin"]].concat();
+        self.run(client, &arguments, &contents::list(entries))
+    }
+
+    fn run(&self, client: &Client, arguments: &[&str], input: &str) -> Result<()> {
+        let mut client = client.clone();
+        if let Some(path) = self.search_path {
+            self.keep_session_search_path()?;
+            client = client.with_setting("search_path", path);
+        }
+        let mut process = self.pg_restore(client.connected("pg_restore")?);
+        // A restored subscription would share the original's replication slot.
+        process.command.arg("--no-subscriptions").args(arguments);
+        process.output(input.as_bytes(), None).map(drop)
+    }
+
+    fn in_dump_locale(&self, client: &Client) -> Client {
+        match &self.source.lc_monetary {
+            Some(locale) => client.with_setting("lc_monetary", locale),
+            None => client.clone(),
+        }
+    }
+
+    fn jobs_option(&self) -> String {
+        format!("--jobs={}", self.jobs)
+    }
+
+    /// `pg_restore` has no option for the search path: each connection runs a statement that is stored in the archive.
+    /// This overwrites it with one of the same length, so that all offsets remain valid.
+    fn keep_session_search_path(&self) -> Result<()> {
+        let file = File::options().read(true).write(true).open(self.path)?;
+        let mut header = Vec::new();
+        (&file).take(HEADER_LEN).read_to_end(&mut header)?;
+        let old = sql::EMPTY_SEARCH_PATH.as_bytes();
+        // An earlier load may already have replaced it.
+        if let Some(offset) = header.windows(old.len()).position(|window| window == old) {
+            let new = format!("{:1$}", "RESET search_path;", old.len());
+            file.write_all_at(new.as_bytes(), offset as u64)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn pg_restore<'p>(&self, mut process: Process<'p>) -> Process<'p> {
+        process.command.arg(self.path);
+        if self.no_owner {
+            process.command.args(["--no-owner", "--no-privileges"]);
+        }
+        process
+            .command
+            .args(self.no_tablespaces.then_some("--no-tablespaces"));
+        process
+    }
+}
+
+fn tolerate(result: Result<()>) -> Result<Vec<Failure>> {
+    result.map_or_else(DumpError::into_failures, |()| Ok(Vec::new()))
+}
+
+fn require_peripheral(failures: &[Failure]) -> Result<()> {
+    let mut essential = failures.iter().filter(|failure| !failure.is_peripheral());
+    let Some(first) = essential.next() else {
+        return Ok(());
+    };
+    Err(match essential.count() {
+        0 => explain(first, failures),
+        more => explain(first, failures).advise(format!("{more} more statements failed")),
+    })
+}
+
+/// A skipped extension is the likely cause of a later error.
+fn explain(failure: &Failure, all: &[Failure]) -> DumpError {
+    match all.iter().find(|other| other.is_extension()) {
+        Some(extension) => extension
+            .to_error()
+            .advise(format!("then {}", failure.to_error())),
+        None => failure.to_error(),
+    }
+}
