@@ -1,5 +1,6 @@
 //! Logical PostgreSQL backups and their restores.
 
+mod hazards;
 mod target;
 
 use crate::redis::assert_reports;

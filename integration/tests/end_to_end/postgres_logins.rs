@@ -33,11 +33,18 @@ fn a_pooler_is_refused_before_anything_is_set_in_its_pool() {
     wait::until("the pooler's socket", || {
         pool.join(".s.PGSQL.5432").exists().then_some(())
     });
+    let _ = world.cluster.backup(SOURCE).ok();
     world.reconfigure(|text| text.replace(own.to_str().unwrap(), pool.to_str().unwrap()));
 
     let refused = world.cluster.backup(SOURCE);
     assert!(refused.stderr.contains("connection pooler"), "{}", refused.stderr);
     let application = Server::at(world.server.data(), &pool);
+    // Dumps, their restores and SQL checks connect with the same code.
+    let pooled = application.connection();
+    let table = world
+        .cluster
+        .ctl(["restore", SOURCE, "--table", "t", "--dry-run", "--into", &pooled]);
+    assert!(table.stderr.contains("connection pooler"), "{table:?}");
     assert_eq!(
         application.query("SHOW search_path"),
         world.server.query("SHOW search_path")
