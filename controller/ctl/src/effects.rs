@@ -104,6 +104,9 @@ pub(crate) fn of_source(old: Coverage<'_>, new: Coverage<'_>) -> Vec<String> {
     effects.extend(
         members.map(|names| format!("these members no longer back it up or archive its WAL: {names}")),
     );
+    if old.settings["method"] != "scan" && new.settings["method"] == "scan" {
+        effects.push("`scan` reads keys at different times, so its snapshots are not atomic".into());
+    }
     narrowed(old.settings, new.settings, &mut effects);
     if old.settings["journald"].is_object() && new.settings["journald"].is_object() {
         narrowed(&old.settings["journald"], &new.settings["journald"], &mut effects);
@@ -290,6 +293,7 @@ mod tests {
                 "can be lost",
             ),
             ("postgres: {members: [b]}", "postgres: {}", "WAL: b"),
+            ("redis: {}", "redis: {method: scan}", "not atomic"),
             ("redis: {continuous: true}", "redis: {}", "between backups"),
             (
                 "postgres_dump: {}",
