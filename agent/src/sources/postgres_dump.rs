@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     config::Config,
-    engine::{Outcome, StreamWriter},
+    engine::{self, Outcome, StreamWriter},
     error::{AgentError, Result},
     jobs::JobContext,
 };
@@ -70,16 +70,19 @@ impl Backup {
         Ok(Plan::new(client, &self.settings)?)
     }
 
-    fn write(&self, streams: &mut StreamWriter<'_>) -> Result<Vec<String>> {
+    /// Returns the notes, and the databases that could not be dumped.
+    fn write(&self, streams: &mut StreamWriter<'_>) -> Result<(Vec<String>, Vec<String>)> {
+        let plan = self.plan()?;
+        let closed = plan.closed_databases.clone();
         // The engine's error determines whether the job is retried, so it is passed on unchanged.
         let mut engine_error = None;
-        let notes = self.plan()?.run(|path, input| {
+        let notes = plan.run(|path, input| {
             streams.stream(path, input).map_err(|error| {
                 engine_error = Some(error);
                 DumpError::cancelled()
             })
         });
-        engine_error.map_or_else(|| Ok(notes?), Err)
+        engine_error.map_or_else(|| Ok((notes?, closed)), Err)
     }
 }
 
@@ -87,7 +90,16 @@ impl Backup {
 impl Capture for Backup {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
         let backup = self.clone();
-        let (outcome, notes) = writer.streams(move |streams| backup.write(streams)).await?;
+        let (mut outcome, (notes, closed)) = writer.streams(move |streams| backup.write(streams)).await?;
+        for name in closed {
+            outcome.left_out += 1;
+            engine::report(
+                &writer.context.stats,
+                &mut outcome.problems,
+                format!("database {name}").into_bytes(),
+                "it accepts no connections; allow them, or add it to exclude_databases",
+            );
+        }
         self.notes = notes;
         Ok(outcome)
     }

@@ -21,7 +21,7 @@ const LOCK_WAIT_TIMEOUT: &str = "--lock-wait-timeout=600000";
 
 /// `datconnlimit` is -2 in a database that was partly dropped.
 const SERVER: &str = "SELECT json_build_object(
-    'databases', ARRAY(SELECT json_build_array(datname, pg_encoding_to_char(encoding), datallowconn)
+    'databases', ARRAY(SELECT json_build_array(datname, pg_encoding_to_char(encoding), datallowconn, datistemplate)
         FROM pg_database WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY datname),
     'roles', ARRAY(SELECT rolname FROM pg_roles ORDER BY 1),
     'tablespaces', ARRAY(SELECT spcname FROM pg_tablespace ORDER BY 1),
@@ -39,8 +39,8 @@ const READ_LARGE_OBJECTS: &str = "SELECT count(lo_get(oid, 0, 0)) FROM \
 
 #[derive(Deserialize)]
 struct ServerState {
-    /// The name, the encoding, and whether it accepts connections.
-    databases: Vec<(String, String, bool)>,
+    /// The name, the encoding, whether it accepts connections, and whether it is a template.
+    databases: Vec<(String, String, bool, bool)>,
     roles: Vec<String>,
     tablespaces: Vec<String>,
     reads_passwords: bool,
@@ -65,6 +65,8 @@ pub struct Problem {
 pub struct Plan {
     /// What `check` reports.
     pub problems: Vec<Problem>,
+    /// Selected databases that accept no connections. The snapshot is partial without them.
+    pub closed_databases: Vec<String>,
     client: Client,
     manifest: Manifest,
     reads_passwords: bool,
@@ -82,6 +84,7 @@ impl Plan {
         let server: ServerState = client.query(SERVER)?;
         let mut plan = Self {
             problems: Vec::new(),
+            closed_databases: Vec::new(),
             client,
             manifest: Manifest {
                 format: manifest::FORMAT,
@@ -126,12 +129,15 @@ impl Plan {
             return Ok(plan);
         }
         let mut matched = BTreeSet::new();
-        for (name, encoding, accepts_connections) in selected {
+        for (name, encoding, accepts_connections, is_template) in selected {
             if !accepts_connections {
-                plan.manifest.notes.push(format!(
-                    "database {name:?} accepts no connections and was not dumped"
-                ));
+                plan.skip_closed(name, is_template);
                 continue;
+            }
+            if name.starts_with("holdfast_replaced_") {
+                plan.manifest.notes.push(format!(
+                    "database {name:?} was left by `restore --replace`; drop it when it is no longer needed"
+                ));
             }
             match plan.add_database(&name, encoding, settings) {
                 Ok(patterns) => matched.extend(patterns),
@@ -167,6 +173,22 @@ impl Plan {
         }
         plan.note_limitations();
         Ok(plan)
+    }
+
+    /// Templates are usually closed on purpose, and a restore closes its own temporary database.
+    fn skip_closed(&mut self, name: String, is_template: bool) {
+        self.manifest.notes.push(format!(
+            "database {name:?} accepts no connections and was not dumped"
+        ));
+        if !is_template && !name.starts_with("holdfast_restoring_") {
+            self.problems.push(Problem {
+                subject: format!("database {name:?}"),
+                description: "it accepts no connections, so snapshots are partial".into(),
+                remedy: "allow connections, or add it to exclude_databases",
+                is_fatal: false,
+            });
+            self.closed_databases.push(name);
+        }
     }
 
     fn check_standby(&mut self, cancels_queries: bool) -> Result<()> {

@@ -55,6 +55,15 @@ fn rows_are_exact_and_a_peripheral_error_keeps_the_load() {
         "DISABLE TRIGGER",
     );
 
+    server.execute("CREATE DATABASE closed ALLOW_CONNECTIONS false");
+    let others = server.query_in(
+        "postgres",
+        "SELECT string_agg(datname, ', ') FROM pg_database WHERE datallowconn AND datname <> 'postgres'",
+    );
+    apply(cluster, &format!("exclude_databases: [{others}]"));
+    assert_reports(cluster.ctl(["check", SOURCE]), 4, "snapshots are partial");
+    assert_reports(cluster.backup(SOURCE), 3, "accepts no connections");
+
     standby.execute("SELECT pg_wal_replay_pause()");
     apply(cluster, "instance: standby, databases: [postgres]");
     assert_reports(cluster.ctl(["check", SOURCE]), 4, "paused its replay");
