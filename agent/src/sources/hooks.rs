@@ -78,10 +78,8 @@ impl<'h> Hooks<'h> {
     }
 
     /// Returns when the backup must give way to the post-hook: with the limit that it exceeded, or when it is cancelled.
-    ///
-    /// Without a post-hook, there are no limits.
     pub async fn wait_for_limit(&self, context: &JobContext, outage: &Outage) -> Option<AgentError> {
-        if self.config.post.is_none() {
+        if !self.config.limits_backup() {
             return std::future::pending().await;
         }
         let command = context.config.command.get(&self.source.source);

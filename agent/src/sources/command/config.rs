@@ -154,6 +154,11 @@ impl HooksConfig {
         self.backup_timeout.map_or(default, |Interval(timeout)| timeout)
     }
 
+    /// Whether a backup is stopped to run the post-hook. Without a pre-hook, nothing waits for it by default.
+    pub(crate) fn limits_backup(&self) -> bool {
+        self.post.is_some() && (self.pre.is_some() || self.backup_timeout.is_some())
+    }
+
     /// `local_name` is the source's name in `state_dir`, and `step` is `pre` or `post`.
     pub(crate) fn invocation(
         &self,
