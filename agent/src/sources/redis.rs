@@ -5,6 +5,7 @@ mod bases;
 mod capture;
 mod check;
 mod data_dir;
+mod disk_save;
 mod follower;
 mod modules;
 
@@ -93,9 +94,9 @@ struct RedisCapture {
 impl Capture for RedisCapture {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
         let backup = self.backup.clone();
-        let (outcome, (manifest, warning)) = writer.streams(move |streams| backup.write(streams)).await?;
+        let (outcome, (manifest, notes)) = writer.streams(move |streams| backup.write(streams)).await?;
         self.notes = manifest.notes();
-        self.notes.extend(warning);
+        self.notes.extend(notes);
         let position = manifest.position().and_then(Position::in_journal);
         self.position = position.map(|position| StreamPosition {
             stream: position.stream.0,

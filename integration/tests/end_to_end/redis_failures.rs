@@ -212,3 +212,23 @@ fn an_aof_with_a_renamed_command_leaves_no_snapshot() {
     server.run("BGREWRITEAOF");
     let _ = cluster.backup(SOURCE).ok();
 }
+
+#[test]
+fn a_backup_reports_how_its_save_affects_the_server() {
+    let (cluster, server) = setup("--appendonly no");
+    server.run("CONFIG SET repl-diskless-sync no");
+    cluster.apply_redis(SOURCE, "method: replication");
+    assert_reports(cluster.backup(SOURCE), 0, "deleted keys can return");
+
+    // A directory in place of the file makes every save fail.
+    let file = server.dir.join("dump.rdb");
+    fs::remove_file(&file).unwrap();
+    fs::create_dir(&file).unwrap();
+    let mut set = ::redis::cmd("CONFIG");
+    set.arg(&["SET", "save", "3600 1"])
+        .exec(&mut server.connect())
+        .unwrap();
+    let failed = cluster.backup(SOURCE);
+    assert!(failed.stderr.contains("REFUSES ALL WRITES"), "{}", failed.stderr);
+    assert!(server.try_query::<()>("SET a b").is_err());
+}

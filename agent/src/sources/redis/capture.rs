@@ -3,6 +3,7 @@
 use super::{
     bases::{Bases, wait_for},
     data_dir::DataDir,
+    disk_save::DiskSave,
 };
 use crate::{
     engine::StreamWriter,
@@ -40,8 +41,8 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    /// Returns the manifest, and a warning that it does not record.
-    pub fn write(&self, streams: &mut StreamWriter<'_>) -> Result<(Manifest, Option<String>)> {
+    /// Returns the manifest, and the notes that it does not record.
+    pub fn write(&self, streams: &mut StreamWriter<'_>) -> Result<(Manifest, Vec<String>)> {
         let topology = Topology::discover(&self.client)?;
         let is_followed = self.settings.continuous && topology.mode != Mode::Cluster;
         if is_followed {
@@ -54,16 +55,26 @@ impl Backup {
             mode: topology.mode,
             shards: Vec::new(),
         };
+        let mut notes = Vec::new();
         for (index, shard) in topology.shards.iter().enumerate() {
-            let connection = topology.connect(&self.client, shard, self.settings.read_from)?;
+            let mut connection = topology.connect(&self.client, shard, self.settings.read_from)?;
+            let (address, config) = (
+                connection.address().clone(),
+                connection.config()?.unwrap_or_default(),
+            );
+            let save = DiskSave::of(self.settings.method, |name| config.get(name).map(String::as_str));
             let mut output = ShardOutput {
                 streams,
                 dir: manifest.shard_path(index),
             };
-            manifest
-                .shards
-                .push(self.write_shard(connection, shard, &mut output)?);
+            let written = self.write_shard(connection, shard, &mut output);
+            manifest.shards.push(written.map_err(|error| match &save {
+                Some(save) => save.explain(error, self.client.connect(&address).ok()),
+                None => error,
+            })?);
+            notes.extend(save.and_then(|save| save.note()).map(str::to_owned));
         }
+        notes.dedup();
         topology.verify_unchanged(&self.client)?;
         for shard in &mut manifest.shards {
             shard.replication = shard.replication.take().filter(|_| is_followed);
@@ -72,11 +83,9 @@ impl Backup {
             }
         }
         streams.stream(manifest::PATH, &json(&manifest)?[..])?;
-        let warning = topology.missing_migration_rule();
-        Ok((
-            manifest,
-            warning.map(|rule| format!("{UNKNOWN_MIGRATION}; grant {rule}")),
-        ))
+        let rule = topology.missing_migration_rule();
+        notes.extend(rule.map(|rule| format!("{UNKNOWN_MIGRATION}; grant {rule}")));
+        Ok((manifest, notes))
     }
 
     fn bases(&self) -> Option<Arc<Bases>> {
