@@ -118,7 +118,7 @@ impl Client {
         version.map(|version| version / 10000).ok_or_else(|| {
             DumpError::new(
                 ErrorKind::Unsupported,
-                "the connection leads to a connection pooler such as PgBouncer, which would pass Holdfast's session settings \
+                "the connection leads to a connection pooler such as PgBouncer, which may pass Holdfast's session settings \
                  on to the application; use the host and port of the PostgreSQL server itself",
             )
         })

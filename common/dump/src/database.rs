@@ -97,6 +97,10 @@ impl Archive<'_> {
         let finished = self
             .load_rest(&self.writer(&current), &entries, &mut failures)
             .and_then(|()| {
+                // Queries on a view without data fail, so a working database is not replaced.
+                if let Some(refresh) = failures.iter().find(|failure| replace && failure.is_refresh()) {
+                    return Err(refresh.to_error());
+                }
                 failures.extend(self.load_jobs(&self.writer(&current), &entries)?);
                 if needs_name {
                     self.admin(name).execute(&format!(

@@ -71,6 +71,10 @@ impl Failure {
         self.statement.starts_with(EXTENSION)
     }
 
+    pub fn is_refresh(&self) -> bool {
+        self.statement.starts_with("REFRESH MATERIALIZED VIEW")
+    }
+
     /// Whether the database is usable without this statement.
     pub fn is_peripheral(&self) -> bool {
         let is_any = |starts: &[&str]| starts.iter().any(|start| self.statement.starts_with(start));

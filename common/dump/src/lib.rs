@@ -25,6 +25,7 @@ pub mod roles;
 mod selection;
 mod server;
 mod settings;
+pub mod side_effects;
 mod sql;
 pub mod table;
 mod watch;

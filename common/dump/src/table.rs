@@ -9,6 +9,7 @@ pub use merge::Triggers;
 use crate::{
     Client, DumpError, Result,
     client::MONETARY_LOCALE,
+    side_effects,
     sql::{EMPTY_SEARCH_PATH, identifier, list, literal, quoted, verbatim},
 };
 use description::{Column, Lookup};
@@ -128,6 +129,15 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
         notes,
     };
     outcome.notes.extend(copy.differences());
+    if outcome.is_created {
+        outcome
+            .notes
+            .extend(side_effects::of_new_table(target, &destination.schema)?);
+    } else if request.replace {
+        outcome
+            .notes
+            .extend(side_effects::of_replaced_rows(target, &outcome.table)?);
+    }
     if !dry_run {
         outcome.written = copy.run(target, selected).map_err(|error| copy.advise(error))?;
     }

@@ -132,7 +132,8 @@ impl Archive<'_> {
         let needed = entries
             .iter()
             .filter(|entry| !entry.is_any(&[REFRESH, "EVENT TRIGGER"]));
-        let (keys, other): (Vec<_>, Vec<_>) = needed.partition(|entry| entry.is_any(&KEYS));
+        let (keys, other): (Vec<_>, Vec<_>) =
+            needed.partition(|entry| entry.is_any(&KEYS) || entry.is_key_comment());
         let mut failures = self.try_load(client, &[PRE_DATA], &other)?;
         let table = Table::require(client, table).map_err(|error| {
             let name = sql::unquote(table.rsplit('.').next().unwrap_or_default().as_bytes());
@@ -155,7 +156,7 @@ impl Archive<'_> {
             return Err(explain(failure, &failures));
         }
         // The referenced tables remain empty, so foreign keys are created first and are not checked.
-        failures.extend(self.try_load(client, &[POST_DATA], &keys)?);
+        failures.extend(self.try_load(client, &[], &keys)?);
         let mut arguments = vec!["--data-only".to_owned()];
         for (schema, name) in table.relations() {
             arguments.extend([format!("--schema={schema}"), format!("--table={name}")]);

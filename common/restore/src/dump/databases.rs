@@ -10,7 +10,7 @@ use holdfast_dump::{
     Client, Content, DumpError,
     database::{self, MANUAL_RESTORE, Restored},
     manifest::{Database, GLOBALS_PATH},
-    roles,
+    roles, side_effects,
 };
 
 /// PostgreSQL truncates longer names, which could then denote another database.
@@ -75,6 +75,17 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
         report.notes.push(
             "the dump has no globals, so the new roles have no attributes or memberships and cannot log in"
                 .into(),
+        );
+    }
+    for Step { name, .. } in steps.iter().filter(|step| step.exists && has_definitions) {
+        let mut effects = side_effects::of_replaced_database(&client, name)?;
+        if job.options.dry_run {
+            effects.insert(0, "it exists, and would be renamed and replaced".into());
+        }
+        report.notes.extend(
+            effects
+                .iter()
+                .map(|effect| format!("database {name:?}: {effect}")),
         );
     }
     if job.options.dry_run {

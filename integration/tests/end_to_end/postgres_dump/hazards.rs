@@ -7,6 +7,7 @@ use holdfast_integration::harness::{Cluster, Server};
 const TABLES: &str = "
     CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.n = -1; RETURN NEW; END';
     CREATE TABLE stamped (id int PRIMARY KEY, n int, tags text[]); INSERT INTO stamped VALUES (1, 1, ARRAY[NULL]);
+    COMMENT ON INDEX stamped_pkey IS 'key';
     ALTER TABLE stamped ADD CHECK (n > 1) NOT VALID;
     CREATE TRIGGER stamp BEFORE INSERT ON stamped FOR EACH ROW EXECUTE FUNCTION stamp();
     ALTER TABLE stamped ENABLE ALWAYS TRIGGER stamp;
@@ -80,6 +81,30 @@ fn assert_databases(cluster: &Cluster, server: &Server) {
     assert_eq!(server.query_in("b", STAMPED), "1|t");
     assert_eq!(server.query_in("b", "TABLE zone"), "Asia/Tokyo");
 
+    assert_reports(
+        restore(cluster, &into, "--database a --as b --replace --dry-run"),
+        0,
+        "renamed and replaced",
+    );
+    let unpopulated = restore(cluster, &into, "--database a --as b --replace");
+    assert!(
+        unpopulated.code != 0 && unpopulated.stderr.contains("REFRESH"),
+        "{}",
+        unpopulated.stderr
+    );
+    let retained =
+        || server.query("SELECT datname FROM pg_database WHERE datname LIKE 'holdfast_restoring%'");
+    server.execute(&format!("DROP DATABASE {}", retained()));
+    server.query_in("a", "UPDATE divisor SET n = 1");
+    let _ = cluster.backup(SOURCE).ok();
+    server.query_in("a", "CREATE PUBLICATION everything FOR ALL TABLES");
+    assert_reports(
+        restore(cluster, &into, "--table bare --as copy --dry-run"),
+        0,
+        "REPLICATION STOPS",
+    );
+    server.query_in("a", "DROP PUBLICATION everything");
+
     let admin = format!("{into} user=admin");
     assert_reports(
         restore(cluster, &admin, "--database a --as c --no-owner"),
@@ -94,8 +119,7 @@ fn assert_databases(cluster: &Cluster, server: &Server) {
         1,
         "is retained as",
     );
-    let retained = server.query("SELECT datname FROM pg_database WHERE datname LIKE 'holdfast_restoring%'");
-    assert_eq!(server.query_in(&retained, STAMPED), "1|t");
+    assert_eq!(server.query_in(&retained(), STAMPED), "1|t");
 }
 
 fn assert_tables(cluster: &Cluster, server: &Server) {
@@ -107,6 +131,7 @@ fn assert_tables(cluster: &Cluster, server: &Server) {
     sql("DROP TABLE stamped, bare; DELETE FROM deferred WHERE id = 2; DELETE FROM ruled WHERE id = 2");
     let _ = restore("--table stamped").ok();
     assert_eq!(sql(STAMPED), "1|t");
+    assert_eq!(sql("SELECT obj_description('stamped_pkey'::regclass)"), "key");
     assert_eq!(
         sql("SELECT tgenabled FROM pg_trigger WHERE tgname = 'stamp'"),
         "A"

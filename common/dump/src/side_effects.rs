@@ -1,0 +1,71 @@
+//! Finds what a restore does to the target beyond the objects that it restores.
+
+use crate::{Client, Result, sql::literal};
+
+/// The note for a new table in `schema`, if it joins publications.
+pub(crate) fn of_new_table(target: &Client, schema: &str) -> Result<Option<String>> {
+    let in_schema = if target.major >= 15 {
+        format!(
+            "OR oid IN (SELECT pnpubid FROM pg_publication_namespace JOIN pg_namespace n ON n.oid = pnnspid \
+             WHERE nspname = {})",
+            literal(schema)
+        )
+    } else {
+        String::new()
+    };
+    let query = format!("SELECT pubname FROM pg_publication WHERE puballtables {in_schema}");
+    Ok(names(target, &query)?.map(|names| {
+        format!(
+            "the new table joins the publications {names}; REPLICATION STOPS on each subscriber until it has an \
+             empty table of that name"
+        )
+    }))
+}
+
+/// The note for replacing rows of `table`, a quoted name, if that can change other tables.
+pub(crate) fn of_replaced_rows(target: &Client, table: &str) -> Result<Option<String>> {
+    // Rows are matched by the primary key, so its values never change.
+    let query = format!(
+        "SELECT f.conrelid::regclass::text FROM pg_constraint f WHERE f.contype = 'f' \
+         AND f.confrelid = {}::regclass AND f.confupdtype IN ('c', 'n', 'd') AND NOT EXISTS (SELECT FROM pg_constraint p \
+         WHERE p.conrelid = f.confrelid AND p.contype = 'p' AND f.confkey <@ p.conkey)",
+        literal(table)
+    );
+    Ok(names(target, &query)?
+        .map(|names| format!("foreign keys with an ON UPDATE action can change rows of {names}")))
+}
+
+/// What replacing the database `name` leaves with the previous one.
+///
+/// # Errors
+/// Those of the server.
+pub fn of_replaced_database(client: &Client, name: &str) -> Result<Vec<String>> {
+    let name = literal(name);
+    let slots = names(
+        client,
+        &format!("SELECT slot_name FROM pg_replication_slots WHERE database = {name}"),
+    )?;
+    let subscriptions = names(
+        client,
+        &format!(
+            "SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = {name}"
+        ),
+    )?;
+    let slots = slots.map(|slots| {
+        format!(
+            "the replication slots {slots} stay with the previous database and retain WAL; drop them, and set up \
+             their consumers again"
+        )
+    });
+    let subscriptions = subscriptions.map(|subscriptions| {
+        format!("the subscriptions {subscriptions} stay with the previous database; drop them there, and create them again")
+    });
+    Ok(slots.into_iter().chain(subscriptions).collect())
+}
+
+/// The first ten names that a query returns, if any.
+fn names(client: &Client, query: &str) -> Result<Option<String>> {
+    let names: Vec<String> = client.query(&format!("SELECT to_json(ARRAY({query} ORDER BY 1 LIMIT 10))"))?;
+    let quoted: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
+    Ok((!quoted.is_empty()).then(|| quoted.join(", ")))
+}
