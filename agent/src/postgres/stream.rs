@@ -98,10 +98,17 @@ impl WalFollower {
         }
         let work = async {
             let view = run.wait_for_primary().await?;
-            tokio::select! {
+            let result = tokio::select! {
                 never = run.monitor() => match never {},
                 result = run.stream(&view) => result,
+            };
+            if result.is_err()
+                && is_filling_disk(&view)
+                && let Err(error) = run.release_stuck_slot(view.slot).await
+            {
+                tracing::warn!(source = %context.source, %error, "cannot release the replication slot");
             }
+            result
         };
         tokio::select! {
             () = context.stop.cancelled() => Ok(()),
@@ -163,16 +170,8 @@ impl Run<'_> {
                     seen = Instant::now();
                     sleep(STANDBY_POLL).await;
                 }
-                Ok(mut view) => {
+                Ok(view) => {
                     self.assess(&view);
-                    if is_filling_disk(&view) {
-                        tracing::error!(
-                            source = %self.context.source, retained = view.retained, free = view.free,
-                            "dropping the replication slot before it fills the server's disk; WAL that was not stored may be lost"
-                        );
-                        self.drop_slot().await?;
-                        view.slot = Slot::Missing;
-                    }
                     self.context
                         .report(|report| report.state = FollowerState::Starting);
                     return Ok(view);
@@ -187,6 +186,19 @@ impl Run<'_> {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Drops a slot that is about to fill the disk, unless the failed run has advanced it. The next run creates a new one.
+    async fn release_stuck_slot(&self, before: Slot) -> Result<()> {
+        let view = ServerView::by_any_connection(&self.settings, &self.slot).await?;
+        if view.slot != before || !is_filling_disk(&view) {
+            return Ok(());
+        }
+        tracing::error!(
+            source = %self.context.source, retained = view.retained, free = view.free,
+            "dropping the replication slot before it fills the server's disk; WAL that was not stored may be lost"
+        );
+        self.drop_slot().await
     }
 
     /// Reports on the slot and the settings. It does not depend on the controllers.

@@ -11,6 +11,8 @@ const NORMAL_SEGMENTS: u64 = 2;
 const FREE_SHARE: u64 = 4;
 /// The agent gives up the slot when it retains this many times the free space.
 const RELEASE_FACTOR: u64 = 9;
+/// A smaller slot is never given up: with the default `max_wal_size`, that would free nothing.
+const RELEASE_MIN: u64 = 1 << 30;
 /// The suggested slot limit in MiB when the free space is unknown.
 const DEFAULT_LIMIT_MIB: u64 = 10 << 10;
 const NAMES: &str = "synchronous_standby_names";
@@ -48,10 +50,7 @@ pub(super) fn concerns(view: &ServerView, slot: &str, is_synchronous: bool) -> C
 
 /// Whether the slot is about to fill the server's disk.
 pub(super) fn is_filling_disk(view: &ServerView) -> bool {
-    view.retained > NORMAL_SEGMENTS * u64::from(view.segment_size.bytes())
-        && view
-            .free
-            .is_some_and(|free| view.retained / RELEASE_FACTOR > free)
+    view.retained > RELEASE_MIN && view.free.is_some_and(|free| view.retained / RELEASE_FACTOR > free)
 }
 
 /// Settings that only `check` mentions.
@@ -279,7 +278,7 @@ mod tests {
             (10 * GIB, Some(GIB), true),
             (8 * GIB, Some(GIB), false),
             (10 * GIB, None, false),
-            (100, Some(0), false),
+            (GIB, Some(0), false),
         ] {
             let view = ServerView {
                 retained,
