@@ -63,7 +63,13 @@ impl Health {
         match standing {
             Standing::Current => {}
             Standing::Waiting(reason) => waiting = Some(reason),
-            Standing::Failing(text, remedy) => {
+            Standing::Failing(mut text, remedy) => {
+                if source.streaming() == Some(Streaming::Sync) {
+                    text.insert_str(
+                        0,
+                        "COMMITS WAIT while synchronous_standby_names lists the agent; ",
+                    );
+                }
                 report
                     .concerns
                     .push(about("stream", &text).broken().helps(remedy));
