@@ -131,6 +131,7 @@ fn damaged_or_cancelled_transfers_leave_no_snapshot() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "moves the files of a test server")]
 fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
     let (cluster, server) = setup("--appendonly yes --enable-protected-configs yes");
     cluster.apply_redis(SOURCE, "method: aof");

@@ -50,7 +50,10 @@ pub(super) fn concerns(view: &ServerView, slot: &str, is_synchronous: bool) -> C
 
 /// Whether the slot is about to fill the server's disk.
 pub(super) fn is_filling_disk(view: &ServerView) -> bool {
-    view.retained > RELEASE_MIN && view.free.is_some_and(|free| view.retained / RELEASE_FACTOR > free)
+    view.retained > RELEASE_MIN
+        && view
+            .free
+            .is_some_and(|free| view.retained / RELEASE_FACTOR > free)
 }
 
 /// Settings that only `check` mentions.

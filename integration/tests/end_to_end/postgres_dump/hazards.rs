@@ -56,6 +56,8 @@ fn rows_are_exact_and_a_peripheral_error_keeps_the_load() {
         "DISABLE TRIGGER",
     );
 
+    assert_privileges(cluster, server);
+
     server.execute("CREATE DATABASE closed ALLOW_CONNECTIONS false");
     let others = server.query_in(
         "postgres",
@@ -99,7 +101,11 @@ fn assert_databases(cluster: &Cluster, server: &Server) {
     let _ = cluster.backup(SOURCE).ok();
     server.query_in("a", "CREATE PUBLICATION everything FOR ALL TABLES");
     assert_reports(
-        restore(cluster, &into, "--table bare --as copy --dry-run"),
+        restore(
+            cluster,
+            &format!("{into} dbname=a"),
+            "--table bare --as copy --dry-run",
+        ),
         0,
         "REPLICATION STOPS",
     );
@@ -142,4 +148,21 @@ fn assert_tables(cluster: &Cluster, server: &Server) {
     sql("DELETE FROM ruled WHERE id = 1");
     assert_reports(restore("--table ruled --triggers fire"), 0, "restored 1 of 2");
     assert_eq!(sql("TABLE audit"), "1");
+}
+
+/// A role that is not a superuser loads the privileges separately.
+fn assert_privileges(cluster: &Cluster, server: &Server) {
+    server.execute("CREATE DATABASE owned OWNER admin");
+    server.query_in(
+        "owned",
+        "SET ROLE admin; CREATE TABLE t (n int PRIMARY KEY); GRANT INSERT ON t TO dumper",
+    );
+    apply(cluster, "databases: [owned]");
+    let _ = cluster.backup(SOURCE).ok();
+    let admin = format!("{} user=admin", server.connection());
+    let _ = restore(cluster, &admin, "--database owned --as granted").ok();
+    assert_eq!(
+        server.query_in("granted", "SELECT has_table_privilege('dumper', 't', 'INSERT')"),
+        "t"
+    );
 }
