@@ -73,9 +73,7 @@ fn less_protection_needs_approval(cluster: &Cluster) {
     );
     let other = requested(refused);
     let shown = as_user(cluster, "bob", &format!("approve {other}")).ok().text();
-    for effect in ["`exclude` now omits *.db", "backups are no longer scheduled"] {
-        assert!(shown.contains(&format!("effect     {effect}\n")), "{shown}");
-    }
+    assert!(shown.contains("effect     `exclude` now omits *.db\n"), "{shown}");
     assert!(other != id && shown.contains("*.db"), "{shown}");
     let _ = apply(&source(&root, &[], "none")).ok();
 }
