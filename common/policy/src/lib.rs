@@ -12,6 +12,7 @@
 )]
 
 mod adaptive;
+mod anomaly;
 mod group;
 mod length;
 mod lost;
@@ -30,6 +31,7 @@ mod wall;
 mod window;
 
 pub use adaptive::{Adaptive, Bounds, Interval, Sample};
+pub use anomaly::{Anomaly, Assessment, Backup, DENSITY_PERCENT, DataKind, History, Measures, Tally, Unit};
 pub use group::GroupDocument;
 pub use length::{millis, words};
 pub use lost::{Known, lost_most};

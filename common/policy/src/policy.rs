@@ -84,6 +84,9 @@ pub struct Policy {
     /// How far a site may be behind before that is a problem, such as 6h; a day without it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_lag: Option<String>,
+    /// Backups are not compared with earlier ones. For caches and queues, which are often emptied.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ignore_anomalies: bool,
 }
 
 /// What happens while a site of `after` is away.
@@ -200,6 +203,7 @@ impl Policy {
             after: Vec::new(),
             on_unavailable: OnUnavailable::Wait,
             max_lag: None,
+            ignore_anomalies: false,
             test_restore: None,
             schedule: Some("0 1 * * *".into()),
             spread: Some("2h".into()),

@@ -13,6 +13,10 @@ pub fn retains_as_much(new: Option<&Policy>, old: Option<&Policy>) -> bool {
     if !old_sites.unwrap_or_default().iter().all(is_kept) {
         return false;
     }
+    let ignores_anomalies = |policy: Option<&Policy>| policy.is_some_and(|policy| policy.ignore_anomalies);
+    if ignores_anomalies(new) && !ignores_anomalies(old) {
+        return false;
+    }
     match (new.filter(|new| new.keep.is_some()), old) {
         (None, _) => true,
         (Some(_), None) => false,

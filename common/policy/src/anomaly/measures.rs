@@ -1,0 +1,158 @@
+//! The inputs of anomaly detection, and the profile of a source that is derived from them.
+
+use super::Unit;
+use serde::{Deserialize, Serialize};
+
+/// The thresholds of the density classes: the compressed size as a percentage of the original size. Ciphertext has
+/// about 50 in hexadecimal, 75 in Base64, and 100 in binary form.
+pub const DENSITY_PERCENT: [u64; 4] = [30, 45, 62, 85];
+
+/// The kind of a source, which determines what is counted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DataKind {
+    /// Directory trees.
+    #[default]
+    Files,
+    /// The files of a PostgreSQL cluster.
+    Postgres,
+    /// PostgreSQL dumps.
+    Dump,
+    /// Redis or Valkey.
+    Redis,
+    /// Git repositories.
+    Git,
+    /// Kubernetes objects.
+    Kubernetes,
+    /// The output of a command.
+    Command,
+    /// Any other kind. Only its bytes are compared.
+    Other,
+}
+
+/// The data of a backup, in bytes or in files.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tally {
+    /// All data.
+    pub total: u64,
+    /// The part that was unchanged, and therefore not read.
+    pub kept: u64,
+    /// The part that was read and reaches each threshold of [`DENSITY_PERCENT`]. Known compressed formats reach none.
+    pub dense: [u64; 4],
+}
+
+/// What an agent measured during a backup. The default stands for an agent that measures nothing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Measures {
+    /// A hash of the settings that select the data; never 0.
+    pub selection: u64,
+    /// Keys, rows or Git objects, if they are known.
+    pub items: Option<u64>,
+    /// Whether maintenance can shrink the data without losing any, as `VACUUM FULL` and `git gc` do.
+    pub may_compact: bool,
+    /// The bytes of user data.
+    pub bytes: Tally,
+    /// The files, for kinds that store the user's own files.
+    pub files: Tally,
+}
+
+/// A backup as anomaly detection sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Backup {
+    /// The kind of its source.
+    pub kind: DataKind,
+    /// Its files, repositories or Kubernetes objects.
+    pub entries: u64,
+    /// Its total size.
+    pub bytes: u64,
+    /// The bytes that the vault did not have before.
+    pub new_bytes: u64,
+    /// What its agent measured.
+    pub measures: Measures,
+}
+
+/// The state of a source at one backup. Its tallies include an estimate for the files that were not read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Profile {
+    pub kind: DataKind,
+    pub selection: u64,
+    pub entries: u64,
+    pub items: Option<u64>,
+    pub may_compact: bool,
+    pub new_bytes: u64,
+    pub bytes: Tally,
+    pub files: Tally,
+}
+
+impl DataKind {
+    /// What is compared, in order.
+    pub(super) fn units(self) -> &'static [Unit] {
+        match self {
+            Self::Files => &[Unit::Files, Unit::Bytes],
+            Self::Postgres | Self::Dump => &[Unit::Rows, Unit::Bytes],
+            Self::Redis => &[Unit::Keys, Unit::Bytes],
+            Self::Git => &[Unit::Repositories, Unit::GitObjects, Unit::Bytes],
+            Self::Kubernetes => &[Unit::Objects, Unit::Bytes],
+            Self::Command => &[Unit::Output],
+            Self::Other => &[Unit::Bytes],
+        }
+    }
+}
+
+impl Tally {
+    /// Adds the dense data that must have survived from `previous`. Dense data is assumed to be replaced first, so that
+    /// an encrypted file that is rewritten every day does not accumulate.
+    fn after(self, previous: Self) -> Self {
+        let gone = previous.total.saturating_sub(self.kept);
+        let dense = std::array::from_fn(|level| {
+            let survived = previous.dense[level].saturating_sub(gone);
+            self.dense[level].saturating_add(survived).min(self.total)
+        });
+        Self { dense, ..self }
+    }
+}
+
+impl Profile {
+    pub fn after(previous: Option<&Self>, backup: &Backup) -> Self {
+        let Measures {
+            selection,
+            items,
+            may_compact,
+            mut bytes,
+            files,
+        } = backup.measures;
+        if selection == 0 {
+            bytes.total = backup.bytes;
+        }
+        Self {
+            kind: backup.kind,
+            selection,
+            entries: backup.entries,
+            items,
+            may_compact: may_compact || matches!(backup.kind, DataKind::Postgres | DataKind::Git),
+            new_bytes: backup.new_bytes,
+            bytes: bytes.after(previous.map(|previous| previous.bytes).unwrap_or_default()),
+            files: files.after(previous.map(|previous| previous.files).unwrap_or_default()),
+        }
+    }
+
+    /// Whether both describe the same selection of data. An older agent does not report its selection.
+    pub fn is_comparable_to(&self, other: &Self) -> bool {
+        self.kind == other.kind
+            && (self.selection == other.selection || self.selection == 0 || other.selection == 0)
+    }
+
+    pub fn count(&self, unit: Unit) -> Option<u64> {
+        match unit {
+            Unit::Files | Unit::Repositories | Unit::Objects => Some(self.entries),
+            Unit::Keys | Unit::Rows | Unit::GitObjects => self.items,
+            // The total size of these kinds is not the size of the user's data.
+            Unit::Bytes
+                if self.selection == 0 && matches!(self.kind, DataKind::Files | DataKind::Postgres) =>
+            {
+                None
+            }
+            Unit::Bytes | Unit::Output => Some(self.bytes.total),
+        }
+    }
+}
