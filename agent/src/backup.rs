@@ -8,7 +8,7 @@ use crate::{
     jobs::{JobContext, Phase},
     lease::{self, Outage},
     remote::data_client,
-    sources::{self, Capture, SnapshotWriter, SourceKind, above, hooks::Hooks},
+    sources::{self, Capture, SnapshotWriter, SourceKind, above, hooks::Hooks, measures},
 };
 use holdfast_core::{ChunkId, ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, limits};
 use holdfast_net::{Fault, client::Connection, retry::Backoff};
@@ -51,10 +51,13 @@ pub struct Done {
 /// # Errors
 /// When it is not allowed here, the controllers refuse, the lease is lost or the run is cancelled.
 pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result<Done> {
-    let kind = work.recorded_kind();
+    let labels = Labels {
+        kind: work.recorded_kind(),
+        selection: measures::selection(&work),
+    };
     let implementation = sources::open(work)?;
     let outage = Outage::default();
-    let backup = run_capture(context, source, kind, implementation.as_ref(), &outage);
+    let backup = run_capture(context, source, labels, implementation.as_ref(), &outage);
     let Some(hooks) = Hooks::of(&context.config, &context.state, source) else {
         return backup.await;
     };
@@ -109,13 +112,13 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
 async fn run_capture(
     context: &JobContext,
     source: &SourceRef,
-    kind: Option<Name>,
+    labels: Labels,
     implementation: &dyn SourceKind,
     outage: &Outage,
 ) -> Result<Done> {
     context.trace.phase("prepare");
     let mut capture = implementation.prepare(context, source).await?;
-    let done = run_session(context, source, kind, capture.as_mut(), outage).await;
+    let done = run_session(context, source, labels, capture.as_mut(), outage).await;
     capture.finish(done.is_ok()).await;
     done
 }
@@ -123,7 +126,7 @@ async fn run_capture(
 async fn run_session(
     context: &JobContext,
     source: &SourceRef,
-    kind: Option<Name>,
+    labels: Labels,
     capture: &mut dyn Capture,
     outage: &Outage,
 ) -> Result<Done> {
@@ -145,7 +148,7 @@ async fn run_session(
         source,
         connections,
         opened,
-        kind,
+        labels,
     };
     let done = run.execute(capture).await;
     renewal.abort();
@@ -208,13 +211,20 @@ async fn open_session(
     }
 }
 
+/// What a commit records about the settings of the source.
+struct Labels {
+    /// The source kind to record in the root.
+    kind: Option<Name>,
+    /// See [`measures::selection`].
+    selection: u64,
+}
+
 struct Run<'a> {
     context: &'a JobContext,
     source: &'a SourceRef,
     connections: Vec<Connection>,
     opened: OpenSessionResponse,
-    /// The source kind to record in the root.
-    kind: Option<Name>,
+    labels: Labels,
 }
 
 impl Run<'_> {
@@ -335,14 +345,14 @@ impl Run<'_> {
             trees: outcome.trees.clone(),
             ..RootSealed::default()
         };
-        if let (Some(kind), Some(first)) = (&self.kind, sealed.trees.first_mut()) {
+        if let (Some(kind), Some(first)) = (&self.labels.kind, sealed.trees.first_mut()) {
             first.entry.tree_attributes().source_kind = Some(kind.clone());
         }
         above::name_owners(&mut sealed, &outcome.uids, &outcome.gids);
         let mut root = Root { clear, sealed };
         let signer = &self.context.state.signing;
         match root.encode(keys, signer) {
-            Err(RepoError::TooLarge { .. }) if self.kind.is_none() => {
+            Err(RepoError::TooLarge { .. }) if self.labels.kind.is_none() => {
                 tracing::warn!("the source has too many roots to record their parent directories");
                 root.sealed.shorten();
                 Ok(root.encode(keys, signer)?)
@@ -370,6 +380,7 @@ impl Run<'_> {
             partial,
             wal: outcome.wal.clone(),
             position,
+            measures: Some(measures::to_wire(&outcome.measures, self.labels.selection)),
         };
         let mut backoff = Backoff::within(limits::INTERRUPTION_MAX).at_most(RETRY_PAUSE);
         let answer = loop {

@@ -7,6 +7,7 @@ mod buffers;
 mod build;
 mod classify;
 mod cutter;
+mod density;
 mod directory;
 mod generated;
 mod holes;
@@ -46,11 +47,13 @@ use crate::{
 use access_times::AccessTimes;
 use attributes::{LongHeld, RootRoom};
 use buffers::Buffers;
+use density::Density;
 use directory::{Directory, Finished};
 use holdfast_core::{
     ChunkId,
     limits::{LISTED_LEFT_OUT_MAX, LISTED_PROBLEMS_MAX, PROBLEM_TEXT_MAX, UPLOADS_IN_FLIGHT},
 };
+use holdfast_policy::Measures;
 use holdfast_proto::v1::{FileCount, Problem, WalRange};
 use holdfast_repo::{Chunker, DirBuilder, Entry, EntryKind, RootTree, VaultKeys};
 use left_out::MountsLeftOut;
@@ -194,12 +197,15 @@ pub struct Outcome {
     pub gids: BTreeSet<u32>,
     /// Of a PostgreSQL cluster: the WAL that makes it consistent.
     pub wal: Option<WalRange>,
+    /// The input of anomaly detection. The source kind adds its count of items.
+    pub measures: Measures,
 }
 
 /// What all workers share.
 struct Shared {
     lost: Mutex<Vec<(Vec<u8>, String)>>,
     file_counts: Mutex<Vec<FileCount>>,
+    density: Density,
     flushed: Flushed,
     settings: Settings,
     chunker: Chunker,
@@ -285,6 +291,7 @@ pub fn run_with_streams(
     let empty = DirBuilder::new(Arc::clone(&settings.keys)).finish()?;
     let shared = Shared {
         flushed: Flushed::begin(&settings.selection),
+        density: Density::default(),
         lost: Mutex::default(),
         file_counts: Mutex::default(),
         seen: Seen::default(),
@@ -351,6 +358,7 @@ pub fn run_with_streams(
     let file_counts = std::mem::take(&mut *shared.file_counts.lock());
     Ok(Outcome {
         wal: None,
+        measures: shared.density.into_measures(),
         trees,
         lost,
         file_counts,

@@ -35,6 +35,8 @@ pub struct GitRules {
 pub(crate) struct ReadResult {
     pub problem: Option<String>,
     pub is_unchanged: bool,
+    /// The number of its loose and packed objects, which repacking preserves.
+    pub objects: u64,
 }
 
 impl GitRules {

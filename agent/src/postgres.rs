@@ -14,6 +14,7 @@ mod login;
 mod manifest;
 mod pages;
 mod probe;
+pub(crate) mod rows;
 mod rules;
 mod selection;
 mod server;

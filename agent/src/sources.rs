@@ -8,6 +8,7 @@ pub(crate) mod hooks;
 mod interface;
 mod kubernetes;
 mod logs;
+pub(crate) mod measures;
 mod postgres;
 mod postgres_dump;
 mod redis;

@@ -7,6 +7,7 @@
 mod access;
 pub mod closure;
 mod commit;
+mod comparison;
 mod fetch;
 #[cfg(test)]
 pub(crate) mod fixture;

@@ -115,13 +115,18 @@ impl Gauges {
 }
 
 /// Each source says itself when it is overdue, so that one rule fits all.
-fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 4]> {
+fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
     let policies = Policies::read(view)?;
     let (mut newest, mut whole, mut overdue, mut snapshots) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut anomalies = Vec::new();
     let mut look = |source: &Source| -> Result<()> {
         let labels = vec![("source", source.source.to_string())];
         snapshots.push((labels.clone(), source.snapshots));
+        anomalies.push((
+            labels.clone(),
+            crate::anomalies::incidents(view, &source.source)?.len() as u64,
+        ));
         if source.latest_at > 0 {
             newest.push((labels.clone(), source.latest_at / 1000));
         }
@@ -162,6 +167,11 @@ fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 4]> {
             overdue,
         ),
         gauge("source_snapshots", "Restorable snapshots of a source", snapshots),
+        gauge(
+            "source_anomalies",
+            "Anomalies in the backups of a source that were not accepted",
+            anomalies,
+        ),
     ])
 }
 

@@ -1,5 +1,6 @@
 //! What is wrong, asked by `status`, by messages to people and by metrics alike: one list, so that none of them says something else.
 
+mod anomalies;
 mod cluster;
 mod coverage;
 mod drills;

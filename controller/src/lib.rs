@@ -11,6 +11,7 @@
     )
 )]
 
+mod anomalies;
 pub mod api;
 mod blocking;
 pub mod catalog;

@@ -265,6 +265,11 @@ pub fn wire_snapshot(snapshot: &Snapshot) -> v1::Snapshot {
         unused_excludes: snapshot.unused_excludes.clone(),
         last_test: snapshot.last_test.as_ref().map(wire_test_summary),
         position: snapshot.position.map(wire_position),
+        is_assessed: snapshot.is_assessed,
+        anomaly: snapshot
+            .anomaly
+            .map(|anomaly| anomaly.to_string())
+            .unwrap_or_default(),
     }
 }
 

@@ -3,6 +3,7 @@
 use super::{
     Shared,
     attributes::{Found, Handle, take_over},
+    density::Method,
     directory::{Directory, Slot},
     left_out::{self, entry_of_mount},
     listing::{IS_DIR, KIND_UNKNOWN},
@@ -218,6 +219,8 @@ impl<'c> Classifier<'c> {
         let is_kept = before
             .as_ref()
             .is_some_and(|before| is_unchanged(shared, before, stat));
+        let rules = &shared.settings.selection.roots[self.directory.root].rules;
+        (shared.density).count(Method::of_file(rules, name), stat.st_size as u64, is_kept);
         let (name, kind, recorded) = match before {
             Some(before) => (before.name, Some(before.kind), before.attributes),
             None => (name.to_vec(), None, None),

@@ -2,6 +2,7 @@
 
 use super::{
     Shared,
+    density::Probe,
     large_file::{Draft, LargeFile},
     old_file::OldFile,
     piece::Piece,
@@ -30,6 +31,7 @@ pub(super) struct Cutter<'c> {
     /// Whether signatures are kept for deltas against the next version.
     pub is_signed: bool,
     pub old: OldFile,
+    pub probe: Probe,
     /// The number of the next piece.
     pub number: u32,
     /// The offset of the next piece.
@@ -103,6 +105,7 @@ impl Cutter<'_> {
         };
         let old = self.old.overlapping(self.shared, self.sink, from, to)?;
         add(&self.shared.stats.bytes_read, len);
+        self.probe.feed(start, &bytes);
         self.file.begin_piece();
         let piece = Piece {
             file: Arc::clone(self.file),

@@ -1,6 +1,7 @@
 //! A tree of small files that a source generates in memory, so that their content never reaches the disk unencrypted.
 
 use super::{
+    density::Method,
     stats::add,
     stream::{StreamWriter, file_entry},
 };
@@ -46,6 +47,8 @@ impl<'t, 'w> TreeWriter<'t, 'w> {
         shared.pay_for_reading(content.len());
         shared.check_cancelled()?;
         add(&shared.stats.bytes_read, content.len() as u64);
+        shared.density.count(Method::Samples, content.len() as u64, false);
+        shared.density.examine(Method::Samples, &content);
         let chunks = content.chunks(CHUNK_MAX).map(|bytes| ChunkRef {
             id: shared.settings.keys.data_id(bytes),
             len: bytes.len() as u32,

@@ -5,6 +5,7 @@ use super::{
     attributes::{Found, Handle},
     classify::{entry_of, entry_read},
     cutter::Cutter,
+    density::{Method, Probe},
     holes,
     large_file::LargeFile,
     leased::leave_for_later,
@@ -106,6 +107,7 @@ pub(super) fn read_large(
     let how = How {
         strategy,
         is_live: root.rules.is_live(),
+        method: Method::of_file(&root.rules, &known.name),
         relation,
     };
     match read_stable(shared, sink, (section, index, link), &known, &fd, &how) {
@@ -127,6 +129,7 @@ struct How<'r> {
     strategy: Strategy,
     /// Once, whether it changes meanwhile or not.
     is_live: bool,
+    method: Method,
     /// Set for files whose pages are known.
     relation: Option<RelationPages<'r>>,
 }
@@ -165,6 +168,7 @@ fn read_stable(
                 strategy: how.strategy,
                 is_signed: how.relation.is_some() || before.st_size as u64 >= SIGNED_MIN,
                 old: OldFile::new(old),
+                probe: Probe::new(how.method),
                 number: 0,
                 at: 0,
             },
@@ -179,7 +183,7 @@ fn read_stable(
             checked: Checked::default(),
         };
         let outcome = reading.read_all(&before, &mut window);
-        let (read, checked) = (reading.cutter.at, reading.checked);
+        let (read, probe, checked) = (reading.cutter.at, reading.cutter.probe, reading.checked);
         window.clear();
         sink.window = window;
         outcome?;
@@ -193,6 +197,7 @@ fn read_stable(
             attempt += 1;
             continue;
         }
+        shared.density.add(&probe, read);
         let kind = EntryKind::File {
             size: read,
             strategy: how.strategy,

@@ -4,7 +4,13 @@
 //! with its previous version like any large file, but a read error fails the whole run.
 
 use super::{
-    Shared, cutter::Cutter, large_file::LargeFile, old_file::OldFile, section::Section, store_chunk::Sink,
+    Shared,
+    cutter::Cutter,
+    density::{Method, Probe},
+    large_file::LargeFile,
+    old_file::OldFile,
+    section::Section,
+    store_chunk::Sink,
 };
 use crate::{
     error::{AgentError, Result},
@@ -80,6 +86,7 @@ impl StreamWriter<'_> {
             strategy: Strategy::ContentDefined,
             is_signed: true,
             old,
+            probe: Probe::new(Method::Samples),
             number: 0,
             at: 0,
         };
@@ -87,6 +94,8 @@ impl StreamWriter<'_> {
             fill(shared, path, &mut input, bytes, wanted)
         })?;
         let size = cutter.at;
+        shared.density.count(Method::Samples, size, false);
+        shared.density.add(&cutter.probe, size);
         self.sink.window = window;
         file.finish_reading(shared, self.sink, file_entry(size))
     }

@@ -4,6 +4,7 @@ use super::{
     Shared,
     attributes::{Found, Handle},
     classify::entry_read,
+    density::Method,
     directory::Directory,
     queue::Task,
     reader::{REREADS, is_changed, read_large},
@@ -155,6 +156,7 @@ fn read_one(
             if entry.changed_while_read {
                 add(&shared.stats.files_changing, 1);
             }
+            (shared.density).examine(Method::of_file(rules, &known.name), &arena[bytes.clone()]);
             for problem in problems {
                 directory.report_flaw(shared, &path, &problem);
             }

@@ -58,6 +58,7 @@ pub(crate) struct StagedRead {
     restarts: u32,
     /// The object files that must still exist after the objects were read.
     objects: Vec<u64>,
+    object_count: u64,
     tables: Vec<u8>,
     problem: Option<String>,
 }
@@ -70,6 +71,7 @@ impl StagedRead {
             stage: Stage::Start,
             restarts: 0,
             objects: Vec::new(),
+            object_count: 0,
             tables: Vec::new(),
             problem: None,
         }
@@ -130,6 +132,7 @@ impl StagedRead {
             ReadResult {
                 problem,
                 is_unchanged,
+                objects: self.object_count,
             },
         );
     }
@@ -139,18 +142,18 @@ impl StagedRead {
         let objects: &[u8] = if self.rules.is_alternate { b"" } else { b"objects" };
         match self.stage {
             Stage::Start => {
-                self.objects = object_files(dir, objects)?;
+                (self.objects, self.object_count) = object_files(dir, objects)?;
                 self.tables = read_small(dir, TABLES_FILE)?;
             }
             Stage::LooseRefs => return Ok(read_small(dir, TABLES_FILE)? == self.tables),
-            Stage::PackedRefs => self.objects.extend(object_files(dir, objects)?),
+            Stage::PackedRefs => self.objects.extend(object_files(dir, objects)?.0),
             Stage::Objects => {
                 if let Some(expected) = self.rules.repositories.get(&self.path)
                     && read_small(dir, ALTERNATES_FILE)? != *expected
                 {
                     self.fail("its alternates changed during the backup");
                 }
-                let remaining = object_files(dir, objects)?;
+                let (remaining, _) = object_files(dir, objects)?;
                 let required = std::mem::take(&mut self.objects);
                 return Ok(required.iter().all(|file| remaining.binary_search(file).is_ok()));
             }
@@ -171,8 +174,8 @@ pub(crate) fn read_small(dir: &OwnedFd, path: &str) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Sorted hashes of the name and inode of each object file.
-fn object_files(dir: &OwnedFd, path: &[u8]) -> io::Result<Vec<u64>> {
+/// Sorted hashes of the name and inode of each object file, and the number of objects in these files.
+fn object_files(dir: &OwnedFd, path: &[u8]) -> io::Result<(Vec<u64>, u64)> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY;
     let objects = open_below(dir, path, flags, Mode::empty())?;
     let mut subdirs = Vec::new();
@@ -185,7 +188,7 @@ fn object_files(dir: &OwnedFd, path: &[u8]) -> io::Result<Vec<u64>> {
     }
     // `pack` sorts last, so an object that is packed during the listing appears in at least one place.
     subdirs.sort_unstable();
-    let mut files = Vec::new();
+    let (mut files, mut count) = (Vec::new(), 0);
     for subdir in subdirs {
         let opened = match open_below(&objects, &subdir, flags, Mode::empty()) {
             Err(Errno::NOENT) => continue,
@@ -197,6 +200,7 @@ fn object_files(dir: &OwnedFd, path: &[u8]) -> io::Result<Vec<u64>> {
                 let mut hasher = DefaultHasher::new();
                 (entry.file_name(), entry.ino()).hash(&mut hasher);
                 files.push(hasher.finish());
+                count += objects_in(&objects, &subdir, entry.file_name().to_bytes());
             }
             if files.len() > OBJECT_FILES_MAX {
                 return Err(io::Error::other("too many loose objects; run git gc"));
@@ -204,7 +208,22 @@ fn object_files(dir: &OwnedFd, path: &[u8]) -> io::Result<Vec<u64>> {
         }
     }
     files.sort_unstable();
-    Ok(files)
+    Ok((files, count))
+}
+
+/// The number of objects in an object file. A pack that cannot be read has none.
+fn objects_in(objects: &OwnedFd, subdir: &[u8], name: &[u8]) -> u64 {
+    if subdir != b"pack" {
+        return 1;
+    }
+    let mut header = [0; 12];
+    let is_read = name.ends_with(b".pack")
+        && open_file(objects, &[b"pack/", name].concat())
+            .is_ok_and(|mut pack| pack.read_exact(&mut header).is_ok());
+    match header {
+        [b'P', b'A', b'C', b'K', _, _, _, _, count @ ..] if is_read => u32::from_be_bytes(count).into(),
+        _ => 0,
+    }
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use config::CommandConfig;
-use holdfast_core::{ErrorKind, Name, SourceRef, format_size};
+use holdfast_core::{ErrorKind, Name, SourceRef};
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::command::{CommandError, CommandRestorer, Invocation, Process, Settings};
 use output::Output;
@@ -27,8 +27,6 @@ use std::{
     time::Duration,
 };
 
-/// A backup warns if the previous output was more than this many times larger.
-const SHRINK_FACTOR: u64 = 10;
 /// The time after the timeout in which a command that is still running is terminated and reports the timeout itself.
 const UPLOAD_GRACE: Duration = Duration::from_secs(4);
 
@@ -91,7 +89,6 @@ struct Backup {
     /// The path in the snapshot.
     path: String,
     note: Option<String>,
-    warning: Option<String>,
 }
 
 impl Backup {
@@ -111,7 +108,6 @@ impl Backup {
             path: format!("/{}", config.file.as_deref().unwrap_or(name.as_str())),
             config: config.clone(),
             note: None,
-            warning: None,
         })
     }
 }
@@ -126,7 +122,7 @@ impl Capture for Backup {
             let stored = streams.stream(&backup.path, &mut output);
             let failure = output.failure.take();
             failure.map_or(stored, |failure| Err(failure.into()))?;
-            Ok((output.len, output.process.messages_note()))
+            Ok(output.process.messages_note())
         });
         // The process cannot enforce its timeout while the upload is blocked, or after its output has ended.
         let (mut stored, limit) = (pin!(stored), self.config.timeout());
@@ -140,25 +136,13 @@ impl Capture for Backup {
             );
             return Err(CommandError::new(ErrorKind::Timeout, message).into());
         };
-        let (outcome, (len, note)) = stored?;
-        let previous = writer.parent_trees().first().map_or(0, |tree| tree.entry.size());
+        let (outcome, note) = stored?;
         self.note = note;
-        self.warning = (previous / SHRINK_FACTOR > len).then(|| {
-            format!(
-                "the command's output shrank from {} to {}; if data was lost, hold the previous snapshot before it expires",
-                format_size(previous),
-                format_size(len)
-            )
-        });
         Ok(outcome)
     }
 
     fn notes(&self) -> Vec<String> {
         Vec::from_iter(self.note.clone())
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        Vec::from_iter(self.warning.clone())
     }
 }
 

@@ -56,6 +56,8 @@ impl FilesCapture {
             .run(Pass::Repeat(first.trees), Arc::clone(&self.0), None)
             .await?;
         stats.files_unchanged.store(unchanged, Ordering::Relaxed);
+        // The second pass does not read the changed files again.
+        outcome.measures = first.measures;
         outcome
             .file_counts
             .extend(first.file_counts.into_iter().filter(|count| count.is_lost));

@@ -115,7 +115,9 @@ impl Capture for PostgresCapture {
         if !self.order.fast_checkpoint {
             writer.context.set_phase(Phase::Checkpoint);
         }
-        let Taken { outcome, held } = postgres::take(&self.order, writer).await?;
+        let rows = postgres::rows::estimate(&self.order).await;
+        let Taken { mut outcome, held } = postgres::take(&self.order, writer).await?;
+        outcome.measures.items = rows;
         self.held = Some(held);
         Ok(outcome)
     }

@@ -14,10 +14,13 @@ use crate::{
 };
 use async_trait::async_trait;
 use holdfast_core::{Name, SourceRef};
-use holdfast_dump::{Client, DumpError, Server, ServerConfig, Settings, backup::Plan};
+use holdfast_dump::{Client, DumpError, Server, ServerConfig, Settings, backup::Plan, manifest};
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::dump::{DumpRestorer, Options, bin_dirs};
-use std::sync::{Arc, atomic::AtomicBool};
+use std::{
+    io::{self, Read},
+    sync::{Arc, atomic::AtomicBool},
+};
 
 pub(super) struct PostgresDump(pub Settings);
 
@@ -70,19 +73,42 @@ impl Backup {
         Ok(Plan::new(client, &self.settings)?)
     }
 
-    /// Returns the notes, and the databases that could not be dumped.
-    fn write(&self, streams: &mut StreamWriter<'_>) -> Result<(Vec<String>, Vec<String>)> {
+    /// Returns the notes, the databases that could not be dumped, and the number of lines.
+    fn write(&self, streams: &mut StreamWriter<'_>) -> Result<(Vec<String>, Vec<String>, u64)> {
         let plan = self.plan()?;
         let closed = plan.closed_databases.clone();
         // The engine's error determines whether the job is retried, so it is passed on unchanged.
         let mut engine_error = None;
+        let mut lines = 0;
         let notes = plan.run(|path, input| {
-            streams.stream(path, input).map_err(|error| {
-                engine_error = Some(error);
-                DumpError::cancelled()
-            })
+            let mut ignored = 0;
+            let is_archive = path != manifest::PATH && path != manifest::GLOBALS_PATH;
+            let lines = if is_archive { &mut lines } else { &mut ignored };
+            streams
+                .stream(path, LineCounter { input, lines })
+                .map_err(|error| {
+                    engine_error = Some(error);
+                    DumpError::cancelled()
+                })
         });
-        engine_error.map_or_else(|| Ok((notes?, closed)), Err)
+        engine_error.map_or_else(|| Ok((notes?, closed, lines)), Err)
+    }
+}
+
+/// An uncompressed archive has one line for each row, and a few for each definition.
+struct LineCounter<'c> {
+    input: &'c mut dyn Read,
+    lines: &'c mut u64,
+}
+
+impl Read for LineCounter<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.input.read(buffer)?;
+        *self.lines += buffer[..len]
+            .iter()
+            .map(|byte| u64::from(*byte == b'\n'))
+            .sum::<u64>();
+        Ok(len)
     }
 }
 
@@ -90,7 +116,9 @@ impl Backup {
 impl Capture for Backup {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
         let backup = self.clone();
-        let (mut outcome, (notes, closed)) = writer.streams(move |streams| backup.write(streams)).await?;
+        let (mut outcome, (notes, closed, lines)) =
+            writer.streams(move |streams| backup.write(streams)).await?;
+        outcome.measures.items = Some(lines);
         for name in closed {
             outcome.left_out += 1;
             engine::report(

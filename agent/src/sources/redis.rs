@@ -94,7 +94,14 @@ struct RedisCapture {
 impl Capture for RedisCapture {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
         let backup = self.backup.clone();
-        let (outcome, (manifest, notes)) = writer.streams(move |streams| backup.write(streams)).await?;
+        let (mut outcome, (manifest, notes)) = writer.streams(move |streams| backup.write(streams)).await?;
+        outcome.measures.items = Some(
+            manifest
+                .shards
+                .iter()
+                .fold(0, |keys, shard| shard.keys.saturating_add(keys)),
+        );
+        outcome.measures.may_compact = manifest.method == Method::Aof;
         self.notes = manifest.notes();
         self.notes.extend(notes);
         let position = manifest.position().and_then(Position::in_journal);

@@ -4,6 +4,7 @@
 //! the same records and the same catalog hash. A refused command changes nothing but the audit trail.
 
 mod admins;
+mod anomalies;
 mod approvals;
 mod audit;
 pub(crate) mod clock;

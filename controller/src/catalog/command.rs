@@ -2,10 +2,10 @@
 
 use super::access::{AccessChange, User};
 use super::model::{
-    Admin, AdminKey, Agent, Deadline, FileCount, FilesSpec, Findings, GroupChange, Job, JobOutcome, JobWork,
-    JournalOutcome, KeyChange, Meta, Peer, PolicyChange, PostgresSpec, Problem, RecoverySpec, ReplicaChange,
-    Replication, RosterChange, RunStats, Scrub, Session, Snapshot, Source, SourceSpec, StreamPosition, Token,
-    TokenRole, Told, WalRange, is_zero,
+    Admin, AdminKey, Agent, Comparison, Deadline, FileCount, FilesSpec, Findings, GroupChange, Job,
+    JobOutcome, JobWork, JournalOutcome, KeyChange, Meta, Peer, PolicyChange, PostgresSpec, Problem,
+    RecoverySpec, ReplicaChange, Replication, RosterChange, RunStats, Scrub, Session, Snapshot, Source,
+    SourceSpec, StreamPosition, Token, TokenRole, Told, WalRange, is_zero,
 };
 use holdfast_core::{
     ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
@@ -93,6 +93,9 @@ pub struct NewSnapshot {
     /// Where the source's stream continues from this snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<StreamPosition>,
+    /// None below cluster level 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub comparison: Option<Box<Comparison>>,
 }
 
 /// A page of a journal as its session hands it in.

@@ -10,7 +10,7 @@ use holdfast_core::{ErrorKind, is_range_entry};
 
 /// The level that every controller supports.
 pub const FIRST: u8 = 1;
-/// The level that adds followed sources, range entries and snapshot positions.
+/// The level that adds followed sources, range entries, snapshot positions and anomaly detection.
 pub const STREAMS: u8 = 2;
 
 /// The level at which entries are applied. A single controller always uses the level of its program.

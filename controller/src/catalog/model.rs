@@ -3,6 +3,7 @@
 //! Times are catalog time in milliseconds since 1970 ([`UnixMillis`]); an index is a Raft log index.
 
 mod action;
+mod anomaly;
 mod cluster_restore;
 mod drill;
 mod group;
@@ -21,6 +22,7 @@ mod stream;
 mod test_restore;
 
 pub use action::{Action, ActionSpec, Requirement};
+pub use anomaly::{Anomalies, Comparison, Incident};
 pub use cluster_restore::{
     ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, ReplayedWal, RestoredTablespace,
     StartedServer,

@@ -301,6 +301,9 @@ fn hash_findings(view: &CatalogView, source: &Source, hasher: &mut DefaultHasher
     for loss in &shortfall.losses {
         loss.path.hash(hasher);
     }
+    for incident in shortfall.anomalies.iter().flat_map(|found| &found.incidents) {
+        incident.since.hash(hasher);
+    }
     plan.map(|plan| (plan.lost_since, plan.usual.surged_at))
         .hash(hasher);
     let has_failed_test = source

@@ -1,7 +1,7 @@
 //! Commit: the root is what its session may hand in, everything below it is stored, then it becomes visible.
 
 use super::{
-    Data, access, closure, root_object,
+    Data, access, closure, comparison, root_object,
     roots::{denied, is_final, is_outdated, missing_to_wire},
     wire,
 };
@@ -43,6 +43,7 @@ impl Data {
             unused_excludes,
             wal,
             position,
+            measures,
         } = request;
         let session = self.shown_session(peer, session.as_ref()).await?;
         let alone = Committing::begin(&self.commits, session.id)?;
@@ -58,6 +59,7 @@ impl Data {
             unused_excludes: wire::texts(unused_excludes, limits::LISTED_LEFT_OUT_MAX),
             wal: wal.map(wire::wal_range).transpose()?,
             position: position.map(stream_position),
+            comparison: comparison::of(&self.parts.catalog.view(), &session.source, measures)?.map(Box::new),
         };
         if let Some(done) = self.committed_before(&session, snapshot.root_hash).await? {
             drop(alone);

@@ -310,6 +310,8 @@ impl Gc {
             wal: None,
             position: None,
             last_test: None,
+            anomaly: None,
+            is_assessed: false,
         })
     }
 

@@ -50,6 +50,7 @@ impl Health {
                     .is_some_and(|used| used.policy.time_zone.is_none() && used.record.time_zone == "UTC");
                 let first = report.concerns.len();
                 roots::damage(view, source, &mut report.concerns)?;
+                report.concerns.extend(super::anomalies::concern(view, source)?);
                 backups(view, source, outlook.as_ref(), &mut report.concerns)?;
                 report.concerns.extend(expires(
                     source,
@@ -363,15 +364,18 @@ fn backups(
 fn warning(view: &CatalogView, latest: &Snapshot) -> Result<Option<Concern>> {
     let outcome = view.job(latest.job)?.and_then(|job| job.outcome);
     let mut findings = outcome.into_iter().flat_map(|outcome| outcome.findings);
-    Ok(findings.find(|finding| finding.what == "warning").map(|finding| {
-        let name = &latest.source;
-        let text = format!("its last backup created a snapshot, but {}", finding.why);
-        Concern {
-            since: latest.finished_at,
-            ..Concern::new(format!("warning {name}"), name.to_string(), text)
-                .helps(format!("fix the cause, then run `backup run {name} --wait`"))
-        }
-    }))
+    // Anomalies are the only warnings with a fix, and have a concern of their own.
+    Ok(findings
+        .find(|finding| finding.what == "warning" && finding.fix.is_empty())
+        .map(|finding| {
+            let name = &latest.source;
+            let text = format!("its last backup created a snapshot, but {}", finding.why);
+            Concern {
+                since: latest.finished_at,
+                ..Concern::new(format!("warning {name}"), name.to_string(), text)
+                    .helps(format!("fix the cause, then run `backup run {name} --wait`"))
+            }
+        }))
 }
 
 /// The last snapshots of a deleted host are about to go.

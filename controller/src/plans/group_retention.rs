@@ -2,9 +2,10 @@
 
 use super::{
     Policies,
-    retention::{RetentionPlan, lost, retention_releasing},
+    retention::{RetentionPlan, retention_releasing},
 };
 use crate::{
+    anomalies,
     catalog::{
         Queries,
         apply::GC_BATCH,
@@ -168,17 +169,14 @@ fn needs(plan: &RetentionPlan, id: SnapshotId) -> Vec<String> {
     reasons
 }
 
-/// The snapshots that lack most files of their source, or of one of its directories.
+/// The snapshots that are suspect, or lack most files of a directory.
 fn lacking_files(
     view: &impl Queries,
     by_source: &BTreeMap<&SourceRef, Vec<Snapshot>>,
 ) -> Result<HashSet<SnapshotId>> {
     let mut lacking = HashSet::new();
     for (source, newest_first) in by_source {
-        lacking.extend(lost(
-            newest_first,
-            view.source_plan(source)?.and_then(|plan| plan.meant),
-        ));
+        lacking.extend(anomalies::unaccepted(view, source)?.into_keys());
         let losses = view.shortfall(source)?.losses;
         let after_loss = newest_first
             .iter()

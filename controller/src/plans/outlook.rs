@@ -143,6 +143,7 @@ pub(crate) fn newest_restorable(view: &impl Queries, source: &Source) -> Result<
         .filter(|plan| plan.lost_since.is_some());
     view.find_snapshot(&source.source, |snapshot| {
         (!snapshot.partial || source.files.is_some())
+            && snapshot.anomaly.is_none()
             && emptied
                 .as_ref()
                 .is_none_or(|plan| snapshot.finished_at <= plan.saved_at)

@@ -2,6 +2,7 @@
 
 use super::{Compiled, retired::day};
 use crate::{
+    anomalies,
     catalog::{
         Queries,
         groups::GroupQueries as _,
@@ -188,16 +189,16 @@ pub(super) fn retention_releasing(
                 None => takes_all || snapshot.policy.is_some() || snapshot.is_on_change,
             }
     };
-    let meant = view.source_plan(source)?.and_then(|plan| plan.meant);
-    let lost = lost(&visible, meant);
+    let suspects = anomalies::unaccepted_among(view, source, &visible)?;
+    let incidents = anomalies::incidents(view, source)?;
     let losses = view.shortfall(source)?.losses;
     let taken = |snapshot: &Snapshot| {
         let took = match snapshot.started_at {
             0 => 0,
             started_at => snapshot.finished_at.saturating_sub(started_at),
         };
-        let lacks_files =
-            lost.contains(&snapshot.id) || losses.iter().any(|loss| loss.since <= snapshot.finished_at);
+        let lacks_files = suspects.contains_key(&snapshot.id)
+            || losses.iter().any(|loss| loss.since <= snapshot.finished_at);
         Taken {
             at: snapshot.finished_at - took,
             counted: (snapshot.finished_counted > 0).then(|| snapshot.finished_counted.saturating_sub(took)),
@@ -260,6 +261,9 @@ pub(super) fn retention_releasing(
             .find(|loss| !is_retired && loss.last_copy == Some(snapshot.id))
         {
             stays.push(format!("last copy of {:?}", loss.path));
+        }
+        if !is_retired && incidents.iter().any(|found| found.last_good == Some(snapshot.id)) {
+            stays.push("last good snapshot before an anomaly".into());
         }
         if stays.is_empty() {
             stays.extend(waits.clone());

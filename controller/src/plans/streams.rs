@@ -4,6 +4,7 @@
 
 use super::{Compiled, Fate, WalPlan, why_nothing_goes};
 use crate::{
+    anomalies::holds_journal,
     catalog::{
         Queries,
         apply::GC_BATCH,
@@ -97,7 +98,7 @@ fn needed(
     let Some(journal) = &source.journal else {
         return Ok(None);
     };
-    if why_nothing_goes(view, &snapshots)?.is_some() {
+    if why_nothing_goes(view, &snapshots)?.is_some() || holds_journal(view, name)? {
         return Ok(None);
     }
     if let Some(deleted) = journal.deleted {

@@ -4,6 +4,7 @@ mod ranges;
 
 use super::{Compiled, Fate, why_nothing_goes};
 use crate::{
+    anomalies::holds_journal,
     catalog::{
         Queries,
         apply::GC_BATCH,
@@ -55,7 +56,7 @@ pub fn wal(view: &impl Queries, source: &Source, policy: &Compiled, now: Now) ->
             break;
         }
     }
-    if why_nothing_goes(view, &snapshots)?.is_some() {
+    if why_nothing_goes(view, &snapshots)?.is_some() || holds_journal(view, name)? {
         return Ok(None);
     }
     let window = policy

@@ -8,7 +8,7 @@ use std::io::{self, Read};
 pub(super) struct Output<'c> {
     pub process: Process,
     config: &'c CommandConfig,
-    pub len: u64,
+    len: u64,
     /// The end of the output.
     tail: Vec<u8>,
     /// The reason for the last read error.

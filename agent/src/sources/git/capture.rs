@@ -39,6 +39,7 @@ pub(super) async fn store(writer: &SnapshotWriter<'_>, mut inventory: Inventory)
     }
     let mut outcome = writer.files(Arc::new(Selection::of_roots(roots, &[]))).await?;
     let mut results = results(&trees);
+    outcome.measures.items = Some(results.values().map(|result| result.objects).sum());
     let mut unchanged = 0;
     for repository in &mut inventory.manifest.repositories {
         let result = results.remove(Path::new(&repository.path));
@@ -91,7 +92,9 @@ async fn store_alternates_and_manifest(
         .run(Pass::Additional, selection, Some(producer(manifest)?))
         .await?;
 
-    let problems: BTreeMap<_, _> = (results(&trees).into_iter())
+    let results = results(&trees);
+    let borrowed: u64 = results.values().map(|result| result.objects).sum();
+    let problems: BTreeMap<_, _> = (results.into_iter())
         .map(|(tree, result)| (tree, result.problem))
         .collect();
     let mut is_outdated = false;
@@ -122,6 +125,7 @@ async fn store_alternates_and_manifest(
         added.trees.extend(rewritten.trees);
     }
     outcome.trees.extend(added.trees);
+    outcome.measures.items = outcome.measures.items.map(|own| own + borrowed);
     outcome.problems.extend(added.problems);
     outcome
         .problems

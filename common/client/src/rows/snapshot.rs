@@ -121,6 +121,11 @@ pub struct SnapshotRow {
     pub unused_excludes: Vec<String>,
     /// Its last test restore that came to a verdict.
     pub last_test: Option<TestSummaryRow>,
+    /// Why its data is suspect; none once the change is accepted.
+    pub anomaly: Option<String>,
+    /// Whether a controller compared it with earlier backups.
+    #[serde(skip)]
+    pub is_assessed: bool,
     #[serde(skip)]
     pub finished_millis: u64,
     /// Where the source's stream continues from this snapshot.
@@ -154,6 +159,8 @@ impl TryFrom<v1::Snapshot> for SnapshotRow {
             hold_until,
             policy,
             position,
+            anomaly,
+            is_assessed,
         } = wire;
         Ok(Self {
             id: id(&raw_id)?,
@@ -177,6 +184,8 @@ impl TryFrom<v1::Snapshot> for SnapshotRow {
             left_out: left_out.into_iter().map(ProblemRow::from).collect(),
             unused_excludes,
             last_test: last_test.map(TestSummaryRow::try_from).transpose()?,
+            anomaly: text(anomaly),
+            is_assessed,
             finished_millis: finished_at,
             position,
         })

@@ -53,8 +53,8 @@ pub(crate) enum SnapshotCommand {
 pub(crate) enum RetentionCommand {
     /// Accept an unusual change in a source and resume its retention.
     ///
-    /// Use this when a backup lost most of its files, or changed far more than usual, and the change was intended. The
-    /// alert is cleared.
+    /// Use this when a backup lost most of its data, looks encrypted or changed far more than usual, and the change was
+    /// intended. The alert is cleared, and the last good snapshot can expire.
     Accept {
         /// Source, for example web1/uploads.
         source: SourceRef,

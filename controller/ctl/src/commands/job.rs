@@ -198,6 +198,10 @@ pub(super) fn show(job: &JobRow, format: Format) -> Result<()> {
     {
         message!("note: {}", holdfast_restore::shown(note.why.as_bytes()));
     }
+    for anomaly in job.findings.iter().filter(|finding| finding.what == "anomaly") {
+        let text = format!("the snapshot is suspect: {}; {}", anomaly.why, anomaly.fix);
+        message!("warning: {}", holdfast_restore::shown(text.as_bytes()));
+    }
     Ok(())
 }
 
@@ -212,7 +216,11 @@ pub(super) fn outcome(job: &JobRow) -> Result<()> {
     Err(match job.state.as_str() {
         "succeeded" => match job.findings.iter().find(|finding| finding.what == "warning") {
             Some(warning) if job.kind == "backup" => {
-                let text = format!("{what} created a snapshot, but {}", warning.why);
+                let separator = if warning.fix.is_empty() { "" } else { "; " };
+                let text = format!(
+                    "{what} created a snapshot, but {}{separator}{}",
+                    warning.why, warning.fix
+                );
                 Fault::new(ErrorKind::Findings, text)
             }
             _ => return Ok(()),

@@ -29,6 +29,9 @@ impl Row for SnapshotRow {
         if self.partial {
             state.push_str(", partial");
         }
+        if self.anomaly.is_some() {
+            state.push_str(", suspect");
+        }
         if self.hold.is_some() {
             state.push_str(", held");
         }

@@ -460,7 +460,10 @@ fn end_session<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, reason: &str) ->
     Ok(())
 }
 
-fn end<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, outcome: JobOutcome, reason: &str) -> Outcome {
+fn end<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, mut outcome: JobOutcome, reason: &str) -> Outcome {
+    if job.work == JobWork::Backup {
+        super::anomalies::add_finding(cx, &mut outcome)?;
+    }
     end_session(cx, &job, reason)?;
     cx.txn.delete(keys::job_active(&job.agent, job.id));
     if let Some(mut source) = cx.txn.source(&job.source)?

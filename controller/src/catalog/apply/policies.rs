@@ -1,6 +1,6 @@
 //! Policies, and the runs that they plan.
 
-use super::{Context, Outcome, jobs, refuse, shortfalls};
+use super::{Context, Outcome, anomalies, jobs, refuse, shortfalls};
 use crate::catalog::{
     command::Reply,
     groups::GroupQueries as _,
@@ -224,14 +224,6 @@ pub(super) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome:
     let is_planned = of_job(job).is_some();
     match outcome.state {
         JobState::Succeeded | JobState::Partial => {
-            let mut known = Known {
-                files: plan.files,
-                lost_since: plan.lost_since,
-            };
-            let has_lost = known.note(cx.now, Some(outcome.stats.files));
-            (plan.files, plan.lost_since) = (known.files, known.lost_since);
-            plan.usual
-                .note(cx.now, outcome.stats.bytes_new, outcome.stats.bytes);
             plan.failures = 0;
             plan.error.clear();
             // A job whose agent or controller went away ends long after its snapshot.
@@ -240,6 +232,23 @@ pub(super) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome:
                 .map(|id| cx.txn.snapshot(id))
                 .transpose()?
                 .flatten();
+            let (new, bytes) = (outcome.stats.bytes_new, outcome.stats.bytes);
+            let has_lost = if let Some(assessed) = cx.txn.shortfall(&job.source)?.anomalies {
+                plan.usual.note(cx.now, new, assessed.history.surge_base(bytes));
+                snapshot
+                    .as_ref()
+                    .is_some_and(|snapshot| snapshot.anomaly.is_some())
+            } else {
+                // Below cluster level 2, every member must apply the rule of the earlier version.
+                let mut known = Known {
+                    files: plan.files,
+                    lost_since: plan.lost_since,
+                };
+                let has_lost = known.note(cx.now, Some(outcome.stats.files));
+                (plan.files, plan.lost_since) = (known.files, known.lost_since);
+                plan.usual.note(cx.now, new, bytes);
+                has_lost
+            };
             let at = snapshot.map_or(cx.now, |snapshot| snapshot.finished_at);
             if !has_lost {
                 plan.saved_at = at;
@@ -266,14 +275,15 @@ pub(super) fn accept<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
     let Some(source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
-    let losses =
-        shortfalls::update(cx, name, |shortfall| std::mem::take(&mut shortfall.losses))?.len() as u64;
+    let (incidents, suspect_since) = anomalies::accept(cx, name)?;
+    let losses = shortfalls::update(cx, name, |shortfall| std::mem::take(&mut shortfall.losses))?;
+    let losses = losses.len() as u64 + incidents;
     let Some(mut plan) = cx.txn.source_plan(name)? else {
         return Ok(Reply::Count(losses));
     };
     let mut count = losses + u64::from(plan.usual.surged_at > 0);
     plan.usual.surged_at = 0;
-    if let Some(since) = plan.lost_since.take() {
+    if let Some(since) = plan.lost_since.take().or(suspect_since) {
         count += 1;
         plan.meant = Some((since, cx.now));
         let latest = source.latest.map(|latest| cx.txn.snapshot(latest)).transpose()?;

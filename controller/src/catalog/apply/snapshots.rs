@@ -1,12 +1,12 @@
 //! Snapshots: made visible by one entry or not at all; deleted softly.
 
-use super::{Context, Outcome, gc, policies, refuse, sessions, shortfalls};
+use super::{Context, Outcome, anomalies, gc, policies, refuse, sessions, shortfalls};
 use crate::catalog::{
     command::{Actor, NewSnapshot, Reply},
     groups::GroupQueries as _,
     keys,
     kv::Read,
-    model::{Now, RunStats, SessionState, Snapshot, SnapshotState, Source},
+    model::{Now, RunStats, Session, SessionState, Snapshot, SnapshotState, Source},
     query::Queries,
 };
 use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, UnixMillis, limits};
@@ -28,26 +28,7 @@ pub(super) fn commit<R: Read>(
         && let Some(snapshot) = cx.txn.snapshot(session.snapshot)?
         && snapshot.root_hash == new.root_hash
     {
-        if snapshot.stats != RunStats::default() {
-            return Ok(Reply::Snapshot(Box::new(snapshot)));
-        }
-        // It was taken back from the store before its agent could say more of it.
-        let told = Snapshot {
-            stats: new.stats,
-            problems: new
-                .problems
-                .iter()
-                .take(limits::LISTED_PROBLEMS_MAX)
-                .cloned()
-                .collect(),
-            left_out: listed(&new.left_out),
-            unused_excludes: listed(&new.unused_excludes),
-            position: new.position,
-            ..snapshot
-        };
-        shortfalls::count_files(cx, &session, &new.file_counts)?;
-        cx.txn.put(keys::snapshot(told.id), &told)?;
-        return Ok(Reply::Snapshot(Box::new(told)));
+        return repeat_commit(cx, &session, snapshot, new);
     }
     let session = sessions::find_open(cx, id, fence)?;
     if session.is_journal {
@@ -82,7 +63,7 @@ pub(super) fn commit<R: Read>(
     };
     let job = cx.txn.job(session.job)?;
     let by_agent = Actor::Agent(session.agent.clone()).to_string();
-    let snapshot = Snapshot {
+    let mut snapshot = Snapshot {
         id: session.snapshot,
         source: session.source.clone(),
         vault: session.vault,
@@ -118,7 +99,10 @@ pub(super) fn commit<R: Read>(
         wal: new.wal.clone(),
         position: new.position,
         last_test: None,
+        anomaly: None,
+        is_assessed: false,
     };
+    anomalies::assess(cx, &mut snapshot, new.comparison.as_deref())?;
     shortfalls::count_files(cx, &session, &new.file_counts)?;
     source.latest = Some(snapshot.id);
     source.latest_at = cx.now;
@@ -131,6 +115,36 @@ pub(super) fn commit<R: Read>(
     )?;
     sessions::end(cx, session, SessionState::Committed, "its snapshot is visible")?;
     Ok(Reply::Snapshot(Box::new(snapshot)))
+}
+
+/// Handles the commit of a snapshot that is already visible.
+fn repeat_commit<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    session: &Session,
+    snapshot: Snapshot,
+    new: &NewSnapshot,
+) -> Outcome {
+    if snapshot.stats != RunStats::default() {
+        return Ok(Reply::Snapshot(Box::new(snapshot)));
+    }
+    // It was taken back from the store before its agent could say more of it.
+    let mut told = Snapshot {
+        stats: new.stats,
+        problems: new
+            .problems
+            .iter()
+            .take(limits::LISTED_PROBLEMS_MAX)
+            .cloned()
+            .collect(),
+        left_out: listed(&new.left_out),
+        unused_excludes: listed(&new.unused_excludes),
+        position: new.position,
+        ..snapshot
+    };
+    shortfalls::count_files(cx, session, &new.file_counts)?;
+    anomalies::assess(cx, &mut told, new.comparison.as_deref())?;
+    cx.txn.put(keys::snapshot(told.id), &told)?;
+    Ok(Reply::Snapshot(Box::new(told)))
 }
 
 /// The first of what a run leaves out.

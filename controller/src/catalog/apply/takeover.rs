@@ -139,6 +139,15 @@ fn add_findings<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source, findings:
             }
         }
         shortfall.losses.truncate(limits::FILE_COUNTS_MAX);
+        // The imported snapshots become the newest ones, so their history replaces a history without incidents.
+        if shortfall
+            .anomalies
+            .as_ref()
+            .is_none_or(|own| own.incidents.is_empty())
+            && old.anomalies.is_some()
+        {
+            shortfall.anomalies.clone_from(&old.anomalies);
+        }
     })?;
     if let (Some(plan), Some(old)) = (cx.txn.source_plan(name)?, &findings.plan) {
         let plan = SourcePlan {

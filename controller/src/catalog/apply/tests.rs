@@ -240,6 +240,7 @@ fn register(session: SessionId, fence: u64, pack: u8) -> Command {
 
 fn commit(session: SessionId, fence: u64, as_of_index: u64) -> Command {
     let snapshot = NewSnapshot {
+        comparison: None,
         file_counts: Vec::new(),
         position: None,
         root_hash: [session.0[0]; 32],

@@ -1,6 +1,6 @@
 //! Unresolved problems with the backups of a source.
 
-use super::SourcePlan;
+use super::{Anomalies, SourcePlan};
 use holdfast_core::{JobId, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,9 @@ pub struct Shortfall {
     /// The last change that may have added data to the source, such as a root. It is kept after a backup, whose snapshot may be deleted again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new_roots: Option<NewRoots>,
+    /// None until a snapshot has been assessed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub anomalies: Option<Anomalies>,
 }
 
 impl Shortfall {

@@ -2,6 +2,7 @@
 
 use super::{Problem, RunStats, StreamPosition, TestSummary, is_zero};
 use holdfast_core::{JobId, Name, SnapshotId, SourceRef, UnixMillis, VaultId};
+use holdfast_policy::Anomaly;
 use serde::{Deserialize, Serialize};
 
 /// What was deleted stays so long in any case: time to see a mistake, or that somebody else deletes with an admin's keys.
@@ -114,6 +115,12 @@ pub struct Snapshot {
     /// Its last test restore that came to a verdict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_test: Option<TestSummary>,
+    /// Why its data is suspect; none once the change is accepted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub anomaly: Option<Anomaly>,
+    /// Whether it was compared with the history of its source. Earlier versions did not do that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_assessed: bool,
 }
 
 impl Now {

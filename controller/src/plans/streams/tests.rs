@@ -101,6 +101,8 @@ impl History {
             wal: None,
             position,
             last_test: None,
+            anomaly: None,
+            is_assessed: false,
         };
         if position.is_some() && !partial {
             self.bases.push((snapshot.clone(), self.run));

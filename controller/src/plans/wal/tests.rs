@@ -44,6 +44,8 @@ fn snapshot(day: u64, timeline: u32, first: u32, last: u32) -> Snapshot {
         }),
         position: None,
         last_test: None,
+        anomaly: None,
+        is_assessed: false,
     }
 }
 

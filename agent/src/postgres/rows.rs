@@ -1,0 +1,56 @@
+//! Estimates the number of rows in a cluster. Unlike its size, this distinguishes a deletion from `VACUUM FULL`.
+
+use super::{
+    Order,
+    session::{Session, column},
+};
+use crate::error::Result;
+use std::time::Duration;
+
+/// Each database needs a connection, so larger clusters are not counted.
+const DATABASES_MAX: usize = 32;
+/// The limit for all databases together.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Connecting to a template would make `CREATE DATABASE` wait.
+const DATABASES: &str = "SELECT datname::text, has_database_privilege(oid, 'CONNECT') FROM pg_database \
+    WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+/// The counters are reset by a crash and absent on a standby, and `reltuples` changes only with `VACUUM` and `ANALYZE`.
+/// The larger one counts, unless the counters show that the rows were deleted. The query locks no table.
+const ROWS: &str = "SELECT coalesce(sum(CASE \
+        WHEN least(pg_stat_get_tuples_deleted(oid), pg_stat_get_dead_tuples(oid)) >= greatest(reltuples * 0.9, 1) \
+        THEN pg_stat_get_live_tuples(oid) \
+        ELSE greatest(pg_stat_get_live_tuples(oid), reltuples::int8) END), 0)::int8 \
+    FROM pg_class WHERE relkind = 'r' AND relpersistence = 'p' AND oid >= 16384";
+
+/// None if any database cannot be queried. That does not affect the backup.
+pub async fn estimate(order: &Order) -> Option<u64> {
+    match tokio::time::timeout(TIMEOUT, count(order)).await {
+        Ok(Ok(rows)) => rows,
+        Ok(Err(error)) => {
+            tracing::debug!(%error, "cannot estimate the number of rows");
+            None
+        }
+        Err(_) => None,
+    }
+}
+
+async fn count(order: &Order) -> Result<Option<u64>> {
+    const ACTION: &str = "estimate the number of rows";
+    let session = Session::open(&order.settings, &order.cancel).await?;
+    let databases = session.rows(ACTION, DATABASES).await?;
+    // The last query of a session must be of this form.
+    session.last_row(ACTION, "SELECT 1").await?;
+    if databases.len() > DATABASES_MAX || databases.iter().any(|row| !column(row, 1).unwrap_or(false)) {
+        return Ok(None);
+    }
+    let mut total = 0_u64;
+    for database in &databases {
+        let mut settings = order.settings.clone();
+        settings.dbname(column::<String>(database, 0)?);
+        let session = Session::open(&settings, &order.cancel).await?;
+        let rows: i64 = column(&session.last_row(ACTION, ROWS).await?, 0)?;
+        total = total.saturating_add(u64::try_from(rows).unwrap_or(0));
+    }
+    Ok(Some(total))
+}

@@ -1,0 +1,31 @@
+//! Reports what a backup measured, for anomaly detection.
+
+use super::Work;
+use holdfast_policy::{Measures, Tally};
+use holdfast_proto::v1;
+
+/// A hash of the settings that select a source's data; never 0. Backups with different hashes are not compared.
+pub(crate) fn selection(work: &Work) -> u64 {
+    let settings = match work {
+        Work::Files(files) => serde_json::json!([files.roots, files.exclude, files.cross_mounts]),
+        Work::Postgres(postgres) => serde_json::json!([postgres.cluster]),
+        Work::Other(spec) => serde_json::json!([spec.kind, spec.settings]),
+    };
+    let [a, b, c, d, e, f, ..] = *blake3::hash(settings.to_string().as_bytes()).as_bytes();
+    u64::from_le_bytes([a, b, c, d, e, f, 1, 0])
+}
+
+pub(crate) fn to_wire(measures: &Measures, selection: u64) -> v1::Measures {
+    let tally = |Tally { total, kept, dense }| v1::Tally {
+        total,
+        kept,
+        dense: dense.into(),
+    };
+    v1::Measures {
+        selection,
+        items: measures.items,
+        may_compact: measures.may_compact,
+        bytes: Some(tally(measures.bytes)),
+        files: Some(tally(measures.files)),
+    }
+}

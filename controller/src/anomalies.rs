@@ -1,0 +1,71 @@
+//! Suspect snapshots, and the earlier snapshots that are retained because of them.
+//!
+//! `holdfast_policy::History` decides when a snapshot is committed. This module reads the results.
+
+use crate::{
+    catalog::{
+        Queries,
+        model::{Incident, RunStats, Snapshot, SnapshotState},
+    },
+    error::Result,
+};
+use holdfast_core::{SnapshotId, SourceRef, limits};
+use holdfast_policy::Known;
+use std::collections::BTreeMap;
+
+/// How long an incident suspends the expiry of WAL and streams. They grow without limit, unlike a retained snapshot.
+const JOURNAL_HOLD_MS: u64 = 30 * 24 * 3600 * 1000;
+
+/// The visible snapshots of a source that are suspect and not accepted, each with the reason.
+pub(crate) fn unaccepted(view: &impl Queries, source: &SourceRef) -> Result<BTreeMap<SnapshotId, String>> {
+    let (mut visible, mut after) = (Vec::new(), None);
+    loop {
+        let page = view.snapshots_of(source, after.as_deref(), limits::LIST_PAGE)?;
+        visible.extend((page.items.into_iter()).filter(|snapshot| snapshot.state == SnapshotState::Visible));
+        after = page.next;
+        if after.is_none() {
+            return unaccepted_among(view, source, &visible);
+        }
+    }
+}
+
+/// The same for snapshots that the caller has already read.
+pub(crate) fn unaccepted_among(
+    view: &impl Queries,
+    source: &SourceRef,
+    newest_first: &[Snapshot],
+) -> Result<BTreeMap<SnapshotId, String>> {
+    let accepted = view.source_plan(source)?.and_then(|plan| plan.meant);
+    let (mut known, mut suspects) = (Known::default(), BTreeMap::new());
+    for snapshot in newest_first.iter().rev() {
+        if let Some(anomaly) = snapshot.anomaly {
+            suspects.insert(snapshot.id, anomaly.to_string());
+        } else if !snapshot.is_assessed {
+            // Earlier versions recorded no result, and compared only the number of files. Imported snapshots have none.
+            let files = (snapshot.stats != RunStats::default()).then_some(snapshot.stats.files);
+            if accepted.is_some_and(|(since, until)| (since..=until).contains(&snapshot.finished_at)) {
+                known.accept(files);
+            } else if known.note(snapshot.finished_at, files) {
+                suspects.insert(snapshot.id, "most of the files are missing".into());
+            }
+        } else {
+            known.accept(Some(snapshot.stats.files));
+        }
+    }
+    Ok(suspects)
+}
+
+/// The anomalies of a source that need a decision, oldest first.
+pub(crate) fn incidents(view: &impl Queries, source: &SourceRef) -> Result<Vec<Incident>> {
+    Ok((view.shortfall(source)?.anomalies).map_or_else(Vec::new, |found| found.incidents))
+}
+
+/// Whether the journal must not expire, so that the moment before an anomaly can be recovered.
+pub(crate) fn holds_journal(view: &impl Queries, source: &SourceRef) -> Result<bool> {
+    let now = view.catalog_time()?;
+    let Some(first) = incidents(view, source)?.into_iter().next() else {
+        return Ok(false);
+    };
+    let base = first.last_good.map(|id| view.snapshot(id)).transpose()?.flatten();
+    Ok(base.is_some() && now.saturating_sub(first.since) < JOURNAL_HOLD_MS)
+}

@@ -1,0 +1,34 @@
+//! The state of anomaly detection for a source.
+
+use holdfast_core::{SnapshotId, UnixMillis};
+use holdfast_policy::{Anomaly, History, Measures};
+use serde::{Deserialize, Serialize};
+
+/// The history of a source, and its anomalies that need a decision.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Anomalies {
+    /// What the source normally contains.
+    pub history: History,
+    /// Oldest first.
+    pub incidents: Vec<Incident>,
+}
+
+/// An anomaly that was not accepted, and whose data has not returned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Incident {
+    /// What the first suspect snapshot showed.
+    pub anomaly: Anomaly,
+    /// When that snapshot finished.
+    pub since: UnixMillis,
+    /// The last restorable snapshot before it, which retention keeps.
+    pub last_good: Option<SnapshotId>,
+}
+
+/// The request to assess a new snapshot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Comparison {
+    /// What the agent measured.
+    pub measures: Measures,
+    /// The source's policy disables anomaly detection, so the snapshot starts a new history.
+    pub is_exempt: bool,
+}

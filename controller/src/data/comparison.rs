@@ -1,0 +1,43 @@
+//! Prepares the input of anomaly detection for a commit.
+
+use crate::{
+    catalog::{Queries, level, model::Comparison},
+    error::Result,
+};
+use holdfast_core::SourceRef;
+use holdfast_policy::{Measures, Policy, Tally};
+use holdfast_proto::v1 as pb;
+
+/// None while the cluster may have members that would ignore it, and therefore apply the commit differently.
+pub(super) fn of(
+    view: &impl Queries,
+    source: &SourceRef,
+    measures: Option<pb::Measures>,
+) -> Result<Option<Comparison>> {
+    if level::in_force(view)? < level::STREAMS {
+        return Ok(None);
+    }
+    let plan = view.source_plan(source)?;
+    let record = plan.map(|plan| view.policy(&plan.policy)).transpose()?.flatten();
+    let policy = record.and_then(|record| Policy::from_json(&record.document).ok());
+    let measures = measures.unwrap_or_default();
+    Ok(Some(Comparison {
+        is_exempt: policy.is_some_and(|policy| policy.ignore_anomalies),
+        measures: Measures {
+            selection: measures.selection,
+            items: measures.items,
+            may_compact: measures.may_compact,
+            bytes: tally(measures.bytes),
+            files: tally(measures.files),
+        },
+    }))
+}
+
+fn tally(wire: Option<pb::Tally>) -> Tally {
+    let pb::Tally { total, kept, dense } = wire.unwrap_or_default();
+    Tally {
+        total,
+        kept,
+        dense: std::array::from_fn(|level| dense.get(level).copied().unwrap_or(0)),
+    }
+}
