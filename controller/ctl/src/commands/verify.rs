@@ -39,6 +39,8 @@ struct Report {
     pack_bytes: u64,
     objects: u64,
     snapshots: u64,
+    /// Sources whose snapshots or journals were not checked, because this user has no keys for them.
+    without_keys: BTreeSet<String>,
     /// Pages of journals.
     pages: u64,
     nodes: u64,
@@ -108,6 +110,11 @@ pub(super) async fn run(
     journals(cluster, source, read_data, format, &mut report).await?;
     output::report_as(&report, format, || text(&report, read_data))?;
     match report.findings_count {
+        0 if source.is_some() && !report.without_keys.is_empty() => Err(fault(
+            ErrorKind::Denied,
+            "the source was not verified, because this user has no keys for its vault",
+        )
+        .with_hint("`holdfastctl verify` without a source checks the stores and needs no keys")),
         0 => Ok(()),
         count
             if report
@@ -149,6 +156,12 @@ fn text(report: &Report, read_data: bool) -> String {
         "structure only; --read-data reads every byte"
     };
     let mut copies: String = report.copies.iter().map(|note| format!("{note}\n")).collect();
+    if !report.without_keys.is_empty() {
+        copies.push_str(&format!(
+            "did not open the backups of {}: this user has no keys for them\n",
+            count_of(report.without_keys.len(), "source")
+        ));
+    }
     if report.healed > 0 {
         copies.push_str(&format!(
             "repaired {} from another store\n",
@@ -230,7 +243,11 @@ async fn snapshots(
         .filter(|row| row.state == "visible");
     let mut vaults: BTreeMap<VaultId, Vec<SnapshotRow>> = BTreeMap::new();
     for row in visible {
-        vaults.entry(row.vault).or_default().push(row);
+        if lacks_keys(cluster, row.vault) {
+            report.without_keys.insert(row.source.to_string());
+        } else {
+            vaults.entry(row.vault).or_default().push(row);
+        }
     }
     let opener = Opener::new(cluster).await?;
     let progress = Arc::new(Progress::default());
@@ -292,6 +309,10 @@ async fn journals(
                 format!("agent {} does not exist", row.name.agent),
             )
         })?;
+        if lacks_keys(cluster, vault) {
+            report.without_keys.insert(row.name.to_string());
+            continue;
+        }
         let verifier = Verifier::new(read_data, Arc::clone(&progress), Arc::default());
         let mut files = get::journal(cluster, &row.name, None).await?.files;
         let closed = get::journal_summary(cluster, &row.name).await?.closed;
@@ -346,6 +367,11 @@ async fn journals(
         streams::check(cluster, (&row.name, vault), &closed, read_data, format, report).await?;
     }
     Ok(())
+}
+
+/// Whether this is a user who was given no keys for the vault.
+fn lacks_keys(cluster: &Cluster, vault: VaultId) -> bool {
+    cluster.context.is_user() && matches!(cluster.context.keys(vault), Ok(None))
 }
 
 /// What concerns this snapshot alone, so that the others are still to be checked.
