@@ -102,7 +102,22 @@ pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
 
 pub(super) async fn show(page: Page, Query(Selection { id, paused }): Query<Selection>) -> Reply {
     let view = retry(|| current(page.cluster(), id)).await?;
-    page.render("job.html", context! { view => Value::from(Serde(view)), paused })
+    // The paths are recorded with the snapshot, which may have been removed since.
+    let unread = match view
+        .job
+        .snapshot
+        .filter(|_| view.job.kind == "backup" && view.job.state == "partial")
+    {
+        Some(snapshot) => page
+            .cluster()
+            .snapshot(snapshot)
+            .await
+            .map(|row| row.problems)
+            .unwrap_or_default(),
+        None => Vec::new(),
+    };
+    let values = context! { view => Value::from(Serde(view)), unread => Value::from(Serde(unread)), paused };
+    page.render("job.html", values)
 }
 
 pub(super) async fn cancel(page: Page, Form(Selection { id, .. }): Form<Selection>) -> Reply {
