@@ -403,6 +403,17 @@ pub fn with_port(address: &str) -> Result<String> {
     Ok(address.to_owned())
 }
 
+/// Whether no other host can reach any of these addresses. Host names other than `localhost` are not resolved.
+#[must_use]
+pub fn are_loopback(addresses: &[String]) -> bool {
+    addresses.iter().all(|address| {
+        address.starts_with("localhost:")
+            || address
+                .parse::<std::net::SocketAddr>()
+                .is_ok_and(|address| address.ip().is_loopback())
+    })
+}
+
 /// Chain and key in the form that rustls signs with.
 pub(crate) fn certified_key(identity: &TlsIdentity) -> Result<Arc<CertifiedKey>> {
     let key = provider()

@@ -17,7 +17,7 @@ pub(crate) struct SetupArgs {
     #[arg(long, value_name = "NAME")]
     pub(crate) agent: Option<Name>,
     /// Address of the controller, as HOST or HOST:PORT. Set it if other hosts will join.
-    #[arg(long, default_value = "127.0.0.1")]
+    #[arg(long, default_value = SetupArgs::DEFAULT_ADDRESS)]
     pub(crate) address: String,
     /// Name of the cluster.
     #[arg(long, default_value = "main")]
@@ -25,6 +25,10 @@ pub(crate) struct SetupArgs {
     /// Your administrator name, as recorded in the audit log.
     #[arg(long, value_name = "NAME", default_value = "admin")]
     pub(crate) admin: Name,
+}
+
+impl SetupArgs {
+    pub(crate) const DEFAULT_ADDRESS: &'static str = "127.0.0.1";
 }
 
 #[derive(Debug, Args)]

@@ -8,9 +8,14 @@ use crate::{
     output::{self, Format},
 };
 use holdfast_core::message;
+use holdfast_net::client::are_loopback;
 use holdfast_proto::v1;
 use serde::Serialize;
 use std::net::SocketAddr;
+
+/// How to open a controller that listens on loopback to other hosts.
+pub(super) const HOW_TO_ADMIT_HOSTS: &str = "set `listen = \"0.0.0.0:PORT\"` in controller.toml with the current port, restart the controller, and run \
+         `holdfastctl address add HOST:PORT`";
 
 #[derive(Serialize)]
 struct Told {
@@ -19,7 +24,17 @@ struct Told {
 
 pub(super) async fn run(cluster: &Cluster, command: AddressCommand) -> Result<()> {
     let (addresses, format) = match command {
-        AddressCommand::Add { address, output } => (put(cluster, address, false).await?, output.output),
+        AddressCommand::Add { address, output } => {
+            let is_first_remote =
+                are_loopback(&cluster.addresses.in_order()) && !are_loopback(std::slice::from_ref(&address));
+            let addresses = put(cluster, address, false).await?;
+            if is_first_remote {
+                message!(
+                    "note: this does not change where the controller listens; if `listen` in controller.toml is a loopback address, change it and restart the controller"
+                );
+            }
+            (addresses, output.output)
+        }
         AddressCommand::Remove { address, output } => (put(cluster, address, true).await?, output.output),
         AddressCommand::List(output) => (status::ask(cluster).await?.addresses, output.output),
     };

@@ -2,15 +2,15 @@
 //!
 //! Each step is skipped if its result exists, so an interrupted run can be repeated.
 
-use super::{get, init, token};
+use super::{address::HOW_TO_ADMIT_HOSTS, get, init, token};
 use crate::{
     cli::{InitArgs, SetupArgs},
     cluster::Cluster,
     context::Context,
-    error::{Result, fault, invalid, io, lift_display},
+    error::{Result, fault, invalid, io, lift, lift_display},
 };
 use holdfast_core::{ErrorKind, Name, message};
-use holdfast_net::retry::Backoff;
+use holdfast_net::{client::with_port, retry::Backoff};
 use std::{
     io::Write as _,
     path::{Path, PathBuf},
@@ -34,6 +34,7 @@ pub(super) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
     let has_joined = Path::new(AGENT_CONFIG).exists();
 
     if Context::exists(&config_dir) && controller_dir.join("controller.toml").exists() {
+        check_address(&Context::load(config_dir.clone())?.addresses, &args.address)?;
         message!("Using the existing cluster. No new recovery kit was written.");
     } else if has_joined {
         let text = format!("{AGENT_CONFIG} exists, so this host already belongs to a cluster");
@@ -70,6 +71,18 @@ pub(super) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
         init::Layout::of(controller_dir)?.store()?.display()
     );
     Ok(())
+}
+
+/// Refuses an `--address` that a repeated run would not apply.
+fn check_address(known: &[String], wanted: &str) -> Result<()> {
+    if wanted == SetupArgs::DEFAULT_ADDRESS || known.contains(&with_port(wanted).map_err(lift)?) {
+        return Ok(());
+    }
+    let text = format!(
+        "the cluster already exists at {}, and setup does not change its address to {wanted}",
+        known.join(", ")
+    );
+    Err(fault(ErrorKind::Conflict, text).with_hint(HOW_TO_ADMIT_HOSTS))
 }
 
 /// The host name without its domain.
@@ -157,5 +170,20 @@ async fn wait_connected(cluster: &Cluster, agent: &Name) -> Result<()> {
             let text = format!("agent {agent} has not connected");
             return Err(fault(ErrorKind::Unavailable, text).with_hint(format!("journalctl -u {AGENT_UNIT}")));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_run_refuses_another_address() {
+        let known = ["ctl1:7443".to_owned()];
+        for same in ["ctl1", "ctl1:7443", SetupArgs::DEFAULT_ADDRESS] {
+            assert!(check_address(&known, same).is_ok(), "{same}");
+        }
+        let refusal = check_address(&known, "ctl2").unwrap_err();
+        assert!(refusal.hint.unwrap().contains("listen"));
     }
 }

@@ -9,7 +9,7 @@ use crate::{
     output::{self, Format},
 };
 use holdfast_core::{ErrorKind, Name, message};
-use holdfast_net::{Role, durable, pki::Fingerprint, token::JoinToken};
+use holdfast_net::{Role, client::are_loopback, durable, pki::Fingerprint, token::JoinToken};
 use holdfast_proto::v1;
 use serde::Serialize;
 use std::time::Duration;
@@ -122,7 +122,13 @@ fn hand_out(args: &TokenArgs, token: &JoinToken, vault: Option<&Invited>) -> Res
         _ => ("holdfast-agent", "--allow DIR"),
     };
     let until = output::short_time(token.expires_at);
-    let opens = vault.map(|vault| vault.in_words() + "\n").unwrap_or_default();
+    let mut opens = vault.map(|vault| vault.in_words() + "\n").unwrap_or_default();
+    if are_loopback(&token.addresses) {
+        opens.push_str(&format!(
+            "The token works only on the controller's host, because it has only a loopback address. For another host, {}; then create a new token.\n",
+            super::address::HOW_TO_ADMIT_HOSTS
+        ));
+    }
     match &args.out {
         Some(out) => {
             let line = Zeroizing::new(format!("{}\n", *text));
