@@ -73,7 +73,8 @@ impl Client {
             if checks_mode && is_world_accessible(&credentials) {
                 let file = credentials.display();
                 return Err(unusable(format!(
-                    "{file} is accessible to all users; run chmod o= {file}"
+                    "{file} is accessible to all users; run chmod o= {file}, and make sure that it belongs to the user \
+                     that reads it (`holdfast` for the packaged controller)"
                 )));
             }
             let http = http::client(&access.url, access.ca.as_deref()).map_err(unusable)?;

@@ -152,7 +152,7 @@ async fn open_in_store(mut recovery: Recovery, source: &SourceRef) -> Result<Sto
     }
     if has_snapshots {
         return Err(
-            invalid(format!("{source} is not a log source; specify a snapshot ID"))
+            invalid(format!("{source} has snapshots, and `recover` takes a source name only for logs; specify the ID of a snapshot"))
                 .with_hint("holdfastctl recover --from STORE --kit FILE --list"),
         );
     }

@@ -34,6 +34,13 @@ pub(super) fn explain(text: &str, error: &serde_norway::Error) -> Fault {
         return needs_quotes(text, line);
     }
     let why = error.to_string();
+    // The parser names a Rust type, which means nothing to the user.
+    if let Some((before, after)) = why.split_once("expected struct ") {
+        let position = after.find(' ').map_or("", |at| &after[at..]);
+        return invalid(format!("{before}expected a mapping of settings{position}")).with_hint(
+            "write the settings as `key: value` lines; a command source's command line belongs in agent.toml",
+        );
+    }
     match nearest_in(&why) {
         Some(known) => invalid(&why).with_hint(format!("did you mean `{known}`?")),
         None => invalid(why),
