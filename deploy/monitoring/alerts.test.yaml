@@ -86,3 +86,44 @@ tests:
             exp_annotations:
               summary: "The replication slot of db1/main retains over 4 GiB of WAL"
               description: "It may fill the server's disk. See: holdfastctl check db1/main"
+  # One backup runs for three hours and another for one. One source is tested after a day, and another never.
+  - interval: 5m
+    input_series:
+      - {series: 'holdfast_source_backup_running_seconds{source="db1/main"}', values: '0+300x36 0x12'}
+      - {series: 'holdfast_source_backup_running_seconds{source="web1/data"}', values: '0+300x12 0x36'}
+      - {series: 'holdfast_source_tested{source="db1/main"}', values: '0x600'}
+      - {series: 'holdfast_source_tested{source="web1/data"}', values: '0x288 1x312'}
+    alert_rule_test:
+      - {eval_time: 2h, alertname: HoldfastBackupTooLong}
+      - eval_time: 150m
+        alertname: HoldfastBackupTooLong
+        exp_alerts:
+          - exp_labels: {severity: warning, source: db1/main}
+            exp_annotations:
+              summary: "The backup of db1/main has been running for over two hours"
+              description: "See its progress with: holdfastctl get jobs"
+      - {eval_time: 200m, alertname: HoldfastBackupTooLong}
+      - {eval_time: 47h, alertname: HoldfastSourceUntested}
+      - eval_time: 49h
+        alertname: HoldfastSourceUntested
+        exp_alerts:
+          - exp_labels: {severity: warning, source: db1/main}
+            exp_annotations:
+              summary: "db1/main has not passed a test restore"
+              description: "See the reason with: holdfastctl status -o wide"
+  # A secondary store falls below 10% after an hour, and the primary store after two.
+  - interval: 5m
+    input_series:
+      - {series: 'holdfast_store_free_bytes{store="/store"}', values: '50x24 9x12'}
+      - {series: 'holdfast_store_size_bytes{store="/store"}', values: '100x37'}
+      - {series: 'holdfast_copy_free_bytes{store="nas"}', values: '50x12 9x24'}
+      - {series: 'holdfast_copy_size_bytes{store="nas"}', values: '100x37'}
+    alert_rule_test:
+      - {eval_time: 70m, alertname: HoldfastStoreLowOnSpace}
+      - eval_time: 3h
+        alertname: HoldfastStoreLowOnSpace
+        exp_alerts:
+          - exp_labels: {severity: warning, store: /store}
+            exp_annotations: {summary: "Store /store has less than 10% free space", description: "Add storage or shorten retention."}
+          - exp_labels: {severity: warning, store: nas}
+            exp_annotations: {summary: "Store nas has less than 10% free space", description: "Add storage or shorten retention."}

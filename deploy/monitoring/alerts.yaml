@@ -51,3 +51,24 @@ groups:
         annotations:
           summary: "Controller {{ $labels.member }} is unreachable or lacks data"
           description: "The cluster tolerates one failure fewer. See: holdfastctl cluster members"
+      - alert: HoldfastBackupTooLong
+        expr: holdfast_source_backup_running_seconds > 2 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup of {{ $labels.source }} has been running for over two hours"
+          description: "See its progress with: holdfastctl get jobs"
+      - alert: HoldfastSourceUntested
+        expr: holdfast_source_tested == 0
+        for: 2d
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.source }} has not passed a test restore"
+          description: "See the reason with: holdfastctl status -o wide"
+      - alert: HoldfastStoreLowOnSpace
+        expr: holdfast_store_free_bytes / holdfast_store_size_bytes < 0.1 or holdfast_copy_free_bytes / holdfast_copy_size_bytes < 0.1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Store {{ $labels.store }} has less than 10% free space"
+          description: "Add storage or shorten retention."
