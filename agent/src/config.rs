@@ -46,8 +46,10 @@ pub struct Config {
     /// Whether what restores bring from other agents' sources may give rights here: set-user-id programs, devices, capabilities.
     #[serde(default)]
     pub restore_foreign_privileges: bool,
-    /// Where test restores of PostgreSQL clusters are made, and removed; nowhere unless named.
+    /// The directory for test restores. If `test_restores` is set, [`Config::load`] supplies a default.
     pub scratch: Option<PathBuf>,
+    /// Who starts test restores.
+    pub test_restores: Option<TestRestores>,
     /// Remote Git repositories that may be backed up, by name.
     #[serde(default)]
     pub git: BTreeMap<Name, crate::git::RemoteConfig>,
@@ -89,6 +91,23 @@ pub struct Config {
     /// The engine.
     #[serde(default)]
     pub pipeline: Pipeline,
+}
+
+/// Who starts the test restores of this host's sources.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TestRestores {
+    /// Also the controller, after a source's first backup and then weekly.
+    Automatic,
+    /// Only commands and policies.
+    OnRequest,
+}
+
+/// The scratch directory of an agent that names none. It is beside the state directory, which database users cannot enter.
+pub(crate) fn default_scratch(state_dir: &Path) -> PathBuf {
+    let mut name = state_dir.file_name().unwrap_or_default().to_owned();
+    name.push("-scratch");
+    state_dir.with_file_name(name)
 }
 
 /// Settings of the engine.
@@ -134,7 +153,10 @@ impl Config {
     /// # Errors
     /// `Invalid` with file, line and what is wrong.
     pub fn load(path: &Path) -> Result<Self> {
-        let config: Self = settings::load(path)?;
+        let mut config: Self = settings::load(path)?;
+        if config.test_restores.is_some() && config.scratch.is_none() {
+            config.scratch = Some(default_scratch(&config.state_dir));
+        }
         config
             .check()
             .map_err(|why| AgentError::Invalid(format!("{}: {why}", path.display())))?;
@@ -272,6 +294,24 @@ mod tests {
     fn nothing_is_allowed_by_default() {
         let config = load("state_dir = '/var/lib/x'").unwrap();
         assert!(config.allow.is_empty() && config.restore_targets.is_empty());
+    }
+
+    #[test]
+    fn scratch_has_a_default_only_with_test_restores() {
+        let scratch = |lines: &str| {
+            load(&format!("state_dir = '/var/lib/x/'\n{lines}"))
+                .unwrap()
+                .scratch
+        };
+        assert_eq!(scratch(""), None);
+        assert_eq!(
+            scratch("test_restores = 'automatic'"),
+            Some("/var/lib/x-scratch".into())
+        );
+        assert_eq!(
+            scratch("test_restores = 'on-request'\nscratch = '/s'"),
+            Some("/s".into())
+        );
     }
 
     #[test]

@@ -3,7 +3,7 @@
 mod reload;
 
 use crate::{
-    config::Config,
+    config::{Config, TestRestores},
     error::{AgentError, Result},
     jobs::{Jobs, OUTBOX_LEN},
     on_change,
@@ -198,6 +198,7 @@ fn hello(state: &State, config: &Config, boot_id: u64) -> AgentHello {
         boot_id,
         jobs: Vec::new(),
         hooks: config.hooks.keys().cloned().collect(),
+        has_automatic_tests: config.test_restores == Some(TestRestores::Automatic),
     }
 }
 

@@ -7,7 +7,7 @@ use crate::{
 use holdfast_core::ErrorKind;
 use holdfast_net::{
     Fault,
-    client::{ConnectOptions, connect_join},
+    client::{ConnectOptions, are_loopback, connect_join},
     durable,
     keys::{SealingKey, TlsKey},
     pem,
@@ -112,7 +112,8 @@ async fn ask(token: &JoinToken, request: JoinRequest) -> Result<(JoinResponse, C
             token.cluster,
             &ConnectOptions::default(),
         )
-        .await?;
+        .await
+        .map_err(|error| explain_loopback(error.into(), token))?;
         let answer = AgentServiceClient::new(connection).join(request.clone()).await;
         let fault = match answer.map_err(Fault::from) {
             Ok(answer) => return Ok((answer.into_inner(), root)),
@@ -132,6 +133,18 @@ async fn ask(token: &JoinToken, request: JoinRequest) -> Result<(JoinResponse, C
             return Err(fault.into());
         }
     }
+}
+
+/// A token of a controller that listens on loopback is useless on any other host.
+fn explain_loopback(mut fault: Fault, token: &JoinToken) -> Fault {
+    if fault.kind == ErrorKind::Unavailable && are_loopback(&token.addresses) {
+        let before = fault.hint.map(|hint| format!("{hint}. ")).unwrap_or_default();
+        fault.hint = Some(format!(
+            "{before}The token has only a loopback address. If the controller is on another host, set `listen` in its \
+             controller.toml, restart it, run `holdfastctl address add HOST:PORT`, and create a new token"
+        ));
+    }
+    fault
 }
 
 /// Deletes the file of a token that was used, and says what became of it. With what controllers keep until the token's time is over,
@@ -161,9 +174,14 @@ fn write_config(request: &Join) -> Result<bool> {
          # Directories that may be backed up.\n\
          allow = [{}]\n\
          # Directories that restores may write to.\n\
-         restore_targets = []\n",
+         restore_targets = []\n\
+         # Test each source after its first backup and then weekly; \"on-request\" turns this off.\n\
+         test_restores = \"automatic\"\n\
+         # Test restores use this directory unless you set another.\n\
+         # scratch = {}\n",
         quoted(&request.state_dir),
-        allow.join(", ")
+        allow.join(", "),
+        quoted(&crate::config::default_scratch(&request.state_dir))
     );
     if let Some(parent) = request
         .config

@@ -16,6 +16,7 @@ mod isolation;
 mod made_elsewhere;
 mod queries;
 mod scratch;
+mod strain;
 mod trial;
 mod verdict;
 
@@ -27,21 +28,35 @@ use crate::{
     restore_job::{self, aim},
     sources,
 };
-use holdfast_core::{SnapshotId, SourceRef};
+use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef};
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{JobResult, TestRestoreWork};
 use holdfast_restore::postgres::{Backup, scratch_settings as settings};
 use trial::Trial;
 
-/// Carries a test restore out. One at a time on an agent.
+/// Carries a test restore out. One at a time on an agent. An automatic test that would strain the host ends as cancelled.
 ///
 /// # Errors
 /// When nothing can be said of the snapshot: it was not tried to the end for a reason of this machine, or somebody stopped it.
 pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWork) -> Result<JobResult> {
-    let TestRestoreWork { snapshot, recovery } = work;
+    match run_test(context, source, work).await {
+        Err(error) if work.is_automatic && error.kind() == ErrorKind::NoSpace => Ok(JobResult {
+            state: "cancelled".into(),
+            ..crate::jobs::failed(&error)
+        }),
+        result => result,
+    }
+}
+
+async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWork) -> Result<JobResult> {
+    let TestRestoreWork {
+        snapshot,
+        recovery,
+        is_automatic,
+    } = work;
     let Some(root) = context.config.scratch.clone() else {
         return Err(AgentError::NotAllowed(
-            "this agent has no directory for test restores; add this line to agent.toml, before its first section, and restart \
+            "this agent has no directory for test restores; add this line to agent.toml, before its first section, and reload \
              the agent:\nscratch = \"/var/lib/holdfast-scratch\""
                 .into(),
         ));
@@ -62,14 +77,18 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWor
             "the snapshot belongs to another source".into(),
         ));
     }
+    if *is_automatic {
+        strain::check_memory(&opened.snapshot)?;
+    }
     let backup = Backup::find(&opened.snapshot).await.map_err(restore_job::lift)?;
     let options = sources::replay_options(&opened.snapshot).await?;
     let restorer = sources::replaying_restorer(context, &opened, None, options).await?;
-    let scratch = blocking({
+    let mut scratch = blocking({
         let (root, job) = (root.clone(), context.job);
         move || Scratch::make(&root, job)
     })
     .await?;
+    scratch.is_automatic = *is_automatic;
     let outcome = match (restorer, &backup) {
         (Some(restorer), _) => by_kind::run(context, restorer, &opened.snapshot, &scratch).await,
         (None, Some(backup)) => {

@@ -1,5 +1,6 @@
 //! The duties of the leader.
 
+mod automatic_tests;
 mod base_backups;
 mod collect;
 mod group_retention;
@@ -13,6 +14,7 @@ mod tell;
 mod test_restores;
 mod tick;
 
+pub use automatic_tests::AutomaticTests;
 pub use base_backups::BaseBackups;
 pub use collect::Collect;
 pub use group_retention::GroupExpiry;

@@ -19,6 +19,10 @@ pub trait Fleet: Send + Sync {
     fn hooks(&self) -> Vec<(Name, String)> {
         Vec::new()
     }
+    /// Whether an agent is connected and asks for automatic test restores.
+    fn has_automatic_tests(&self, _agent: &Name) -> bool {
+        false
+    }
     /// When it was last heard of; 0 = not since this controller started.
     fn last_seen(&self, agent: &Name) -> UnixMillis;
     /// How many are connected.

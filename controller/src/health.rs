@@ -9,6 +9,7 @@ mod groups;
 mod hooks;
 mod keys;
 mod members;
+pub(crate) mod proof;
 pub(crate) mod protection;
 mod recoverable;
 mod recovery;
@@ -25,7 +26,10 @@ pub use protection::Protection;
 pub use span_cache::SpanCache;
 
 use crate::{
-    catalog::{CatalogView, Queries as _, model::JobState},
+    catalog::{
+        CatalogView, Queries as _,
+        model::{Job, JobState},
+    },
     certificate::Certificates,
     cluster::LocalMember,
     drills::standings,
@@ -41,6 +45,7 @@ use crate::{
     tail_spans::TailSpans,
 };
 use holdfast_core::{SourceRef, UnixMillis, limits};
+use holdfast_notify::Severity;
 use holdfast_proto::v1;
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -73,12 +78,22 @@ impl Concern {
         Self {
             key: key.into(),
             subject: subject.into(),
-            text: holdfast_core::escape(&text.into()),
+            text: holdfast_core::escape(&one_line(&text.into())),
             remedy: String::new(),
             since: 0,
             source: None,
             is_broken: false,
             is_quiet: false,
+        }
+    }
+
+    /// How urgent it is.
+    #[must_use]
+    pub fn severity(&self) -> Severity {
+        match (self.is_broken, self.is_quiet) {
+            (true, _) => Severity::Critical,
+            (false, false) => Severity::Warning,
+            (false, true) => Severity::Info,
         }
     }
 
@@ -91,6 +106,12 @@ impl Concern {
         self.remedy = remedy.into();
         self
     }
+}
+
+/// Joins the lines of an error message, such as the output of a program.
+fn one_line(text: &str) -> String {
+    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
+    lines.collect::<Vec<_>>().join(" ")
 }
 
 impl fmt::Display for Concern {
@@ -151,6 +172,8 @@ pub struct SourceHealth {
 pub struct Report {
     /// The verdict on each source.
     pub sources: BTreeMap<SourceRef, SourceHealth>,
+    /// The evidence from test restores and copies, for each source that has backups and is not retired.
+    pub(crate) proofs: BTreeMap<SourceRef, proof::Proof>,
     /// The stores.
     pub stores: Vec<v1::StoreStatus>,
     /// The stores that hold copies.
@@ -264,6 +287,7 @@ impl Health {
         self.cluster(&view, now, &mut report)?;
         let storage = self.copies(&view, now, &mut report).await?;
         self.sources(&view, scope, &policies, &storage, now, &mut report)?;
+        self.proofs(&view, &policies, &storage, now, &mut report)?;
         if !scope.is_limited() {
             report.concerns.extend(groups::concerns(&view, &policies, now)?);
         }
@@ -296,6 +320,9 @@ impl Health {
         if scope.is_limited() {
             report.limit_to(scope)?;
         }
+        for source in report.sources.values_mut() {
+            source.reason = one_line(&source.reason);
+        }
         report
             .concerns
             .sort_by_key(|concern| (!concern.is_broken, concern.source.is_none()));
@@ -322,20 +349,44 @@ fn count_agents(view: &CatalogView, scope: &Scope, counts: &mut Counts) -> Resul
 /// Jobs of the last day that failed.
 fn failed_jobs(view: &CatalogView, scope: &Scope, now: UnixMillis) -> Result<u64> {
     let mut count = 0;
+    for_jobs_of_last_day(view, now, |job| {
+        if matches!(job.state, JobState::Failed | JobState::Interrupted) {
+            count += u64::from(scope.has_source(&job.source)?);
+        }
+        Ok(())
+    })?;
+    Ok(count)
+}
+
+/// Visits the jobs that were created within the last day, the newest first.
+fn for_jobs_of_last_day(
+    view: &CatalogView,
+    now: UnixMillis,
+    mut visit: impl FnMut(Job) -> Result<()>,
+) -> Result<()> {
     let mut after = None;
     loop {
         let page = view.jobs(after.as_deref(), limits::LIST_PAGE)?;
-        let recent = page.items.iter().take_while(|job| job.created_at + DAY_MS > now);
-        let failed = recent
-            .clone()
-            .filter(|job| matches!(job.state, JobState::Failed | JobState::Interrupted));
-        for job in failed {
-            count += u64::from(scope.has_source(&job.source)?);
+        for job in page.items {
+            if job.created_at + DAY_MS <= now {
+                return Ok(());
+            }
+            visit(job)?;
         }
-        let all_recent = recent.count() == page.items.len();
-        after = page.next.filter(|_| all_recent);
+        after = page.next;
         if after.is_none() {
-            return Ok(count);
+            return Ok(());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_of_several_lines_is_shown_as_one() {
+        let concern = Concern::new("key", "", "pg_dump failed:\r\n  no such role\n\n");
+        assert_eq!(concern.text, "pg_dump failed: no such role");
     }
 }

@@ -14,8 +14,8 @@ use crate::{
     data::{Data, DataParts, Streams},
     drills::Drills,
     duties::{
-        BaseBackups, Channels, Collect, GroupExpiry, Groups, Retention, RootScrub, Schedules, Scrub,
-        StreamRetention, Tell, TestRestores, Tick, log_clock_steps,
+        AutomaticTests, BaseBackups, Channels, Collect, GroupExpiry, Groups, Retention, RootScrub, Schedules,
+        Scrub, StreamRetention, Tell, TestRestores, Tick, log_clock_steps,
     },
     duty::{Board, Duty, carry_out},
     error::{Error, Result},
@@ -223,6 +223,7 @@ async fn assemble(
         Box::new(scrub),
         Box::new(RootScrub::new(Arc::clone(&store))),
         Box::new(TestRestores::new(hub.clone())),
+        Box::new(AutomaticTests::new(hub.clone())),
         Box::new(PlanChecks::new(hub.clone(), Arc::clone(&channels)).with_tails(TailSpans::of(member))),
         Box::new(Drills::default()),
         Box::new(Tell::new(health.clone(), Arc::clone(&channels), reports)),

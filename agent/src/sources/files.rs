@@ -24,7 +24,11 @@ pub(super) struct Files(pub FilesSpec);
 impl SourceKind for Files {
     async fn prepare(&self, context: &JobContext, _: &SourceRef) -> Result<Box<dyn Capture>> {
         let (spec, allow) = (self.0.clone(), context.config.allow.clone());
-        let own = [context.state.dir().to_owned()];
+        // A directory that the administrator chose as `scratch` may hold other data, so only the default is left out.
+        let own = [
+            context.state.dir().to_owned(),
+            crate::config::default_scratch(context.state.dir()),
+        ];
         let selection = blocking(move || Selection::open(&spec, &allow, &own)).await?;
         Ok(Box::new(FilesCapture(Arc::new(selection))))
     }

@@ -1,16 +1,14 @@
 //! A test restore of files: all of a snapshot is written into the scratch directory, read back and compared.
 
-use super::{findings::Findings, scratch::Scratch, verdict};
+use super::{findings::Findings, scratch::Scratch, strain, verdict};
 use crate::{
     error::{AgentError, Result},
     jobs::JobContext,
     restore_job::{self, counts, gaps, lift},
 };
-use holdfast_core::{ErrorKind, count_of};
+use holdfast_core::count_of;
 use holdfast_fs::open_below;
-use holdfast_net::Fault;
 use holdfast_proto::v1::{JobResult, TestReport};
-use holdfast_repo::EntryKind;
 use holdfast_restore::{
     AllowedTargets, Owners, Problems, Progress, RestoreOptions, Snapshot, join_path, read_back, restore,
     shown,
@@ -30,6 +28,8 @@ const PRIVATE: &str = "files";
 const TARGET: &str = "root";
 /// Room that stays free: the host has other work than this test.
 const SPARE_BYTES: u64 = 256 << 20;
+/// Space that the last block of a file may waste.
+const BLOCK_BYTES: u64 = 4096;
 
 /// Restores and compares; the caller removes what is left.
 ///
@@ -115,31 +115,8 @@ pub(super) fn millis_since(began: Instant) -> u64 {
 }
 
 pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> {
-    let about = fs::statvfs(scratch.way()).map_err(AgentError::io("inspect", scratch.path()))?;
-    let needs = snapshot
-        .root()
-        .sealed
-        .trees
-        .iter()
-        .map(|tree| match tree.entry.kind {
-            EntryKind::Dir { files, bytes, .. } => {
-                bytes.saturating_add(files.saturating_mul(about.f_frsize.min(4096)))
-            }
-            _ => tree.entry.size(),
-        });
-    let need = needs.fold(SPARE_BYTES, u64::saturating_add);
-    let free = about.f_bavail.saturating_mul(about.f_frsize);
-    if need <= free {
-        return Ok(());
-    }
-    let text = format!(
-        "the test restore needs up to {} MiB in {}, but only {} MiB are free; nothing was written. Free space \
-         there, set `scratch` in agent.toml to another directory, or choose another agent with --agent",
-        need.div_ceil(1 << 20),
-        scratch.path().parent().unwrap_or(scratch.path()).display(),
-        free >> 20
-    );
-    Err(AgentError::Remote(Fault::new(ErrorKind::NoSpace, text)))
+    let need = strain::restored_bytes(snapshot, BLOCK_BYTES).saturating_add(SPARE_BYTES);
+    strain::check_space(need, scratch)
 }
 
 /// Takes from the restored files in a scratch directory what keeps them from being removed: the flags immutable and append-only, and

@@ -44,6 +44,8 @@ pub struct Scratch {
     held: Held,
     /// Locked: closed by the end of this process, however it ends.
     mark: File,
+    /// Nobody requested the test, so it may use only a part of the free space.
+    pub(super) is_automatic: bool,
 }
 
 impl Scratch {
@@ -81,7 +83,12 @@ impl Scratch {
         for dir in [&held.dir, &held.above] {
             rustix::fs::fsync(dir).map_err(AgentError::io("sync", &path))?;
         }
-        Ok(Self { path, held, mark })
+        Ok(Self {
+            path,
+            held,
+            mark,
+            is_automatic: false,
+        })
     }
 
     /// Its path, for a server that works there.

@@ -173,7 +173,7 @@ impl Trial<'_> {
             looked.way.as_ref().map_or(0, |way| way.bytes),
             u64::from(self.backup.manifest.wal_segment_size.bytes()),
         );
-        self.check_space(need)?;
+        super::strain::check_space(need, self.scratch)?;
         tracing::debug!(target: "holdfast::phase", phase = "test-restore");
         self.place(&request, false).await
     }
@@ -191,27 +191,6 @@ impl Trial<'_> {
             }
         };
         placed.map_err(Failure::of)
-    }
-
-    fn check_space(&self, need: u64) -> Result<()> {
-        let about = rustix::fs::statvfs(self.scratch.way())
-            .map_err(AgentError::io("inspect", self.scratch.path()))?;
-        let free = about.f_bavail.saturating_mul(about.f_frsize);
-        if need <= free {
-            return Ok(());
-        }
-        let root = self.scratch.path().parent().unwrap_or(self.scratch.path());
-        Err(AgentError::Remote(Fault::new(
-            ErrorKind::NoSpace,
-            format!(
-                "the test restore needs up to {} MiB in {}, but only {} MiB are free; nothing was written. Free \
-                 space there, set `scratch` in agent.toml to another directory, or choose another agent with \
-                 --agent",
-                need.div_ceil(1 << 20),
-                root.display(),
-                free >> 20
-            ),
-        )))
     }
 
     async fn start_and_look(

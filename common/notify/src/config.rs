@@ -1,6 +1,6 @@
 //! `[notify.NAME]` of `controller.toml`: where messages go.
 
-use crate::{error::SendError, http::is_this_machine, secret::Secret, webhook};
+use crate::{Severity, error::SendError, http::is_this_machine, secret::Secret, webhook};
 use lettre::message::Mailbox;
 use reqwest::Url;
 use serde::{Deserialize, Deserializer};
@@ -20,6 +20,7 @@ pub struct ChannelConfig {
     webhook: Option<Webhook>,
     ping: Option<Address>,
     program: Option<Command>,
+    min_severity: Option<Severity>,
 }
 
 /// What a section says.
@@ -134,6 +135,9 @@ impl ChannelConfig {
         match self.channel()? {
             Channel::Email(email) => email.check(),
             Channel::Webhook(webhook) => webhook.check(),
+            Channel::Ping(_) if self.min_severity.is_some() => {
+                Err("min_severity does not apply to a ping channel, which reports only critical alerts; remove it".into())
+            }
             Channel::Ping(address) => address.check("ping", |url| webhook::address(url).map(drop)),
             Channel::Program(command) => match command.first() {
                 Some(program) if Path::new(program).is_absolute() => Ok(()),
@@ -141,6 +145,12 @@ impl ChannelConfig {
                 None => Err("program is empty; use [\"/path/to/program\", \"argument\"]".into()),
             },
         }
+    }
+
+    /// Whether the channel receives alerts of this severity.
+    #[must_use]
+    pub fn accepts(&self, severity: Severity) -> bool {
+        severity >= self.min_severity.unwrap_or_default()
     }
 
     /// Whether it is an address that expects to be called each day ([`ping`](crate::ping)).
@@ -155,6 +165,7 @@ impl ChannelConfig {
             webhook,
             ping,
             program,
+            min_severity: _,
         } = self;
         let all = [
             email.as_ref().map(Channel::Email),

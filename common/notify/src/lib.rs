@@ -20,6 +20,7 @@ mod message;
 mod ping;
 mod program;
 mod secret;
+mod severity;
 #[cfg(test)]
 mod tests;
 mod webhook;
@@ -28,6 +29,7 @@ mod wording;
 pub use config::ChannelConfig;
 pub use error::{Retry, SendError};
 pub use message::{Message, Problem};
+pub use severity::Severity;
 
 use config::Channel;
 use std::{future::Future, time::Duration};

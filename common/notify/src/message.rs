@@ -1,5 +1,6 @@
 //! What there is to say, as its caller knows it and as programs get it.
 
+use crate::Severity;
 use aws_lc_rs::digest;
 use serde::Serialize;
 
@@ -34,12 +35,17 @@ pub struct Problem {
     pub remedy: String,
     /// Since when, in Unix milliseconds; 0 if unknown.
     pub since: u64,
+    /// Absent from resolutions and from the notices of recovery plans.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub severity: Option<Severity>,
 }
 
 /// A message as programs get it, in JSON: its fields, with a subject line for people.
 #[derive(Serialize)]
 struct Document<'m> {
     subject: &'m str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    severity: Option<Severity>,
     cluster: &'m str,
     new: &'m [Problem],
     solved: &'m [Problem],
@@ -51,6 +57,11 @@ struct Document<'m> {
 }
 
 impl Message {
+    /// The highest severity of the new alerts.
+    pub(crate) fn severity(&self) -> Option<Severity> {
+        self.new.iter().filter_map(|problem| problem.severity).max()
+    }
+
     /// The JSON document for programs.
     pub(crate) fn document(&self, subject: &str) -> Vec<u8> {
         let Self {
@@ -64,6 +75,7 @@ impl Message {
         let shown = |all: &[Problem]| all.len().min(PROBLEMS_MAX);
         let document = Document {
             subject,
+            severity: self.severity(),
             cluster,
             new: &new[..shown(new)],
             solved: &solved[..shown(solved)],

@@ -28,6 +28,7 @@ fn problem(subject: &str, text: &str) -> Problem {
         text: text.into(),
         remedy: "free some space".into(),
         since: 1_790_000_000_000,
+        severity: None,
     }
 }
 
@@ -46,6 +47,7 @@ fn hostile() -> Message {
         text: HOSTILE.into(),
         remedy: HOSTILE.into(),
         since: u64::MAX - 1,
+        severity: None,
     };
     Message {
         cluster: "prod".into(),
@@ -65,6 +67,7 @@ fn endless() -> Message {
             text: format!("{number} {}", "ö*_<&\"🙂@`( ".repeat(100)),
             remedy: "\\|".repeat(500),
             since: 1,
+            severity: None,
         };
         (0..500).map(one).collect::<Vec<_>>()
     };

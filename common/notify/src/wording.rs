@@ -181,7 +181,14 @@ pub(crate) fn subject(message: &Message) -> String {
         cost: |_| 1,
         names: 1,
     };
-    room.cut(&format!("[{cluster}] {}", gist(message)))
+    let severity = message
+        .severity()
+        .map(|severity| format!("{}: ", severity.as_str()));
+    room.cut(&format!(
+        "[{cluster}] {}{}",
+        severity.unwrap_or_default(),
+        gist(message)
+    ))
 }
 
 fn gist(message: &Message) -> String {

@@ -227,12 +227,14 @@ impl Agents {
         }
         let hooks = hello.hooks.iter().take(HOOKS_MAX);
         let hooks = hooks.map(|name| name.chars().take(TEXT_MAX).collect()).collect();
+        let has_automatic_tests = hello.has_automatic_tests;
         self.learn(&identity, hello)
             .await
             .map_err(|error| to_status(&error))?;
         let agent = &identity.name;
         let registration = self.hub.register(agent, boot_id, messages.clone());
         self.hub.set_hooks(agent, hooks);
+        self.hub.set_automatic_tests(agent, has_automatic_tests);
         tracing::info!(%agent, "connected");
         self.welcome(&messages)?;
         // Before any job is offered, so that an agent that missed a rotation starts with the new key.
@@ -276,6 +278,7 @@ impl Agents {
             boot_id: _,
             jobs: _,
             hooks: _,
+            has_automatic_tests: _,
         } = hello;
         let version: String = version.chars().take(TEXT_MAX).collect();
         let allow: Vec<String> = allow

@@ -17,9 +17,6 @@ use holdfast_postgres::Generation;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 
-/// Days after which it is said when stores will be full.
-const ROOM_DAYS_MIN: usize = 7;
-
 /// Where a pack's record is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackPlace {
@@ -272,19 +269,10 @@ pub trait Queries: Read + Sized {
         self.all(&[keys::TOLD])
     }
 
-    /// In how many milliseconds that many free bytes will be used up, if the stores fill as in the last weeks; none when they do not, or
-    /// when that is not known yet.
+    /// In how many milliseconds the primary store's recent growth uses up `free` bytes; see [`Room::time_to_fill`].
     fn room(&self, free: u64, now: UnixMillis) -> Result<Option<u64>> {
         let room: Room = self.record(&[keys::ROOM])?.unwrap_or_default();
-        let Some((first_at, first_free)) = room.days.first().copied() else {
-            return Ok(None);
-        };
-        let (passed, used) = (now.saturating_sub(first_at), first_free.saturating_sub(free));
-        if room.days.len() < ROOM_DAYS_MIN || used == 0 {
-            return Ok(None);
-        }
-        let left = u128::from(free) * u128::from(passed) / u128::from(used);
-        Ok(Some(u64::try_from(left).unwrap_or(u64::MAX)))
+        Ok(room.time_to_fill(free, now))
     }
 
     /// Unresolved problems with the backups of a source.

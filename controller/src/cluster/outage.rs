@@ -2,7 +2,7 @@
 
 use super::{listener::outage, member::LocalMember};
 use crate::catalog::Queries as _;
-use holdfast_notify::{Message, Problem};
+use holdfast_notify::{Message, Problem, Severity};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -49,7 +49,8 @@ pub(super) async fn notify(member: Arc<LocalMember>) {
                 report: None,
                 is_test: false,
             };
-            let problem = |text, remedy, since| Problem {
+            let problem = |text, remedy, since, severity| Problem {
+                severity,
                 subject: format!("controller {}", member.name),
                 text,
                 remedy,
@@ -66,12 +67,16 @@ pub(super) async fn notify(member: Arc<LocalMember>) {
                     "the cluster has a leader again".into(),
                     String::new(),
                     *since,
+                    None,
                 )),
                 None if is_first && now - served_at >= OUTAGE_MS => {
                     let fault = outage(&member);
-                    message
-                        .new
-                        .push(problem(fault.message, fault.hint.unwrap_or_default(), served_at));
+                    message.new.push(problem(
+                        fault.message,
+                        fault.hint.unwrap_or_default(),
+                        served_at,
+                        Some(Severity::Critical),
+                    ));
                 }
                 _ => continue,
             }

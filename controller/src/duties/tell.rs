@@ -125,7 +125,13 @@ impl Duty for Tell {
         let concerns: Vec<Concern> = report
             .concerns
             .iter()
-            .filter(|concern| !concern.is_quiet)
+            .filter(|concern| {
+                !concern.is_quiet
+                    || self
+                        .channels
+                        .values()
+                        .any(|channel| channel.accepts(concern.severity()))
+            })
             .cloned()
             .collect();
         let (lasting, over) = self.settle(&concerns, &known, now);
@@ -170,6 +176,7 @@ impl Duty for Tell {
             let new: Vec<&Concern> = lasting
                 .iter()
                 .filter(is_for)
+                .filter(|concern| channel.config.accepts(concern.severity()))
                 .filter(|concern| !knows(told.get(&concern.key)))
                 .copied()
                 .collect();
@@ -197,7 +204,8 @@ impl Duty for Tell {
             };
             if has_report {
                 // A report covers all problems, including those whose alerts go to other channels.
-                message.open = message.open.max((concerns.len() - new.len()) as u64);
+                let problems = concerns.iter().filter(|concern| !concern.is_quiet).count();
+                message.open = message.open.max(problems.saturating_sub(new.len()) as u64);
             }
             let solved: Vec<String> = solved.iter().map(|told| told.key.clone()).collect();
             if !channel.send(message, now).await {
@@ -297,6 +305,7 @@ fn problem(concern: &Concern) -> Problem {
         subject: concern.subject.clone(),
         text: concern.text.clone(),
         remedy: concern.remedy.clone(),
+        severity: Some(concern.severity()),
         since: concern.since,
     }
 }
@@ -306,6 +315,7 @@ fn solved_problem(told: &Told) -> Problem {
         subject: told.subject.clone(),
         text: format!("resolved: {}", told.text),
         remedy: String::new(),
+        severity: None,
         since: told.since,
     }
 }
@@ -358,6 +368,14 @@ pub(crate) fn report_text(report: &Report, now: UnixMillis) -> String {
             text.push_str(&format!(", full in {}", words(store.full_at - now)));
         }
         text.push_str(".\n");
+    }
+    for copy in report.copies.iter().filter(|copy| copy.total_bytes > 0) {
+        text.push_str(&format!(
+            "Store {}: {}, {} GiB free.\n",
+            copy.location,
+            copy.state,
+            copy.free_bytes >> 30
+        ));
     }
     for concern in report.concerns.iter().take(REPORTED_MAX) {
         text.push_str(&format!("- {concern}\n"));

@@ -72,12 +72,7 @@ impl Duty for TestRestores {
                     source: name.clone(),
                     snapshot: snapshot.id,
                     planned: due.planned,
-                    // Where no WAL is archived, the agent ends with the backup.
-                    recovery: source.postgres.is_some().then(|| RecoverySpec {
-                        target: "latest".into(),
-                        value: String::new(),
-                        timeline: "latest".into(),
-                    }),
+                    recovery: recovery(source),
                 };
                 match leading.propose(command).await {
                     Ok(_) => begun.push(name.to_string()),
@@ -98,8 +93,17 @@ impl Duty for TestRestores {
     }
 }
 
+/// A PostgreSQL test replays all archived WAL. If there is none, the agent stops at the end of the backup.
+pub(super) fn recovery(source: &Source) -> Option<RecoverySpec> {
+    source.postgres.is_some().then(|| RecoverySpec {
+        target: "latest".into(),
+        value: String::new(),
+        timeline: "latest".into(),
+    })
+}
+
 /// The snapshot that a restore would take.
-fn newest(view: &CatalogView, source: &Source) -> Result<Option<Snapshot>> {
+pub(super) fn newest(view: &CatalogView, source: &Source) -> Result<Option<Snapshot>> {
     let page = view.snapshots_of(&source.source, None, limits::LIST_PAGE)?;
     let counts = |snapshot: &Snapshot| {
         snapshot.state == SnapshotState::Visible && (!snapshot.partial || source.files.is_some())

@@ -145,11 +145,7 @@ impl Health {
                 "ok" => {
                     let room = view.room(store.free_bytes.saturating_sub(store.reserve_bytes), now)?;
                     store.full_at = room.map(|left| now.saturating_add(left)).unwrap_or_default();
-                    room.filter(|left| *left < ROOM_MIN_MS).map(|left| {
-                        let text = format!("it will be full in {} at the growth rate of recent weeks", words(left));
-                        Concern::new(format!("room {}", store.location), subject, text)
-                            .helps("add storage or shorten retention")
-                    })
+fills_up(&store.location, store.full_at, now)
                 }
                 "reserve" => Some(
                     Concern::new(
@@ -169,6 +165,19 @@ impl Health {
         }
         Ok(())
     }
+}
+
+/// Warns of a store that will soon be full. `full_at` is 0 without a forecast.
+pub(super) fn fills_up(location: &str, full_at: UnixMillis, now: UnixMillis) -> Option<Concern> {
+    let left = full_at.saturating_sub(now);
+    (full_at > 0 && left < ROOM_MIN_MS).then(|| {
+        let text = format!(
+            "it will be full in {} at the growth rate of recent weeks",
+            words(left)
+        );
+        Concern::new(format!("room {location}"), format!("store {location}"), text)
+            .helps("add storage or shorten retention")
+    })
 }
 
 /// Certificates of admins last a year; the newest that is known of is from the last renewal, or from when the cluster was founded.

@@ -67,6 +67,19 @@ impl Storage {
         })
     }
 
+    /// Whether the loss of the primary store's disk would destroy all current backups of a source.
+    pub fn is_on_one_disk(&self, view: &CatalogView, source: &Source) -> Result<bool> {
+        if self.members.iter().filter(|member| !member.is_witness).count() > 1 {
+            return Ok(false);
+        }
+        for store in &self.stores {
+            if rule::is_copy(view, &self.placement, store, source)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// `has_first_copy` says whether any of a site's working stores has data of the source.
     fn vault_copies(
         &self,
@@ -145,6 +158,9 @@ impl Health {
             concerns.extend(of_site(site, demand, &stores));
         }
         concerns.extend(stores.iter().flat_map(of_store));
+        for copy in stores.iter().map(|store| &store.status) {
+            concerns.extend(super::cluster::fills_up(&copy.location, copy.full_at, now));
+        }
         for degraded in view.degraded()? {
             let (site, source) = (&degraded.site, &degraded.source);
             if placement.vaults(site).contains(&degraded.vault) {

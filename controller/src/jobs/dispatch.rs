@@ -141,14 +141,18 @@ fn offer_of(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
         JobWork::Restore(spec) => job_offer::Work::Restore(wire_restore(spec)),
         JobWork::RestoreCluster(spec) => job_offer::Work::ClusterRestore(wire_cluster_restore(spec)),
         JobWork::RestoreSource(spec) => job_offer::Work::SourceRestore(wire_source_restore(spec)),
-        JobWork::TestRestore(spec)
+        JobWork::TestRestore(spec) => {
+            let mut work = wire_test_restore(spec);
+            work.is_automatic = job.is_automatic_test();
             if view
                 .source(&job.source)?
-                .is_some_and(|source| source.spec.is_some()) =>
-        {
-            job_offer::Work::SourceTestRestore(wire_test_restore(spec))
+                .is_some_and(|source| source.spec.is_some())
+            {
+                job_offer::Work::SourceTestRestore(work)
+            } else {
+                job_offer::Work::TestRestore(work)
+            }
         }
-        JobWork::TestRestore(spec) => job_offer::Work::TestRestore(wire_test_restore(spec)),
         JobWork::DrillRestore(spec) => job_offer::Work::DrillRestore(crate::wire::wire_drill_restore(spec)),
         JobWork::DrillCleanup(plan) => job_offer::Work::DrillCleanup(plan.to_string()),
         JobWork::Check => match view.source(&job.source)? {

@@ -32,6 +32,7 @@ struct Stream {
     queues: Option<QueueReport>,
     /// The names of its hook sections.
     hooks: Vec<String>,
+    has_automatic_tests: bool,
     /// Cancelled when a newer stream of the same agent takes its place.
     replaced: CancellationToken,
     messages: mpsc::Sender<ControllerMessage>,
@@ -110,6 +111,7 @@ impl Hub {
             boot_id,
             queues: None,
             hooks: Vec::new(),
+            has_automatic_tests: false,
             replaced: replaced.clone(),
             messages,
         };
@@ -153,6 +155,13 @@ impl Hub {
     pub fn set_hooks(&self, agent: &Name, hooks: Vec<String>) {
         if let Some(stream) = self.state.lock().streams.get_mut(agent) {
             stream.hooks = hooks;
+        }
+    }
+
+    /// Records whether a connected agent asks for automatic test restores.
+    pub fn set_automatic_tests(&self, agent: &Name, is_enabled: bool) {
+        if let Some(stream) = self.state.lock().streams.get_mut(agent) {
+            stream.has_automatic_tests = is_enabled;
         }
     }
 
@@ -261,6 +270,14 @@ impl Fleet for Hub {
         streams
             .flat_map(|(agent, stream)| stream.hooks.iter().map(|name| (agent.clone(), name.clone())))
             .collect()
+    }
+
+    fn has_automatic_tests(&self, agent: &Name) -> bool {
+        let state = self.state.lock();
+        state
+            .streams
+            .get(agent)
+            .is_some_and(|stream| stream.has_automatic_tests)
     }
 
     fn is_connected(&self, agent: &Name) -> bool {

@@ -35,6 +35,7 @@ pub(super) fn message(cluster: String, run: &Run, step: &NotifyStep, started_at:
         text: step.message.clone(),
         remedy,
         since: started_at,
+        severity: None,
     };
     Message {
         cluster,

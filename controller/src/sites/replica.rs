@@ -101,6 +101,8 @@ pub(super) struct State {
     pub cleanup_error: Option<String>,
     /// Its file system is that of the primary store.
     pub shares_disk: bool,
+    /// The last measured size and free space of its file system; none for a bucket.
+    pub space: Option<holdfast_store::Space>,
 }
 
 impl State {
@@ -331,6 +333,11 @@ impl Sites {
             let state = replica.state.lock();
             (state.needs_listing(now), state.sentinel)
         };
+        if store.directory().is_some()
+            && let Ok(space) = store.space().await
+        {
+            replica.state.lock().space = Some(space);
+        }
         let is_intact = match sentinel {
             Some(kind) => store.head(&kind.into()).await?.is_some(),
             None => store.space().await.is_ok(),

@@ -6,7 +6,10 @@ use super::{
     reconcile::PROBE_INTERVAL_MS,
     replica::Replica,
 };
-use crate::error::Result;
+use crate::{
+    catalog::{CatalogView, Queries as _},
+    error::Result,
+};
 use holdfast_core::{SnapshotId, UnixMillis, VaultId};
 use holdfast_policy::StoreDocument;
 use holdfast_proto::v1;
@@ -131,7 +134,20 @@ impl Sites {
                 _ if document.is_scrubbed() && record.scrubbed_day + 1 < now / DAY_MS => ("scrubbing", ""),
                 _ => ("ok", ""),
             };
+            let missing_bytes: u64 = missing.iter().map(|object| object.len).sum();
+            let space = state.space.filter(|_| state.away.is_none());
             let status = v1::CopyStatus {
+                free_bytes: space.map_or(0, |space| space.free),
+                total_bytes: space.map_or(0, |space| space.total),
+                full_at: match space {
+                    Some(space) => full_at(
+                        &self.catalog.view(),
+                        &vaults,
+                        space.free.saturating_sub(missing_bytes),
+                        now,
+                    )?,
+                    None => 0,
+                },
                 id: replica.id.as_bytes().to_vec().into(),
                 name: document.name.to_string(),
                 site: document.site.to_string(),
@@ -140,7 +156,7 @@ impl Sites {
                 state: word.into(),
                 error: error.into(),
                 missing_objects: missing.len() as u64,
-                missing_bytes: missing.iter().map(|object| object.len).sum(),
+                missing_bytes,
                 lag_ms: lags.values().copied().max().unwrap_or(0),
                 deletions_waiting: state.deletions_waiting,
                 locked_until: if record.locked_until > now {
@@ -171,6 +187,22 @@ impl Sites {
         }
         Ok(reports)
     }
+}
+
+/// When a store that receives these vaults will be full; 0 without a forecast. It is assumed to grow like the primary store,
+/// in proportion to its share of the data.
+fn full_at(view: &CatalogView, vaults: &BTreeSet<VaultId>, free: u64, now: UnixMillis) -> Result<UnixMillis> {
+    let (mut own, mut all) = (0, 0);
+    for vault in view.vaults()? {
+        let bytes = u128::from(view.vault_use(vault.id)?.bytes);
+        all += bytes;
+        own += if vaults.contains(&vault.id) { bytes } else { 0 };
+    }
+    let Some(scaled) = u128::from(free).saturating_mul(all).checked_div(own) else {
+        return Ok(0);
+    };
+    let left = view.room(u64::try_from(scaled).unwrap_or(u64::MAX), now)?;
+    Ok(left.and_then(|left| now.checked_add(left)).unwrap_or(0))
 }
 
 pub(super) fn describe_archived(count: usize) -> String {

@@ -2,25 +2,18 @@
 
 use super::{Placement, ReplicaReport};
 use crate::{
-    catalog::{
-        CatalogView, Queries as _, keys,
-        model::{Source, Verdict},
-        ranges::RangeQueries as _,
-    },
+    catalog::{CatalogView, Queries as _, keys, model::Source, ranges::RangeQueries as _},
     error::Result,
 };
 use holdfast_core::{UnixMillis, limits};
 use holdfast_proto::v1;
 use holdfast_store::ObjectKind;
 
-/// A test restore counts for so long.
-const TEST_AGE_MAX_MS: u64 = 90 * super::DAY_MS;
-
 /// The parts with what meets them, the cheapest step first.
 const PARTS: [(&str, &str); 5] = [
     (
         "0 errors",
-        "verify the data and test a restore: holdfastctl verify SOURCE --test-restore",
+        "verify the data and test a restore: holdfastctl verify SOURCE --test-restore --wait",
     ),
     (
         "3 copies",
@@ -66,10 +59,7 @@ pub(crate) fn judge(
             }
         }
         // A source without snapshots has no test restore.
-        let is_tested = source.is_journal_only()
-            || source.last_test.as_ref().is_some_and(|test| {
-                test.verdict == Verdict::Ok && now.saturating_sub(test.at) <= TEST_AGE_MAX_MS
-            });
+        let is_tested = source.is_journal_only() || source.is_tested(now);
         // The data on its host is the first.
         let count = 1 + usize::from(is_primary_sound) + copies.len();
         let shortfalls = [
@@ -108,7 +98,7 @@ pub(crate) fn judge(
 }
 
 /// Whether a store has a snapshot of the source, lags no more than tolerated, and does not fail together with the primary store.
-fn is_copy(
+pub(crate) fn is_copy(
     view: &CatalogView,
     placement: &Placement,
     store: &ReplicaReport,

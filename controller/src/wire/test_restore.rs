@@ -55,6 +55,7 @@ pub fn wire_test_restore(spec: &TestRestoreSpec) -> v1::TestRestoreWork {
     v1::TestRestoreWork {
         snapshot: snapshot.as_bytes().to_vec().into(),
         recovery: recovery.map(wire_recovery),
+        is_automatic: false,
     }
 }
 

@@ -38,6 +38,8 @@ pub struct Options {
     pub pipeline: Vec<(String, i64)>,
     /// The umask that every process is started with, such as `022`; that of the test otherwise.
     pub umask: Option<&'static str>,
+    /// Keep the automatic test restores that `join` configures. Most tests count jobs or move the clock, and do without.
+    pub automatic_tests: bool,
     /// The first controller's address; a free port on loopback otherwise.
     pub address: Option<String>,
     /// Directory of other programs than those under test, such as a release's.
@@ -383,6 +385,9 @@ impl Cluster {
         let mut table: toml::Table = fs::read_to_string(config).unwrap().parse().unwrap();
         let telemetry: toml::Table = self.telemetry_toml().parse().unwrap();
         table.extend(telemetry);
+        if !self.options.automatic_tests {
+            table.remove("test_restores");
+        }
         let target = self
             .dir
             .path()

@@ -63,6 +63,7 @@ mod postgres_standby;
 mod postgres_table;
 mod postgres_test_restore;
 mod postgres_versions;
+mod proof;
 mod recover_without_controller;
 mod recovery_plans;
 mod redis;

@@ -120,6 +120,7 @@ fn metrics_are_current() {
     let controller = scrape(
         controller,
         &[
+            "copy_free_bytes",
             "copy_up",
             "member_up",
             "source_overdue_seconds",

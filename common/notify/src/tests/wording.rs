@@ -2,7 +2,7 @@
 
 use super::{HOSTILE, endless, hostile, message, problem};
 use crate::{
-    Message, Problem,
+    Message, Problem, Severity,
     wording::{Letter, Room, subject},
 };
 
@@ -46,6 +46,18 @@ fn subjects_say_what_matters_first() {
     assert_eq!(subject(&report), "[holdfast] report: 2 problems remain");
     report.is_test = true;
     assert_eq!(subject(&report), "[holdfast] test message");
+}
+
+#[test]
+fn the_subject_names_the_highest_severity() {
+    let mut message = message();
+    message.new[0].severity = Some(Severity::Warning);
+    assert!(subject(&message).starts_with("[prod] warning: web1/uploads: "));
+    message.new.push(Problem {
+        severity: Some(Severity::Critical),
+        ..problem("a", "x")
+    });
+    assert_eq!(subject(&message), "[prod] critical: 2 problems");
 }
 
 #[test]

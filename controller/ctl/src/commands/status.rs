@@ -1,5 +1,7 @@
 //! `status`: the cluster at a glance.
 
+mod proof;
+
 use super::{
     certificates::{self, Certificate},
     standbys::Standby,
@@ -14,6 +16,7 @@ use holdfast_core::{Clock as _, ClusterId, ErrorKind, StoreId, SystemClock};
 use holdfast_net::Fault;
 use holdfast_policy::words;
 use holdfast_proto::v1;
+use proof::Alert;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -50,6 +53,11 @@ pub(crate) struct Status {
     jobs_running: u64,
     pub(super) jobs_failed_last_day: u64,
     pub(super) warnings: Vec<String>,
+    /// The same warnings, each with its severity.
+    alerts: Vec<Alert>,
+    sources_tested: u64,
+    sources_untested: u64,
+    sources_on_one_disk: u64,
     /// Of controllers, as agents are told them.
     pub(super) addresses: Vec<String>,
     pub(super) certificates: Vec<Certificate>,
@@ -109,6 +117,9 @@ pub(crate) struct Protection {
     pub(super) reason: Option<String>,
     /// When its newest restorable snapshot finished.
     restorable_at: Option<String>,
+    /// `tested` or `untested`; none if there is nothing to test.
+    test_state: Option<String>,
+    untested_reason: Option<String>,
 }
 
 impl Protection {
@@ -124,6 +135,8 @@ impl From<v1::SourceProtection> for Protection {
             state,
             reason,
             restorable_at,
+            test_state,
+            untested_reason,
         }: v1::SourceProtection,
     ) -> Self {
         Self {
@@ -131,6 +144,8 @@ impl From<v1::SourceProtection> for Protection {
             state,
             reason: Some(reason).filter(|reason| !reason.is_empty()),
             restorable_at: time(restorable_at),
+            test_state: Some(test_state).filter(|state| !state.is_empty()),
+            untested_reason: Some(untested_reason).filter(|reason| !reason.is_empty()),
         }
     }
 }
@@ -191,6 +206,10 @@ impl TryFrom<v1::StatusResponse> for Status {
             jobs_running,
             jobs_failed_last_day,
             warnings,
+            severities,
+            sources_tested,
+            sources_untested,
+            sources_on_one_disk,
             addresses,
             certificates,
             sources_in_time,
@@ -230,7 +249,11 @@ impl TryFrom<v1::StatusResponse> for Status {
             snapshots,
             jobs_running,
             jobs_failed_last_day,
+            alerts: Alert::all(&warnings, &severities, broken),
             warnings,
+            sources_tested,
+            sources_untested,
+            sources_on_one_disk,
             addresses,
             certificates: certificates::of_controller(certificates, SystemClock.wall()),
             sources_in_time,
@@ -309,6 +332,7 @@ pub(crate) async fn report(cluster: &Cluster) -> Result<Status> {
     status.certificates.splice(0..0, own);
     // Behind those that say what is broken.
     let told = status.certificates.iter().filter_map(Certificate::warning);
+    status.alerts.extend(told.clone().map(Alert::warning));
     status.warnings.extend(told);
     Ok(status)
 }
@@ -341,6 +365,7 @@ fn text(s: &Status, is_wide: bool) -> String {
         0 => "tested     no test restore has been run\n".into(),
         at => format!("tested     last test restore {} ago\n", ago(at)),
     });
+    text.push_str(&s.untested_lines(is_wide));
     if s.scrubbed_millis > 0 {
         text.push_str(&format!(
             "verified   last full read of the primary store {} ago\n",
@@ -438,7 +463,7 @@ fn headline(s: &Status) -> String {
     }
     let count = |state| s.sources_by_state.get(state).copied().unwrap_or_default();
     if s.is_all_protected() {
-        return "everything is protected".into();
+        return format!("everything is protected{}", s.qualification());
     }
     if s.sources_by_state.is_empty() {
         return format!(
@@ -453,10 +478,11 @@ fn headline(s: &Status) -> String {
         .filter(|(state, count)| *state != "protected" && **count > 0);
     let others: Vec<String> = others.map(|(state, count)| format!("{count} {state}")).collect();
     format!(
-        "{} of {} protected, {}; details: holdfastctl status -o wide",
+        "{} of {} protected, {}{}; details: holdfastctl status -o wide",
         count("protected"),
         output::count_of(s.sources, "source"),
-        others.join(", ")
+        others.join(", "),
+        s.qualification()
     )
 }
 

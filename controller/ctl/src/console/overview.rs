@@ -91,6 +91,7 @@ pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Reply {
     let counts = STATES.map(|state| (state, counts.get(state).copied().unwrap_or_default()));
     let values = context! {
         is_all_protected => status.as_ref().is_ok_and(status::Status::is_all_protected),
+        qualification => status.as_ref().map(status::Status::qualification).unwrap_or_default(),
         status => section(status),
         history_cut => section(recent.map(|recent| recent.cut_at)),
         // Some roles may not list the requests.

@@ -18,6 +18,10 @@ pub(crate) struct StoreRow {
     lag_seconds: u64,
     deletions_waiting: u64,
     locked_until: Option<String>,
+    /// None for a bucket, and while the store is offline.
+    free_bytes: Option<u64>,
+    total_bytes: Option<u64>,
+    full_at: Option<String>,
     pub(crate) document: serde_json::Value,
 }
 
@@ -34,6 +38,9 @@ impl From<v1::CopyStatus> for StoreRow {
             lag_seconds: wire.lag_ms.div_ceil(1000),
             deletions_waiting: wire.deletions_waiting,
             locked_until: time(wire.locked_until),
+            free_bytes: (wire.total_bytes > 0).then_some(wire.free_bytes),
+            total_bytes: (wire.total_bytes > 0).then_some(wire.total_bytes),
+            full_at: time(wire.full_at),
             document: serde_json::from_str(&wire.document).unwrap_or_default(),
         }
     }
@@ -51,8 +58,18 @@ impl StoreRow {
             .as_ref()
             .map(|until| format!("; locked until {until}"))
             .unwrap_or_default();
+        let space = self
+            .free_bytes
+            .zip(self.total_bytes)
+            .map(|(free, total)| format!("; {} of {} free", bytes(free), bytes(total)))
+            .unwrap_or_default();
+        let full = self
+            .full_at
+            .as_ref()
+            .map(|at| format!("; full on {}", at.split('T').next().unwrap_or(at)))
+            .unwrap_or_default();
         format!(
-            "copy       {} {} ({}): {}{lag}{lock}\n",
+            "copy       {} {} ({}): {}{lag}{lock}{space}{full}\n",
             self.site, self.location, self.name, self.state
         )
     }
@@ -64,8 +81,9 @@ impl StoreRow {
 
 impl Row for StoreRow {
     const LIST: &'static str = "StoreList";
-    const COLUMNS: &'static [&'static str] =
-        &["NAME", "SITE", "STATE", "LAG", "MISSING", "LOCATION", "ERROR"];
+    const COLUMNS: &'static [&'static str] = &[
+        "NAME", "SITE", "STATE", "LAG", "MISSING", "LOCATION", "ERROR", "FREE", "FULL AT",
+    ];
     const NARROW: usize = 6;
 
     fn name(&self) -> String {
@@ -81,6 +99,8 @@ impl Row for StoreRow {
             bytes(self.missing_bytes),
             self.location.clone(),
             self.error.clone().unwrap_or_default(),
+            self.free_bytes.map(bytes).unwrap_or_default(),
+            self.full_at.clone().unwrap_or_default(),
         ]
     }
 }

@@ -7,7 +7,10 @@ use crate::{
         model::{Agent, JobState},
     },
     error::Result,
-    health::{Protection, Report},
+    health::{
+        Protection, Report,
+        proof::{Proof, TestState},
+    },
     scope::Scope,
 };
 use holdfast_proto::v1;
@@ -27,6 +30,7 @@ impl Control {
         let sources_by_state = Protection::ALL.map(|state| (state.as_str().to_owned(), report.count(state)));
         let Report {
             sources,
+            proofs,
             copies,
             rule,
             healed: _,
@@ -41,15 +45,23 @@ impl Control {
         streams.truncate(STREAMS_MAX);
         let mut sources: Vec<_> = sources.into_iter().collect();
         sources.sort_by_key(|(_, health)| health.state);
-        let protection = sources
-            .into_iter()
-            .take(SOURCES_MAX)
-            .map(|(source, health)| v1::SourceProtection {
+        let protection = sources.into_iter().take(SOURCES_MAX).map(|(source, health)| {
+            let (test_state, untested_reason) = match proofs.get(&source).map(|proof| &proof.test) {
+                Some(TestState::Tested) => ("tested", ""),
+                Some(TestState::Untested(reason)) => ("untested", *reason),
+                Some(TestState::NotApplicable) | None => ("", ""),
+            };
+            v1::SourceProtection {
+                test_state: test_state.into(),
+                untested_reason: untested_reason.into(),
                 source: source.to_string(),
                 state: health.state.as_str().into(),
                 reason: health.reason[..health.reason.floor_char_boundary(REASON_MAX)].into(),
                 restorable_at: health.restorable_at.unwrap_or_default(),
-            });
+            }
+        });
+        let count =
+            |is_counted: fn(&Proof) -> bool| proofs.values().filter(|proof| is_counted(proof)).count() as u64;
         let view = self.catalog.read().await?;
         let meta = view.meta()?;
         let ((applied_index, catalog_hash), members, agents_connected) = if scope.is_limited() {
@@ -93,6 +105,14 @@ impl Control {
                 .take(WARNINGS_MAX)
                 .map(ToString::to_string)
                 .collect(),
+            severities: concerns
+                .iter()
+                .take(WARNINGS_MAX)
+                .map(|concern| concern.severity().as_str().into())
+                .collect(),
+            sources_tested: count(|proof| proof.test == TestState::Tested),
+            sources_untested: count(|proof| matches!(proof.test, TestState::Untested(_))),
+            sources_on_one_disk: count(|proof| proof.is_on_one_disk),
             addresses: meta.map(|meta| meta.addresses).unwrap_or_default(),
             certificates: self.certificate_states(),
             protection: protection.collect(),

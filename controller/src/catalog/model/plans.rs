@@ -106,6 +106,26 @@ pub struct Room {
     pub days: Vec<(UnixMillis, u64)>,
 }
 
+impl Room {
+    /// Daily samples that a forecast needs.
+    const SAMPLES_MIN: usize = 7;
+    /// No forecast is made if the newest sample is older than this.
+    const SAMPLE_AGE_MAX_MS: u64 = 7 * 24 * 3600 * 1000;
+
+    /// In how many milliseconds `free` bytes are used up at the sampled rate; none if the store is not growing or the rate
+    /// is unknown. The rate does not depend on `free`, so this also serves for other disks that receive the same data.
+    #[must_use]
+    pub fn time_to_fill(&self, free: u64, now: UnixMillis) -> Option<u64> {
+        let ((first_at, first_free), (last_at, last_free)) = (*self.days.first()?, *self.days.last()?);
+        if self.days.len() < Self::SAMPLES_MIN || now.saturating_sub(last_at) > Self::SAMPLE_AGE_MAX_MS {
+            return None;
+        }
+        let (elapsed, used) = (last_at.checked_sub(first_at)?, first_free.checked_sub(last_free)?);
+        let left = (u128::from(free) * u128::from(elapsed)).checked_div(u128::from(used))?;
+        Some(u64::try_from(left).unwrap_or(u64::MAX))
+    }
+}
+
 /// Something that people were told of, so that they are told once, and again when it is over.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Told {
@@ -133,4 +153,25 @@ pub struct Scrub {
     pub done: u64,
     /// When the last whole round ended; 0 = none has.
     pub finished_at: UnixMillis,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_forecast_uses_only_the_sampled_growth() {
+        const DAY: u64 = 24 * 3600 * 1000;
+        let history = |days: u64, per_day: u64| Room {
+            days: (0..days).map(|day| (day * DAY, 1000 - day * per_day)).collect(),
+        };
+        assert_eq!(history(7, 10).time_to_fill(200, 6 * DAY), Some(20 * DAY));
+        assert_eq!(
+            history(7, 0).time_to_fill(200, 6 * DAY),
+            None,
+            "a reserve is not growth"
+        );
+        assert_eq!(history(6, 10).time_to_fill(200, 6 * DAY), None);
+        assert_eq!(history(7, 10).time_to_fill(200, 30 * DAY), None);
+    }
 }

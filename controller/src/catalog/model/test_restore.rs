@@ -1,7 +1,30 @@
 //! Test restores: what is to be tried, and what came of it.
 
+use super::{Job, JobWork, Source};
+use crate::catalog::Actor;
 use holdfast_core::{JobId, Name, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
+
+/// How long a passed test restore counts as evidence.
+const TEST_AGE_MAX_MS: u64 = 90 * 24 * 3600 * 1000;
+
+impl Source {
+    /// Whether its last test restore passed, and is recent enough to count.
+    #[must_use]
+    pub fn is_tested(&self, now: UnixMillis) -> bool {
+        self.last_test
+            .as_ref()
+            .is_some_and(|test| test.verdict == Verdict::Ok && now.saturating_sub(test.at) <= TEST_AGE_MAX_MS)
+    }
+}
+
+impl Job {
+    /// Whether this is a test restore that neither a user nor a policy requested.
+    #[must_use]
+    pub fn is_automatic_test(&self) -> bool {
+        matches!(self.work, JobWork::TestRestore(_)) && self.requested_by == Actor::System.to_string()
+    }
+}
 
 /// What a test restore tries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

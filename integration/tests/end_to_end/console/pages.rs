@@ -40,6 +40,7 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
     let _ = page(&console, "/audit").shows(&["admin/admin", "web1/good"]);
 
     everything_becomes_protected(&cluster, &console);
+    a_partial_job_names_its_paths(&cluster, &console);
 
     cluster.stop_controller();
     let response = console
@@ -146,6 +147,17 @@ fn a_job_can_be_cancelled(cluster: &Cluster, console: &Console) {
     assert_eq!(cluster.job(&id)["state"], "cancelled");
 }
 
+fn a_partial_job_names_its_paths(cluster: &Cluster, console: &Console) {
+    let root = cluster.dir().join("data");
+    let roots = [root.join("file"), root.join("absent-root")];
+    cluster.apply(&format!(
+        "kind: Source\nname: web1/partial\npolicy: none\nfiles: {{roots: {roots:?}}}\n"
+    ));
+    let id = start_backup(console, "web1/partial");
+    cluster.wait_for_job(&id, "partial", |job| job["state"] == "partial");
+    let _ = page(console, &format!("/job?id={id}")).shows(&["Paths that could not be read", "absent-root"]);
+}
+
 fn everything_becomes_protected(cluster: &Cluster, console: &Console) {
     let root = cluster.dir().join("data");
     fs::remove_file(root.join("large")).unwrap();
@@ -164,5 +176,8 @@ fn everything_becomes_protected(cluster: &Cluster, console: &Console) {
             .contains("everything is protected")
             .then_some(())
     });
-    let _ = page(console, "/").shows(&["Everything is protected", "snapshots Protected"]);
+    let _ = page(console, "/").shows(&[
+        "Everything is protected, but 1 of 1 source is untested",
+        "snapshots Protected",
+    ]);
 }

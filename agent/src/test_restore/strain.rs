@@ -1,0 +1,123 @@
+//! Refuses a test restore for which the host lacks space or memory. Automatic tests must leave most of both to production.
+
+use super::scratch::Scratch;
+use crate::error::{AgentError, Result};
+use holdfast_core::{ErrorKind, Name};
+use holdfast_net::Fault;
+use holdfast_repo::EntryKind;
+use holdfast_restore::Snapshot;
+
+/// An automatic test may need at most this fraction of the free space. A loaded dump is larger than its snapshot, and the
+/// disk is usually shared with production.
+const FREE_SPACE_DIVISOR: u64 = 3;
+/// A larger test keeps the disk and the network busy for hours, so it runs only on request.
+const AUTOMATIC_BYTES_MAX: u64 = 100 << 30;
+/// Memory that must be available for each byte of a Redis snapshot, which is compressed and is loaded in full.
+const REDIS_MEMORY_FACTOR: u64 = 8;
+
+/// Fails with `NoSpace` unless the test may write `need` bytes.
+pub(super) fn check_space(need: u64, scratch: &Scratch) -> Result<()> {
+    let about = rustix::fs::statvfs(scratch.way()).map_err(AgentError::io("inspect", scratch.path()))?;
+    let free = about.f_bavail.saturating_mul(about.f_frsize);
+    let root = scratch.path().parent().unwrap_or(scratch.path());
+    space_shortfall(need, free, scratch.is_automatic).map_or(Ok(()), |why| {
+        Err(refusal(format!(
+            "the test restore needs up to {} MiB in {}, but {why}",
+            need.div_ceil(1 << 20),
+            root.display()
+        )))
+    })
+}
+
+fn space_shortfall(need: u64, free: u64, is_automatic: bool) -> Option<String> {
+    let free_mib = free >> 20;
+    if is_automatic && need > AUTOMATIC_BYTES_MAX {
+        Some(format!(
+            "automatic tests are limited to {} GiB. Schedule it with `test_restore` in the policy",
+            AUTOMATIC_BYTES_MAX >> 30
+        ))
+    } else if is_automatic && need > free / FREE_SPACE_DIVISOR {
+        Some(format!(
+            "an automatic test may use only a third of the {free_mib} MiB that are free. Free space there, or set \
+             `scratch` in agent.toml to another directory"
+        ))
+    } else {
+        (need > free).then(|| {
+            format!(
+                "only {free_mib} MiB are free; nothing was written. Free space there, set `scratch` in agent.toml to \
+                 another directory, or choose another agent with --agent"
+            )
+        })
+    }
+}
+
+/// Fails with `NoSpace` if loading the snapshot could exhaust the host's memory. Only Redis holds all data in memory.
+pub(super) fn check_memory(snapshot: &Snapshot) -> Result<()> {
+    if snapshot.root().sealed.source_kind().map(Name::as_str) != Some(holdfast_redis::KIND) {
+        return Ok(());
+    }
+    let need = restored_bytes(snapshot, 0).saturating_mul(REDIS_MEMORY_FACTOR);
+    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let available = available_memory(&meminfo).unwrap_or(0);
+    if need <= available {
+        return Ok(());
+    }
+    Err(refusal(format!(
+        "loading the snapshot may need {} MiB of memory, but only {} MiB are available. Test it on another host with \
+         `holdfastctl verify --test-restore --agent`",
+        need.div_ceil(1 << 20),
+        available >> 20
+    )))
+}
+
+fn available_memory(meminfo: &str) -> Option<u64> {
+    let line = meminfo
+        .lines()
+        .find_map(|line| line.strip_prefix("MemAvailable:"))?;
+    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
+    Some(kib.saturating_mul(1024))
+}
+
+/// The size of a snapshot's content, plus an overhead for each file.
+pub(super) fn restored_bytes(snapshot: &Snapshot, per_file: u64) -> u64 {
+    let sizes = snapshot
+        .root()
+        .sealed
+        .trees
+        .iter()
+        .map(|tree| match tree.entry.kind {
+            EntryKind::Dir { files, bytes, .. } => bytes.saturating_add(files.saturating_mul(per_file)),
+            _ => tree.entry.size(),
+        });
+    sizes.fold(0, u64::saturating_add)
+}
+
+fn refusal(text: String) -> AgentError {
+    AgentError::Remote(Fault::new(ErrorKind::NoSpace, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn automatic_tests_leave_most_of_the_disk_free() {
+        const GIB: u64 = 1 << 30;
+        for (need, free, is_automatic, expected) in [
+            (3, 9, true, None),
+            (4, 9, true, Some("a third")),
+            (101, 9000, true, Some("100 GiB")),
+            (101, 101, false, None),
+            (10, 9, false, Some("nothing was written")),
+        ] {
+            match (space_shortfall(need * GIB, free * GIB, is_automatic), expected) {
+                (Some(why), Some(expected)) => assert!(why.contains(expected), "{why}"),
+                (why, expected) => assert_eq!(why.as_deref(), expected),
+            }
+        }
+        assert_eq!(
+            available_memory("MemFree: 1 kB\nMemAvailable:   2 kB\n"),
+            Some(2048)
+        );
+    }
+}

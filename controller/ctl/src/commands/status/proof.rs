@@ -1,0 +1,120 @@
+//! What `status` and the console say about test restores, the number of disks, and the severity of alerts.
+
+use super::Status;
+use crate::output::count_of;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// One of the status's warnings, with its severity.
+#[derive(Debug, Serialize)]
+pub(super) struct Alert {
+    severity: String,
+    text: String,
+}
+
+impl Alert {
+    /// Older controllers send no severities, but the `broken` first warnings are the critical ones.
+    pub(super) fn all(warnings: &[String], severities: &[String], broken: u64) -> Vec<Self> {
+        let alert = |(index, text): (usize, &String)| Self {
+            severity: match severities.get(index) {
+                Some(severity) => severity.clone(),
+                None if (index as u64) < broken => "critical".into(),
+                None => "warning".into(),
+            },
+            text: text.clone(),
+        };
+        warnings.iter().enumerate().map(alert).collect()
+    }
+
+    pub(super) fn warning(text: String) -> Self {
+        Self {
+            severity: "warning".into(),
+            text,
+        }
+    }
+}
+
+impl Status {
+    /// What the word "protected" alone would hide, as the end of a sentence.
+    pub(crate) fn qualification(&self) -> String {
+        let (tested, untested) = (self.sources_tested, self.sources_untested);
+        let mut caveats = Vec::new();
+        if untested > 0 {
+            let verb = if untested == 1 { "is" } else { "are" };
+            caveats.push(format!(
+                "{untested} of {} {verb} untested",
+                count_of(tested + untested, "source")
+            ));
+        }
+        match self.sources_on_one_disk {
+            0 => {}
+            count if count == self.sources => caveats.push("the only copy is on one disk".into()),
+            count => caveats.push(format!(
+                "the only copy of {} is on one disk",
+                count_of(count, "source")
+            )),
+        }
+        let mut text = match tested {
+            1.. if untested == 0 && self.is_all_protected() => " and tested".into(),
+            1.. if untested == 0 => format!(", {tested} tested"),
+            _ => String::new(),
+        };
+        if !caveats.is_empty() {
+            text.push_str(&format!(", but {}", caveats.join(" and ")));
+        }
+        text
+    }
+
+    /// Why sources are untested: one line for each reason.
+    pub(super) fn untested_lines(&self, is_wide: bool) -> String {
+        let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for source in &self.protection {
+            if let Some(reason) = &source.untested_reason {
+                by_reason.entry(reason).or_default().push(&source.source);
+            }
+        }
+        let line = |(reason, sources): (&str, Vec<&str>)| {
+            let sources = if is_wide {
+                sources.join(", ")
+            } else {
+                count_of(sources.len(), "source")
+            };
+            format!("untested   {sources}: {}\n", holdfast_core::escape(reason))
+        };
+        by_reason.into_iter().map(line).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::headline;
+    use holdfast_proto::v1;
+
+    #[test]
+    fn the_headline_names_untested_sources_and_single_disks() {
+        for (tested, on_one_disk, expected) in [
+            (2, 0, " and tested"),
+            (2, 1, " and tested, but the only copy of 1 source is on one disk"),
+            (1, 0, ", but 1 of 2 sources is untested"),
+            (
+                0,
+                2,
+                ", but 2 of 2 sources are untested and the only copy is on one disk",
+            ),
+        ] {
+            let wire = v1::StatusResponse {
+                cluster: vec![1; 16].into(),
+                sources: 2,
+                sources_by_state: [("protected".into(), 2)].into(),
+                sources_tested: tested,
+                sources_untested: 2 - tested,
+                sources_on_one_disk: on_one_disk,
+                ..v1::StatusResponse::default()
+            };
+            assert_eq!(
+                headline(&wire.try_into().unwrap()),
+                format!("everything is protected{expected}")
+            );
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Starts the test restores that agents ask for in `agent.toml`: after a source's first backup, and then weekly.
+//!
+//! The job history limits the attempts to one a day, so a new leader needs no state of its own.
+
+use super::test_restores::{newest, recovery};
+use crate::{
+    catalog::{
+        CatalogView, Command, Queries as _, keys,
+        model::{Job, JobState, JobWork, Source, TestRestoreSpec},
+    },
+    duty::{Duty, Leading, Next},
+    error::{Error, Result},
+    fleet::Fleet,
+    health::proof::{automatic_tester, is_test_due, recent_tests},
+    plans::Policies,
+};
+use holdfast_core::{Clock as _, JobId, Name, SourceRef, SystemClock, UnixMillis};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a test waits after it has become due. WAL and copies follow a backup, and a new host usually has more first
+/// backups to run.
+const START_DELAY: Duration = Duration::from_secs(180);
+/// Most automatic tests that read from the cluster at once.
+const CONCURRENT_MAX: usize = 4;
+
+/// Starts automatic test restores.
+pub struct AutomaticTests {
+    fleet: Arc<dyn Fleet>,
+    /// Since when each source has been waiting for a test, by the boot clock.
+    due_since: BTreeMap<SourceRef, Duration>,
+}
+
+impl AutomaticTests {
+    /// The duty for the connected agents.
+    #[must_use]
+    pub fn new(fleet: Arc<dyn Fleet>) -> Self {
+        Self {
+            fleet,
+            due_since: BTreeMap::new(),
+        }
+    }
+
+    /// The sources whose delay has elapsed, with their agents. The least recently tested come first.
+    fn ready(&mut self, view: &CatalogView, now: UnixMillis) -> Result<Vec<(Source, Name)>> {
+        let (policies, boot) = (Policies::read(view)?, SystemClock.boot());
+        let (mut ready, mut due_since) = (Vec::new(), BTreeMap::new());
+        let sources: Vec<Source> = view.all(&[keys::SOURCE])?;
+        for source in sources.into_iter().filter(|source| is_test_due(source, now)) {
+            let policy = view
+                .source_plan(&source.source)?
+                .and_then(|plan| policies.get(&plan.policy));
+            let Ok(agent) = automatic_tester(&source, policy, &*self.fleet).cloned() else {
+                continue;
+            };
+            let since = self.due_since.get(&source.source).copied().unwrap_or(boot);
+            due_since.insert(source.source.clone(), since);
+            let is_in_window = policy.is_none_or(|policy| policy.timetable.opens(now) <= now);
+            if is_in_window && boot.saturating_sub(since) >= START_DELAY {
+                ready.push((source, agent));
+            }
+        }
+        self.due_since = due_since;
+        ready.sort_by_key(|(source, _)| source.last_test.as_ref().map(|test| test.at));
+        Ok(ready)
+    }
+}
+
+/// A queued backup may wait for hours for its window, so it does not count.
+fn occupies(job: &Job, agent: &Name) -> bool {
+    job.agent == *agent && (job.state != JobState::Queued || job.work != JobWork::Backup)
+}
+
+#[async_trait::async_trait]
+impl Duty for AutomaticTests {
+    fn name(&self) -> &'static str {
+        "automatic test restores"
+    }
+
+    async fn step(&mut self, leading: &Leading) -> Result<Next> {
+        let (view, now) = (leading.view(), leading.now());
+        let (mut ready, active) = (self.ready(&view, now)?, view.active_jobs(None)?);
+        ready.retain(|(_, agent)| !active.iter().any(|job| occupies(job, agent)));
+        let running = active
+            .iter()
+            .filter(|job| job.is_automatic_test() && self.fleet.is_connected(&job.agent))
+            .count();
+        if ready.is_empty() || running >= CONCURRENT_MAX {
+            return Ok(Next::idle(POLL_INTERVAL));
+        }
+        let recent = recent_tests(&view, now)?;
+        let mut started = BTreeMap::new();
+        for (source, agent) in ready {
+            if started.contains_key(&agent) || running + started.len() >= CONCURRENT_MAX {
+                continue;
+            }
+            // Whatever follows, this source is not considered again before another delay.
+            self.due_since.remove(&source.source);
+            if recent.contains_key(&source.source) {
+                continue;
+            }
+            let Some(snapshot) = newest(&view, &source)? else {
+                continue;
+            };
+            let command = Command::CreateJob {
+                job: JobId::generate(),
+                work: JobWork::TestRestore(TestRestoreSpec {
+                    snapshot: snapshot.id,
+                    recovery: recovery(&source),
+                }),
+                source: source.source.clone(),
+                agent: agent.clone(),
+            };
+            match leading.propose(command).await {
+                Ok(_) => drop(started.insert(agent, source.source.to_string())),
+                Err(error @ Error::Refused(_)) => {
+                    tracing::warn!(source = %source.source, %error, "cannot start an automatic test restore");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let started: Vec<String> = started.into_values().collect();
+        Ok(if started.is_empty() {
+            Next::idle(POLL_INTERVAL)
+        } else {
+            Next::did(
+                POLL_INTERVAL,
+                format!("started test restores of {}", started.join(", ")),
+            )
+        })
+    }
+}

@@ -1,0 +1,141 @@
+//! Whether a source's backups have passed a test restore, why not, and whether they exist on more than one disk.
+
+use super::{Concern, DAY_MS, Health, Protection, Report, for_jobs_of_last_day, sites::Storage};
+use crate::{
+    catalog::{
+        CatalogView, Queries as _,
+        model::{Job, JobState, JobWork, Source, Verdict},
+    },
+    error::Result,
+    fleet::Fleet,
+    plans::{Compiled, Policies, connected_agent},
+};
+use holdfast_core::{Name, SourceRef, UnixMillis};
+use std::collections::BTreeMap;
+
+/// Time between two automatic test restores of a source.
+const TEST_INTERVAL_MS: u64 = 7 * DAY_MS;
+
+/// The evidence about one source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Proof {
+    pub test: TestState,
+    pub is_on_one_disk: bool,
+}
+
+/// Whether a source's backups are known to restore.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum TestState {
+    Tested,
+    /// With the reason.
+    Untested(&'static str),
+    /// The source takes no snapshots.
+    NotApplicable,
+}
+
+/// The agent that tests a source automatically, or the reason why none does.
+pub(crate) fn automatic_tester<'s>(
+    source: &'s Source,
+    policy: Option<&Compiled>,
+    fleet: &dyn Fleet,
+) -> std::result::Result<&'s Name, &'static str> {
+    if policy.is_some_and(|policy| policy.policy.test_restore.is_some()) {
+        return Err("waiting for the `test_restore` schedule of the policy");
+    }
+    if connected_agent(source, fleet).is_none() {
+        return Err("the agent is not connected");
+    }
+    let agent = source.agents().find(|agent| fleet.has_automatic_tests(agent));
+    agent.ok_or("no test restore is scheduled; set `test_restores = \"automatic\"` in agent.toml")
+}
+
+/// Whether a source needs an automatic test. After a failed test, a newer snapshot does not wait for a week.
+pub(crate) fn is_test_due(source: &Source, now: UnixMillis) -> bool {
+    source.latest.is_some()
+        && !source.is_deleted()
+        && source.last_test.as_ref().is_none_or(|test| {
+            now.abs_diff(test.at) >= TEST_INTERVAL_MS
+                || (test.verdict != Verdict::Ok && source.latest != Some(test.snapshot))
+        })
+}
+
+/// Each source's newest test restore of the last day.
+pub(crate) fn recent_tests(view: &CatalogView, now: UnixMillis) -> Result<BTreeMap<SourceRef, Job>> {
+    let mut tests = BTreeMap::new();
+    for_jobs_of_last_day(view, now, |job| {
+        if matches!(job.work, JobWork::TestRestore(_)) {
+            tests.entry(job.source.clone()).or_insert(job);
+        }
+        Ok(())
+    })?;
+    Ok(tests)
+}
+
+impl Health {
+    /// Adds the evidence about the sources that are already in the report.
+    pub(super) fn proofs(
+        &self,
+        view: &CatalogView,
+        policies: &Policies,
+        storage: &Storage,
+        now: UnixMillis,
+        report: &mut Report,
+    ) -> Result<()> {
+        let recent = recent_tests(view, now)?;
+        for (name, health) in &report.sources {
+            if health.state == Protection::Retired || health.restorable_at.is_none() {
+                continue;
+            }
+            let Some(source) = view.source(name)? else {
+                continue;
+            };
+            let policy = view
+                .source_plan(name)?
+                .and_then(|plan| policies.get(&plan.policy));
+            let attempt = recent.get(name);
+            report.concerns.extend(attempt.and_then(without_verdict));
+            let test = match attempt {
+                _ if source.is_journal_only() => TestState::NotApplicable,
+                _ if source.is_tested(now) => TestState::Tested,
+                Some(job) if !job.state.is_over() => TestState::Untested("a test restore is in progress"),
+                _ if source
+                    .last_test
+                    .as_ref()
+                    .is_some_and(|test| test.verdict != Verdict::Ok) =>
+                {
+                    TestState::Untested("the last test restore did not pass")
+                }
+                Some(_) => TestState::Untested("the last test restore was skipped or could not run"),
+                None => TestState::Untested(
+                    automatic_tester(&source, policy, &*self.fleet)
+                        .err()
+                        .unwrap_or("an automatic test restore starts when the agent is idle"),
+                ),
+            };
+            let is_on_one_disk = storage.is_on_one_disk(view, &source)?;
+            report.proofs.insert(name.clone(), Proof { test, is_on_one_disk });
+        }
+        Ok(())
+    }
+}
+
+/// Explains an automatic test that the agent skipped or could not finish.
+fn without_verdict(job: &Job) -> Option<Concern> {
+    let outcome = job
+        .outcome
+        .as_ref()
+        .filter(|outcome| outcome.test.is_none() && job.is_automatic_test())?;
+    let (name, is_skipped) = (&job.source, job.state == JobState::Cancelled);
+    let verb = if is_skipped {
+        "was skipped"
+    } else {
+        "could not run"
+    };
+    let text = format!("its automatic test restore {verb}: {}", outcome.error);
+    Some(Concern {
+        since: job.finished_at,
+        source: Some(name.clone()),
+        is_quiet: is_skipped,
+        ..Concern::new(format!("automatic test {name}"), name.to_string(), text).helps("it is retried daily")
+    })
+}
