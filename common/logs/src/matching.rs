@@ -257,7 +257,12 @@ impl<'a> Matcher<'a> {
         unmatched.sort_unstable();
         for index in unmatched {
             let entry = &known[index];
-            let latest = entry.stamp.modified.saturating_add(SETTLE_TIME.as_nanos() as i64);
+            // Content beyond the listed size was written after the listed modification time.
+            let latest = if entry.position.known_len() > entry.stamp.size {
+                i64::MAX
+            } else {
+                entry.stamp.modified.saturating_add(SETTLE_TIME.as_nanos() as i64)
+            };
             // The copy is the last one that was finished before the original's last write, if times were preserved.
             let mut nearest = candidates.to_vec();
             let earlier = nearest.partition_point(|at| listed[*at].stamp.modified <= entry.stamp.modified);
@@ -372,6 +377,7 @@ impl<'a> Matcher<'a> {
                     has_survivor |= duplicates.iter().any(|copy| Some(copy.original) == at)
                 }
                 None if entry.is_complete || (is_watched && entry.is_idle) => {}
+                None if self.is_compressed_whole(entry) => {}
                 None if is_empty && (!entry.is_current || new > 0) => {}
                 None => {
                     gaps.insert(GapReason::Deleted);
@@ -383,6 +389,17 @@ impl<'a> Matcher<'a> {
             gaps.insert(GapReason::Deleted);
         }
         gaps
+    }
+
+    /// Whether a rotated file was read to its end, and a compressed copy that ends there has its own entry. Its
+    /// entry needs no file, and must not claim another one that has the same first lines.
+    fn is_compressed_whole(&self, entry: &Entry) -> bool {
+        let is_copy = |(other, found): (&Entry, &Option<(usize, Position)>)| {
+            other.is_copy
+                && other.position.ends_like(&entry.position)
+                && found.as_ref().is_some_and(|(at, _)| !self.listed[*at].is_plain())
+        };
+        !entry.is_current && entry.is_drained && self.known.iter().zip(&self.found).any(is_copy)
     }
 
     fn holds(&mut self, at: usize, entry: &Entry) -> Result<bool, ReadError> {
@@ -405,7 +422,7 @@ impl<'a> Matcher<'a> {
     /// Entries without a file. Those with more content come first, because they are less likely to match by chance.
     fn unmatched(&self) -> Vec<usize> {
         let mut indexes: Vec<usize> = (0..self.known.len())
-            .filter(|at| self.found[*at].is_none())
+            .filter(|at| self.found[*at].is_none() && !self.is_compressed_whole(&self.known[*at]))
             .collect();
         indexes.sort_by_key(|at| Reverse(self.known[*at].position.known_len()));
         indexes

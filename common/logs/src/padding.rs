@@ -220,8 +220,11 @@ impl Files for Unpadded<'_> {
         if let Some(at) = bytes[measured..].iter().position(|byte| *byte == 0) {
             bytes.truncate(measured + at);
         }
-        // The file may have been emptied and preallocated again since it was measured.
-        if bytes.last() == Some(&0) && ends_with_nul(self.files, file, file.stamp.size, PADDING_MIN)? {
+        // The file may have been emptied and preallocated again since it was measured, and filled since it was read.
+        if bytes.last() == Some(&0)
+            && (ends_with_nul(self.files, file, file.stamp.size, PADDING_MIN)?
+                || self.files.read(file, offset, bytes.len())? != bytes)
+        {
             return Err(ReadError::Changed);
         }
         Ok(bytes)

@@ -44,6 +44,11 @@ impl Position {
         self.offset.max(self.head_len.into())
     }
 
+    /// Whether both positions have the same offset, with the same bytes before it.
+    pub fn ends_like(&self, other: &Self) -> bool {
+        (self.offset, self.tail) == (other.offset, other.tail)
+    }
+
     /// Whether a file has the content that has been seen.
     pub fn is_in(&self, files: &mut dyn Files, file: &File) -> Result<bool, ReadError> {
         if self.head_len > 0 && hash(&files.read(file, 0, self.head_len.into())?) != self.head {

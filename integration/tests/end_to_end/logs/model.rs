@@ -97,6 +97,14 @@ fn every_line_is_stored_once_or_a_gap_is_recorded() {
     assert!(rotations > 1000 && losses > 0);
 }
 
+#[test]
+fn rare_histories_store_every_line_once() {
+    // A deleted file beside its compressed copy (three cases), a write after the listing, and a refilled file.
+    for seed in [347_212, 351_573, 352_645, 347_407, 354_200] {
+        run(59_015_235_000_000 + seed);
+    }
+}
+
 /// Returns the number of rotations, and whether lines were lost.
 fn run(seed: u64) -> (usize, bool) {
     let mut world = World::new(seed);
