@@ -204,7 +204,7 @@ impl Trial<'_> {
         let data = DataDir::open(&self.scratch.way().join(DATA_DIR)).map_err(restore_job::lift)?;
         let data = data.shown_as(self.data());
         let run_as = data.owner();
-        self.write_settings(&data)?;
+        self.write_settings(&data, &self.extensions().await?)?;
         made_elsewhere::refuse(&restored.made_elsewhere)?;
         let network = match run_as.try_without_network() {
             Ok(()) if self.checks_data => Network::None,
@@ -272,8 +272,17 @@ impl Trial<'_> {
         isolation::examine(&server, &self.roles(), network).await
     }
 
+    /// The settings that preload the source's extensions.
+    async fn extensions(&self) -> Result<String> {
+        let (snapshot, major) = (self.opened.snapshot.clone(), self.backup.manifest.version);
+        let reader = self.opened.snapshot.reader();
+        let settings =
+            reader.blocking(move |opener| restoring::preload::for_backup(opener, &snapshot, major));
+        settings.await.map_err(restore_job::lift)
+    }
+
     /// Files of settings that are ours, and a directory for the socket that only the server's user and root enter.
-    fn write_settings(&self, data: &DataDir) -> Result<()> {
+    fn write_settings(&self, data: &DataDir, extensions: &str) -> Result<()> {
         let (way, run_as) = (self.scratch.way(), data.owner());
         let socket = way.join(SOCKET);
         DirBuilder::new()
@@ -291,7 +300,7 @@ impl Trial<'_> {
             limits,
             &self.socket(),
             &self.path(ACCESS),
-        )?;
+        )? + extensions;
         for (name, text) in [(SETTINGS, text.as_str()), (ACCESS, settings::ACCESS)] {
             let path = way.join(name);
             fs::write(&path, text).map_err(AgentError::io("write", &path))?;

@@ -31,6 +31,7 @@ mod own_files;
 mod owner;
 mod owner_view;
 mod plan;
+pub mod preload;
 mod prerequisites;
 mod process;
 mod recovery;

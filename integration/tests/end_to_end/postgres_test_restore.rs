@@ -123,6 +123,16 @@ fn state_of<'a>(test: &'a Value, check: &str) -> &'a Value {
 #[test]
 fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
     let mut world = World::start();
+    // Checking this index reads a setting that exists only if the library is preloaded.
+    let server = &mut world.archiving.server;
+    server.execute("ALTER SYSTEM SET shared_preload_libraries = pg_stat_statements");
+    server.stop();
+    server.start();
+    server.execute(
+        "CREATE FUNCTION is_tracked(bigint) RETURNS bool IMMUTABLE LANGUAGE sql
+             AS $$ SELECT $1 < current_setting('pg_stat_statements.max')::int $$;
+         CREATE INDEX ON transfers (is_tracked(n))",
+    );
     let good = world.backup();
     world
         .archiving

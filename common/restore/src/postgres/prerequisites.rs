@@ -18,7 +18,7 @@ use std::{
 };
 
 const AUTO: &str = "postgresql.auto.conf";
-const PRELOAD: &str = "shared_preload_libraries";
+pub(super) const PRELOAD: &str = "shared_preload_libraries";
 /// Most libraries that are examined.
 const LIBRARIES_MAX: usize = 64;
 /// Where installations keep their libraries, relative to the parent of `bin`.
@@ -52,29 +52,51 @@ pub async fn missing_files(snapshot: &Snapshot, backup: &Backup) -> Result<Vec<M
         .await
 }
 
-fn find(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) -> Result<Vec<MissingFile>> {
-    let saved = SavedConfig::read(opener, snapshot)?
-        .map(|saved| saved.contents)
-        .unwrap_or_default();
-    let auto = snapshot.read_small(opener, format!("{DATA}/{AUTO}").as_bytes(), PG_SETTINGS_MAX)?;
-    let main = saved.get(MAIN).cloned().unwrap_or_else(|| {
-        let files = SnapshotFiles(snapshot, RefCell::new(&mut *opener));
-        FlatConfig::read(&Path::new(DATA).join(MAIN), ConfigSyntax::Settings, &files).text
-    });
-    let parse = |text: &[u8]| {
-        SettingsFile::parse(text).map_err(|source| PostgresError::File {
-            what: "its settings".into(),
-            source,
+/// The server's settings, as they were backed up.
+pub(super) struct BackedUpSettings {
+    auto: SettingsFile,
+    main: SettingsFile,
+    /// The names of the files that were saved from outside the data directory.
+    saved: Vec<String>,
+}
+
+impl BackedUpSettings {
+    pub fn read(opener: &mut BlobOpener, snapshot: &Snapshot) -> Result<Self> {
+        let saved = SavedConfig::read(opener, snapshot)?
+            .map(|saved| saved.contents)
+            .unwrap_or_default();
+        let auto = snapshot.read_small(opener, format!("{DATA}/{AUTO}").as_bytes(), PG_SETTINGS_MAX)?;
+        let main = saved.get(MAIN).cloned().unwrap_or_else(|| {
+            let files = SnapshotFiles(snapshot, RefCell::new(&mut *opener));
+            FlatConfig::read(&Path::new(DATA).join(MAIN), ConfigSyntax::Settings, &files).text
+        });
+        let parse = |text: &[u8]| {
+            SettingsFile::parse(text).map_err(|source| PostgresError::File {
+                what: "its settings".into(),
+                source,
+            })
+        };
+        Ok(Self {
+            auto: parse(&auto.unwrap_or_default())?,
+            main: parse(&main)?,
+            saved: saved.keys().map(ToString::to_string).collect(),
         })
-    };
-    let (auto, main) = (parse(&auto.unwrap_or_default())?, parse(&main)?);
-    let value = |name: &str| auto.get(name).or_else(|| main.get(name));
+    }
+
+    pub fn value(&self, name: &str) -> Option<String> {
+        self.auto.get(name).or_else(|| self.main.get(name))
+    }
+}
+
+fn find(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) -> Result<Vec<MissingFile>> {
+    let settings = BackedUpSettings::read(opener, snapshot)?;
+    let value = |name: &str| settings.value(name);
     let owner = owner::of(snapshot, RestoreOptions::default().owners)?.0.run_as();
 
     let mut missing = Vec::new();
     let uses_tls = value("ssl").is_some_and(|text| is_on(&text));
     for (setting, name, syntax) in FILES {
-        if !uses_tls || syntax.is_some() || saved.contains_key(name) {
+        if !uses_tls || syntax.is_some() || settings.saved.iter().any(|saved| saved == name) {
             continue;
         }
         let path = PathBuf::from(value(setting).unwrap_or_else(|| default_file(setting).into()));
@@ -124,6 +146,14 @@ pub(super) fn library_dir(bin: &Path) -> Option<PathBuf> {
     dirs.find(|dir| dir.join("plpgsql.so").is_file())
 }
 
+/// The entries of a list of libraries.
+pub(super) fn library_names(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',')
+        .take(LIBRARIES_MAX)
+        .map(|name| name.trim().trim_matches('"'))
+        .filter(|name| !name.is_empty())
+}
+
 fn missing_libraries(names: &str, search: &str, libdir: &Path) -> Vec<MissingFile> {
     let is_installed = |path: &str| {
         let path = path.replacen("$libdir", &libdir.to_string_lossy(), 1);
@@ -139,11 +169,8 @@ fn missing_libraries(names: &str, search: &str, libdir: &Path) -> Vec<MissingFil
                 .any(|dir| is_installed(&format!("{dir}/{name}")))
         }
     };
-    names
-        .split(',')
-        .take(LIBRARIES_MAX)
-        .map(|name| name.trim().trim_matches('"'))
-        .filter(|name| !name.is_empty() && !is_found(name))
+    library_names(names)
+        .filter(|name| !is_found(name))
         .map(|name| MissingFile {
             setting: PRELOAD,
             path: name.into(),

@@ -5,12 +5,12 @@
 
 use super::{
     Backup, DataDir, Network, PostgresError, RecoverTo, Request, RunAs, Start, Until, apply,
-    data_dir::failed, prerequisites::library_dir, programs, scratch_settings, start,
+    data_dir::failed, preload, programs, scratch_settings, start,
 };
 use crate::{RestoreError, Result, restorer::RestoreJob, scratch_processes};
 use holdfast_core::{ErrorKind, limits::PG_SETTINGS_MAX};
 use holdfast_dump::{DumpError, Server, manifest::Database};
-use holdfast_postgres::{PgError, SegmentSize, StandbyLimits, quote_setting};
+use holdfast_postgres::{PgError, SegmentSize, StandbyLimits};
 use std::{
     ffi::OsString,
     fs::{self, Permissions},
@@ -30,25 +30,6 @@ const INITDB_SEGMENT_LEN: u64 = 16 << 20;
 const DATA_DIR: &str = "data";
 const SOCKET_DIR: &str = "s";
 const AUTO_SETTINGS: &str = "postgresql.auto.conf";
-/// Extensions that cannot be created or used unless their library is preloaded, in the order in which they must be loaded.
-const PRELOADED: [&str; 16] = [
-    "citus",
-    "timescaledb",
-    "pg_stat_statements",
-    "pg_cron",
-    "pg_duckdb",
-    "pg_net",
-    "pg_qualstats",
-    "pg_search",
-    "pg_squeeze",
-    "pg_stat_kcache",
-    "pg_stat_monitor",
-    "pg_tle",
-    "pg_wait_sampling",
-    "pgaudit",
-    "pglogical",
-    "vchord",
-];
 
 /// The server is stopped when this is dropped. The caller removes the directory.
 pub(crate) struct ScratchServer {
@@ -92,7 +73,7 @@ impl ScratchServer {
             return Err(DumpError::new(ErrorKind::Io, message).into());
         }
         let segment = SegmentSize::new(INITDB_SEGMENT_LEN).map_err(invalid_settings)?;
-        let extensions = extension_settings(&bin, databases).map_err(invalid_settings)?;
+        let extensions = preload::for_dump(&bin, databases).map_err(invalid_settings)?;
         this.start(job, major, segment, None, &extensions)?;
         Ok(this)
     }
@@ -148,12 +129,13 @@ impl ScratchServer {
                 "a tablespace was created between the backup and the target; select an earlier time or a later backup",
             );
         }
+        let extensions = preload::for_backup(job.opener, &job.snapshot, manifest.version)?;
         this.start(
             job,
             manifest.version,
             manifest.wal_segment_size,
             backup.standby_limits(),
-            "",
+            &extensions,
         )?;
         let mut notes = Vec::new();
         if let Some(way) = restored.way {
@@ -268,35 +250,6 @@ impl ScratchServer {
             Err(error) => Err(error),
         }
     }
-}
-
-/// Preloads the installed libraries that the databases' extensions need. Their background workers do not start,
-/// so no restored job runs.
-fn extension_settings(bin: &Path, databases: &[(&Database, &str)]) -> Result<String, PgError> {
-    let user = |extension: &str| {
-        let mut users = databases.iter();
-        users.find(|(database, _)| database.extensions.iter().any(|name| name == extension))
-    };
-    let dir = library_dir(bin);
-    let is_installed = |name: &str| {
-        dir.as_ref()
-            .is_some_and(|dir| dir.join(format!("{name}.so")).is_file())
-    };
-    let libraries: Vec<_> = PRELOADED
-        .into_iter()
-        .filter(|name| user(name).is_some() && is_installed(name))
-        .collect();
-    if libraries.is_empty() {
-        return Ok(String::new());
-    }
-    let cron = match user("pg_cron") {
-        Some((_, name)) => format!("cron.database_name = {}\n", quote_setting(name)?),
-        None => String::new(),
-    };
-    Ok(format!(
-        "shared_preload_libraries = '{}'\nmax_worker_processes = 0\n{cron}",
-        libraries.join(",")
-    ))
 }
 
 fn find_programs(major: u32) -> Result<PathBuf> {
