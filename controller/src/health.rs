@@ -13,6 +13,7 @@ pub(crate) mod proof;
 pub(crate) mod protection;
 mod recoverable;
 mod recovery;
+mod reload;
 mod roots;
 mod sites;
 mod sources;

@@ -33,7 +33,7 @@ impl Reloader {
         self.socket.close().await;
     }
 
-    /// Returns the problems that put PostgreSQL sources at risk: a server depends on the agent's next start.
+    /// Returns the problems that put the host's sources at risk.
     async fn reload(&mut self) -> Vec<String> {
         let new = match Config::load(&self.path) {
             Ok(new) => new,

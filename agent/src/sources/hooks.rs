@@ -77,7 +77,7 @@ impl<'h> Hooks<'h> {
         run(self.pre(), Arc::clone(cancel), Arc::default()).await
     }
 
-    /// Returns when the backup must give way to the post-hook: with the limit that it exceeded, or when it is cancelled.
+    /// Returns when the backup must stop so that the post-hook can run: with the limit that it exceeded, or when it is cancelled.
     pub async fn wait_for_limit(&self, context: &JobContext, outage: &Outage) -> Option<AgentError> {
         if !self.config.limits_backup() {
             return std::future::pending().await;

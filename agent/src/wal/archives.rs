@@ -98,7 +98,7 @@ impl Archives {
         self.inner.state.servers.refresh.notify_one();
     }
 
-    /// Reports these problems for every source until the next call.
+    /// Reports these problems to the controllers until the next call.
     pub(crate) fn set_unapplied(&self, problems: Vec<String>) {
         *self.inner.unapplied.lock() = problems;
     }
@@ -139,7 +139,6 @@ impl Archives {
     #[must_use]
     pub fn report(&self, question: u64) -> QueueReport {
         let archives = self.inner.archives.lock();
-        let unapplied = self.inner.unapplied.lock().clone();
         let queues = archives.iter().map(|(source, archive)| {
             let waiting = archive.waiting();
             Queue {
@@ -151,12 +150,7 @@ impl Archives {
                 ready_files: waiting.ready_files,
                 ready_bytes: waiting.ready_bytes,
                 aside_files: waiting.fill.aside,
-                alerts: waiting
-                    .alerts()
-                    .into_iter()
-                    .map(|alert| alert.text)
-                    .chain(unapplied.clone())
-                    .collect(),
+                alerts: waiting.alerts().into_iter().map(|alert| alert.text).collect(),
                 mark: archive
                     .mark()
                     .map_or_else(Default::default, |mark| mark.to_vec().into()),
@@ -168,6 +162,7 @@ impl Archives {
             queues: queues.collect(),
             standbys: Vec::new(),
             followers: Vec::new(),
+            unapplied: self.inner.unapplied.lock().clone(),
         }
     }
 

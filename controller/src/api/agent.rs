@@ -488,6 +488,10 @@ fn bounded(mut report: v1::QueueReport) -> v1::QueueReport {
     report.queues.truncate(QUEUES_MAX);
     report.standbys.truncate(QUEUES_MAX);
     report.followers.truncate(QUEUES_MAX);
+    report.unapplied.truncate(ALERTS_MAX);
+    for problem in &mut report.unapplied {
+        *problem = problem.chars().take(TEXT_MAX).collect();
+    }
     report.followers.iter_mut().for_each(followed::bound);
     for queue in &mut report.queues {
         let last_archived = queue.primary.as_mut().map(|primary| &mut primary.last_archived);

@@ -150,6 +150,7 @@ mod tests {
             question: 0,
             standbys: Vec::new(),
             followers: Vec::new(),
+            unapplied: Vec::new(),
             queues: [("main", 1), ("db1/main", 2)]
                 .map(|(source, spool_files)| Queue {
                     source: source.into(),

@@ -3,7 +3,7 @@
 use super::{
     Concern, Counts, HOUR_MS, Health, Protection, Report, SourceHealth,
     protection::{Copies, Evidence},
-    roots,
+    reload, roots,
     sites::Storage,
 };
 use crate::{
@@ -57,6 +57,7 @@ impl Health {
                     retired::kept_until(view, policies, &source.source)?,
                     now,
                 ));
+                report.concerns.extend(reload::unapplied(source, &*self.fleet));
                 if source.postgres.is_some() {
                     report
                         .recoverable

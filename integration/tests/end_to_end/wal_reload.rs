@@ -62,3 +62,23 @@ fn a_reload_reaches_the_wal_archive_or_is_reported() {
     world.archive_all();
     wait_for_status(0, "");
 }
+
+#[test]
+fn an_invalid_reload_puts_a_file_source_at_risk() {
+    let mut cluster = Cluster::start();
+    let root = cluster.dir().join("files");
+    fs::create_dir(&root).unwrap();
+    fs::write(root.join("letter"), "text").unwrap();
+    cluster.add_agent("web", &[&root]);
+    cluster.apply_source("web/files", &root);
+    let _ = cluster.backup("web/files").ok();
+    let good = fs::read_to_string(&cluster.agent("web").config).unwrap();
+    for (text, code) in [(format!("mistake = 1\n{good}"), 4), (good, 0)] {
+        reload(&cluster, "web", |_| text);
+        wait::until(&format!("status to exit with {code}"), || {
+            let status = cluster.ctl(["status", "--check"]);
+            let is_reported = status.text().contains("agent.toml is invalid");
+            (status.code == code && is_reported == (code == 4)).then_some(())
+        });
+    }
+}
