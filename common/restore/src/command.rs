@@ -98,6 +98,7 @@ impl Restorer for CommandRestorer {
     fn plan(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
         let (receiver, stream) = (self.receiver()?, Stream::find(job)?);
         stream.open_temporary_dir(job)?;
+        job.check_stored(&[])?;
         Ok(stream.report(format!("would pass {stream} to {}", receiver.label)))
     }
 

@@ -10,6 +10,9 @@ use std::io;
 /// Errors of restores, reads and verification. Paths are of the snapshot unless said otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
+    /// A dry run found that the store lacks content.
+    #[error("{0}")]
+    Incomplete(String),
     /// A controller refused, or none answered.
     #[error("{0}")]
     Fetch(Fault),
@@ -240,7 +243,9 @@ impl HasKind for RestoreError {
         match self {
             Self::Fetch(fault) => fault.kind,
             Self::Store(error) => error.kind(),
-            Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) => ErrorKind::Corrupt,
+            Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) | Self::Incomplete(_) => {
+                ErrorKind::Corrupt
+            }
             Self::Unreadable { .. } => ErrorKind::Unavailable,
             Self::Command(error) => error.kind,
             Self::Repo(error) => error.kind(),
@@ -269,7 +274,7 @@ impl HasKind for RestoreError {
             Self::Fetch(fault) => fault.hint.clone(),
 Self::Store(error) if error.is_denied() => Some(crate::Cause::Unreadable.hint().into()),
             Self::Postgres(error) => error.hint().map(str::to_owned),
-            Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) => Some(
+            Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) | Self::Incomplete(_) => Some(
                 "run `holdfastctl verify --read-data` to find other damage; the data may be intact in another \
                  snapshot".into(),
             ),

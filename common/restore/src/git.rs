@@ -133,7 +133,9 @@ fn restore_repositories(
     let marker = Marker::new(job, only.map(|repository| repository.path.as_str()));
     let resumes = marker.check_target(job)?;
     let mut notes = Vec::new();
-    if !dry_run {
+    if dry_run {
+        files::preview(job, base, &paths, &selected, resumes)?;
+    } else {
         let target = create_target(job)?;
         marker.write(&target)?;
         notes = files::restore(job, base, &paths, &selected, &target, resumes)

@@ -2,6 +2,7 @@
 
 use crate::{RestoreError, Result, names, pattern::Pattern, shown, target_dir};
 use holdfast_fs::open_below;
+use holdfast_postgres::LOST_AND_FOUND;
 use rustix::{
     fs::{self, Dir, Mode, OFlags},
     io::Errno,
@@ -58,24 +59,41 @@ impl LogDirectory {
     /// # Errors
     /// If it is not empty, if other users could change it, or if it cannot be created.
     pub fn create(path: &Path) -> Result<Self> {
-        let target = path.display().to_string();
-        let failed = |errno| RestoreError::io("open", target.clone(), errno);
         let dir = target_dir::make(path, target_dir::PASSAGE, None)?;
-        let stat = fs::fstat(&dir).map_err(failed)?;
-        let is_ours = stat.st_uid == rustix::process::geteuid().as_raw()
-            && !Mode::from_raw_mode(stat.st_mode).contains(Mode::WOTH);
-        let mut entries = Dir::read_from(&dir).map_err(failed)?;
-        let is_empty = entries
-            .all(|entry| entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")));
-        if !is_empty || !is_ours {
-            let reason = "it is not empty, or other users can change it; choose a new directory";
-            return Err(RestoreError::Target { target, reason });
-        }
+        Self::refuse_used(path, &dir)?;
         Ok(Self {
             dir,
             current: None,
             files: 0,
         })
+    }
+
+    /// The dry run of [`Self::create`].
+    ///
+    /// # Errors
+    /// Those of [`Self::create`].
+    pub fn check(path: &Path) -> Result<()> {
+        if let Some(dir) = target_dir::look(path, None)? {
+            Self::refuse_used(path, &dir)?;
+        }
+        target_dir::check_writable(path)
+    }
+
+    fn refuse_used(path: &Path, dir: &OwnedFd) -> Result<()> {
+        let target = path.display().to_string();
+        let failed = |errno| RestoreError::io("open", target.clone(), errno);
+        let stat = fs::fstat(dir).map_err(failed)?;
+        let is_ours = stat.st_uid == rustix::process::geteuid().as_raw()
+            && !Mode::from_raw_mode(stat.st_mode).contains(Mode::WOTH);
+        let mut entries = Dir::read_from(dir).map_err(failed)?;
+        let is_empty = entries.all(|entry| {
+            entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b".." | LOST_AND_FOUND))
+        });
+        if !is_empty || !is_ours {
+            let reason = "it is not empty, or other users can change it; choose a new directory";
+            return Err(RestoreError::Target { target, reason });
+        }
+        Ok(())
     }
 
     /// Appends to the file at a log's path below the directory.

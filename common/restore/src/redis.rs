@@ -119,6 +119,7 @@ impl RedisRestorer {
             if let Some(increment) = &backup.increment {
                 increment.write(job, &mut std::io::sink())?;
             }
+            job.check_stored(&[])?;
             Ok(restore.report(job, "would restore"))
         } else {
             restore.execute(job)

@@ -1,12 +1,22 @@
 //! Restores that are specific to a source kind. `holdfastctl restore`, `recover` and agents share them.
 
-use crate::{BlobOpener, RestoreOptions, Result, Snapshot, verify::CancelOnDrop};
+use crate::{
+    BlobOpener, RestoreError, RestoreOptions, Result, Snapshot,
+    place::{self, Destination},
+    shown, target_dir,
+    verify::CancelOnDrop,
+};
+use holdfast_core::{ErrorKind, count_of};
 use serde::Serialize;
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
+/// The name of a directory that does not exist. A dry run to it shows what a restore to an empty target would do.
+pub const ABSENT_DIR: &str = ".holdfast-dry-run";
+
 /// Turns a snapshot into a usable result. The methods run on a thread that may block.
 pub trait Restorer: Send {
-    /// Validates the request and describes the restore, without changing the target.
+    /// Runs the code of [`Self::execute`] up to its first change to the target, and describes the restore. Content that it
+    /// does not read is looked up with [`RestoreJob::check_stored`]. `--dry-run` and `plan check` rely on it.
     ///
     /// # Errors
     /// If the restore would be refused.
@@ -37,6 +47,37 @@ pub struct RestoreJob<'j> {
     pub options: RestoreOptions,
 }
 
+impl RestoreJob<'_> {
+    /// Checks that the store has the content of these paths, or of the whole snapshot if there are none, without reading it.
+    ///
+    /// # Errors
+    /// `Corrupt` if content is missing or known to be damaged.
+    pub fn check_stored(&mut self, paths: &[String]) -> Result<()> {
+        let options = RestoreOptions {
+            paths: paths.iter().map(|path| path.clone().into()).collect(),
+            dry_run: true,
+            no_space_check: true,
+            cancel: Arc::clone(&self.options.cancel),
+            ..RestoreOptions::default()
+        };
+        let nowhere = Destination::path(&self.dir.join(ABSENT_DIR));
+        let problems = place::run(self.opener, &self.snapshot, &nowhere, &options)?.problems;
+        let Some(first) = problems
+            .listed
+            .iter()
+            .find(|problem| problem.kind == ErrorKind::Corrupt)
+        else {
+            return Ok(());
+        };
+        Err(RestoreError::Incomplete(format!(
+            "{} of the snapshot cannot be restored, such as {}: {}",
+            count_of(problems.count, "file"),
+            shown(&first.path),
+            first.reason
+        )))
+    }
+}
+
 /// The outcome of a restore. Controllers may see it, so it contains no user data.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
@@ -60,7 +101,9 @@ pub async fn restore(
 ) -> Result<Report> {
     run(snapshot, dir, options, move |job| {
         if job.options.dry_run {
-            restorer.plan(job)
+            let report = restorer.plan(job)?;
+            target_dir::check_writable(&job.dir)?;
+            Ok(report)
         } else {
             restorer.execute(job)
         }

@@ -4,7 +4,7 @@
 use crate::{AllowedTargets, RestoreError, Result};
 use holdfast_fs::{Named, place_of};
 use rustix::{
-    fs::{self, Mode, OFlags},
+    fs::{self, Access, FileType, Mode, OFlags},
     io::Errno,
 };
 use std::{
@@ -48,6 +48,26 @@ pub(crate) fn look(path: &Path, allowed: Option<&AllowedTargets>) -> Result<Opti
         Err(Errno::NOENT) => Ok(None),
         Err(errno) => Err(failed("open", path)(errno.into())),
     }
+}
+
+/// Stands in for the first write in a dry run: fails if the directory could not be created or written to.
+///
+/// # Errors
+/// Those of the file system.
+pub(crate) fn check_writable(path: &Path) -> Result<()> {
+    let Some((nearest, stat)) = (path.ancestors()).find_map(|dir| Some((dir, fs::stat(dir).ok()?))) else {
+        return Ok(());
+    };
+    let refusal = match fs::access(nearest, Access::WRITE_OK) {
+        _ if !FileType::from_raw_mode(stat.st_mode).is_dir() => Errno::NOTDIR,
+        // A restore changes the mode of a target that belongs to its user.
+        Err(Errno::ACCESS) if nearest == path && stat.st_uid == rustix::process::geteuid().as_raw() => {
+            return Ok(());
+        }
+        Err(errno) => errno,
+        Ok(()) => return Ok(()),
+    };
+    Err(failed("write to", nearest)(refusal.into()))
 }
 
 fn check(

@@ -89,6 +89,8 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
         );
     }
     if job.options.dry_run {
+        let archives: Vec<String> = steps.iter().map(|step| step.source.path()).collect();
+        job.check_stored(&archives)?;
         return Ok(report);
     }
     if roles > 0 {

@@ -40,6 +40,37 @@ pub(super) fn restore(
             Err(cause) => return Err(cause),
         }
     }
+    refuse_problems(&report)?;
+    Ok(report.owners_in_doubt.iter().map(ToString::to_string).collect())
+}
+
+/// The dry run of [`restore`] to the job's directory.
+pub(super) fn preview(
+    job: &mut RestoreJob<'_>,
+    base: &str,
+    paths: &[String],
+    repositories: &[&Repository],
+    resumes: bool,
+) -> Result<()> {
+    let options = RestoreOptions {
+        dry_run: true,
+        ..options(job, base, paths, resumes.then_some(IfExists::Replace))
+    };
+    let destination = Destination::path(&job.dir).claimed();
+    refuse_problems(&place::run(job.opener, &job.snapshot, &destination, &options)?)?;
+    let complete = repositories
+        .iter()
+        .filter(|repository| repository.problem.is_none());
+    let borrowed: Vec<String> = complete
+        .flat_map(|repository| repository.alternates.clone())
+        .collect();
+    if borrowed.is_empty() {
+        return Ok(());
+    }
+    job.check_stored(&borrowed)
+}
+
+fn refuse_problems(report: &RestoreReport) -> Result<()> {
     if let Some(first) = report.problems.listed.first() {
         let message = format!(
             "{} files could not be restored, so the repositories that contain them are incomplete; the first is {}: {}",
@@ -49,7 +80,7 @@ pub(super) fn restore(
         );
         return Err(error(first.kind, message));
     }
-    Ok(report.owners_in_doubt.iter().map(ToString::to_string).collect())
+    Ok(())
 }
 
 fn problem(repository: &Repository, cause: &crate::RestoreError) -> crate::Problems {
@@ -109,7 +140,22 @@ fn write(
     target: &Dir,
     if_exists: Option<IfExists>,
 ) -> Result<RestoreReport> {
-    let options = RestoreOptions {
+    let options = options(job, base, paths, if_exists);
+    let handle = target.fd.try_clone().map_err(target.error("open", ""))?;
+    let mut destination = Destination::handle(&target.path, handle);
+    if options.if_exists == IfExists::Replace {
+        destination = destination.claimed();
+    }
+    place::run(job.opener, &job.snapshot, &destination, &options)
+}
+
+fn options(
+    job: &RestoreJob<'_>,
+    base: &str,
+    paths: &[String],
+    if_exists: Option<IfExists>,
+) -> RestoreOptions {
+    RestoreOptions {
         paths: paths.iter().map(|path| path.clone().into()).collect(),
         layout: Layout::Below(base.into()),
         in_place: if_exists.is_some(),
@@ -117,11 +163,5 @@ fn write(
         allowed: None,
         dry_run: false,
         ..job.options.clone()
-    };
-    let handle = target.fd.try_clone().map_err(target.error("open", ""))?;
-    let mut destination = Destination::handle(&target.path, handle);
-    if options.if_exists == IfExists::Replace {
-        destination = destination.claimed();
     }
-    place::run(job.opener, &job.snapshot, &destination, &options)
 }

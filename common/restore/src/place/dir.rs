@@ -189,7 +189,8 @@ impl Dir {
         }
         match made {
             Ok(()) => {}
-            Err(Errno::EXIST) if self.target.replace => {}
+            // An otherwise empty target may have `lost+found`, and so may the snapshot.
+            Err(Errno::EXIST) if self.target.replace || name[..] == *holdfast_postgres::LOST_AND_FOUND => {}
             Err(errno) => return Err(self.failed("create", name, errno)),
         }
         let handle = open_dir(self.fd(), name).map_err(|errno| self.failed("enter", name, errno))?;

@@ -11,9 +11,10 @@ use crate::{
     target_dir,
 };
 use holdfast_core::{ErrorKind, SnapshotId};
+use holdfast_postgres::LOST_AND_FOUND;
 use parking_lot::Mutex;
 use rustix::{
-    fs::{self, Mode, OFlags},
+    fs::{self, FileType, Mode, OFlags},
     io::Errno,
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
@@ -103,10 +104,13 @@ impl Destination {
         let target = self.path.display().to_string();
         let failed = |errno| RestoreError::io("list the target", &target, errno);
         for entry in fs::Dir::read_from(there).map_err(failed)? {
-            match entry.map_err(failed)?.file_name().to_bytes() {
+            let entry = entry.map_err(failed)?;
+            match entry.file_name().to_bytes() {
                 b"." | b".." => {}
                 _ if in_place => return Ok(false),
                 _ if self.is_claimed => {}
+                // A new ext4 file system contains this directory.
+                LOST_AND_FOUND if matches!(entry.file_type(), FileType::Directory | FileType::Unknown) => {}
                 _ => {
                     return Err(RestoreError::Target {
                         target,

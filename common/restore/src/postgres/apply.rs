@@ -127,8 +127,9 @@ pub(super) fn run(
         renumbered,
         report: RestoreReport::default(),
     };
-    let checks_content = plan.begin == Begin::Replace && !request.accept_loss;
-    if (request.checks_space || checks_content) && !options.dry_run {
+    // A dry run lists missing content instead.
+    let checks_content = plan.begin == Begin::Replace && !request.accept_loss && !options.dry_run;
+    if request.checks_space || checks_content {
         let counting = RestoreOptions {
             dry_run: true,
             on_removal: OnRemoval::default(),
@@ -163,11 +164,10 @@ pub(super) fn run(
     let mut is_intact = false;
     let complete = if options.dry_run {
         work.preview(opener)?;
+        work.check_start(opener, old_wal.as_ref())?;
         false
     } else {
-        let saved = SavedConfig::read(opener, snapshot)?;
-        let ahead = (plan.begin == Begin::Replace).then(|| work.check_ahead(opener, old_wal.as_ref()));
-        let ahead = ahead.transpose()?;
+        let (saved, ahead) = work.prepare(opener, old_wal.as_ref())?;
         let (site, phase) = Site::begin(&plan, backup.manifest.system_id, request.allowed.as_ref())?;
         let separate = wal_dir::separate(site.dir(), owner, request.allowed.as_ref());
         if phase == Phase::Aside {
@@ -252,6 +252,26 @@ impl Work<'_> {
             return Err(RestoreError::Interrupted);
         }
         Ok(())
+    }
+
+    /// The last steps before the first write.
+    fn prepare(
+        &self,
+        opener: &mut BlobOpener,
+        old_wal: Option<&OldWal>,
+    ) -> Result<(Option<SavedConfig>, Option<WalSurvey>)> {
+        let saved = SavedConfig::read(opener, self.snapshot)?;
+        let ahead = (self.plan.begin == Begin::Replace).then(|| self.check_ahead(opener, old_wal));
+        Ok((saved, ahead.transpose()?))
+    }
+
+    /// Ends a dry run. Missing content is already in the report, and would only fail these steps with a vaguer message.
+    fn check_start(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<()> {
+        if self.report.problems.count == 0 {
+            self.prepare(opener, old_wal)?;
+        }
+        let tablespaces = self.plan.tablespaces.iter().map(|target| &target.dir);
+        (tablespaces.chain([&self.plan.dir])).try_for_each(|dir| target_dir::check_writable(dir))
     }
 
     /// Reads the WAL on the way before a cluster is given up for it.

@@ -22,7 +22,7 @@ use holdfast_restore::{
 use print::Printer;
 use read::{Query, Sink};
 use serde::Serialize;
-use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, path::Path};
+use std::{collections::BTreeSet, ffi::OsString, os::unix::ffi::OsStrExt as _, path::Path};
 
 /// The file to which journal entries are restored.
 const JOURNAL_FILE: &[u8] = b"journald.export";
@@ -91,7 +91,7 @@ pub(super) async fn restore(cluster: &Cluster, address: &Address, args: &Restore
     write(
         open(cluster, &address.source).await?,
         &query,
-        to,
+        (to, args.files.dry_run),
         args.output.output,
     )
     .await
@@ -112,7 +112,7 @@ pub(super) async fn recover(args: &RecoverArgs) -> Result<()> {
     let stored = open_in_store(recovery, &source).await?;
     let query = restore_query(&args.files, &args.target)?;
     let to = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
-    write(stored, &query, to, args.output.output).await
+    write(stored, &query, (to, args.files.dry_run), args.output.output).await
 }
 
 async fn open(cluster: &Cluster, source: &SourceRef) -> Result<Stored> {
@@ -179,7 +179,7 @@ async fn deliver(stored: Stored, query: &Query, args: &LogsArgs) -> Result<()> {
             LogFormat::Json => Format::Json,
             LogFormat::Text | LogFormat::Wide => Format::Table,
         };
-        return write(stored, query, to, format).await;
+        return write(stored, query, (to, false), format).await;
     }
     let mut printer = Printer::new(args.output);
     let outcome = read::run(&stored.journals, query, &mut printer).await;
@@ -200,14 +200,22 @@ struct Written<'a> {
 }
 
 struct Writer {
-    dir: LogDirectory,
+    /// `None` in a dry run.
+    dir: Option<LogDirectory>,
+    logs: BTreeSet<Vec<u8>>,
     len: u64,
 }
 
 impl Sink for Writer {
     fn data(&mut self, log: &[u8], _: UnixMillis, data: &[u8]) -> Result<()> {
         self.len += data.len() as u64;
-        self.dir.append(log, data).map_err(lift)
+        if let Some(dir) = &mut self.dir {
+            return dir.append(log, data).map_err(lift);
+        }
+        if !self.logs.contains(log) {
+            self.logs.insert(log.to_vec());
+        }
+        Ok(())
     }
 
     fn journal_entry(&mut self, time: UnixMillis, entry: &[u8]) -> Result<()> {
@@ -215,21 +223,33 @@ impl Sink for Writer {
     }
 }
 
-async fn write(stored: Stored, query: &Query, to: &Path, format: Format) -> Result<()> {
-    let dir = LogDirectory::create(to).map_err(lift)?;
-    let mut writer = Writer { dir, len: 0 };
+async fn write(stored: Stored, query: &Query, (to, dry_run): (&Path, bool), format: Format) -> Result<()> {
+    let dir = if dry_run {
+        LogDirectory::check(to).map(|()| None)
+    } else {
+        LogDirectory::create(to).map(Some)
+    };
+    let mut writer = Writer {
+        dir: dir.map_err(lift)?,
+        logs: BTreeSet::new(),
+        len: 0,
+    };
     let gaps = read::run(&stored.journals, query, &mut writer).await?;
     let written = Written {
         source: &stored.source,
         source_kind: holdfast_logs::KIND,
-        files: writer.dir.finish().map_err(lift)?,
+        files: match writer.dir {
+            Some(dir) => dir.finish().map_err(lift)?,
+            None => writer.logs.len() as u64,
+        },
         bytes: writer.len,
         gaps,
     };
     output::report_as(&written, format, || {
         let (files, size) = (count_of(written.files, "file"), bytes(written.bytes));
+        let verb = if dry_run { "would restore" } else { "restored" };
         format!(
-            "restored {files} ({size}) of {} to {}\n",
+            "{verb} {files} ({size}) of {} to {}\n",
             written.source,
             to.display()
         )
@@ -271,14 +291,15 @@ fn restore_query(files: &FilesArgs, target: &TargetArgs) -> Result<Query> {
     let mut recovery = request::recovery_options(target);
     let until = recovery.at.take();
     let is_unsupported = files.in_place
-        || files.dry_run
         || files.strip_prefix.is_some()
         || !files.tablespaces.is_empty()
         || target.start
         || recovery.has_target()?;
     if is_unsupported {
-        return Err(invalid("only --to, --at and --path apply to a log source")
-            .with_hint("holdfastctl logs SOURCE --since TIME --until TIME --to DIR"));
+        return Err(
+            invalid("only --to, --at, --path and --dry-run apply to a log source")
+                .with_hint("holdfastctl logs SOURCE --since TIME --until TIME --to DIR"),
+        );
     }
     Ok(Query {
         since: 0,
