@@ -3,11 +3,11 @@
 mod check;
 mod command;
 pub mod config;
-mod contents;
 mod ledger;
 mod monitor;
 mod obstacles;
 mod preflight;
+mod projection;
 mod promote;
 mod replica;
 mod standby;

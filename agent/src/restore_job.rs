@@ -26,6 +26,8 @@ use std::{
     time::Duration,
 };
 
+/// The label of the finding about paths that the target has and the snapshot lacks.
+pub(crate) const EXTRA_PATHS: &str = "extra";
 /// Entries that are named of those that came back without what gives rights.
 const PRIVILEGES_NAMED: usize = 10;
 /// Paths of each kind that the plan names where they need a look: controllers see them.
@@ -40,6 +42,16 @@ const CANCEL_LOOK: Duration = Duration::from_millis(100);
 /// # Errors
 /// `NotAllowed` outside the allowed targets; otherwise what the restore said.
 pub async fn run(context: &JobContext, source: &SourceRef, spec: &RestoreSpec) -> Result<JobResult> {
+    context.set_phase(Phase::Restore);
+    execute(context, source, spec).await
+}
+
+/// [`run`] as a part of any job. The check of a plan calls it with `dry_run`.
+pub(crate) async fn execute(
+    context: &JobContext,
+    source: &SourceRef,
+    spec: &RestoreSpec,
+) -> Result<JobResult> {
     let RestoreSpec {
         snapshot,
         target,
@@ -49,7 +61,6 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &RestoreSpec) -
         options: asked,
     } = spec;
     let asked = asked.clone().unwrap_or_default();
-    context.set_phase(Phase::Restore);
     let (target, allowed) = (Path::new(target), allowed(context));
     check_target(target, &allowed)?;
     let id = SnapshotId::try_from(&snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
@@ -103,7 +114,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &RestoreSpec) -
 
 /// The warning about paths that an in-place restore leaves in its target although the snapshot lacks them, such as files
 /// of an earlier recovery that production has deleted since.
-pub(crate) async fn describe_extra_paths(
+async fn describe_extra_paths(
     snapshot: &Snapshot,
     target: &Path,
     options: &RestoreOptions,
@@ -128,7 +139,7 @@ pub(crate) async fn describe_extra_paths(
         }
     };
     Some(CheckFinding {
-        what: "extra".into(),
+        what: EXTRA_PATHS.into(),
         why,
         fix: "delete any that are outdated, or restore into an empty directory".into(),
     })

@@ -18,6 +18,15 @@ pub(crate) async fn run(
     spec: &SourceRestoreSpec,
 ) -> Result<JobResult> {
     context.set_phase(Phase::Restore);
+    execute(context, source, spec).await
+}
+
+/// [`run`] as a part of any job. The check of a plan calls it with `dry_run`.
+pub(crate) async fn execute(
+    context: &JobContext,
+    source: &SourceRef,
+    spec: &SourceRestoreSpec,
+) -> Result<JobResult> {
     let server = Some(spec.target.as_str()).filter(|target| !target.starts_with('/'));
     let allowed = server.is_none().then(|| restore_job::allowed(context));
     if let Some(allowed) = &allowed {

@@ -4,6 +4,7 @@ mod checks;
 mod engine;
 pub(crate) mod launch;
 mod notify;
+mod order;
 mod outlook;
 pub(crate) mod readiness;
 pub(crate) mod repetition;

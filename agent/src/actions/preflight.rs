@@ -1,29 +1,32 @@
-//! Finds what the steps of a plan lack on this host. It changes nothing and runs no command of `agent.toml`.
+//! Finds what would keep the steps of a plan from succeeding on this host. It changes nothing and runs no command of `agent.toml`.
+//!
+//! A restore is checked by a dry run of the job that the step would start, so the rules of restores are not repeated here.
 
-use super::{check, command, config, contents, promote, standby};
+use super::{
+    check, command, config,
+    projection::{Overlap, Projection},
+    promote, standby,
+};
 use crate::{
     error::{AgentError, Result},
     jobs::JobContext,
-    restore_job::{self, Opened, allowed, check_target, explained},
-    sources,
+    restore_job::{self, Opened, allowed, check_target, cluster, explained},
+    source_restore,
     test_restore::{blocking, drill::describe_missing},
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, format_size};
+use holdfast_core::{ErrorKind, HasKind as _, SnapshotId};
+use holdfast_net::Fault;
+use holdfast_policy::RestoreStep;
 use holdfast_proto::v1::{
-    ActionWork, CheckFinding, ClusterRestoreSpec, JobResult, SourceRestoreSpec, StepRequirement,
-    action_work::Action, step_requirement::Work,
+    ActionWork, BuildStandbyAction, CheckFinding, ClusterRestoreSpec, JobResult, RestoreSpec,
+    SourceRestoreSpec, StepRequirement, action_work::Action, step_requirement::Work,
 };
 use holdfast_restore::{
     Snapshot,
-    dump::bin_dirs,
-    postgres::{self, Backup, RunAs},
+    postgres::{self, Backup, Request, RunAs},
+    restorer::ABSENT_DIR,
 };
-use rustix::fs::Access;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeSet, path::Path};
 
 /// The catalog keeps this many findings of a job.
 const FINDINGS_MAX: usize = 16;
@@ -36,11 +39,10 @@ const OVERRIDING_OPTIONS: [&str; 3] = ["ssl", "librar", "config"];
 pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Result<JobResult> {
     let mut preflight = Preflight {
         context,
-        follows_command: false,
         built: BTreeSet::new(),
-        reserved: BTreeMap::new(),
+        projection: Projection::default(),
+        obstacles: Vec::new(),
         warnings: Vec::new(),
-        targets: Vec::new(),
     };
     let (mut findings, mut warnings) = (Vec::new(), Vec::new());
     for step in steps {
@@ -52,7 +54,9 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
             // An unreachable controller says nothing about the step.
             Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
             Err(error) => {
-                let text = error.to_string();
+                let text = error.to_string().replace(&format!("/{ABSENT_DIR}"), "");
+                // The dry run with an empty target failed in the same way, so the target is not the cause.
+                preflight.obstacles.retain(|obstacle| *obstacle != text);
                 let (why, fix) = text.split_once("; ").unwrap_or((text.as_str(), ""));
                 findings.push(CheckFinding {
                     what: step.step.clone(),
@@ -61,6 +65,12 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
                 });
             }
         }
+        // The controller knows whether an earlier step may remove an obstacle. An older one shows it as a warning.
+        findings.extend(preflight.obstacles.drain(..).map(|why| CheckFinding {
+            what: format!("{WARNING_PREFIX}{}", step.step),
+            why: format!("{}{why}", RestoreStep::OBSTACLE_PREFIX),
+            fix: String::new(),
+        }));
         warnings.extend(preflight.warnings.drain(..).map(|why| CheckFinding {
             what: format!("{WARNING_PREFIX}{}", step.step),
             why,
@@ -84,44 +94,28 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
     })
 }
 
-/// What the earlier steps will have done.
+/// The state of a check.
 struct Preflight<'c> {
     context: &'c JobContext,
-    /// A command may empty a directory, so a target that is occupied now is not reported after one.
-    follows_command: bool,
-    /// The names of the standbys that are built.
+    /// The names of the standbys that earlier steps build.
     built: BTreeSet<String>,
-    /// The bytes that are written to each file system.
-    reserved: BTreeMap<u64, u64>,
-    /// What may keep the current step from succeeding.
+    projection: Projection,
+    /// Why the current step would fail now, although an earlier step could change that.
+    obstacles: Vec<String>,
+    /// What else may keep the current step from succeeding.
     warnings: Vec<String>,
-    /// The directories that are restored.
-    targets: Vec<PathBuf>,
 }
 
 impl Preflight<'_> {
     async fn examine(&mut self, step: &StepRequirement) -> Result<()> {
         match &step.work {
             Some(Work::Action(work)) => self.action(work, step.bytes).await,
-            Some(Work::Restore(spec)) => {
-                // The size of a selection is unknown.
-                let is_unchecked = spec
-                    .options
-                    .as_ref()
-                    .is_some_and(|options| options.no_space_check);
-                let bytes = if is_unchecked || !spec.paths.is_empty() {
-                    0
-                } else {
-                    step.bytes
-                };
-                self.target(Path::new(&spec.target), spec.in_place, bytes)?;
-                let opened = self.open(&spec.snapshot).await?;
-                self.warnings
-                    .extend(contents::paths(self.context, &opened.snapshot, spec).await?);
-                Ok(())
-            }
+            Some(Work::Restore(spec)) => self.files(spec, step.bytes).await,
             Some(Work::ClusterRestore(spec)) => self.cluster(spec, step.bytes).await,
-            Some(Work::SourceRestore(spec)) => self.source(spec, step.bytes).await,
+            Some(Work::SourceRestore(spec)) if spec.target.starts_with('/') => {
+                self.directory(spec, step.bytes).await
+            }
+            Some(Work::SourceRestore(spec)) => self.server(spec, step.bytes).await,
             None => Err(unsupported()),
         }
     }
@@ -130,7 +124,6 @@ impl Preflight<'_> {
         let (context, drill) = (self.context, work.drill.as_deref());
         match &work.action {
             Some(Action::Command(name)) => {
-                self.follows_command = true;
                 let section = config::action(&context.config, name, drill)?;
                 drill
                     .map(|plan| config::drill_place(&context.config, plan))
@@ -138,27 +131,7 @@ impl Preflight<'_> {
                 Ok(command::invocation(context, name, section, None).check()?)
             }
             Some(Action::Check(name)) => check::preflight(context, name, drill),
-            Some(Action::BuildStandby(build)) => {
-                self.built.insert(build.name.clone());
-                let section = config::standby(&context.config, &build.name, drill)?;
-                let (opened, backup) = standby::open(context, section, &build.snapshot).await?;
-                standby::check_way(context, section, build.timeline, &opened, &backup).await?;
-                server_programs(&backup).await?;
-                match standby::exists_already(section).await {
-                    Ok(false) => {
-                        let in_place = standby::is_unfinished(section);
-                        self.target(&section.data_dir, in_place, bytes)?;
-                        self.tablespaces(&backup, &[], in_place)?;
-                        let options = section.options.as_deref().unwrap_or_default();
-                        if OVERRIDING_OPTIONS.iter().any(|name| options.contains(name)) {
-                            return Ok(());
-                        }
-                        self.server_files(&opened.snapshot, &backup).await
-                    }
-                    Err(error) if !self.follows_command => Err(error),
-                    _ => Ok(()),
-                }
-            }
+            Some(Action::BuildStandby(build)) => self.standby(build, drill, bytes).await,
             Some(Action::Promote(promote)) => {
                 let section = config::standby(&context.config, &promote.name, drill)?;
                 if self.built.contains(&promote.name) {
@@ -172,15 +145,102 @@ impl Preflight<'_> {
         }
     }
 
+    async fn files(&mut self, spec: &RestoreSpec, bytes: u64) -> Result<()> {
+        let (context, dir) = (self.context, Path::new(&spec.target));
+        check_target(dir, &allowed(context))?;
+        let snapshot = self.open(&spec.snapshot).await?.snapshot;
+        let source = &snapshot.root().clear.source;
+        let mut dry = spec.clone();
+        let options = dry.options.get_or_insert_default();
+        options.dry_run = true;
+        // The size of a selection is unknown.
+        let bytes = if options.no_space_check || !spec.paths.is_empty() {
+            0
+        } else {
+            bytes
+        };
+        // Only files can be restored on top of the result of another step.
+        if !spec.in_place {
+            self.compare(dir).await?;
+        }
+        let mut outcome = completed(restore_job::execute(context, source, &dry).await);
+        if self.is_obstacle(&outcome) {
+            dry.target = absent(dir);
+            dry.options.get_or_insert_default().no_space_check = true;
+            outcome = completed(restore_job::execute(context, source, &dry).await);
+        }
+        let findings = outcome?.findings.into_iter();
+        let extra = findings.filter(|finding| finding.what == restore_job::EXTRA_PATHS);
+        self.warnings
+            .extend(extra.map(|finding| format!("{}; {}", finding.why, finding.fix)));
+        self.projection.add_files(&snapshot, spec);
+        self.projection.reserve(dir, bytes)
+    }
+
+    async fn directory(&mut self, spec: &SourceRestoreSpec, bytes: u64) -> Result<()> {
+        let (context, dir) = (self.context, Path::new(&spec.target));
+        check_target(dir, &allowed(context))?;
+        let snapshot = self.open(&spec.snapshot).await?.snapshot;
+        let source = &snapshot.root().clear.source;
+        let mut dry = SourceRestoreSpec {
+            dry_run: true,
+            ..spec.clone()
+        };
+        self.compare(dir).await?;
+        let mut outcome = source_restore::execute(context, source, &dry).await;
+        if self.is_obstacle(&outcome) {
+            (dry.target, dry.no_space_check) = (absent(dir), true);
+            outcome = source_restore::execute(context, source, &dry).await;
+        }
+        outcome?;
+        self.projection.add(dir);
+        self.projection
+            .reserve(dir, if spec.no_space_check { 0 } else { bytes })
+    }
+
+    async fn server(&mut self, spec: &SourceRestoreSpec, bytes: u64) -> Result<()> {
+        let context = self.context;
+        let snapshot = self.open(&spec.snapshot).await?.snapshot;
+        let dry = SourceRestoreSpec {
+            dry_run: true,
+            ..spec.clone()
+        };
+        match source_restore::execute(context, &snapshot.root().clear.source, &dry).await {
+            Ok(result) => {
+                // A list of the changes is ordinary output.
+                let notes = result.findings.into_iter();
+                let notes = notes.filter(|note| note.what == "note" && !note.why.starts_with("would "));
+                self.warnings.extend(notes.map(|note| note.why));
+            }
+            // An earlier step may start or prepare the server, but it repairs neither `agent.toml` nor the snapshot.
+            Err(AgentError::Remote(fault))
+                if !matches!(fault.kind, ErrorKind::Corrupt | ErrorKind::Interrupted) =>
+            {
+                if fault.kind.is_transient() {
+                    // This fails if the controllers are unreachable, rather than the server.
+                    self.open(&spec.snapshot).await?;
+                }
+                self.obstacles.push(fault.to_string());
+            }
+            Err(error) => return Err(error),
+        }
+        match &context.config.scratch {
+            Some(scratch) if !spec.no_space_check => self.projection.borrow(scratch, bytes),
+            _ => Ok(()),
+        }
+    }
+
     async fn cluster(&mut self, spec: &ClusterRestoreSpec, bytes: u64) -> Result<()> {
-        let bytes = if spec.no_space_check { 0 } else { bytes };
-        self.target(Path::new(&spec.target), spec.in_place, bytes)?;
+        check_target(Path::new(&spec.target), &allowed(self.context))?;
         let opened = self.open(&spec.snapshot).await?;
-        restore_job::cluster::check_way(self.context, spec, &opened).await?;
         let backup = Backup::find(&opened.snapshot).await.map_err(explained)?;
         let backup =
             backup.ok_or_else(|| AgentError::Invalid("the snapshot is not a PostgreSQL backup".into()))?;
-        self.tablespaces(&backup, &spec.tablespaces, spec.in_place)?;
+        let source = &opened.snapshot.root().clear.source;
+        let request =
+            cluster::request(self.context, source, spec, spec.target.clone().into(), &opened).await?;
+        self.data_directory((&opened, &backup), request, &spec.tablespaces, bytes)
+            .await?;
         if spec.start {
             server_programs(&backup).await?;
             self.server_files(&opened.snapshot, &backup).await?;
@@ -188,55 +248,96 @@ impl Preflight<'_> {
         Ok(())
     }
 
-    fn tablespaces(&mut self, backup: &Backup, moved: &[String], in_place: bool) -> Result<()> {
-        for tablespace in postgres::tablespace_targets(backup, moved).map_err(explained)? {
-            self.target(&tablespace.dir, in_place, 0)
-                .map_err(|error| AgentError::Invalid(format!("tablespace {}: {error}", tablespace.name)))?;
+    async fn standby(&mut self, build: &BuildStandbyAction, drill: Option<&str>, bytes: u64) -> Result<()> {
+        self.built.insert(build.name.clone());
+        let section = config::standby(&self.context.config, &build.name, drill)?;
+        let (opened, backup) = standby::open(self.context, section, &build.snapshot).await?;
+        server_programs(&backup).await?;
+        let exists = standby::exists_already(section).await;
+        if matches!(exists, Ok(true)) {
+            return Ok(());
         }
-        Ok(())
+        let mut request = standby::request(self.context, section, build.timeline, &opened).await?;
+        if self.is_obstacle(&exists) {
+            request.dir = absent(&section.data_dir).into();
+        }
+        self.data_directory((&opened, &backup), request, &[], bytes)
+            .await?;
+        let options = section.options.as_deref().unwrap_or_default();
+        if OVERRIDING_OPTIONS.iter().any(|name| options.contains(name)) {
+            return Ok(());
+        }
+        self.server_files(&opened.snapshot, &backup).await
     }
 
-    /// Fails if the server's settings name a file that is missing and that no earlier restore provides. After a command,
-    /// which may install it, this is a warning.
+    async fn data_directory(
+        &mut self,
+        (opened, backup): (&Opened, &Backup),
+        request: Request,
+        moved: &[String],
+        bytes: u64,
+    ) -> Result<()> {
+        let tablespaces = postgres::tablespace_targets(backup, moved).map_err(explained)?;
+        let dirs: Vec<&Path> = (tablespaces.iter().map(|tablespace| tablespace.dir.as_path()))
+            .chain([request.dir.as_path()])
+            .collect();
+        for tablespace in &tablespaces {
+            check_target(&tablespace.dir, &allowed(self.context))
+                .map_err(|error| AgentError::Invalid(format!("tablespace {}: {error}", tablespace.name)))?;
+        }
+        for dir in &dirs {
+            self.compare(dir).await?;
+        }
+        let mut outcome = cluster::dry_run(self.context, opened, backup, request.clone()).await;
+        if self.is_obstacle(&outcome) {
+            let emptied = Request {
+                dir: absent(&request.dir).into(),
+                tablespaces: (tablespaces.iter())
+                    .map(|tablespace| format!("{}={}", tablespace.oid, absent(&tablespace.dir)).into())
+                    .collect(),
+                checks_space: false,
+                ..request.clone()
+            };
+            outcome = cluster::dry_run(self.context, opened, backup, emptied).await;
+        }
+        outcome?;
+        for dir in dirs {
+            self.projection.add(dir);
+        }
+        self.projection
+            .reserve(&request.dir, if request.checks_space { bytes } else { 0 })
+    }
+
+    /// Reports files that the server's settings name, that are missing, and that no earlier restore provides.
     async fn server_files(&mut self, snapshot: &Snapshot, backup: &Backup) -> Result<()> {
         let mut missing = postgres::missing_files(snapshot, backup)
             .await
             .map_err(explained)?;
-        missing.retain(|file| !self.targets.iter().any(|dir| file.path.starts_with(dir)));
-        match describe_missing(&missing) {
-            Some(text) if !self.follows_command => return Err(AgentError::Invalid(text)),
-            text => self.warnings.extend(text),
-        }
+        missing.retain(|file| !self.projection.covers(&file.path));
+        self.obstacles.extend(describe_missing(&missing));
         Ok(())
     }
 
-    async fn source(&mut self, spec: &SourceRestoreSpec, bytes: u64) -> Result<()> {
-        let (context, bytes) = (self.context, if spec.no_space_check { 0 } else { bytes });
-        let server = Some(spec.target.as_str()).filter(|target| !target.starts_with('/'));
-        if server.is_none() {
-            self.target(Path::new(&spec.target), spec.in_place, bytes)?;
+    /// Records an error that is caused by the present content of the target. The caller then repeats the dry run with an
+    /// empty target, to find the problems that remain if an earlier step clears it.
+    fn is_obstacle<T>(&mut self, outcome: &Result<T>) -> bool {
+        let kinds = [ErrorKind::Conflict, ErrorKind::NoSpace];
+        let obstacle = outcome
+            .as_ref()
+            .err()
+            .filter(|error| kinds.contains(&error.kind()));
+        self.obstacles.extend(obstacle.map(ToString::to_string));
+        obstacle.is_some()
+    }
+
+    /// Compares a target with those of the earlier steps, which a dry run cannot see.
+    async fn compare(&mut self, dir: &Path) -> Result<()> {
+        match self.projection.overlap(dir).await? {
+            Some(Overlap::Occupied(text)) => self.obstacles.push(text),
+            Some(Overlap::Unknown(text)) => self.warnings.push(text),
+            None => {}
         }
-        let snapshot = self.open(&spec.snapshot).await?.snapshot;
-        let restorer = sources::restorer(context, &snapshot, server, &spec.options)?;
-        if server.is_some() {
-            let scratch = context.config.scratch.as_deref().ok_or_else(|| {
-                AgentError::NotAllowed(
-                    "a restore into a running server needs temporary space; set `scratch` in agent.toml"
-                        .into(),
-                )
-            })?;
-            self.reserve(scratch, bytes)?;
-        }
-        let kind = snapshot.root().sealed.source_kind().map_or("", Name::as_str);
-        if let Some(restorer) = restorer.filter(|_| kind == holdfast_dump::KIND && server.is_some()) {
-            self.warnings = contents::dump(context, &snapshot, restorer).await;
-        }
-        if kind == holdfast_redis::KIND {
-            let options: serde_json::Value = serde_json::from_str(&spec.options).unwrap_or_default();
-            let loads = server.is_some() || options["start"] == true || options["replay"].is_object();
-            sources::check_redis_programs(context, &snapshot, loads).await?;
-        }
-        source_programs(context, kind, server)
+        Ok(())
     }
 
     /// Fails if the agent cannot read the snapshot or lacks its keys.
@@ -244,47 +345,20 @@ impl Preflight<'_> {
         let id = SnapshotId::try_from(snapshot).map_err(|error| AgentError::Invalid(error.to_string()))?;
         restore_job::open(self.context, id).await
     }
+}
 
-    fn target(&mut self, dir: &Path, in_place: bool, bytes: u64) -> Result<()> {
-        check_target(dir, &allowed(self.context))?;
-        self.targets.push(dir.to_owned());
-        let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-        let is_occupied = entries.any(|entry| entry.file_name() != "lost+found");
-        if is_occupied && !in_place && !self.follows_command {
-            return Err(AgentError::Invalid(format!(
-                "{} is not empty; empty it, or restore in place",
-                dir.display()
-            )));
-        }
-        // How much of an occupied directory is replaced is unknown.
-        self.reserve(dir, if is_occupied { 0 } else { bytes })
+/// A step fails if its restore omits paths.
+fn completed(outcome: Result<JobResult>) -> Result<JobResult> {
+    let result = outcome?;
+    if result.error.is_empty() {
+        return Ok(result);
     }
+    Err(Fault::new(ErrorKind::Conflict, result.error).into())
+}
 
-    fn reserve(&mut self, dir: &Path, bytes: u64) -> Result<()> {
-        let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(dir);
-        let metadata = existing.metadata().map_err(AgentError::io("inspect", existing))?;
-        if !metadata.is_dir() {
-            return Err(AgentError::Invalid(format!(
-                "{} is not a directory",
-                existing.display()
-            )));
-        }
-        rustix::fs::access(existing, Access::WRITE_OK).map_err(AgentError::io("write to", existing))?;
-        let space = rustix::fs::statvfs(existing).map_err(AgentError::io("inspect", existing))?;
-        let free = space.f_bavail.saturating_mul(space.f_frsize);
-        let needed = self.reserved.entry(metadata.dev()).or_default();
-        *needed = needed.saturating_add(bytes);
-        // Some network file systems report no size.
-        if bytes > 0 && space.f_blocks > 0 && *needed > free {
-            return Err(AgentError::Invalid(format!(
-                "the plan needs {} on the file system of {}, but only {} is free; free some space",
-                format_size(*needed),
-                dir.display(),
-                format_size(free)
-            )));
-        }
-        Ok(())
-    }
+/// A target that is equivalent to `dir` after it has been emptied.
+fn absent(dir: &Path) -> String {
+    dir.join(ABSENT_DIR).display().to_string()
 }
 
 async fn server_programs(backup: &Backup) -> Result<()> {
@@ -294,39 +368,6 @@ async fn server_programs(backup: &Backup) -> Result<()> {
         gid: rustix::process::getegid().as_raw(),
     };
     blocking(move || promote::installed(major, own).map(drop)).await
-}
-
-/// Fails if a program is missing that the restore of this kind of source runs.
-fn source_programs(context: &JobContext, kind: &str, server: Option<&str>) -> Result<()> {
-    let config = &context.config;
-    let is_installed = |name: &str| bin_dirs().iter().any(|dir| dir.join(name).is_file());
-    let missing = match kind {
-        holdfast_restore::git::KIND if !is_installed("git") => "git",
-        holdfast_dump::KIND => {
-            let mut configured = config
-                .postgres_dump
-                .values()
-                .filter_map(|section| section.bin_dir.as_ref());
-            if is_installed("pg_restore") || configured.any(|dir| dir.join("pg_restore").is_file()) {
-                return Ok(());
-            }
-            "pg_restore"
-        }
-        holdfast_restore::command::KIND => {
-            for (name, section) in &config.command {
-                if let Some(line) = section.restore.as_ref().filter(|_| Some(name.as_str()) == server) {
-                    section
-                        .invocation(context.state.dir(), name, "restore", line)
-                        .check()?;
-                }
-            }
-            return Ok(());
-        }
-        _ => return Ok(()),
-    };
-    Err(AgentError::Invalid(format!(
-        "{missing} was not found; install it"
-    )))
 }
 
 fn unsupported() -> AgentError {

@@ -104,24 +104,7 @@ pub(super) async fn open(
     Ok((opened, backup))
 }
 
-/// Fails if the archived WAL cannot be followed from the backup. An existing standby does not need it.
-pub(super) async fn check_way(
-    context: &JobContext,
-    section: &StandbyConfig,
-    timeline: u32,
-    opened: &Opened,
-    backup: &Backup,
-) -> Result<()> {
-    if is_built(section) && exists_already(section).await.is_ok() {
-        return Ok(());
-    }
-    if let Some(to) = request(context, section, timeline, opened).await?.recover_to {
-        postgres::way(&to, backup).await.map_err(explained)?;
-    }
-    Ok(())
-}
-
-async fn request(
+pub(super) async fn request(
     context: &JobContext,
     section: &StandbyConfig,
     timeline: u32,
@@ -153,7 +136,7 @@ async fn request(
 }
 
 /// Whether the directory holds an interrupted restore, which the next build continues.
-pub(super) fn is_unfinished(section: &StandbyConfig) -> bool {
+fn is_unfinished(section: &StandbyConfig) -> bool {
     !is_built(section) && section.data_dir.join(postgres::UNFINISHED_MARKER).exists()
 }
 

@@ -12,7 +12,8 @@ use crate::{
     error::{AgentError, Result},
     jobs::{JobContext, Phase},
 };
-use holdfast_core::{HasKind as _, SnapshotId, SourceRef, count_of, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, count_of, limits::LISTED_PROBLEMS_MAX};
+use holdfast_net::Fault;
 use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
 use holdfast_restore::{
     Progress, RestoreError,
@@ -85,28 +86,23 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
     })
 }
 
-/// Fails if the archived WAL does not lead from the backup to the recovery target. Nothing is written.
-pub(crate) async fn check_way(
+/// Runs a restore up to its first write, and fails if it would.
+pub(crate) async fn dry_run(
     context: &JobContext,
-    spec: &ClusterRestoreSpec,
     opened: &Opened,
+    backup: &Backup,
+    request: Request,
 ) -> Result<()> {
-    let source = &opened.snapshot.root().clear.source;
-    let request = request(context, source, spec, PathBuf::from(&spec.target), opened).await?;
-    let backup = Backup::find(&opened.snapshot).await.map_err(explained)?;
-    let (Some(to), Some(backup)) = (&request.recover_to, &backup) else {
-        return Ok(());
-    };
-    // In place, the replaced cluster may supply WAL that the archive lacks.
-    let found = if spec.in_place {
-        postgres::followed(to, backup).await.map(drop)
-    } else {
-        postgres::way(to, backup).await.map(drop)
-    };
-    found.map_err(explained)
+    check_target(&request.dir, &allowed(context))?;
+    let options = options(context, &Arc::default(), true);
+    let planned = postgres::restore(&opened.snapshot, backup, request, options).await;
+    match missing(&planned.map_err(explained)?, backup) {
+        Some(missing) => Err(Fault::new(ErrorKind::Partial, missing).into()),
+        None => Ok(()),
+    }
 }
 
-async fn request(
+pub(crate) async fn request(
     context: &JobContext,
     source: &SourceRef,
     spec: &ClusterRestoreSpec,
@@ -212,7 +208,6 @@ fn bounded(mut report: ClusterReport) -> ClusterReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::ErrorKind;
     use holdfast_proto::v1::{ClusterRecovery, DamagedBlock};
     use holdfast_restore::postgres::PostgresError;
 

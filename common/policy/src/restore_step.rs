@@ -141,6 +141,10 @@ impl RecoveryPoint {
 }
 
 impl RestoreStep {
+    /// Starts an agent's warning that a step would fail in the present state of its target. The controller decides whether
+    /// an earlier step may change that state.
+    pub const OBSTACLE_PREFIX: &'static str = "the step would fail now: ";
+
     /// The restores of single sources. After validation, each has its `source` and `agent`.
     #[must_use]
     pub fn targets(&self) -> Vec<Self> {
@@ -206,7 +210,8 @@ impl RestoreStep {
                 .map_err(|why| format!("restore of {source}: {why}"))?;
             if targets[..index].iter().any(|other| target.overlaps(other)) {
                 return Err(format!(
-                    "restore of {source}: `to` overlaps the directory of another member"
+                    "restore of {source}: `to` overlaps the directory of another member; restore the inner \
+                     directory in a later step"
                 ));
             }
         }
@@ -260,8 +265,9 @@ impl RestoreStep {
         Ok(())
     }
 
-    /// Members are restored concurrently, so they must not share a directory tree.
-    fn overlaps(&self, other: &Self) -> bool {
+    /// Whether two restores of single sources share a directory tree, so that they cannot run concurrently.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
         let (Some(own), Some(theirs)) = (&self.to, &other.to) else {
             return false;
         };

@@ -258,7 +258,15 @@ fn requirements(
     now: UnixMillis,
 ) -> Result<Vec<Requirement>> {
     let mut all = Vec::new();
-    for (task, _) in examined(run).filter(|(task, _)| task.operation.agents().contains(agent)) {
+    // Undo steps run after all others, in reverse order.
+    let (mut tasks, undo): (Vec<&Task>, Vec<&Task>) = examined(run)
+        .map(|(task, _)| task)
+        .partition(|task| run.steps.iter().any(|step| step.task.name == task.name));
+    tasks.extend(undo.into_iter().rev());
+    for task in tasks
+        .into_iter()
+        .filter(|task| task.operation.agents().contains(agent))
+    {
         let orders = match work(view, tails, run, task, now) {
             Err(Error::Refused(_)) => continue,
             other => other?.orders,

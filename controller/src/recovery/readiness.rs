@@ -6,7 +6,7 @@
 use super::{
     launch,
     notify::{self, ChannelMap},
-    outlook,
+    order, outlook,
 };
 use crate::{
     catalog::{CatalogView, Queries as _, recovery::RecoveryQueries as _},
@@ -166,6 +166,7 @@ impl Surroundings<'_> {
             );
         }
         if run.kind != RunKind::Real {
+            findings.extend(order::concurrent_overlaps(run));
             for step in &mut run.steps {
                 step.points = points.remove(&step.task.name).unwrap_or_default();
             }

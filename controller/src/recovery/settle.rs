@@ -1,6 +1,6 @@
 //! Derives the outcome of a step from its finished jobs.
 
-use super::launch;
+use super::{launch, order};
 use crate::{
     catalog::{
         CatalogView,
@@ -13,13 +13,21 @@ use crate::{
 };
 use holdfast_core::{count_of, format_size};
 use holdfast_net::drill_report::CANNOT_START;
-use holdfast_policy::words;
+use holdfast_policy::{RestoreStep, words};
 use holdfast_recovery::{Finding, Operation, Run, StepOutcome, StepRun};
 
 /// Precedes the step's name in a preflight finding that does not block the plan.
 const WARNING_PREFIX: &str = "warning: ";
 /// Options of `holdfastctl restore` that messages of agents mention, and their equivalents in a plan.
-const PLAN_KEYS: [(&str, &str); 10] = [
+const PLAN_KEYS: [(&str, &str); 12] = [
+    (
+        "use --in-place to restore over the existing files or resume an interrupted restore",
+        "set `in_place: true` (to resume a failed step, retry it with --in-place)",
+    ),
+    (
+        "use --existing skip or replace",
+        "set `existing` to `skip` or `replace`",
+    ),
     ("use --database with --as", "set `database` and `rename`"),
     ("--no-owner", "`no_owner: true`"),
     ("--replace", "`replace: true`"),
@@ -172,9 +180,19 @@ fn record_success(
                 let warned = found.what.strip_prefix(WARNING_PREFIX);
                 let name = warned.unwrap_or(&found.what);
                 let task = launch::examined(run).find(|(task, _)| task.name == name);
-                let is_blocking = warned.is_none() && task.is_none_or(|(_, is_required)| is_required);
+                let (mut why, mut fix, mut fails) =
+                    (found.why.as_str(), found.fix.as_str(), warned.is_none());
+                if let Some(obstacle) = why.strip_prefix(RestoreStep::OBSTACLE_PREFIX) {
+                    if task.is_some_and(|(task, _)| order::may_be_prepared(run, task, &job.agent)) {
+                        fix = "the step succeeds only if an earlier step changes that";
+                    } else {
+                        (why, fix) = obstacle.split_once("; ").unwrap_or((obstacle, ""));
+                        fails = true;
+                    }
+                }
+                let is_blocking = fails && task.is_none_or(|(_, is_required)| is_required);
                 let subject = format!("step {name} on {}", job.agent);
-                let (why, fix) = (in_plan_terms(&found.why), in_plan_terms(&found.fix));
+                let (why, fix) = (in_plan_terms(why), in_plan_terms(fix));
                 run.add_finding(Finding {
                     reported_by: Some(job.agent.clone()),
                     ..Finding::new(&subject, &why, &fix, is_blocking)

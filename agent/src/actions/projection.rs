@@ -1,0 +1,158 @@
+//! What the earlier steps of a plan will have written to this host. The dry run of a single restore cannot see that.
+
+use crate::{
+    error::{AgentError, Result},
+    restore_job::explained,
+};
+use holdfast_core::{ErrorKind, HasKind as _, format_size};
+use holdfast_proto::v1::RestoreSpec;
+use holdfast_repo::EntryKind;
+use holdfast_restore::Snapshot;
+use std::{
+    collections::BTreeMap,
+    ffi::OsStr,
+    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
+    path::{Path, PathBuf},
+};
+
+/// The targets of the earlier steps.
+#[derive(Default)]
+pub(super) struct Projection {
+    targets: Vec<Target>,
+    /// The bytes that are written to each file system.
+    reserved: BTreeMap<u64, u64>,
+}
+
+/// How an earlier restore affects a target, in words.
+pub(super) enum Overlap {
+    /// It writes into the target.
+    Occupied(String),
+    /// It may do so.
+    Unknown(String),
+}
+
+struct Target {
+    /// Without symbolic links.
+    dir: PathBuf,
+    /// For a restore of all files: the snapshot, and its path that corresponds to `dir`.
+    content: Option<(Snapshot, PathBuf)>,
+}
+
+impl Projection {
+    /// Records a target whose content is not predicted.
+    pub fn add(&mut self, dir: &Path) {
+        self.targets.push(Target {
+            dir: resolve(dir),
+            content: None,
+        });
+    }
+
+    /// Records the target of a restore of files.
+    pub fn add_files(&mut self, snapshot: &Snapshot, spec: &RestoreSpec) {
+        let prefix = spec.options.as_ref().map_or("", |options| &options.strip_prefix);
+        self.targets.push(Target {
+            dir: resolve(Path::new(&spec.target)),
+            content: (spec.paths.is_empty()).then(|| (snapshot.clone(), Path::new("/").join(prefix))),
+        });
+    }
+
+    /// Whether a path is inside a recorded target.
+    pub fn covers(&self, path: &Path) -> bool {
+        let path = resolve(path);
+        self.targets.iter().any(|target| path.starts_with(&target.dir))
+    }
+
+    /// Whether an earlier restore writes into `dir`.
+    pub async fn overlap(&self, dir: &Path) -> Result<Option<Overlap>> {
+        let (resolved, mut unknown) = (resolve(dir), None);
+        for earlier in &self.targets {
+            let (dir, other) = (dir.display(), earlier.dir.display());
+            let is_occupied = match (resolved.strip_prefix(&earlier.dir), &earlier.content) {
+                _ if earlier.dir.starts_with(&resolved) => true,
+                (Err(_), _) => false,
+                (Ok(below), Some((snapshot, base))) => has_content(snapshot, &base.join(below)).await?,
+                (Ok(_), None) => {
+                    unknown = Some(Overlap::Unknown(format!(
+                        "{dir} is inside {other}, the target of an earlier step; whether that step leaves it empty \
+                         was not checked"
+                    )));
+                    false
+                }
+            };
+            if is_occupied {
+                return Ok(Some(Overlap::Occupied(format!(
+                    "{dir} is not empty after the earlier restore to {other}; choose another directory, or restore \
+                     the outer directory first and exclude the inner one from its backup"
+                ))));
+            }
+        }
+        Ok(unknown)
+    }
+
+    /// Fails if `bytes` do not fit beside those of the earlier steps.
+    pub fn reserve(&mut self, dir: &Path, bytes: u64) -> Result<()> {
+        // How much of an occupied directory is replaced is unknown.
+        let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+        if entries.any(|entry| entry.file_name() != "lost+found") {
+            return Ok(());
+        }
+        let (device, needed) = self.need(dir, bytes)?;
+        self.reserved.insert(device, needed);
+        Ok(())
+    }
+
+    /// Like [`Self::reserve`], for temporary files that the step removes.
+    pub fn borrow(&self, dir: &Path, bytes: u64) -> Result<()> {
+        self.need(dir, bytes).map(drop)
+    }
+
+    /// The file system of `dir`, and the bytes that it must hold.
+    fn need(&self, dir: &Path, bytes: u64) -> Result<(u64, u64)> {
+        let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(dir);
+        let device = existing
+            .metadata()
+            .map_err(AgentError::io("inspect", existing))?
+            .dev();
+        let space = rustix::fs::statvfs(existing).map_err(AgentError::io("inspect", existing))?;
+        let free = space.f_bavail.saturating_mul(space.f_frsize);
+        let needed = bytes.saturating_add(self.reserved.get(&device).copied().unwrap_or(0));
+        // Some network file systems report no size.
+        if bytes > 0 && space.f_blocks > 0 && needed > free {
+            return Err(AgentError::Invalid(format!(
+                "the plan needs {} on the file system of {}, but only {} is free; free some space",
+                format_size(needed),
+                dir.display(),
+                format_size(free)
+            )));
+        }
+        Ok((device, needed))
+    }
+}
+
+/// Whether a snapshot has anything but an empty directory at a path.
+async fn has_content(snapshot: &Snapshot, path: &Path) -> Result<bool> {
+    for tree in &snapshot.root().sealed.trees {
+        let root = Path::new(OsStr::from_bytes(&tree.path));
+        if root != path && root.starts_with(path) {
+            return Ok(true);
+        }
+    }
+    let path = path.as_os_str().as_bytes();
+    match snapshot.lookup(path).await {
+        Ok(found) if matches!(found.entry.kind, EntryKind::Dir { .. }) => {
+            Ok(!snapshot.list(path).await.map_err(explained)?.is_empty())
+        }
+        Ok(_) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(explained(error)),
+    }
+}
+
+/// Follows the symbolic links in the part of a path that exists.
+fn resolve(path: &Path) -> PathBuf {
+    let resolved = path.ancestors().find_map(|existing| {
+        let rest = path.strip_prefix(existing).ok()?;
+        Some(existing.canonicalize().ok()?.join(rest).components().collect())
+    });
+    resolved.unwrap_or_else(|| path.to_owned())
+}
