@@ -43,6 +43,7 @@ pub mod recovery;
 pub mod recovery_restore;
 mod root_damage;
 mod scope;
+mod selection;
 pub mod serve;
 pub mod session;
 pub mod sites;

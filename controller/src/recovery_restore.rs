@@ -3,10 +3,10 @@
 //! The controller has no keys, so it selects from the catalog alone. The agent verifies the snapshot, its timeline and the
 //! target, as it does for `holdfastctl restore --agent`.
 
+mod choice;
 mod postgres;
 mod reach;
 pub(crate) mod redis;
-mod shrinkage;
 #[cfg(test)]
 mod tests;
 mod work;
@@ -17,16 +17,14 @@ use crate::{
     catalog::{
         Queries,
         groups::{Condition, GroupQueries as _},
-        model::{Job, JobWork, RecoveryPoint, Replay, RestoreStep, Snapshot, Source},
+        model::{Job, JobWork, RecoveryPoint, Replay, RestoreStep, Snapshot},
     },
     error::{Error, Result},
     tail_spans::TailSpans,
 };
+use choice::Choice;
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
 use work::Kind;
-
-/// The most snapshots that are compared to detect one that lost most of its files.
-const COMPARED_MAX: usize = 1000;
 
 /// The jobs of a restore step. They are independent, so they may run concurrently.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -130,7 +128,7 @@ pub(crate) fn resolve_with_tails(
             })?,
             None if settings.timeline.is_some() => {
                 let timeline = settings.timeline.map_or(0, u32::from);
-                postgres::select_on_timeline(view, name, timeline, bounds, warnings)?
+                postgres::select_on_timeline(view, &source, timeline, bounds, warnings)?
             }
             None if kind == Kind::Postgres && replay == Replay::Latest => {
                 postgres::select(view, tails, &source, bounds, warnings)?
@@ -140,10 +138,14 @@ pub(crate) fn resolve_with_tails(
                 stream_replay = replay;
                 snapshot
             }
-            None => select(view, &source, settings, bounds, warnings)?,
+            None => {
+                // For PostgreSQL, `accept_loss` concerns the WAL. A loss of files is accepted with `retention accept`.
+                let accepts_loss = settings.accept_loss && !matches!(kind, Kind::Files | Kind::Postgres);
+                Choice::read(view, &source, bounds, accepts_loss)?.take(warnings)?
+            }
         };
         if group.is_some() {
-            shrinkage::warn(view, &snapshot, kind, warnings)?;
+            choice::warn_about_member(view, &source, &snapshot, warnings)?;
         }
         require_keys(view, agent, &snapshot)?;
         if kind == Kind::Redis && settings.into.is_some() && !settings.replace {
@@ -327,65 +329,6 @@ fn group_snapshots(
         }
     }
     Ok(snapshots)
-}
-
-/// Up to `limit` complete and undamaged snapshots within the bounds, newest first. Never empty.
-fn candidates(
-    view: &impl Queries,
-    source: &SourceRef,
-    bounds: Bounds,
-    limit: usize,
-    warnings: &mut Vec<String>,
-) -> Result<Vec<Snapshot>> {
-    let damaged = view.damaged_roots(source)?;
-    let (mut found, mut skipped) = (Vec::new(), None);
-    view.find_snapshot(source, |snapshot| {
-        if snapshot.finished_at > bounds.finished_by() {
-            return false;
-        }
-        // A partial snapshot may lack files of any age, so its recovery point is unknown.
-        if !snapshot.partial && damaged.iter().all(|damage| damage.id != snapshot.id) {
-            found.push(snapshot.clone());
-        } else if found.is_empty() && skipped.is_none() {
-            let why = if snapshot.partial { "partial" } else { "damaged" };
-            skipped = Some(format!("snapshot {} of {source} is {why}", snapshot.id));
-        }
-        found.len() >= limit
-    })?;
-    if found.is_empty() {
-        return Err(not_found(format!(
-            "{source} has no complete snapshot{}{}; see `holdfastctl get snapshots {source}`",
-            bounds.describe(),
-            skipped.map_or_else(String::new, |why| format!(" ({why})"))
-        )));
-    }
-    warnings.extend(skipped.map(|why| format!("{why}, so an older snapshot is restored")));
-    Ok(found)
-}
-
-fn select(
-    view: &impl Queries,
-    source: &Source,
-    step: &RestoreStep,
-    bounds: Bounds,
-    warnings: &mut Vec<String>,
-) -> Result<Snapshot> {
-    let (name, kind) = (&source.source, Kind::of(source)?);
-    let limit = if kind == Kind::Postgres { 1 } else { COMPARED_MAX };
-    let mut found = candidates(view, name, bounds, limit, warnings)?;
-    if kind != Kind::Files {
-        return Ok(shrinkage::select(found, kind, step.accept_loss, warnings));
-    }
-    let emptied = crate::plans::lost(&found, view.source_plan(name)?.and_then(|plan| plan.meant));
-    let index = (found.iter().position(|snapshot| !emptied.contains(&snapshot.id))).unwrap_or(0);
-    if index > 0 {
-        warnings.push(format!(
-            "snapshot {} of {name} has lost most of its files, which suggests an unmounted disk, so an older \
-             snapshot is restored",
-            found[0].id
-        ));
-    }
-    Ok(found.swap_remove(index))
 }
 
 /// A pre-hook may export the data before the snapshot's session opens, so the start of the job counts.

@@ -270,6 +270,7 @@ pub fn wire_snapshot(snapshot: &Snapshot) -> v1::Snapshot {
             .anomaly
             .map(|anomaly| anomaly.to_string())
             .unwrap_or_default(),
+        findings: None,
     }
 }
 

@@ -5,7 +5,7 @@ use crate::{
     address::{Address, At},
     context::Context,
     error::{Result, fault, lift},
-    latest::{self, Choice},
+    latest::{self, Choice, Purpose},
     rows::{SnapshotRow, VaultRow, id},
 };
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use holdfast_net::{
 };
 use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
 use holdfast_repo::VaultKeys;
-use holdfast_restore::latest::Wanted;
+use holdfast_restore::latest::selection::{Measure, Rule};
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, future::Future, sync::Arc, time::Duration};
 
@@ -183,6 +183,16 @@ impl Cluster {
 
     /// The same for who needs to know everything that was there: `is_whole`.
     pub async fn resolve_for(&self, address: &Address, is_whole: bool) -> Result<SnapshotRow> {
+        self.resolve_to(Purpose::Restore, address, is_whole).await
+    }
+
+    /// Like [`Self::resolve_for`], for any purpose.
+    pub async fn resolve_to(
+        &self,
+        purpose: Purpose,
+        address: &Address,
+        is_whole: bool,
+    ) -> Result<SnapshotRow> {
         if let At::Snapshot(wanted) = address.at {
             let found = self.snapshot(wanted).await?;
             if found.source != address.source {
@@ -204,6 +214,9 @@ impl Cluster {
             if let Some(named) = &self.named {
                 named.lock().insert(wanted);
             }
+            if let Some(warning) = latest::warning(&found).filter(|_| purpose == Purpose::Restore) {
+                self.notices.once(Notice::Warning(warning));
+            }
             return Ok(found);
         }
         let all = self.snapshots(Some(&address.source), false).await?;
@@ -211,7 +224,7 @@ impl Cluster {
             self.context
                 .note_head(&address.source.to_string(), newest.sequence, &self.notices)?;
         }
-        let Choice { snapshot, note } = self.latest(address, is_whole, &all).await?;
+        let Choice { snapshot, note } = self.choose(purpose, address, is_whole, &all).await?;
         if let Some(note) = note {
             self.notices.once(Notice::Note(format!("using {note}")));
         }
@@ -220,23 +233,43 @@ impl Cluster {
 
     /// The one of a source's snapshots, newest first, that counts as its latest at that time.
     pub async fn latest(&self, address: &Address, is_whole: bool, all: &[SnapshotRow]) -> Result<Choice> {
-        let Address { source, at } = address;
-        let files = if is_whole {
-            Wanted::WholeFiles
-        } else {
-            Wanted::Files
+        self.choose(Purpose::Restore, address, is_whole, all).await
+    }
+
+    async fn choose(
+        &self,
+        purpose: Purpose,
+        address: &Address,
+        is_whole: bool,
+        all: &[SnapshotRow],
+    ) -> Result<Choice> {
+        let choose = |measure| {
+            let rule = if is_whole {
+                Rule::complete(measure)
+            } else {
+                Rule::interactive(measure)
+            };
+            // A snapshot that has become much smaller is one to examine. Files are compared with the last complete state.
+            let rule = rule.accepting_loss(purpose == Purpose::Examine && measure != Measure::Files);
+            latest::choose_by(&address.source, address.at, (rule, purpose), all)
         };
-        let (of_files, of_cluster) = (
-            latest::choose(source, *at, files, all),
-            latest::choose(source, *at, Wanted::Cluster, all),
-        );
-        let id = |choice: &Result<Choice>| choice.as_ref().ok().map(|choice| choice.snapshot.id);
-        // Asked only where it makes a difference. Of a source that was deleted nobody knows it: then whole ones are safe.
-        if id(&of_files) == id(&of_cluster) || self.has_files(source).await? {
-            of_files
-        } else {
-            of_cluster
+        let outcome = |measure| {
+            choose(measure)
+                .ok()
+                .map(|choice| (choice.snapshot.id, choice.note))
+        };
+        // The kind of the source is requested only if it makes a difference.
+        let plain = outcome(Measure::None);
+        let others = [Measure::Files, Measure::Keys, Measure::Bytes];
+        if others.into_iter().all(|measure| outcome(measure) == plain) {
+            return choose(Measure::None);
         }
+        // The kind of a deleted source is unknown, and a complete snapshot suits every kind.
+        choose(match self.source(&address.source).await? {
+            Some(v1::Source { spec: Some(spec), .. }) => Measure::of_kind(&spec.kind),
+            Some(v1::Source { files: Some(_), .. }) => Measure::Files,
+            _ => Measure::None,
+        })
     }
 
     /// Whether a source is one of files.
@@ -246,6 +279,13 @@ impl Cluster {
 
     /// What a source of files excludes; none for any other.
     pub async fn excludes(&self, source: &SourceRef) -> Result<Option<Vec<String>>> {
+        Ok(self
+            .source(source)
+            .await?
+            .and_then(|found| Some(found.files?.exclude)))
+    }
+
+    async fn source(&self, source: &SourceRef) -> Result<Option<v1::Source>> {
         let wanted = Some(wire_source(source));
         let sources = pages(|after| async {
             let request = v1::ListRequest { after, limit: 0 };
@@ -253,10 +293,7 @@ impl Cluster {
             Ok((answer.sources, answer.next))
         })
         .await?;
-        Ok(sources
-            .into_iter()
-            .find(|found| found.r#ref == wanted)
-            .and_then(|found| Some(found.files?.exclude)))
+        Ok(sources.into_iter().find(|found| found.r#ref == wanted))
     }
 
     /// Whether the user named this very snapshot.

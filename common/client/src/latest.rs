@@ -1,13 +1,17 @@
 //! Which snapshot is meant where none is named, and what is to be said of that.
 
 use crate::{
+    Notice, Notices,
     address::At,
     error::{Result, fault},
     format::{count_of, short_time},
     rows::SnapshotRow,
 };
 use holdfast_core::{ErrorKind, SourceRef};
-use holdfast_restore::latest::{Candidate, Wanted, latest};
+use holdfast_restore::latest::{
+    Wanted,
+    selection::{Candidate, Counts, Flaw, Measure, Rule, Selection, select},
+};
 
 /// The snapshot that was chosen.
 #[derive(Debug)]
@@ -17,8 +21,27 @@ pub struct Choice {
     pub note: Option<String>,
 }
 
+/// Why a snapshot is selected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// To get its data back.
+    Restore,
+    /// To test or compare it. A failed test restore or an anomaly is a reason to do that, not to skip the snapshot.
+    Examine,
+}
+
 /// Chooses among a source's snapshots, which are sorted newest first.
 pub fn choose(source: &SourceRef, at: At, wanted: Wanted, all: &[SnapshotRow]) -> Result<Choice> {
+    choose_by(source, at, (wanted.rule(), Purpose::Restore), all)
+}
+
+/// Like [`choose`], for any rule and purpose.
+pub(crate) fn choose_by(
+    source: &SourceRef,
+    at: At,
+    (rule, purpose): (Rule, Purpose),
+    all: &[SnapshotRow],
+) -> Result<Choice> {
     let is_in_time = |row: &SnapshotRow| match at {
         At::Latest => true,
         At::Time(time) => row.finished_millis <= time,
@@ -26,18 +49,12 @@ pub fn choose(source: &SourceRef, at: At, wanted: Wanted, all: &[SnapshotRow]) -
     };
     let visible = || all.iter().filter(|row| row.state == "visible");
     let fitting: Vec<&SnapshotRow> = visible().filter(|row| is_in_time(row)).collect();
-    let candidates: Vec<Candidate> = fitting
-        .iter()
-        .map(|row| Candidate {
-            finished_at: row.finished_millis,
-            files: row.stats.as_ref().map(|stats| stats.files),
-            partial: row.partial,
-        })
-        .collect();
-    if let Some(place) = latest(&candidates, wanted) {
+    let candidates: Vec<Candidate> = fitting.iter().map(|row| candidate(row, purpose)).collect();
+    let selection = select(&candidates, rule);
+    if let Some(index) = selection.chosen {
         return Ok(Choice {
-            snapshot: fitting[place].clone(),
-            note: note(fitting[place], fitting[0]),
+            snapshot: fitting[index].clone(),
+            note: note(&fitting, index, &selection, rule),
         });
     }
     Err(match visible().next() {
@@ -55,31 +72,108 @@ pub fn choose(source: &SourceRef, at: At, wanted: Wanted, all: &[SnapshotRow]) -
     })
 }
 
-fn note(chosen: &SnapshotRow, newest: &SnapshotRow) -> Option<String> {
-    let (id, at) = (chosen.id, short_time(chosen.finished_millis));
-    let stats = |row: &SnapshotRow| row.stats.clone().unwrap_or_default();
-    let (has, had) = (stats(newest).files, stats(chosen).files);
-    if chosen.id == newest.id {
-        let unreadable = count_of(stats(chosen).unreadable, "path");
-        return chosen.partial.then(|| {
-            format!(
-                "snapshot {id} from {at}, which is partial: {unreadable} could not be read (holdfastctl describe \
-                 snapshots {id})"
-            )
-        });
-    }
-    let why = if newest.partial && has >= had / 2 {
-        "is partial".to_owned()
-    } else {
-        format!(
-            "has only {} compared with {had} in this one, which suggests an unmounted disk",
-            count_of(has, "file")
-        )
+/// Whether a snapshot can be the base from which a journal is replayed.
+pub(crate) fn is_base(row: &SnapshotRow) -> bool {
+    row.state == "visible" && candidate(row, Purpose::Restore).is_usable(Rule::complete(Measure::None))
+}
+
+/// The bases to try, starting with the selected one. `rows` are visible and sorted newest first.
+pub(crate) fn bases(
+    rows: &[SnapshotRow],
+    rule: Rule,
+    purpose: Purpose,
+    notices: &Notices,
+) -> Vec<SnapshotRow> {
+    let rows: Vec<&SnapshotRow> = rows.iter().collect();
+    let candidates: Vec<Candidate> = rows.iter().map(|row| candidate(row, purpose)).collect();
+    let selection = select(&candidates, rule);
+    let Some(index) = selection.chosen else {
+        return Vec::new();
     };
+    if let Some(note) = note(&rows, index, &selection, rule) {
+        notices.once(Notice::Note(format!("using {note}")));
+    }
+    let usable = rows.into_iter().skip(index).filter(|row| is_base(row));
+    usable.cloned().collect()
+}
+
+/// The warning about a snapshot that the user has named, if a selection would avoid it.
+pub(crate) fn warning(row: &SnapshotRow) -> Option<String> {
+    let selection = select(
+        &[candidate(row, Purpose::Restore)],
+        Rule::interactive(Measure::Files),
+    );
+    let flaw =
+        (selection.doubts.into_iter()).find(|flaw| matches!(flaw, Flaw::FailedTest | Flaw::Anomaly))?;
     Some(format!(
-        "snapshot {id} from {at}: the newest snapshot {why}; to use it anyway, specify {}@{}",
-        newest.source, newest.id
+        "snapshot {} of {} {}",
+        row.id,
+        row.source,
+        flaw.describe()
     ))
+}
+
+fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
+    let restores = purpose == Purpose::Restore;
+    Candidate {
+        finished_at: row.finished_millis,
+        counts: row.stats.as_ref().map(|stats| Counts {
+            files: stats.files,
+            bytes: stats.bytes,
+        }),
+        loss_accepted: row.findings.loss_accepted,
+        restored_in_test: (row.last_test.as_ref().filter(|_| restores)).map(|test| test.verdict != "failed"),
+        partial: row.partial,
+        damaged_root: row.findings.damaged_root,
+        damaged_packs: restores && row.findings.damaged_packs,
+        // The restore itself reads the journal, with the keys that the catalog lacks.
+        gap: false,
+        anomaly: restores && row.anomaly.is_some(),
+    }
+}
+
+fn note(rows: &[&SnapshotRow], index: usize, selection: &Selection, rule: Rule) -> Option<String> {
+    let chosen = rows[index];
+    let stats = |row: &SnapshotRow| row.stats.clone().unwrap_or_default();
+    let doubts = selection.doubts.iter().map(|flaw| match flaw {
+        Flaw::Partial => format!(
+            "is partial: {} could not be read (holdfastctl describe snapshots {})",
+            count_of(stats(chosen).unreadable, "path"),
+            chosen.id
+        ),
+        flaw => flaw.describe().into(),
+    });
+    let doubts = doubts.reduce(|all, next| format!("{all}, and {next}"));
+    let skipped = selection.reasons().next().map(|(newest, flaw)| {
+        let newest = rows[newest];
+        let (has, had) = (stats(newest).files, stats(chosen).files);
+        // The agent marks a snapshot as partial if a root has lost most of its files.
+        let lacks_files = flaw == Flaw::Shrunk || (flaw == Flaw::Partial && has < had / 2);
+        let why = if lacks_files && rule.measure == Measure::Files {
+            format!(
+                "has only {} compared with {had} in this one, which suggests an unmounted disk",
+                count_of(has, "file")
+            )
+        } else {
+            flaw.describe().into()
+        };
+        match flaw {
+            Flaw::DamagedRoot => format!(": the newest snapshot, {}, {why}", newest.id),
+            _ => format!(
+                ": the newest snapshot {why}; to use it anyway, specify {}@{}",
+                newest.source, newest.id
+            ),
+        }
+    });
+    (doubts.is_some() || skipped.is_some()).then(|| {
+        format!(
+            "snapshot {} from {}{}{}",
+            chosen.id,
+            short_time(chosen.finished_millis),
+            doubts.map_or_else(String::new, |doubts| format!(", which {doubts}")),
+            skipped.unwrap_or_default()
+        )
+    })
 }
 
 #[cfg(test)]

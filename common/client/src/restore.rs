@@ -12,7 +12,7 @@ mod request;
 
 pub use agent::{AgentRestore, recovery_spec};
 pub use local::{LocalOutcome, LocalRestore};
-pub use recovery::{Chosen, choose};
+pub use recovery::{Chosen, choose, choose_to};
 pub use redis::{RedisReplay, requested_replay, select_replay};
 pub use request::{FileOptions, RecoveryOptions, RestoreRequest};
 

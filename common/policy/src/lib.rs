@@ -21,6 +21,7 @@ mod priority;
 mod restore_step;
 mod retention;
 mod schedule;
+pub mod selection;
 mod store;
 mod strength;
 mod surge;

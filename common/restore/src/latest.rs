@@ -1,8 +1,8 @@
-//! Which of a source's snapshots counts as the latest, wherever nobody names one.
+//! A simplified interface to [`selection`] for callers that know only the file counts of snapshots.
 
 use holdfast_core::UnixMillis;
-use holdfast_policy::Known;
-pub use holdfast_policy::lost_most;
+use holdfast_policy::selection::{Counts, Measure, Rule};
+pub use holdfast_policy::{lost_most, selection};
 
 /// What the choice knows of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,24 +26,34 @@ pub enum Wanted {
     Cluster,
 }
 
+impl Wanted {
+    /// The equivalent rule.
+    #[must_use]
+    pub fn rule(self) -> Rule {
+        match self {
+            Self::Files => Rule::interactive(Measure::Files),
+            Self::WholeFiles => Rule::complete(Measure::Files),
+            Self::Cluster => Rule::complete(Measure::None),
+        }
+    }
+}
+
 /// Chooses among snapshots, which are sorted newest first: their place, or none when none fits. Files: one with under a
 /// tenth of the files of the one before it is passed over, and so are those after it that stay like that: the ones without
 /// any file always, others for a week.
 #[must_use]
 pub fn latest(newest_first: &[Candidate], wanted: Wanted) -> Option<usize> {
-    let may_lack = wanted == Wanted::Files;
-    let mut all = newest_first
-        .iter()
-        .enumerate()
-        .filter(|(_, candidate)| may_lack || !candidate.partial);
-    if wanted == Wanted::Cluster {
-        return all.next().map(|(at, _)| at);
-    }
-    let mut known = Known::default();
-    let kept = all
-        .rev()
-        .filter(|(_, candidate)| !known.note(candidate.finished_at, candidate.files));
-    kept.last().map(|(at, _)| at)
+    let convert = |candidate: &Candidate| selection::Candidate {
+        finished_at: candidate.finished_at,
+        counts: candidate.files.map(|files| Counts { files, bytes: 0 }),
+        partial: candidate.partial,
+        ..selection::Candidate::default()
+    };
+    selection::select(
+        &newest_first.iter().map(convert).collect::<Vec<_>>(),
+        wanted.rule(),
+    )
+    .chosen
 }
 
 #[cfg(test)]

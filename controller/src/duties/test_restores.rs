@@ -4,7 +4,7 @@
 use crate::{
     catalog::{
         CatalogView, Command, Queries as _,
-        model::{RecoverySpec, Snapshot, SnapshotState, Source},
+        model::{RecoverySpec, Snapshot, Source},
     },
     duty::{Duty, Leading, Next},
     error::{Error, Result},
@@ -104,13 +104,5 @@ pub(super) fn recovery(source: &Source) -> Option<RecoverySpec> {
 
 /// The snapshot that a restore would take.
 pub(super) fn newest(view: &CatalogView, source: &Source) -> Result<Option<Snapshot>> {
-    let page = view.snapshots_of(&source.source, None, limits::LIST_PAGE)?;
-    let counts = |snapshot: &Snapshot| {
-        snapshot.state == SnapshotState::Visible && (!snapshot.partial || source.files.is_some())
-    };
-    let all: Vec<Snapshot> = page.items.into_iter().filter(counts).collect();
-    let lost = crate::plans::lost(&all, None);
-    Ok(all
-        .into_iter()
-        .find(|snapshot| source.files.is_none() || !lost.contains(&snapshot.id)))
+    crate::selection::to_test(view, source)
 }

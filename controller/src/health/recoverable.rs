@@ -230,7 +230,7 @@ fn newest_whole(
     name: &SourceRef,
     fits: impl Fn(&Snapshot) -> bool,
 ) -> Result<Option<Snapshot>> {
-    view.find_snapshot(name, |snapshot| !snapshot.partial && fits(snapshot))
+    crate::selection::newest_base(view, name, fits)
 }
 
 /// The journal behind a segment; also the first file of that segment's timeline, and what earlier timelines have behind that one.

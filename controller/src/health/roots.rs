@@ -83,7 +83,7 @@ fn remedy_for_pages(
     pages: &HashSet<SnapshotId>,
 ) -> Result<Option<String>> {
     let name = &source.source;
-    let newest = view.find_snapshot(name, |snapshot| !snapshot.partial)?;
+    let newest = crate::selection::newest_base(view, name, |_| true)?;
     let since = newest.map_or(0, |snapshot| snapshot.started_at);
     let (mut after, mut is_needed) = (None, false);
     loop {

@@ -9,9 +9,10 @@ use crate::{
         model::{Deadline, Job, JobWork, Snapshot, Source, SourcePlan},
     },
     error::Result,
+    selection,
 };
 use holdfast_core::{SourceRef, UnixMillis};
-use holdfast_policy::{Interval, Progress, Run, Timetable};
+use holdfast_policy::{Interval, Progress, Run, Timetable, selection::Rule};
 
 /// Most predecessors in a chain of `run_after`.
 const CHAIN_MAX: usize = 16;
@@ -141,12 +142,9 @@ pub(crate) fn newest_restorable(view: &impl Queries, source: &Source) -> Result<
     let emptied = view
         .source_plan(&source.source)?
         .filter(|plan| plan.lost_since.is_some());
-    view.find_snapshot(&source.source, |snapshot| {
-        (!snapshot.partial || source.files.is_some())
-            && snapshot.anomaly.is_none()
-            && emptied
-                .as_ref()
-                .is_none_or(|plan| snapshot.finished_at <= plan.saved_at)
+    let rule = Rule::interactive(selection::measure(source));
+    selection::newest_intact(view, &source.source, rule, |snapshot| {
+        (emptied.as_ref()).is_none_or(|plan| snapshot.finished_at <= plan.saved_at)
     })
 }
 

@@ -6,13 +6,18 @@ use crate::{
     catalog::{
         Queries,
         groups::GroupQueries as _,
-        model::{Now, RunStats, Snapshot, SnapshotState, Source},
+        model::{Now, Snapshot, SnapshotState, Source},
         query::PackDamage,
     },
     error::{Error, Result},
+    selection,
 };
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis, count_of, limits};
-use holdfast_policy::{Known, Rules, Taken, plan, words};
+use holdfast_policy::{
+    Rules, Taken, plan,
+    selection::{Measure, shrunk},
+    words,
+};
 use std::collections::{HashMap, HashSet};
 
 /// A snapshot of the plan.
@@ -99,18 +104,12 @@ pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Res
 /// Snapshots that lost most of the files which the ones before had, save those of a time in which that was meant: they take no place of
 /// older ones.
 pub fn lost(newest_first: &[Snapshot], meant: Option<(UnixMillis, UnixMillis)>) -> HashSet<SnapshotId> {
-    let mut known = Known::default();
-    let oldest_first = newest_first.iter().rev();
-    let lost = oldest_first.filter(|snapshot| {
-        // What was taken back from a store has no counts.
-        let files = (snapshot.stats != RunStats::default()).then_some(snapshot.stats.files);
-        if meant.is_some_and(|(since, until)| (since..=until).contains(&snapshot.finished_at)) {
-            known.accept(files);
-            return false;
-        }
-        known.note(snapshot.finished_at, files)
-    });
-    lost.map(|snapshot| snapshot.id).collect()
+    let candidates: Vec<_> = (newest_first.iter())
+        .map(|snapshot| selection::recorded(snapshot, meant))
+        .collect();
+    let all = newest_first.iter().zip(shrunk(&candidates, Measure::Files));
+    all.filter_map(|(snapshot, is_lost)| is_lost.then_some(snapshot.id))
+        .collect()
 }
 
 /// Makes the plan of one source.
@@ -274,6 +273,9 @@ pub(super) fn retention_releasing(
         Fate { snapshot, stays }
     });
     let mut fates: Vec<Fate> = fates.collect();
+    if !is_retired {
+        keep_selected(view, source, &mut fates, released)?;
+    }
     if let Some(source) = view
         .source(source)?
         .filter(|source| source.journal.is_some() && !is_retired)
@@ -292,4 +294,25 @@ pub(super) fn retention_releasing(
         super::wal::keep_live_timelines(view, &source, &mut fates, window.unwrap_or(u64::MAX))?;
     }
     Ok(RetentionPlan { fates, history })
+}
+
+/// Retains the snapshots that a restore would select, where no rule does. The runs of a group expire as a whole.
+fn keep_selected(
+    view: &impl Queries,
+    source: &SourceRef,
+    newest_first: &mut [Fate],
+    released: &HashSet<SnapshotId>,
+) -> Result<()> {
+    let expires = |fate: &Fate| fate.stays.is_empty() && !released.contains(&fate.snapshot.id);
+    let Some(source) = view.source(source)?.filter(|_| newest_first.iter().any(expires)) else {
+        return Ok(());
+    };
+    let snapshots: Vec<Snapshot> = newest_first.iter().map(|fate| fate.snapshot.clone()).collect();
+    let selected = selection::in_use(view, &source, &snapshots)?;
+    for fate in newest_first {
+        if expires(fate) && selected.contains(&fate.snapshot.id) {
+            fate.stays.push("restores select it".into());
+        }
+    }
+    Ok(())
 }

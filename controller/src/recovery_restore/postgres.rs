@@ -1,6 +1,6 @@
 //! The base backup, recovery target and recovery point of a PostgreSQL restore step.
 
-use super::{Bounds, candidates};
+use super::{Bounds, choice::Choice};
 use crate::{
     catalog::{
         Queries, keys,
@@ -9,7 +9,7 @@ use crate::{
     error::{Error, Result},
     tail_spans::TailSpans,
 };
-use holdfast_core::{ErrorKind, RANGE_ENTRY_PREFIX, SourceRef, StreamRange, UnixMillis, limits};
+use holdfast_core::{ErrorKind, RANGE_ENTRY_PREFIX, StreamRange, UnixMillis, limits};
 use holdfast_postgres::{
     ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, StreamedWal, recoverable,
 };
@@ -28,46 +28,51 @@ pub(super) fn select(
     bounds: Bounds,
     warnings: &mut Vec<String>,
 ) -> Result<Snapshot> {
-    let mut found = candidates(view, &source.source, bounds, TRIED_MAX, warnings)?;
-    let generation = Generation::of_snapshot(found[0].sequence);
-    found.retain(|snapshot| Generation::of_snapshot(snapshot.sequence) == generation);
-    let mut index = 0;
-    for (tried, snapshot) in found.iter().enumerate() {
-        if !is_dead_end(view, tails, snapshot, bounds)? {
-            index = tried;
+    // Replay leads to the same state from every base, so an anomaly is no reason to use an older one.
+    let mut choice = Choice::read(view, source, bounds, true)?;
+    let generation = |snapshot: &Snapshot| Generation::of_snapshot(snapshot.sequence);
+    let newest = choice.usable().next().map(|(_, snapshot)| generation(snapshot));
+    let same = choice
+        .usable()
+        .filter(|(_, snapshot)| Some(generation(snapshot)) == newest);
+    let tried: Vec<usize> = same.map(|(index, _)| index).take(TRIED_MAX).collect();
+    for &index in &tried {
+        choice.candidates[index].gap = is_dead_end(view, tails, &choice.snapshots[index], bounds)?;
+        if choice.candidates[index].is_sound(choice.rule) {
             break;
         }
     }
-    if index > 0 {
-        warnings.push(format!(
-            "the archived WAL of {} cannot be followed from snapshot {}, so an older snapshot is restored",
-            source.source, found[0].id
-        ));
-    }
-    Ok(found.swap_remove(index))
+    choice.restrict(&tried);
+    choice.take(warnings)
 }
 
 /// The newest backup of a timeline, or of an earlier one before that timeline began. The agent verifies the ancestry.
 pub(super) fn select_on_timeline(
     view: &impl Queries,
-    source: &SourceRef,
+    source: &Source,
     timeline: u32,
     bounds: Bounds,
     warnings: &mut Vec<String>,
 ) -> Result<Snapshot> {
     let prefix = format!("{timeline:08X}");
     let history = format!("{prefix}.history");
-    for snapshot in candidates(view, source, bounds, super::COMPARED_MAX, warnings)? {
+    let (mut choice, name) = (Choice::read(view, source, bounds, true)?, &source.source);
+    let mut leading = Vec::new();
+    for (index, snapshot) in choice.usable() {
         let Some(wal) = &snapshot.wal else { continue };
-        let began = view.journal_file(source, Generation::of_snapshot(snapshot.sequence), &history)?;
+        let began = view.journal_file(name, Generation::of_snapshot(snapshot.sequence), &history)?;
         let precedes = wal.last < prefix && began.is_some_and(|file| snapshot.finished_at <= file.at);
         if precedes || wal.last.starts_with(&prefix) {
-            return Ok(snapshot);
+            leading.push(index);
         }
     }
-    Err(super::not_found(format!(
-        "no backup of {source} leads to timeline {timeline}; correct `timeline` in the step"
-    )))
+    if leading.is_empty() && choice.usable().next().is_some() {
+        return Err(super::not_found(format!(
+            "no backup of {name} leads to timeline {timeline}; correct `timeline` in the step"
+        )));
+    }
+    choice.restrict(&leading);
+    choice.take(warnings)
 }
 
 /// Where replay ends. `None` if there is no archive, so that the restore ends with the backup.

@@ -1,6 +1,6 @@
 //! Selects the base and the replay for a continuous Redis source. The agent verifies both against the signed snapshot.
 
-use super::{Bounds, COMPARED_MAX, candidates, shrinkage, work::Kind};
+use super::{Bounds, choice::Choice};
 use crate::{
     catalog::{
         Queries,
@@ -11,6 +11,7 @@ use crate::{
     tail_spans::TailSpans,
 };
 use holdfast_core::UnixMillis;
+use holdfast_policy::selection::Flaw;
 use serde_json::{Value, json};
 
 /// The snapshot to restore, and the `replay` option unless the snapshot is restored alone.
@@ -22,24 +23,26 @@ pub(super) fn select(
     bounds: Bounds,
     warnings: &mut Vec<String>,
 ) -> Result<(Snapshot, Option<Value>)> {
-    let mut found = candidates(view, &source.source, bounds, COMPARED_MAX, warnings)?;
+    let mut choice = Choice::read(view, source, bounds, step.accept_loss)?;
     // A newer snapshot that is not a base may come from a former primary.
-    if let Some(index) = found.iter().position(|snapshot| snapshot.position.is_some())
-        && index > 0
-        && stored_until(view, tails, &found[index])? >= Some(found[0].started_at)
+    let base = choice.usable().find(|(_, snapshot)| snapshot.position.is_some());
+    let newest = choice.usable().next();
+    if let (Some((index, base)), Some((first, newest))) = (base, newest)
+        && index > first
+        && stored_until(view, tails, base)? >= Some(newest.started_at)
     {
-        found.drain(..index);
+        let older: Vec<usize> = (index..choice.snapshots.len()).collect();
+        choice.restrict(&older);
     }
+    let (index, selection) = choice.select(warnings)?;
+    let snapshot = choice.snapshots[index].clone();
     let stream = |snapshot: &Snapshot| snapshot.position.map(|position| position.stream);
-    let ids: Vec<_> = found
-        .iter()
-        .map(|snapshot| (snapshot.id, stream(snapshot)))
-        .collect();
-    let snapshot = shrinkage::select(found, Kind::Redis, step.accept_loss, warnings);
-    let mut skipped = ids.iter().take_while(|(id, _)| *id != snapshot.id).peekable();
-    let has_lost_data = skipped.peek().is_some();
+    let mut emptied = (selection.skipped.iter())
+        .filter(|(_, flaw)| matches!(flaw, Flaw::Shrunk | Flaw::Anomaly))
+        .peekable();
+    let has_lost_data = emptied.peek().is_some();
     // The stream contains the commands that deleted the data.
-    if skipped.any(|(_, other)| *other == stream(&snapshot)) {
+    if emptied.any(|(other, _)| stream(&choice.snapshots[*other]) == stream(&snapshot)) {
         return Ok((snapshot, None));
     }
     Ok((snapshot, Some(replay(bounds, step.accept_loss || has_lost_data))))

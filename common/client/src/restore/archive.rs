@@ -6,6 +6,7 @@ use crate::{
     error::{Result, lift},
     format::short_time,
     journal::{self, Journal},
+    latest::{self, Purpose},
     rows::SnapshotRow,
 };
 use holdfast_core::{StreamRange, UnixMillis};
@@ -27,10 +28,11 @@ pub(super) async fn journal(
     let time = time(address, target);
     let base = match address.at {
         _ if current.is_first() => None,
-        At::Snapshot(_) => Some(cluster.resolve(address).await?),
+        At::Snapshot(_) => Some(cluster.resolve_to(Purpose::Examine, address, false).await?),
         _ => {
-            let fits =
-                |row: &SnapshotRow| !row.partial && time.is_none_or(|time| row.finished_millis <= time);
+            let fits = |row: &SnapshotRow| {
+                latest::is_base(row) && time.is_none_or(|time| row.finished_millis <= time)
+            };
             cluster
                 .snapshots(Some(source), false)
                 .await?

@@ -8,12 +8,14 @@ use crate::{
     data::Opener,
     error::{Result, fault, invalid, lift},
     format,
+    latest::{self, Purpose},
     rows::SnapshotRow,
     streams::{Pages, journal_files},
 };
 use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
 use holdfast_restore::{
     Journal, Snapshot,
+    latest::selection::{Measure, Rule},
     postgres::{Backup, Generation, RecoverTo, Recovery, RecoveryTarget, TimelineHistory, followed, way},
 };
 use std::sync::Arc;
@@ -36,6 +38,18 @@ pub struct Chosen {
 /// `is_whole`: the cluster, and not files of it. `deletes`: what the snapshot lacks is to be removed, so that it must know
 /// everything.
 pub async fn choose(
+    cluster: &Cluster,
+    address: &Address,
+    is_whole: bool,
+    deletes: bool,
+    args: &RecoveryOptions,
+) -> Result<Chosen> {
+    choose_to(Purpose::Restore, cluster, address, is_whole, deletes, args).await
+}
+
+/// Like [`choose`], for any purpose.
+pub async fn choose_to(
+    purpose: Purpose,
     cluster: &Cluster,
     address: &Address,
     is_whole: bool,
@@ -66,7 +80,7 @@ pub async fn choose(
         },
     };
     let Some(target) = target else {
-        let row = cluster.resolve_for(address, deletes).await?;
+        let row = cluster.resolve_to(purpose, address, deletes).await?;
         return Ok(Chosen {
             snapshot: opener.open(&row).await?,
             recover_to: None,
@@ -98,8 +112,15 @@ pub async fn choose(
         Journal::new(address.source.clone(), files.clone(), Arc::new(roots), reader)
             .with_tail(Arc::clone(&stream_tail), None)
     };
-    let (snapshot, journal) =
-        begin_with(cluster, &opener, address, &recovery, generation, journal_by).await?;
+    let (snapshot, journal) = begin_with(
+        cluster,
+        &opener,
+        (address, purpose),
+        &recovery,
+        generation,
+        journal_by,
+    )
+    .await?;
     let to = RecoverTo { recovery, journal };
     // A time behind the last archived transaction means all WAL that there is. Other errors are for the restore to report.
     if let (Some(tail), RecoveryTarget::Time(_), false) = (&open_tail, &to.recovery.target, args.accept_loss)
@@ -167,13 +188,15 @@ fn meant(address: &Address, has_journal: bool) -> Result<Option<RecoveryTarget>>
 async fn begin_with(
     cluster: &Cluster,
     opener: &Opener<'_>,
-    address: &Address,
+    (address, purpose): (&Address, Purpose),
     recovery: &Recovery,
     generation: Option<Generation>,
     journal_by: impl Fn(&Snapshot) -> Journal,
 ) -> Result<(Snapshot, Journal)> {
     if let At::Snapshot(_) = address.at {
-        let snapshot = opener.open(&cluster.resolve(address).await?).await?;
+        let snapshot = opener
+            .open(&cluster.resolve_to(purpose, address, false).await?)
+            .await?;
         let journal = journal_by(&snapshot);
         return Ok((snapshot, journal));
     }
@@ -187,11 +210,14 @@ async fn begin_with(
     let all = all
         .into_iter()
         .filter(|row| Some(Generation::of_snapshot(row.sequence)) == generation)
-        .filter(|row| row.state == "visible" && !row.partial);
+        .filter(|row| row.state == "visible");
     let (whole, later): (Vec<SnapshotRow>, Vec<SnapshotRow>) =
         all.partition(|row| ended_by(row, address, target));
     // Names need not be unique, and servers stop at the first: which one is meant, the backup before it says.
-    if matches!(target, RecoveryTarget::Name(_)) && whole.len() > 1 && address.at == At::Latest {
+    if matches!(target, RecoveryTarget::Name(_))
+        && whole.iter().filter(|row| latest::is_base(row)).count() > 1
+        && address.at == At::Latest
+    {
         return Err(invalid(
             "a restore point name can occur more than once in the WAL, so you must specify the backup that \
              precedes it",
@@ -201,6 +227,9 @@ async fn begin_with(
             address.source
         )));
     }
+    // Replay leads to the same state from every base, so an anomaly is no reason to use an older one.
+    let rule = Rule::complete(Measure::None).accepting_loss(*target != RecoveryTarget::Immediate);
+    let whole = latest::bases(&whole, rule, purpose, &cluster.notices);
     let mut passed_over = Vec::new();
     let mut chosen: Option<(Journal, Option<TimelineHistory>)> = None;
     for (at, row) in whole.iter().enumerate() {
@@ -249,7 +278,11 @@ async fn begin_with(
     if let Some((_, Some(history))) = &chosen {
         warn_passed_over(&cluster.notices, passed_over, history);
     }
-    let first = later.iter().map(|row| row.finished_millis).min();
+    let first = later
+        .iter()
+        .filter(|row| latest::is_base(row))
+        .map(|row| row.finished_millis)
+        .min();
     let first = first.and_then(format::time);
     let first = first.map_or_else(String::new, |at| {
         format!("; the first snapshot after the target finished at {at}")

@@ -6,6 +6,7 @@ use crate::{
     cluster::{Cluster, pages, wire_source},
     data::Opener,
     error::{Result, fault, invalid, lift},
+    latest::{self, Purpose},
     rows::SnapshotRow,
     streams::open_streams,
 };
@@ -13,6 +14,7 @@ use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
 use holdfast_proto::v1;
 use holdfast_restore::{
     Snapshot, StreamReader,
+    latest::selection::{Measure, Rule},
     postgres::Generation,
     redis::{ReplayOptions, exact_time, position_of},
 };
@@ -74,7 +76,9 @@ pub async fn select_replay(
         _ => return Ok(None),
     };
     let is_later = |row: &SnapshotRow| options.until.is_some_and(|target| row.finished_millis > target);
-    let later_bases = rows.iter().filter(|row| is_later(row) && row.position.is_some());
+    let later_bases = rows
+        .iter()
+        .filter(|row| is_later(row) && latest::is_base(row) && row.position.is_some());
     let options = ReplayOptions {
         next_base: later_bases.map(|row| row.finished_millis).min(),
         ..options
@@ -83,6 +87,9 @@ pub async fn select_replay(
         rows = vec![cluster.resolve(address).await?];
     } else {
         rows.retain(|row| !is_later(row));
+        // The replay repeats the commands that deleted data, so a loss is no reason to use an older base.
+        let rule = Rule::complete(Measure::Keys).accepting_loss(true);
+        rows = latest::bases(&rows, rule, Purpose::Restore, &cluster.notices);
     }
     let Some(newest) = rows.first() else {
         return Ok(None);
@@ -104,7 +111,7 @@ pub async fn select_replay(
     Ok(Some((base, RedisReplay { options, streams })))
 }
 
-/// The complete snapshots, newest first, of a Redis source that is or was continuous.
+/// The visible snapshots, newest first, of a Redis source that is or was continuous.
 async fn snapshots_if_continuous(cluster: &Cluster, source: &SourceRef) -> Result<Option<Vec<SnapshotRow>>> {
     let sources = pages(|after| async {
         let request = v1::ListRequest { after, limit: 0 };
@@ -131,7 +138,7 @@ async fn snapshots_if_continuous(cluster: &Cluster, source: &SourceRef) -> Resul
         let context = &cluster.context;
         context.note_head(&source.to_string(), newest.sequence, &cluster.notices)?;
     }
-    rows.retain(|row| row.state == "visible" && !row.partial);
+    rows.retain(|row| row.state == "visible");
     Ok(Some(rows))
 }
 

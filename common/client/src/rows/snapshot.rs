@@ -131,6 +131,9 @@ pub struct SnapshotRow {
     /// Where the source's stream continues from this snapshot.
     #[serde(skip)]
     pub position: Option<v1::StreamPosition>,
+    /// What else the catalog knows that affects the selection.
+    #[serde(skip)]
+    pub findings: v1::SnapshotFindings,
 }
 
 impl TryFrom<v1::Snapshot> for SnapshotRow {
@@ -161,6 +164,7 @@ impl TryFrom<v1::Snapshot> for SnapshotRow {
             position,
             anomaly,
             is_assessed,
+            findings,
         } = wire;
         Ok(Self {
             id: id(&raw_id)?,
@@ -188,6 +192,7 @@ impl TryFrom<v1::Snapshot> for SnapshotRow {
             is_assessed,
             finished_millis: finished_at,
             position,
+            findings: findings.unwrap_or_default(),
         })
     }
 }

@@ -14,6 +14,7 @@ use crate::{
     error::{Result, fault, lift},
     output::{self, Format, Row, count_of},
 };
+use holdfast_client::latest::Purpose;
 use holdfast_core::ErrorKind;
 use holdfast_repo::Entry;
 use holdfast_restore::{Change, Difference, Snapshot, TreeEntry, compare, shown};
@@ -165,8 +166,12 @@ pub(super) async fn run(
     format: Format,
 ) -> Result<()> {
     let opener = Opener::new(cluster).await?;
-    let before = opener.open(&cluster.resolve(before).await?).await?;
-    let after = opener.open(&cluster.resolve(after).await?).await?;
+    let before = opener
+        .open(&cluster.resolve_to(Purpose::Examine, before, false).await?)
+        .await?;
+    let after = opener
+        .open(&cluster.resolve_to(Purpose::Examine, after, false).await?)
+        .await?;
     let found = Gathered::new();
     let rows = match text {
         None => {

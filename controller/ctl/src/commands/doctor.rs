@@ -241,7 +241,7 @@ async fn latest(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
         };
         if let Some(note) = choice.note.filter(|_| choice.snapshot.id != rows[0].id) {
             let next = format!(
-                "once all files are available again: holdfastctl backup run {} --wait",
+                "correct the cause, then: holdfastctl backup run {} --wait",
                 latest.source
             );
             checks.bad(

@@ -3,17 +3,19 @@
 use super::Control;
 use crate::{
     catalog::{
-        Actor, Page, Queries as _,
+        Actor, CatalogView, Page, Queries as _,
         model::{Snapshot, SnapshotState},
     },
     error::{Error, Result},
     plans::{Policies, retired},
     scope::visible_page,
+    selection::Facts,
     wire::{invalid, wire_agent, wire_audit, wire_job, wire_snapshot, wire_source},
 };
 use holdfast_core::{ErrorKind, limits};
 use holdfast_proto::v1;
 use prost::Message;
+use std::collections::{BTreeMap, btree_map::Entry};
 
 /// Longest answer with more than one row.
 const ANSWER_MAX: usize = limits::MESSAGE_MAX / 2;
@@ -134,7 +136,7 @@ impl Control {
                 )
             })?;
             return Ok(v1::ListSnapshotsResponse {
-                snapshots: vec![wire_snapshot(&found)],
+                snapshots: with_findings(&view, [&found])?,
                 ..Default::default()
             });
         }
@@ -158,7 +160,7 @@ impl Control {
                 )?,
             };
             Ok(v1::ListSnapshotsResponse {
-                snapshots: page.items.iter().filter(is_shown).map(wire_snapshot).collect(),
+                snapshots: with_findings(&view, page.items.iter().filter(is_shown))?,
                 stores_ahead: ahead.clone().unwrap_or_default(),
                 next: next_of(&page),
             })
@@ -205,6 +207,30 @@ impl Control {
             })
         })
     }
+}
+
+/// Snapshots for the wire, with everything that a client needs to select one.
+fn with_findings<'s>(
+    view: &CatalogView,
+    snapshots: impl IntoIterator<Item = &'s Snapshot>,
+) -> Result<Vec<v1::Snapshot>> {
+    let (mut of_sources, mut all) = (BTreeMap::new(), Vec::new());
+    for snapshot in snapshots {
+        let facts = match of_sources.entry(&snapshot.source) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(Facts::read(view, &snapshot.source)?),
+        };
+        let candidate = facts.candidate(snapshot);
+        all.push(v1::Snapshot {
+            findings: Some(v1::SnapshotFindings {
+                damaged_root: candidate.damaged_root,
+                damaged_packs: candidate.damaged_packs,
+                loss_accepted: candidate.loss_accepted,
+            }),
+            ..wire_snapshot(snapshot)
+        });
+    }
+    Ok(all)
 }
 
 #[cfg(test)]

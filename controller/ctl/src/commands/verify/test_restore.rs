@@ -9,7 +9,10 @@ use crate::{
     output::{self, Format, count_of},
     rows::{Finding, JobRow},
 };
-use holdfast_client::restore::{RecoveryOptions, choose, recovery_spec};
+use holdfast_client::{
+    latest::Purpose,
+    restore::{RecoveryOptions, choose_to, recovery_spec},
+};
 use holdfast_core::{ErrorKind, JobId, Name, message};
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -31,7 +34,7 @@ pub(in super::super) async fn run(
         accept_loss: true,
         ..RecoveryOptions::default()
     };
-    let chosen = choose(cluster, address, true, false, &target).await?;
+    let chosen = choose_to(Purpose::Examine, cluster, address, true, false, &target).await?;
     let snapshot = chosen.snapshot.root().clear.snapshot;
     let request = v1::RunTestRestoreRequest {
         request_id: request_id(),

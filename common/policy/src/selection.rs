@@ -1,0 +1,334 @@
+//! Selects the snapshot to restore when none is named.
+//!
+//! `holdfastctl`, the console, recovery plans, drills, health and retention all call [`select`]. They differ only in the
+//! [`Rule`] that they pass, and in how they word the result.
+
+use crate::Known;
+use holdfast_core::UnixMillis;
+
+/// Smaller sizes are not compared. An empty Redis server also has about this much configuration for each file.
+const OVERHEAD: u64 = 2048;
+
+/// How the snapshots of a source are compared with each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Measure {
+    /// By the number of files.
+    Files,
+    /// Not at all.
+    None,
+    /// By size. Repacking can shrink a repository as much as a loss does, so a smaller snapshot is only reported.
+    Repositories,
+    /// By size without the server's configuration.
+    Keys,
+    /// By size.
+    Bytes,
+}
+
+impl Measure {
+    /// The measure for a source kind, as it is named in documents.
+    #[must_use]
+    pub fn of_kind(kind: &str) -> Self {
+        match kind {
+            "files" => Self::Files,
+            "postgres" => Self::None,
+            "git" => Self::Repositories,
+            "redis" => Self::Keys,
+            _ => Self::Bytes,
+        }
+    }
+
+    fn size(self, Counts { files, bytes }: Counts) -> Option<u64> {
+        match self {
+            Self::Files => Some(files),
+            Self::None => None,
+            Self::Keys => Some(bytes.saturating_sub(files.saturating_mul(OVERHEAD)).max(OVERHEAD)),
+            Self::Repositories | Self::Bytes => Some(bytes.max(OVERHEAD)),
+        }
+    }
+}
+
+/// What the caller requires of the snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rule {
+    /// How a loss of data is detected.
+    pub measure: Measure,
+    /// A snapshot that lacks unreadable files may be selected.
+    pub accepts_partial: bool,
+    /// Shrinkage and anomalies are reported, but are no reason to select an older snapshot.
+    pub accepts_loss: bool,
+}
+
+impl Rule {
+    /// The rule of `holdfastctl restore`: only files are restored from a partial snapshot.
+    #[must_use]
+    pub fn interactive(measure: Measure) -> Self {
+        Self {
+            accepts_partial: measure == Measure::Files,
+            ..Self::complete(measure)
+        }
+    }
+
+    /// The rule of recovery plans. A partial snapshot may lack files of any age, so its recovery point is unknown.
+    #[must_use]
+    pub fn complete(measure: Measure) -> Self {
+        Self {
+            measure,
+            accepts_partial: false,
+            accepts_loss: false,
+        }
+    }
+
+    /// The same rule with another value of `accepts_loss`.
+    #[must_use]
+    pub fn accepting_loss(self, accepts_loss: bool) -> Self {
+        Self { accepts_loss, ..self }
+    }
+
+    fn tolerates(self, flaw: Flaw) -> bool {
+        match flaw {
+            Flaw::DamagedPacks | Flaw::AfterFailedTest => true,
+            Flaw::Partial => self.accepts_partial,
+            Flaw::Anomaly => self.accepts_loss,
+            Flaw::Shrunk => self.accepts_loss || self.measure == Measure::Repositories,
+            Flaw::FailedTest | Flaw::Gap | Flaw::DamagedRoot => false,
+        }
+    }
+}
+
+/// The content of a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Counts {
+    /// Regular files.
+    pub files: u64,
+    /// Their size.
+    pub bytes: u64,
+}
+
+/// What is known about a snapshot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Candidate {
+    /// When its backup finished.
+    pub finished_at: UnixMillis,
+    /// `None` for a snapshot that was imported from a store.
+    pub counts: Option<Counts>,
+    /// Its size is known to be right, for example because an operator has confirmed that data was deleted on purpose.
+    pub loss_accepted: bool,
+    /// Whether its last test restore could restore it; `None` if it has had none.
+    pub restored_in_test: Option<bool>,
+    /// See [`Flaw::Partial`].
+    pub partial: bool,
+    /// See [`Flaw::DamagedRoot`].
+    pub damaged_root: bool,
+    /// See [`Flaw::DamagedPacks`].
+    pub damaged_packs: bool,
+    /// See [`Flaw::Gap`].
+    pub gap: bool,
+    /// See [`Flaw::Anomaly`].
+    pub anomaly: bool,
+}
+
+impl Candidate {
+    /// Whether it can be selected at all.
+    #[must_use]
+    pub fn is_usable(&self, rule: Rule) -> bool {
+        !self.damaged_root && (rule.accepts_partial || !self.partial)
+    }
+
+    /// Whether only a comparison with older snapshots could keep it from being selected. Under a rule that does not compare, a
+    /// caller need not look beyond such a candidate.
+    #[must_use]
+    pub fn is_sound(&self, rule: Rule) -> bool {
+        self.flaws().all(|flaw| rule.tolerates(flaw))
+    }
+
+    fn flaws(&self) -> impl Iterator<Item = Flaw> {
+        let all = [
+            (self.damaged_root, Flaw::DamagedRoot),
+            (self.partial, Flaw::Partial),
+            (self.gap, Flaw::Gap),
+            (self.restored_in_test == Some(false), Flaw::FailedTest),
+            (self.anomaly, Flaw::Anomaly),
+            (self.damaged_packs, Flaw::DamagedPacks),
+        ];
+        all.into_iter().filter_map(|(has, flaw)| has.then_some(flaw))
+    }
+}
+
+/// A reason to distrust a snapshot, in ascending order of severity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Flaw {
+    /// Its vault has damaged packs. The catalog does not record which snapshots need them; a dry run finds out.
+    DamagedPacks,
+    /// It is untested, and the last test of an earlier snapshot failed.
+    AfterFailedTest,
+    /// It differs suspiciously from the source's history, and nobody has accepted the change.
+    Anomaly,
+    /// Its last test restore failed.
+    FailedTest,
+    /// It has less than a tenth of the data of an earlier snapshot.
+    Shrunk,
+    /// The archived WAL cannot be followed from it.
+    Gap,
+    /// Some files could not be read during the backup.
+    Partial,
+    /// Its root object is corrupt or missing.
+    DamagedRoot,
+}
+
+impl Flaw {
+    /// The predicate of a sentence whose subject is the snapshot.
+    #[must_use]
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::DamagedPacks => {
+                "may need damaged packs (`holdfastctl verify --read-data` lists the affected snapshots)"
+            }
+            Self::AfterFailedTest => "is untested, and follows a snapshot that failed its test restore",
+            Self::Anomaly => "has an anomaly that has not been accepted",
+            Self::FailedTest => "failed its test restore",
+            Self::Shrunk => "has lost most of its data",
+            Self::Gap => "is followed by a gap or a fork in the archived WAL",
+            Self::Partial => "is partial",
+            Self::DamagedRoot => "is damaged",
+        }
+    }
+}
+
+/// The result of [`select`]. Numbers are indexes of its candidates.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Selection {
+    /// `None` if no candidate is usable.
+    pub chosen: Option<usize>,
+    /// The flaws of the chosen snapshot, the most severe first.
+    pub doubts: Vec<Flaw>,
+    /// Every newer candidate with its most severe flaw, newest first.
+    pub skipped: Vec<(usize, Flaw)>,
+    /// The newest usable candidate that has not shrunk.
+    pub baseline: Option<usize>,
+}
+
+impl Selection {
+    /// The newest skipped candidate for each reason.
+    pub fn reasons(&self) -> impl Iterator<Item = (usize, Flaw)> {
+        let mut seen = std::collections::BTreeSet::new();
+        (self.skipped.iter().copied()).filter(move |(_, flaw)| seen.insert(*flaw))
+    }
+}
+
+/// Selects the newest candidate that has no flaw, apart from those that the rule tolerates. If there is none, a doubtful
+/// restore is better than none: it selects the newest usable candidate with the least severe flaw.
+#[must_use]
+pub fn select(newest_first: &[Candidate], rule: Rule) -> Selection {
+    let mut flaws: Vec<Vec<Flaw>> = newest_first.iter().map(|one| one.flaws().collect()).collect();
+    let (usable, compared): (Vec<usize>, Vec<Candidate>) = (newest_first.iter().copied().enumerate())
+        .filter(|(_, candidate)| candidate.is_usable(rule))
+        .unzip();
+    let mut baseline = None;
+    for (index, has_shrunk) in usable.iter().zip(shrunk(&compared, rule.measure)) {
+        if has_shrunk {
+            flaws[*index].push(Flaw::Shrunk);
+        } else {
+            baseline.get_or_insert(*index);
+        }
+    }
+    let worst = |index: usize| (flaws[index].iter().copied().filter(|flaw| !rule.tolerates(*flaw))).max();
+    let chosen = usable.into_iter().min_by_key(|index| worst(*index));
+    let newer = 0..chosen.unwrap_or(newest_first.len());
+    let mut doubts = Vec::new();
+    if let Some(index) = chosen {
+        doubts.clone_from(&flaws[index]);
+        let mut tests = newest_first[index..].iter().map(|one| one.restored_in_test);
+        if tests.next() == Some(None) && tests.flatten().next() == Some(false) {
+            doubts.push(Flaw::AfterFailedTest);
+        }
+        doubts.sort_by(|a, b| b.cmp(a));
+    }
+    Selection {
+        chosen,
+        doubts,
+        skipped: newer.filter_map(|index| Some((index, worst(index)?))).collect(),
+        baseline,
+    }
+}
+
+/// For each candidate, whether it has lost most of the data of an earlier one. See [`Known`] for how long that lasts.
+#[must_use]
+pub fn shrunk(newest_first: &[Candidate], measure: Measure) -> Vec<bool> {
+    let (mut known, mut all) = (Known::default(), vec![false; newest_first.len()]);
+    for (candidate, has_shrunk) in newest_first.iter().zip(&mut all).rev() {
+        let size = candidate.counts.and_then(|counts| measure.size(counts));
+        if candidate.loss_accepted {
+            known.accept(size);
+        } else {
+            *has_shrunk = known.note(candidate.finished_at, size);
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One word for each snapshot, newest first, with one letter for each property.
+    fn candidates(words: &str) -> Vec<Candidate> {
+        let candidate = |word: &str| Candidate {
+            finished_at: 0,
+            counts: Some(Counts {
+                files: 1,
+                bytes: if word.contains('s') { 0 } else { 1 << 20 },
+            }),
+            loss_accepted: word.contains('y'),
+            restored_in_test: word.contains(['f', 't']).then(|| word.contains('t')),
+            partial: word.contains('p'),
+            damaged_root: word.contains('r'),
+            damaged_packs: word.contains('d'),
+            gap: word.contains('g'),
+            anomaly: word.contains('a'),
+        };
+        words.split_whitespace().map(candidate).collect()
+    }
+
+    #[test]
+    fn flawed_snapshots_are_skipped_or_reported() {
+        use Flaw::{AfterFailedTest, Anomaly, DamagedPacks, DamagedRoot, FailedTest, Gap, Partial, Shrunk};
+        let strict = Rule::complete(Measure::Bytes);
+        let lenient = strict.accepting_loss(true);
+        for (words, rule, chosen, skipped, doubts) in [
+            ("", strict, None, &[][..], &[][..]),
+            ("- -", strict, Some(0), &[], &[]),
+            ("r p", strict, None, &[DamagedRoot, Partial], &[]),
+            (
+                "g f a s -",
+                strict,
+                Some(4),
+                &[Gap, FailedTest, Anomaly, Shrunk],
+                &[],
+            ),
+            ("f sa -", lenient, Some(1), &[FailedTest], &[Shrunk, Anomaly]),
+            ("sy -", strict, Some(0), &[], &[]),
+            (
+                "s -",
+                Rule::complete(Measure::Repositories),
+                Some(0),
+                &[],
+                &[Shrunk],
+            ),
+            ("s -", Rule::complete(Measure::None), Some(0), &[], &[]),
+            ("p -", Rule::interactive(Measure::Files), Some(0), &[], &[Partial]),
+            ("d -", strict, Some(0), &[], &[DamagedPacks]),
+            ("r f f", strict, Some(1), &[DamagedRoot], &[FailedTest]),
+            ("f a g", strict, Some(1), &[FailedTest], &[Anomaly]),
+            ("- - f t", strict, Some(0), &[], &[AfterFailedTest]),
+            ("- t f", strict, Some(0), &[], &[]),
+        ] {
+            let found = select(&candidates(words), rule);
+            let reasons: Vec<Flaw> = found.reasons().map(|(_, flaw)| flaw).collect();
+            assert_eq!(
+                (found.chosen, &reasons[..], &found.doubts[..]),
+                (chosen, skipped, doubts),
+                "{words}"
+            );
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Applies the shared selection to the snapshots that a restore step may use, and words its warnings.
+
+use super::{Bounds, not_found};
+use crate::{
+    catalog::{
+        Queries,
+        model::{Snapshot, Source},
+    },
+    error::Result,
+    selection::{self, Facts},
+};
+use holdfast_core::{SourceRef, format_size};
+use holdfast_policy::selection::{Candidate, Flaw, Measure, Rule, Selection, select};
+
+/// The snapshots of a source within the bounds, newest first.
+pub(super) struct Choice {
+    pub snapshots: Vec<Snapshot>,
+    /// One for each snapshot.
+    pub candidates: Vec<Candidate>,
+    pub rule: Rule,
+    source: SourceRef,
+    bounds: Bounds,
+}
+
+impl Choice {
+    pub fn read(view: &impl Queries, source: &Source, bounds: Bounds, accepts_loss: bool) -> Result<Self> {
+        let name = &source.source;
+        let snapshots = selection::history(view, name, |snapshot| {
+            snapshot.finished_at <= bounds.finished_by()
+        })?;
+        let facts = Facts::read(view, name)?;
+        Ok(Self {
+            candidates: facts.candidates(&snapshots),
+            snapshots,
+            rule: Rule::complete(selection::measure(source)).accepting_loss(accepts_loss),
+            source: name.clone(),
+            bounds,
+        })
+    }
+
+    /// The snapshots that can be selected, with their indexes.
+    pub fn usable(&self) -> impl Iterator<Item = (usize, &Snapshot)> {
+        let all = self.snapshots.iter().enumerate();
+        all.filter(|(index, _)| self.candidates[*index].is_usable(self.rule))
+    }
+
+    /// Keeps the snapshots whose indexes are listed, and the unusable ones, which are still reported.
+    pub fn restrict(&mut self, indexes: &[usize]) {
+        let all = self
+            .snapshots
+            .drain(..)
+            .zip(self.candidates.drain(..))
+            .enumerate();
+        let rule = self.rule;
+        let kept =
+            all.filter(|(index, (_, candidate))| indexes.contains(index) || !candidate.is_usable(rule));
+        (self.snapshots, self.candidates) = kept.map(|(_, pair)| pair).unzip();
+    }
+
+    /// The index of the selected snapshot, and the whole result.
+    pub fn select(&self, warnings: &mut Vec<String>) -> Result<(usize, Selection)> {
+        let selection = select(&self.candidates, self.rule);
+        let Some(chosen) = selection.chosen else {
+            let why = selection.reasons().next();
+            let why = why.map(|(index, flaw)| format!(" ({})", self.describe(&selection, index, flaw)));
+            return Err(not_found(format!(
+                "{0} has no complete snapshot{1}{2}; see `holdfastctl get snapshots {0}`",
+                self.source,
+                self.bounds.describe(),
+                why.unwrap_or_default()
+            )));
+        };
+        for (index, flaw) in selection.reasons() {
+            let consequence = match flaw {
+                Flaw::Shrunk if self.rule.measure != Measure::Files => {
+                    "so the older snapshot is restored; if the data was deleted on purpose, set `accept_loss: true` \
+                     in the step"
+                }
+                _ => "so an older snapshot is restored",
+            };
+            warnings.push(format!(
+                "{}, {consequence}",
+                self.describe(&selection, index, flaw)
+            ));
+        }
+        for flaw in &selection.doubts {
+            let consequence = match flaw {
+                // The outlook of the step reports it with a remedy.
+                Flaw::Gap => continue,
+                Flaw::Shrunk => "the smaller snapshot is restored",
+                _ => "it is restored nevertheless",
+            };
+            warnings.push(format!(
+                "{}; {consequence}",
+                self.describe(&selection, chosen, *flaw)
+            ));
+        }
+        Ok((chosen, selection))
+    }
+
+    pub fn take(mut self, warnings: &mut Vec<String>) -> Result<Snapshot> {
+        let (index, _) = self.select(warnings)?;
+        Ok(self.snapshots.swap_remove(index))
+    }
+
+    fn describe(&self, selection: &Selection, index: usize, flaw: Flaw) -> String {
+        let (snapshot, source) = (&self.snapshots[index], &self.source);
+        let predicate = match (flaw, selection.baseline, snapshot.anomaly) {
+            (Flaw::Gap, ..) => {
+                return format!(
+                    "the archived WAL of {source} cannot be followed from snapshot {}",
+                    snapshot.id
+                );
+            }
+            (Flaw::Shrunk, ..) if self.rule.measure == Measure::Files => {
+                "has lost most of its files, which suggests an unmounted disk".into()
+            }
+            (Flaw::Shrunk, Some(whole), _) if whole > index => format!(
+                "has only {}, whereas the older snapshot {} has {}, which suggests that the source lost its data",
+                format_size(snapshot.stats.bytes),
+                self.snapshots[whole].id,
+                format_size(self.snapshots[whole].stats.bytes)
+            ),
+            (Flaw::Anomaly, _, Some(reason)) => format!("{} ({reason})", flaw.describe()),
+            _ => flaw.describe().into(),
+        };
+        format!("snapshot {} of {source} {predicate}", snapshot.id)
+    }
+}
+
+/// Warns about a member of a group's run. Another snapshot would not match the other members.
+pub(super) fn warn_about_member(
+    view: &impl Queries,
+    source: &Source,
+    snapshot: &Snapshot,
+    warnings: &mut Vec<String>,
+) -> Result<()> {
+    let bounds = Bounds {
+        target: None,
+        known_until: snapshot.finished_at,
+    };
+    let choice = Choice::read(view, source, bounds, false)?;
+    let Some(index) = choice.snapshots.iter().position(|found| found.id == snapshot.id) else {
+        return Ok(());
+    };
+    let selection = select(&choice.candidates, choice.rule);
+    let skipped = selection.skipped.iter().filter(|(skipped, _)| *skipped == index);
+    let doubts = selection
+        .doubts
+        .iter()
+        .filter(|_| selection.chosen == Some(index));
+    // The condition of the run includes damaged packs.
+    for flaw in (skipped.map(|(_, flaw)| flaw).chain(doubts)).filter(|flaw| **flaw != Flaw::DamagedPacks) {
+        warnings.push(format!(
+            "{}; to restore an earlier run of the group, use --at",
+            choice.describe(&selection, index, *flaw)
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,175 @@
+//! Gathers what the catalog knows about snapshots for `holdfast_policy::selection`, which decides what is restored.
+
+use crate::{
+    catalog::{
+        Queries,
+        model::{RunStats, Snapshot, Source, Verdict},
+    },
+    error::Result,
+};
+use holdfast_core::{SnapshotId, SourceRef, UnixMillis, VaultId};
+use holdfast_policy::selection::{Candidate, Counts, Measure, Rule, select};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most snapshots that a selection considers.
+pub(crate) const CONSIDERED_MAX: usize = 1000;
+
+/// The findings about the snapshots of one source that are not part of their records.
+pub(crate) struct Facts {
+    damaged_roots: BTreeSet<SnapshotId>,
+    /// When the last damaged pack of each vault was found. Later backups do not rely on it.
+    pack_damage: BTreeMap<VaultId, UnixMillis>,
+    accepted_loss: Option<(UnixMillis, UnixMillis)>,
+}
+
+impl Facts {
+    pub fn read(view: &impl Queries, source: &SourceRef) -> Result<Self> {
+        let mut pack_damage = BTreeMap::<VaultId, UnixMillis>::new();
+        for damage in view.damaged_packs(None)? {
+            let newest = pack_damage.entry(damage.vault).or_default();
+            *newest = damage.noted_at.max(*newest);
+        }
+        Ok(Self {
+            damaged_roots: view
+                .damaged_roots(source)?
+                .iter()
+                .map(|damage| damage.id)
+                .collect(),
+            pack_damage,
+            accepted_loss: view.source_plan(source)?.and_then(|plan| plan.meant),
+        })
+    }
+
+    pub fn candidate(&self, snapshot: &Snapshot) -> Candidate {
+        let pack_damage = self.pack_damage.get(&snapshot.vault);
+        Candidate {
+            damaged_root: self.damaged_roots.contains(&snapshot.id),
+            damaged_packs: pack_damage.is_some_and(|found_at| snapshot.started_at <= *found_at),
+            ..recorded(snapshot, self.accepted_loss)
+        }
+    }
+
+    pub fn candidates(&self, snapshots: &[Snapshot]) -> Vec<Candidate> {
+        snapshots
+            .iter()
+            .map(|snapshot| self.candidate(snapshot))
+            .collect()
+    }
+}
+
+/// What a snapshot's own record says. `accepted_loss` is the period in which its source was emptied on purpose.
+pub(crate) fn recorded(snapshot: &Snapshot, accepted_loss: Option<(UnixMillis, UnixMillis)>) -> Candidate {
+    let stats = &snapshot.stats;
+    Candidate {
+        finished_at: snapshot.finished_at,
+        // A snapshot that was imported from a store has no counts.
+        counts: (*stats != RunStats::default()).then_some(Counts {
+            files: stats.files,
+            bytes: stats.bytes,
+        }),
+        // Anomaly detection has already compared an assessed snapshot, with better measures than its size.
+        loss_accepted: (snapshot.is_assessed && snapshot.anomaly.is_none())
+            || accepted_loss.is_some_and(|(since, until)| (since..=until).contains(&snapshot.finished_at)),
+        anomaly: snapshot.anomaly.is_some(),
+        restored_in_test: (snapshot.last_test.as_ref()).map(|test| test.verdict != Verdict::Failed),
+        partial: snapshot.partial,
+        ..Candidate::default()
+    }
+}
+
+pub(crate) fn measure(source: &Source) -> Measure {
+    match &source.spec {
+        Some(spec) => Measure::of_kind(spec.kind.as_str()),
+        None if source.postgres.is_some() => Measure::None,
+        None => Measure::Files,
+    }
+}
+
+/// The visible snapshots for which `fits` holds, newest first.
+pub(crate) fn history(
+    view: &impl Queries,
+    source: &SourceRef,
+    fits: impl Fn(&Snapshot) -> bool,
+) -> Result<Vec<Snapshot>> {
+    let mut found = Vec::new();
+    view.find_snapshot(source, |snapshot| {
+        found.extend(fits(snapshot).then(|| snapshot.clone()));
+        found.len() >= CONSIDERED_MAX
+    })?;
+    Ok(found)
+}
+
+/// The selection among the snapshots for which `fits` holds, for callers that ask often. It usually reads one snapshot,
+/// because it relies on the recorded anomalies instead of comparing sizes.
+pub(crate) fn newest_intact(
+    view: &impl Queries,
+    source: &SourceRef,
+    rule: Rule,
+    fits: impl Fn(&Snapshot) -> bool,
+) -> Result<Option<Snapshot>> {
+    let rule = Rule {
+        measure: Measure::None,
+        ..rule
+    };
+    let damaged = view.damaged_roots(source)?;
+    let (mut found, mut candidates) = (Vec::new(), Vec::new());
+    view.find_snapshot(source, |snapshot| {
+        let candidate = Candidate {
+            damaged_root: damaged.iter().any(|damage| damage.id == snapshot.id),
+            ..recorded(snapshot, None)
+        };
+        if !fits(snapshot) || !candidate.is_usable(rule) {
+            return false;
+        }
+        found.push(snapshot.clone());
+        candidates.push(candidate);
+        candidate.is_sound(rule) || found.len() >= CONSIDERED_MAX
+    })?;
+    Ok(select(&candidates, rule)
+        .chosen
+        .map(|index| found.swap_remove(index)))
+}
+
+/// The newest base from which a journal can be replayed. Replay repeats a loss of data, so anomalies do not matter.
+pub(crate) fn newest_base(
+    view: &impl Queries,
+    source: &SourceRef,
+    fits: impl Fn(&Snapshot) -> bool,
+) -> Result<Option<Snapshot>> {
+    newest_intact(
+        view,
+        source,
+        Rule::complete(Measure::None).accepting_loss(true),
+        fits,
+    )
+}
+
+/// The snapshot for a test restore. An earlier failure or an anomaly is no reason to skip it, unless its files are missing.
+pub(crate) fn to_test(view: &impl Queries, source: &Source) -> Result<Option<Snapshot>> {
+    let mut snapshots = history(view, &source.source, |_| true)?;
+    let mut candidates = Facts::read(view, &source.source)?.candidates(&snapshots);
+    for candidate in &mut candidates {
+        (candidate.restored_in_test, candidate.anomaly) = (None, false);
+    }
+    let rule = Rule::interactive(measure(source)).accepting_loss(source.files.is_none());
+    Ok(select(&candidates, rule)
+        .chosen
+        .map(|index| snapshots.swap_remove(index)))
+}
+
+/// The snapshots that `holdfastctl restore` and a recovery plan would select.
+pub(crate) fn in_use(
+    view: &impl Queries,
+    source: &Source,
+    newest_first: &[Snapshot],
+) -> Result<Vec<SnapshotId>> {
+    let candidates = Facts::read(view, &source.source)?.candidates(newest_first);
+    let rules = [
+        Rule::interactive(measure(source)),
+        Rule::complete(measure(source)),
+    ];
+    let chosen = rules
+        .into_iter()
+        .filter_map(|rule| select(&candidates, rule).chosen);
+    Ok(chosen.map(|index| newest_first[index].id).collect())
+}
