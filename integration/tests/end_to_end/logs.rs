@@ -230,7 +230,11 @@ fn any_bytes_are_restored_and_recovered_but_only_from_allowed_files() {
         );
         assert_eq!(fs::read_dir(restored).unwrap().count(), 2);
     };
+    let dry_run = || cluster.ctl(["restore", SOURCE, "--to", "restored", "--dry-run"]);
+    assert!(dry_run().ok().text().contains("would restore 2 files"));
+    assert!(!dir.with_file_name("restored").exists());
     let _ = cluster.ctl(["restore", SOURCE, "--to", "restored"]).ok();
+    let _ = dry_run().expect_code(11);
     check_restored("restored");
     let _ = cluster
         .ctl(["restore", SOURCE, "--to", "restored"])

@@ -107,6 +107,14 @@ fn only_configured_commands_run_and_their_daemons_survive() {
         &plan(&cluster, &["check", "wrong"]),
         &["restore_targets", "is not empty"],
     );
+    // An earlier command may empty the target, but an undo command runs too late.
+    let command = "{agent: web1, name: daemon}";
+    let late = format!("{{name: a, notify: {{message: hello}}, undo: {{command: {command}}}}}");
+    for (first, code) in [(format!("{{name: a, command: {command}}}"), 0), (late, 4)] {
+        apply(&cluster, "old", &[first, restore("b", &occupied)].join("\n"));
+        let text = cluster.ctl(["plan", "check", "old"]).expect_code(code).text();
+        assert!(text.contains("is not empty"), "{text}");
+    }
     let fresh = cluster.dir().join("agent-restores/new");
     apply(&cluster, "right", &restore("a", &fresh));
     let _ = cluster.ctl(["plan", "check", "right"]).ok();

@@ -31,7 +31,7 @@ pub(crate) trait Fixture: Sized {
     fn digest_of(&self, dir: &Path) -> String;
 }
 
-/// Checks backup, restore, truncated input, cancellation, a leader failover, and recovery without a controller.
+/// Checks backup, restore, dry runs, truncated input, cancellation, a leader failover, and recovery without a controller.
 pub(crate) fn run<F: Fixture>() {
     let mut cluster = Cluster::start();
     let mut fixture = F::start(&mut cluster);
@@ -65,6 +65,7 @@ pub(crate) fn run<F: Fixture>() {
         .ok();
     assert_eq!(fixture.digest_of(&there), first, "restore on the agent");
     let _ = cluster.ctl(["verify", source, "--test-restore", "--wait"]).ok();
+    check_predicts_the_restore(cluster, &fixture, &first);
 
     fixture.change();
     let truncated = fixture.back_up_truncated(cluster);
@@ -117,4 +118,32 @@ pub(crate) fn run<F: Fixture>() {
             "recovery"
         );
     }
+}
+
+/// `--dry-run` and `plan check` accept exactly the targets that the restore accepts, and change nothing.
+fn check_predicts_the_restore<F: Fixture>(cluster: &Cluster, fixture: &F, digest: &str) {
+    let (source, dir) = (F::SOURCE, cluster.dir().join("agent-restores/checked"));
+    let agent = source.split('/').next().unwrap();
+    let restore = ["restore", source, "--agent", agent, "--to", dir.to_str().unwrap()];
+    let dry_run = || cluster.ctl([&restore[..], &["--dry-run"]].concat());
+    cluster.apply(&format!(
+        "kind: RecoveryPlan\nname: contract\n\
+         steps: [{{name: data, restore: {{source: {source}, agent: {agent}, to: {dir:?}}}}}]\n"
+    ));
+    std::fs::create_dir_all(dir.join("lost+found")).unwrap();
+    std::fs::write(dir.join("unrelated"), "").unwrap();
+    let _ = cluster.ctl(["plan", "check", "contract"]).expect_code(4);
+    let refused = cluster.ctl(restore);
+    assert!(refused.code != 0 && dry_run().code == refused.code, "{refused:?}");
+
+    std::fs::remove_file(dir.join("unrelated")).unwrap();
+    let _ = cluster.ctl(["plan", "check", "contract"]).ok();
+    let _ = dry_run().ok();
+    assert_eq!(
+        std::fs::read_dir(&dir).unwrap().count(),
+        1,
+        "a dry run wrote to the target"
+    );
+    let _ = cluster.ctl(["plan", "run", "contract"]).ok();
+    assert_eq!(fixture.digest_of(&dir), digest, "restore by a plan");
 }

@@ -423,6 +423,27 @@ fn the_last_copy_of_an_unmounted_disk_is_retained_until_the_loss_is_accepted() {
 }
 
 #[test]
+fn a_snapshot_that_failed_its_test_neither_protects_nor_displaces_an_intact_one() {
+    use crate::catalog::{keys, kv::encode};
+    let mut scene = Scene::new(true, &format!(r#"{DAILY},"keep":{{"last":1}}"#));
+    scene.back_up(Run::Complete, 0);
+    scene.back_up(Run::Complete, 48);
+    assert_eq!(scene.state(), Protected);
+    let mut newest = scene.snapshots().remove(0);
+    let test = serde_json::json!({
+        "job": newest.job, "snapshot": newest.id, "agent": "web1", "verdict": "failed", "at": 0, "duration_ms": 0,
+        "recovered": null, "databases": 0, "tables": 0, "rows": 0, "findings": 1, "not_run": [],
+    });
+    newest.last_test = serde_json::from_value(test).unwrap();
+    (scene.world.kv.0).insert(keys::snapshot(newest.id), encode(&newest).unwrap());
+    scene.apply_retention();
+    assert_eq!((scene.state(), scene.snapshots().len()), (AtRisk, 2));
+    scene.back_up(Run::Complete, 24);
+    scene.apply_retention();
+    assert_eq!((scene.state(), scene.snapshots().len()), (Protected, 1));
+}
+
+#[test]
 fn on_change_snapshots_expire_and_displace_no_scheduled_one() {
     for manual in [false, true] {
         let mut scene = Scene::new(false, &format!(r#""keep":{{"last":3,"manual":{manual}}}"#));

@@ -1,0 +1,62 @@
+//! `restore` and plans agree on the snapshot to use after a failed test restore.
+
+use holdfast_integration::harness::{
+    Cluster,
+    git::{self, AGENT, SOURCE},
+};
+use std::fs;
+
+#[test]
+fn a_snapshot_that_failed_its_test_restore_is_skipped() {
+    let mut cluster = Cluster::start();
+    cluster.add_git_agent("");
+    let (root, target) = (
+        cluster.dir().join("git"),
+        cluster.dir().join("agent-restores/git"),
+    );
+    let app = root.join("app");
+    git::commit(&app, "file", "content");
+    cluster.apply_git(&format!("roots: [{root:?}]"));
+    let _ = cluster.backup(SOURCE).ok();
+    let intact = git::checked_refs(&app.join(".git"));
+
+    // An empty object file, as after a power cut.
+    let id = git::git(&app, "rev-parse HEAD:file");
+    let object = app.join(format!(".git/objects/{}/{}", &id[..2], id[2..].trim()));
+    fs::remove_file(&object).unwrap();
+    fs::write(&object, "").unwrap();
+    let _ = cluster.backup(SOURCE).ok();
+    // A repeated test examines the same snapshot.
+    for _ in 0..2 {
+        assert_ne!(
+            cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]).code,
+            0
+        );
+    }
+
+    let here = cluster.dir().join("here");
+    let restored = cluster.restore(SOURCE, &here).ok();
+    assert!(
+        restored.stderr.contains("failed its test restore"),
+        "{restored:?}"
+    );
+    assert_eq!(git::checked_refs(&here.join("app/.git")), intact);
+
+    cluster.apply(&format!(
+        "kind: RecoveryPlan\nname: git\nsteps: [{{name: git, restore: {{source: {SOURCE}, agent: {AGENT}, to: {target:?}}}}}]\n"
+    ));
+    for verb in ["check", "run"] {
+        let text = cluster.ctl(["plan", verb, "git"]).ok().text();
+        assert!(text.contains("failed its test restore, so an older"), "{text}");
+    }
+    assert_eq!(git::checked_refs(&target.join("app/.git")), intact);
+
+    // Without the older snapshot, there is nothing better.
+    let older = cluster.snapshots(SOURCE).remove(1);
+    let _ = cluster.ctl(["snapshot", "delete", &older]).ok();
+    let restored = cluster.restore(SOURCE, &cluster.dir().join("last")).ok();
+    assert!(
+        restored.stderr.contains("which failed its test restore"),
+        "{restored:?}"
+    );
+}
