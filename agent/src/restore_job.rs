@@ -147,7 +147,7 @@ async fn describe_extra_paths(
 
 /// Whether this host made a snapshot: what gave rights there gave them here. Controllers take a source's snapshots from its agent alone,
 /// which has another key each time that it joins; but those of a PostgreSQL cluster from members too.
-fn is_own(context: &JobContext, snapshot: &Snapshot) -> bool {
+pub(crate) fn is_own(context: &JobContext, snapshot: &Snapshot) -> bool {
     let (clear, state) = (&snapshot.root().clear, &context.state);
     let mut clusters = context.config.postgres.iter();
     let may_have_members = clusters.any(|(name, cluster)| match &cluster.source {

@@ -130,7 +130,16 @@ pub(crate) fn restorer(
     })
 }
 
-/// The options with which tests and drills replay everything that is stored after a snapshot.
+/// The restorer for a dump that a drill loads into a server of its own.
+pub(crate) fn dump_restorer(
+    context: &JobContext,
+    source: &holdfast_core::SourceRef,
+    options: &str,
+) -> Result<holdfast_restore::dump::DumpRestorer> {
+    postgres_dump::restorer(context, source, None, parse(options)?)
+}
+
+/// The options with which test restores replay everything that is stored after a snapshot.
 pub(crate) async fn replay_options(snapshot: &Snapshot) -> Result<&'static str> {
     let position = holdfast_restore::redis::position_of(snapshot).await;
     Ok(match position {

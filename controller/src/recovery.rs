@@ -1,12 +1,15 @@
 //! Executes recovery plans. `holdfast_recovery` decides what happens next; these modules connect it to jobs and channels.
 
 mod checks;
+mod drill_jobs;
 mod engine;
 pub(crate) mod launch;
 mod notify;
+mod omissions;
 mod order;
 mod outlook;
 pub(crate) mod readiness;
+pub(crate) mod recovered;
 pub(crate) mod repetition;
 mod settle;
 

@@ -93,7 +93,7 @@ pub(crate) fn resolve_with_tails(
     let mut resolved = ResolvedRestore::default();
     let warnings = &mut resolved.warnings;
     let group = (step.group.as_ref())
-        .map(|group| group_snapshots(view, group, &targets, bounds, warnings))
+        .map(|group| group_snapshots(view, group, bounds, warnings))
         .transpose()?;
     for settings in &targets {
         let (Some(name), Some(agent)) = (&settings.source, &settings.agent) else {
@@ -289,7 +289,6 @@ impl Bounds {
 fn group_snapshots(
     view: &impl Queries,
     group: &Name,
-    targets: &[RestoreStep],
     bounds: Bounds,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<Snapshot>> {
@@ -317,16 +316,6 @@ fn group_snapshots(
         warnings.push(format!(
             "the selected run of group {group} may be damaged: {doubt}"
         ));
-    }
-    for Snapshot { source, .. } in &snapshots {
-        if !targets
-            .iter()
-            .any(|target| target.source.as_ref() == Some(source))
-        {
-            warnings.push(format!(
-                "{source} belongs to group {group} but is not listed in the step's `members`, so it is not restored"
-            ));
-        }
     }
     Ok(snapshots)
 }

@@ -209,6 +209,7 @@ async fn assemble(
     let reports = config
         .report_schedule()
         .map_err(|error| Error::Config(format!("report: {error}")))?;
+    let checks = PlanChecks::new(hub.clone(), Arc::clone(&channels)).with_tails(TailSpans::of(member));
     let duties: Vec<Box<dyn Duty>> = vec![
         Box::new(Tick {
             store: Arc::clone(&store),
@@ -224,8 +225,8 @@ async fn assemble(
         Box::new(RootScrub::new(Arc::clone(&store))),
         Box::new(TestRestores::new(hub.clone())),
         Box::new(AutomaticTests::new(hub.clone())),
-        Box::new(PlanChecks::new(hub.clone(), Arc::clone(&channels)).with_tails(TailSpans::of(member))),
-        Box::new(Drills::default()),
+        Box::new(checks.clone()),
+        Box::new(Drills::new(checks)),
         Box::new(Tell::new(health.clone(), Arc::clone(&channels), reports)),
     ];
     let gauges = gauges::show(metrics.clone(), health.clone(), stop.clone());

@@ -5,10 +5,13 @@ use crate::{
     error::{AgentError, Result},
     jobs::JobContext,
     sources::Interval,
-    test_restore::{blocking, drill_dir},
+    test_restore::{blocking, drill_access, drill_dir},
 };
 use holdfast_net::durable;
-use holdfast_restore::command::{CommandError, Invocation, Isolation, Process};
+use holdfast_restore::{
+    command::{CommandError, Invocation, Isolation, Process},
+    scratch_processes::Mark,
+};
 use std::{
     fs::{File, OpenOptions},
     os::unix::fs::OpenOptionsExt as _,
@@ -20,6 +23,8 @@ use std::{
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The directory below `state_dir` for the output of commands.
 const LOG_SUBDIR: &str = "actions";
+const NO_ACCESS_HINT: &str =
+    "; its user cannot reach the restored files and servers unless the section has `drill_access = true`";
 
 /// Waits for the command to exit. If it succeeds, the processes that it started keep running.
 pub(super) async fn run(
@@ -35,19 +40,29 @@ pub(super) async fn run(
         .map(|plan| config::drill_place(&context.config, plan))
         .transpose()?;
     let (log, cancel) = (log_path(context, name), Arc::clone(&context.cancel));
+    let has_access = section.drill_access;
     blocking(move || {
         invocation.check()?;
-        if let (Some((scratch, plan)), Some(isolation)) = (drill, &mut invocation.isolation) {
-            // The cleanup after a drill stops every process that works in this directory.
+        let mut hint = "";
+        if let Some((scratch, plan)) = drill {
             let dir = drill_dir::create(&scratch, &plan)?;
-            let variables = &mut isolation.env.0;
-            variables.insert("HOLDFAST_DRILL_DIR".into(), dir.display().to_string());
+            match invocation.user()? {
+                Some(user) if has_access => drill_access::grant(&scratch, &plan, user.uid)?,
+                Some(_) => hint = NO_ACCESS_HINT,
+                None => {}
+            }
+            // The cleanup after a drill stops every process that has this mark.
+            invocation.mark(Mark::of(&dir).map_err(AgentError::io("inspect", &dir))?);
+            if let Some(isolation) = &mut invocation.isolation {
+                let variables = &mut isolation.env.0;
+                variables.insert("HOLDFAST_DRILL_DIR".into(), dir.display().to_string());
+            }
             invocation.working_dir = Some(dir);
         }
         tracing::info!("running {}", invocation.label);
         let process = Process::start_logged(&invocation, open_log(&log)?, &cancel)?;
         process.wait().map_err(|error| {
-            let message = format!("{error}; its output is in {} on that host", log.display());
+            let message = format!("{error}; its output is in {} on that host{hint}", log.display());
             CommandError::new(error.kind, message).into()
         })
     })

@@ -30,10 +30,16 @@ pub struct ActionConfig {
     pub(super) env_files: BTreeMap<String, PathBuf>,
     #[serde(default)]
     drill: bool,
+    /// In a drill, `user` may reach the restored files and servers.
+    #[serde(default)]
+    pub(super) drill_access: bool,
 }
 
 impl ActionConfig {
     pub(crate) fn check(&self) -> Result<(), String> {
+        if self.drill_access && !(self.drill && self.user.is_some()) {
+            return Err("`drill_access` requires `user` and `drill = true`".into());
+        }
         check_environment(&self.env, &self.env_files)
     }
 }
@@ -334,6 +340,7 @@ mod tests {
     fn invalid_sections_are_rejected_without_revealing_secrets() {
         for (sections, reason) in [
             ("[action.a]", "run"),
+            ("[action.a]\nrun = 'x'\ndrill_access = true", "requires `user`"),
             ("[check.a]", "exactly one"),
             ("[check.a]\ntcp = 'h:1'\nhttp = 'http://h/SECRET'", "exactly one"),
             ("[check.a]\ntcp = 'h'", "HOST:PORT"),

@@ -2,7 +2,7 @@
 //! the drill's checks. A PostgreSQL server does not archive WAL, and is isolated as `isolation` describes.
 
 use super::{
-    blocking, drill_dir,
+    blocking, drill_dir, drill_servers,
     files::{check_space, make_target},
     scratch::Scratch,
     stopped,
@@ -14,20 +14,16 @@ use crate::{
     restore_job::{self, OneStore, aim, counts, explained, gaps},
     sources,
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, count_of};
+use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, count_of};
 use holdfast_net::{Fault, drill_report::CANNOT_START};
 use holdfast_postgres::TargetAction;
-use holdfast_proto::v1::{CheckFinding, DrillRestoreWork, JobResult, RunStats};
+use holdfast_proto::v1::{DrillRestoreWork, JobResult, RunStats};
 use holdfast_restore::{
-    AllowedTargets, Layout, Owners, Progress, RestoreOptions, Snapshot,
+    AllowedTargets, Layout, Owners, Progress, RestoreOptions,
     postgres::{self, Backup, MissingFile, Tablespace},
     restore, restorer,
 };
 use std::sync::Arc;
-
-/// Source kinds whose restorer builds a usable directory. The others load data into a server or pass it to a command,
-/// so a drill restores their files.
-const DIRECTORY_KINDS: [&str; 2] = [holdfast_redis::KIND, holdfast_restore::git::KIND];
 
 /// Restores a snapshot. A restore that does not succeed removes its own directory.
 pub(crate) async fn run(
@@ -187,19 +183,6 @@ fn overrides(backup: &Backup) -> Vec<String> {
     notes
 }
 
-/// A drill does not start Redis, but reports whether this host could.
-async fn redis_findings(context: &JobContext, snapshot: &Snapshot) -> Result<Vec<CheckFinding>> {
-    let (label, text) = match sources::check_redis_programs(context, snapshot, true).await {
-        Ok(()) => (
-            "note",
-            "a compatible Redis server is installed, but it was not started, so the RTO excludes loading the data".into(),
-        ),
-        Err(error) if error.kind() == ErrorKind::Unsupported => (CANNOT_START, error.to_string()),
-        Err(error) => return Err(error),
-    };
-    Ok(sources::findings(label, vec![text]).collect())
-}
-
 async fn restore_files(
     context: &JobContext,
     opened: &restore_job::Opened,
@@ -216,14 +199,14 @@ async fn restore_files(
         allowed: Some(AllowedTargets::new(&[scratch.place()?])),
         ..restore_job::options(context, &progress, false)
     };
-    let kind = snapshot.root().sealed.source_kind();
-    let restorer = match kind.filter(|kind| DIRECTORY_KINDS.contains(&kind.as_str())) {
-        Some(_) if work.recovery.is_some() => {
-            let options = sources::replay_options(snapshot).await?;
-            sources::replaying_restorer(context, opened, None, options).await?
+    let (kind, mut notes) = (snapshot.root().sealed.source_kind().map(Name::as_str), Vec::new());
+    // The restorers of the other kinds need a server or a command, so their files are restored.
+    let restorer = match kind {
+        Some(holdfast_redis::KIND) => {
+            drill_servers::redis_restorer(context, opened, work, scratch, &mut notes).await?
         }
-        Some(_) => sources::restorer(context, snapshot, None, "{}")?,
-        None => None,
+        Some(holdfast_restore::git::KIND) => sources::restorer(context, snapshot, None, "{}")?,
+        _ => None,
     };
     let mut recovery_point = None;
     let restoring = async {
@@ -240,7 +223,9 @@ async fn restore_files(
         }
         let options = RestoreOptions {
             paths: work.paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
-            owners: Owners::ByNumber,
+            owners: Owners::ByName,
+            unprivileged: !(restore_job::is_own(context, snapshot)
+                || context.config.restore_foreign_privileges),
             layout: match work.strip_prefix.as_str() {
                 "" => Layout::Paths,
                 prefix => Layout::Below(prefix.as_bytes().to_vec()),
@@ -258,15 +243,17 @@ async fn restore_files(
             format!("restored {}", count_of(report.files, "file")),
         ))
     };
-    let (stats, summary) = tokio::select! {
+    let (stats, mut summary) = tokio::select! {
         restored = restoring => restored?,
         never = restore_job::follow(context, &progress) => match never {},
     };
+    if kind == Some(holdfast_dump::KIND) && work.paths.is_empty() {
+        let loaded = drill_servers::load_dump(context, snapshot, work, scratch, &mut notes).await?;
+        summary = loaded.unwrap_or(summary);
+    }
     let mut findings: Vec<_> = sources::findings("result", vec![summary]).collect();
     findings.extend(recovery_point);
-    if kind.is_some_and(|kind| kind.as_str() == holdfast_redis::KIND) {
-        findings.extend(redis_findings(context, snapshot).await?);
-    }
+    findings.extend(sources::findings("note", notes));
     Ok(JobResult {
         state: "succeeded".into(),
         stats: Some(stats),

@@ -55,7 +55,8 @@ pub(crate) fn create(root: &Path, plan: &Name) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Stops every process that works in the directory and removes it, if it exists. Blocks.
+/// Stops every process that works in the directory or descends from a command of the drill, and removes the
+/// directory, if it exists. Blocks.
 pub(super) fn remove(root: &Path, plan: &Name) -> Result<()> {
     let Some(held) = open(root, plan)? else {
         return Ok(());
@@ -98,7 +99,7 @@ pub(super) fn clear(root: &Path) {
 }
 
 /// None if the directory is missing or is not a drill's.
-fn open(root: &Path, plan: &Name) -> Result<Option<Held>> {
+pub(super) fn open(root: &Path, plan: &Name) -> Result<Option<Held>> {
     let name = format!("{PREFIX}{plan}");
     let opened = rustix::fs::open(root, AS_DIR, Mode::empty()).and_then(|above| {
         let dir = openat(&above, name.as_str(), AS_DIR | OFlags::NOFOLLOW, Mode::empty())?;

@@ -23,9 +23,9 @@ use std::{
 };
 
 /// In the scratch directory. Nobody else enters it, so that no owner of a restored file reaches that.
-const PRIVATE: &str = "files";
+pub(super) const PRIVATE: &str = "files";
 /// In there: the target, which may get the mode of a saved `/`.
-const TARGET: &str = "root";
+pub(super) const TARGET: &str = "root";
 /// Room that stays free: the host has other work than this test.
 const SPARE_BYTES: u64 = 256 << 20;
 /// Space that the last block of a file may waste.

@@ -41,7 +41,7 @@ const SEGMENTS_SPARE: u64 = 8;
 /// What is in its directory.
 const DATA_DIR: &str = "data";
 const TABLESPACES: &str = "tablespaces";
-const SOCKET: &str = "s";
+pub(super) const SOCKET: &str = "s";
 const SETTINGS: &str = "postgresql.conf";
 const ACCESS: &str = "pg_hba.conf";
 /// In the data directory: what servers read in any case.

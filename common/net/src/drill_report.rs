@@ -5,16 +5,18 @@ use serde::{Deserialize, Serialize};
 
 /// The label of an agent's finding that a real recovery could not start the restored server on its host.
 pub const CANNOT_START: &str = "cannot-start";
+/// The words in a finding that make the report list it under `skipped`.
+pub const NOT_TESTED: &str = "not tested";
 
 /// The result of a drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
-    /// The recovery succeeded within both targets, and the scratch data was removed.
+    /// The recovery succeeded within both targets, the scratch data was removed, and the plan's check passed.
     Passed,
     /// The recovery succeeded, but exceeded the RTO or RPO target.
     MissedTarget,
-    /// A step or the cleanup failed.
+    /// A step, the cleanup or the plan's check failed.
     Failed,
     /// An operator stopped the drill.
     Stopped,
@@ -98,9 +100,25 @@ pub struct Summary {
     pub rpo: Measure,
 }
 
+/// A snapshot that a drill selected.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsedSnapshot {
+    /// The step that selected it.
+    pub step: String,
+    /// Its source.
+    pub source: String,
+    /// Its ID.
+    pub snapshot: String,
+    /// Every write before this time was restored, in RFC 3339 format. None if that is unknown or the step failed.
+    pub recovery_point: Option<String>,
+}
+
 /// The report of one drill.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
+    /// What a real recovery does that this drill did not test. It is the first field, so that it is read first.
+    #[serde(default)]
+    pub skipped: Vec<String>,
     /// The cluster.
     pub cluster: ClusterId,
     /// The plan.
@@ -121,6 +139,12 @@ pub struct Report {
     pub rto: Measure,
     /// The longest period whose writes a restore did not recover.
     pub rpo: Measure,
+    /// The time that the drill recovered to, in RFC 3339 format; none: the newest state.
+    #[serde(default)]
+    pub target_time: Option<String>,
+    /// The snapshots that its steps selected.
+    #[serde(default)]
+    pub snapshots: Vec<UsedSnapshot>,
     /// All steps of the plan, then the cleanup.
     pub steps: Vec<Step>,
     /// Failures, missed targets and warnings.
@@ -130,6 +154,28 @@ pub struct Report {
 }
 
 impl Report {
+    /// What qualifies the verdict, for example `, with 5 of 7 steps skipped`. Empty if no step was skipped.
+    #[must_use]
+    pub fn qualification(&self) -> String {
+        let steps = self.steps.iter().filter(|step| step.kind != "cleanup");
+        match steps.clone().filter(|step| step.state == "skipped").count() {
+            0 => String::new(),
+            skipped => format!(", with {skipped} of {} steps skipped", steps.count()),
+        }
+    }
+
+    /// The findings that `skipped` does not repeat.
+    pub fn other_findings(&self) -> impl Iterator<Item = &String> {
+        let findings = self.findings.iter();
+        findings.filter(|finding| !self.skipped.contains(finding))
+    }
+
+    /// The state that the drill recovered, in words.
+    #[must_use]
+    pub fn target(&self) -> &str {
+        self.target_time.as_deref().unwrap_or("the newest state")
+    }
+
     /// Its entry in a list.
     #[must_use]
     pub fn summary(&self) -> Summary {

@@ -27,6 +27,19 @@ pub struct DrillSettings {
     /// Restore on this agent instead of the agent of each step.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<Name>,
+    /// The backups to restore; the newest by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<DrillBackup>,
+}
+
+/// The backups that a drill restores.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DrillBackup {
+    /// Those that a recovery would use now.
+    Newest,
+    /// Those that a recovery to the time of a random older backup would use.
+    Random,
 }
 
 /// What a drill does instead of a step: exactly one of the fields.

@@ -21,7 +21,7 @@ mod task;
 mod tests;
 
 pub use decision::Decision;
-pub use drill::{DrillSettings, Replacement, ScratchRestore, drill_directory};
+pub use drill::{DrillBackup, DrillSettings, Replacement, ScratchRestore, drill_directory};
 pub use machine::StepOutcome;
 pub use plan::{DOCUMENT_MAX, RecoveryPlan, Step};
 pub use run::{Finding, Measure, Phase, Run, RunId, RunKind, RunState, StepRun, StepState, StopRequest};

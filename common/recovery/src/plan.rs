@@ -4,7 +4,7 @@ use crate::{
     drill::{self, DrillSettings, Replacement},
     task::{ApprovalStep, NamedStep, NotifyStep, Operation, PromoteStep, StandbyStep, Task},
 };
-use holdfast_core::Name;
+use holdfast_core::{Name, SourceRef};
 use holdfast_policy::{RestoreStep, millis};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -49,6 +49,9 @@ pub struct RecoveryPlan {
     /// The people to call, as free text.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub contacts: Vec<String>,
+    /// Members of the restored groups that the plan deliberately does not recover.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omit: Vec<SourceRef>,
     /// When and where the plan is drilled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill: Option<DrillSettings>,
@@ -182,6 +185,15 @@ impl RecoveryPlan {
                 drill::rewrite(&task, step.drill.as_ref(), &self.name, self.drill.as_ref())
             })
             .collect()
+    }
+
+    /// The source whose backup a drill restores instead of running this step.
+    #[must_use]
+    pub fn drill_source(&self, step: &str) -> Option<&SourceRef> {
+        let entries = self.steps.iter();
+        let mut steps = entries.flat_map(|entry| entry.members().unwrap_or_default());
+        let step = steps.find(|found| found.name.as_ref().is_some_and(|name| name.as_str() == step))?;
+        Some(&step.drill.as_ref()?.restore.as_ref()?.source)
     }
 
     /// Checks that a drill would prove something.

@@ -2,13 +2,15 @@
 
 mod archives;
 mod databases;
+mod serve;
 mod table;
 
+pub use serve::{SCRATCH_SUPERUSER, serve};
 pub use table::PhysicalTableRestorer;
 
 use crate::{
     Result,
-    postgres::{ScratchServer, packaged},
+    postgres::{Network, ScratchServer, packaged},
     restorer::{Report, RestoreJob, Restorer},
 };
 use archives::Dump;
@@ -106,12 +108,8 @@ impl DumpRestorer {
         dump: &Dump,
         databases: &[(&Database, &str)],
     ) -> Result<(ScratchServer, Client)> {
-        let scratch = ScratchServer::init(job, dump.manifest.major, databases)?;
-        let client = self.connect(
-            job,
-            &scratch.server(crate::postgres::SCRATCH_SUPERUSER, true),
-            dump.manifest.major,
-        )?;
+        let scratch = ScratchServer::init(job, dump.manifest.major, databases, Network::None)?;
+        let client = self.connect(job, &scratch.server(SCRATCH_SUPERUSER, true), dump.manifest.major)?;
         dump.create_roles(job, &client)?;
         Ok((scratch, client))
     }

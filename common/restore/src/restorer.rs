@@ -124,7 +124,7 @@ pub async fn test(
     run(snapshot, dir, options, move |job| restorer.test(job)).await
 }
 
-async fn run(
+pub(crate) async fn run(
     snapshot: &Snapshot,
     dir: PathBuf,
     options: RestoreOptions,

@@ -4,11 +4,11 @@
 //! is, and that its working directory, which a server's is its data directory, lies in ours. It is asked again through a handle
 //! that cannot become another process, and only then is it signalled.
 
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
 use std::{
     collections::BTreeSet,
     fs, io,
-    os::unix::ffi::OsStrExt,
+    os::unix::{ffi::OsStrExt, fs::MetadataExt as _},
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
@@ -31,12 +31,54 @@ const PROGRAMS: [&str; 9] = [
 const REMOVED: &[u8] = b" (deleted)";
 /// How long a server may take to end by itself, and to be gone once it is killed.
 const PATIENCE: Duration = Duration::from_secs(20);
+/// How long stopped daemons are given to be reaped. The first process of a container may never do that.
+const REAP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two looks.
 const PAUSE: Duration = Duration::from_millis(50);
+
+/// The environment variable that holds a process's [`Mark`].
+pub(crate) const MARK_VARIABLE: &str = "HOLDFAST_DRILL_MARK";
+/// The line of `/proc/PID/limits` for `RLIMIT_LOCKS`.
+const MARK_LIMIT: &str = "Max file locks";
+
+/// Identifies the descendants of the commands that were started for one directory, wherever they work.
+///
+/// They inherit it in two ways. The soft `RLIMIT_LOCKS`, which Linux does not enforce, survives a cleared or overwritten
+/// environment. An environment variable survives the PAM session of `su`, which may reset limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mark(pub(crate) u64);
+
+impl Mark {
+    /// The mark of an existing directory.
+    ///
+    /// # Errors
+    /// If the directory cannot be inspected.
+    pub fn of(dir: &Path) -> io::Result<Self> {
+        let metadata = dir.metadata()?;
+        // Far above any limit that an administrator would set, and below "unlimited".
+        let base = 1 << 62;
+        Ok(Self(
+            base | ((metadata.dev().rotate_left(40) ^ metadata.ino()) % base),
+        ))
+    }
+
+    fn is_on(self, pid: Pid) -> bool {
+        let (process, number) = (format!("/proc/{}", pid.as_raw_nonzero()), self.0.to_string());
+        let limits = fs::read_to_string(format!("{process}/limits")).unwrap_or_default();
+        let limit = limits.lines().find_map(|line| line.strip_prefix(MARK_LIMIT));
+        if limit.and_then(|values| values.split_whitespace().next()) == Some(number.as_str()) {
+            return true;
+        }
+        let environment = fs::read(format!("{process}/environ")).unwrap_or_default();
+        let variable = format!("{MARK_VARIABLE}={number}");
+        (environment.split(|byte| *byte == 0)).any(|entry| entry == variable.as_bytes())
+    }
+}
 
 /// A process as the kernel shows it.
 #[derive(Debug)]
 struct Seen {
+    pid: Pid,
     program: PathBuf,
     works_in: PathBuf,
 }
@@ -45,6 +87,7 @@ impl Seen {
     fn of(pid: Pid) -> Option<Self> {
         let about = PathBuf::from(format!("/proc/{}", pid.as_raw_nonzero()));
         Some(Self {
+            pid,
             program: fs::read_link(about.join("exe")).ok()?,
             works_in: fs::read_link(about.join("cwd")).ok()?,
         })
@@ -68,25 +111,37 @@ impl Seen {
 /// When something still runs.
 pub fn stop(dir: &Path) -> io::Result<()> {
     // A server takes this for an immediate stop.
-    stop_matching(dir, Signal::QUIT, Seen::is_from)
+    stop_matching(dir, Signal::QUIT, &Seen::is_from)
 }
 
-/// Stops every process whose working directory is in `dir`.
+/// Stops every process whose working directory is in `dir`, or that has the [`Mark`] of `dir`.
 ///
 /// # Errors
 /// As [`stop`].
 pub fn stop_all(dir: &Path) -> io::Result<()> {
+    let mark = match Mark::of(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        mark => mark?,
+    };
+    let belongs = |seen: &Seen, dir: &Path| seen.works_in.starts_with(dir) || mark.is_on(seen.pid);
+    let started = running(dir, &|seen, _| mark.is_on(seen.pid))?;
     // For PostgreSQL, SIGTERM means waiting for its clients and writing a checkpoint.
-    stop_matching(dir, Signal::TERM, |seen, dir| {
-        seen.works_in.starts_with(dir) && !seen.program.ends_with("postgres")
+    stop_matching(dir, Signal::TERM, &|seen, dir| {
+        !seen.program.ends_with("postgres") && belongs(seen, dir)
     })?;
-    stop(dir)
+    stop_matching(dir, Signal::QUIT, &belongs)?;
+    // Until a daemon has been reaped, its PID file appears valid, and its other threads may still hold its ports.
+    let end = Instant::now() + REAP_TIMEOUT;
+    while Instant::now() < end && started.iter().any(|pid| test_kill_process(*pid).is_ok()) {
+        thread::park_timeout(PAUSE);
+    }
+    Ok(())
 }
 
 /// Whether a process belongs to a directory.
-type Matches = fn(&Seen, &Path) -> bool;
+type Matches<'m> = &'m dyn Fn(&Seen, &Path) -> bool;
 
-fn stop_matching(dir: &Path, first: Signal, matches: Matches) -> io::Result<()> {
+fn stop_matching(dir: &Path, first: Signal, matches: Matches<'_>) -> io::Result<()> {
     let dir = match dir.canonicalize() {
         Ok(dir) => dir,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -115,7 +170,7 @@ fn stop_matching(dir: &Path, first: Signal, matches: Matches) -> io::Result<()> 
 }
 
 /// Who runs from there.
-fn running(dir: &Path, matches: Matches) -> io::Result<Vec<Pid>> {
+fn running(dir: &Path, matches: Matches<'_>) -> io::Result<Vec<Pid>> {
     let entries = fs::read_dir("/proc")?;
     let pids = entries.filter_map(|entry| {
         let name = entry.ok()?.file_name();
@@ -126,7 +181,7 @@ fn running(dir: &Path, matches: Matches) -> io::Result<Vec<Pid>> {
         .collect())
 }
 
-fn tell(pid: Pid, dir: &Path, signal: Signal, matches: Matches) {
+fn tell(pid: Pid, dir: &Path, signal: Signal, matches: Matches<'_>) {
     // One that ended meanwhile needs no signal.
     let Ok(handle) = pidfd_open(pid, PidfdFlags::empty()) else {
         return;
@@ -144,6 +199,7 @@ mod tests {
 
     fn seen(program: &str, works_in: &str) -> Seen {
         Seen {
+            pid: Pid::INIT,
             program: program.into(),
             works_in: works_in.into(),
         }

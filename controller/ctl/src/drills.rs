@@ -13,10 +13,13 @@ use holdfast_net::{
 use holdfast_proto::v1;
 
 /// Starts a drill and returns the ID of its run.
-pub(crate) async fn start(cluster: &Cluster, plan: &str) -> Result<String> {
+pub(crate) async fn start(cluster: &Cluster, plan: &str, at: Option<u64>, backup: &str) -> Result<String> {
     let request = v1::StartDrillRequest {
         plan: plan.into(),
         run: JobId::generate().as_bytes().to_vec().into(),
+        // 0 would select the newest state.
+        at: at.map_or(0, |at| at.max(1)),
+        backup: backup.into(),
     };
     Ok(
         across_failover(|| async { cluster.control().start_drill(request.clone()).await })

@@ -23,6 +23,8 @@ pub(crate) struct PlanRow {
     pub(crate) last_run_state: Option<String>,
     pub(crate) last_run_at: Option<String>,
     pub(crate) document: serde_json::Value,
+    #[serde(skip)]
+    pub(crate) recovered: Vec<v1::RecoveredData>,
 }
 
 /// A run with its measurements.
@@ -114,6 +116,7 @@ pub(crate) async fn plans(cluster: &Cluster) -> Result<Vec<PlanRow>> {
         Ok(PlanRow {
             document: parse(&plan.document)?,
             name: plan.name,
+            recovered: plan.recovered,
             readiness: plan.readiness,
             problems: plan.problems,
             checked_at: output::time(plan.checked_at),

@@ -1,18 +1,25 @@
-//! The leader's background task for drills: it starts scheduled ones, cleans up after every one, and writes the reports.
+//! The leader's background task for drills: it starts scheduled ones, cleans up after every one, checks the real plan,
+//! and writes the reports.
 
-use super::{jobs::new_run, report, standing::standings};
+use super::{
+    report,
+    standing::standings,
+    target::{Target, new_run},
+};
 use crate::{
     catalog::{
-        CatalogView, Command, Queries as _,
+        Command, Queries as _,
         drills::{DrillChange, DrillQueries as _, OpenDrill},
         keys,
         model::{Job, JobState},
-        recovery::RecoveryQueries as _,
+        recovery::{RecoveryChange, RecoveryQueries as _},
     },
     duty::{Duty, Leading, Next},
     error::{Error, Result},
+    recovery::{PlanChecks, readiness::Surroundings},
 };
 use holdfast_core::{JobId, Name, UnixMillis};
+use holdfast_recovery::{Run, RunId, RunState};
 use std::{collections::BTreeMap, time::Duration};
 
 /// How often schedules are checked, and open drills.
@@ -25,10 +32,25 @@ const OFFLINE_WAIT_MS: u64 = 5 * 60_000;
 const CLEANUP_ATTEMPTS_MAX: u32 = 3;
 
 /// See the module.
-#[derive(Default)]
 pub(crate) struct Drills {
+    checks: PlanChecks,
     /// When the last start of a plan's drill was refused.
     refused_at: BTreeMap<Name, UnixMillis>,
+}
+
+/// What an open drill needs next.
+enum Need {
+    Changes(Vec<DrillChange>),
+    Check(Box<Run>),
+}
+
+impl Drills {
+    pub(crate) fn new(checks: PlanChecks) -> Self {
+        Self {
+            checks,
+            refused_at: BTreeMap::new(),
+        }
+    }
 }
 
 #[async_trait::async_trait]
@@ -42,7 +64,18 @@ impl Duty for Drills {
         let open: Vec<OpenDrill> = view.all(&[keys::DRILL_OPEN])?;
         let mut changes = Vec::new();
         for drill in &open {
-            changes.extend(conclude(&view, drill, now)?);
+            let need = conclude(&self.checks.surroundings(&view, now), drill)?;
+            match need {
+                Need::Changes(needed) => changes.extend(needed),
+                Need::Check(check) => match leading
+                    .propose(Command::Recovery(RecoveryChange::Start(check)))
+                    .await
+                {
+                    // Other checks of the plan are in progress, and end within their timeout.
+                    Ok(_) | Err(Error::Refused(_)) => {}
+                    Err(error) => return Err(error),
+                },
+            }
         }
         self.refused_at
             .retain(|_, at| now.abs_diff(*at) < REFUSED_PAUSE_MS);
@@ -51,10 +84,9 @@ impl Duty for Drills {
             let is_blocked =
                 self.refused_at.contains_key(name) || open.iter().any(|drill| drill.plan == *name);
             if !is_blocked && standing.next_at.is_some_and(|at| at <= now) {
-                changes.push(DrillChange::Start(Box::new(new_run(
-                    JobId::generate(),
-                    standing.plan,
-                ))));
+                let surroundings = self.checks.surroundings(&view, now);
+                let run = new_run(&surroundings, JobId::generate(), standing.plan, Target::Planned)?;
+                changes.push(DrillChange::Start(Box::new(run)));
             }
         }
         let mut done = None;
@@ -78,11 +110,13 @@ impl Duty for Drills {
     }
 }
 
-/// What an open drill needs next: nothing while it runs, then cleanup jobs, then its report.
-fn conclude(view: &CatalogView, drill: &OpenDrill, now: UnixMillis) -> Result<Vec<DrillChange>> {
+/// Nothing while the drill runs, then cleanup jobs, then a check of the real plan, then its report. The check follows the
+/// cleanup, so that it neither adds to the RTO nor finds the disk filled with scratch data.
+fn conclude(surroundings: &Surroundings<'_>, drill: &OpenDrill) -> Result<Need> {
+    let (view, now) = (surroundings.view, surroundings.now);
     let run = view.recovery_run(drill.run)?;
     if run.as_ref().is_some_and(|run| !run.state.is_over()) {
-        return Ok(Vec::new());
+        return Ok(Need::Changes(Vec::new()));
     }
     let (mut changes, mut jobs, mut is_waiting) = (Vec::new(), Vec::<Job>::new(), false);
     for cleanup in &drill.cleanup {
@@ -107,15 +141,32 @@ fn conclude(view: &CatalogView, drill: &OpenDrill, now: UnixMillis) -> Result<Ve
         }
     }
     if is_waiting || !changes.is_empty() {
-        return Ok(changes);
+        return Ok(Need::Changes(changes));
+    }
+    let id = check_id(drill.run);
+    let check = view.recovery_run(id)?;
+    match (&run, &check) {
+        (Some(run), None) if run.state != RunState::Abandoned => {
+            return Ok(Need::Check(Box::new(surroundings.new_check(id, &run.plan)?)));
+        }
+        (_, Some(check)) if !check.state.is_over() => return Ok(Need::Changes(Vec::new())),
+        _ => {}
     }
     let earlier = view.drill_records(&drill.plan)?;
     let report = run
         .zip(view.meta()?)
-        .map(|(run, meta)| report::build(meta.cluster, &run, &jobs, &earlier, now));
-    Ok(vec![DrillChange::Finish {
+        .map(|(run, meta)| report::build(meta.cluster, &run, check.as_ref(), &jobs, &earlier, now));
+    Ok(Need::Changes(vec![DrillChange::Finish {
         plan: drill.plan.clone(),
         run: drill.run,
         report: report.map(Box::new),
-    }])
+    }]))
+}
+
+/// The ID of a drill's check. It is derived, so that a new leader finds the check.
+fn check_id(drill: RunId) -> RunId {
+    let mut id = *drill.as_bytes();
+    // The first six bytes are the time.
+    id[6..].copy_from_slice(&blake3::hash(drill.as_bytes()).as_bytes()[..10]);
+    JobId(id)
 }

@@ -14,7 +14,7 @@ table { border-collapse: collapse; width: 100% }
 th, td { text-align: left; vertical-align: top; padding: .35rem .75rem .35rem 0; border-bottom: 1px solid #d0d7de }
 td:last-child { overflow-wrap: anywhere }
 h2 { margin-top: 2rem; font-size: 1.15rem }
-.good { color: #116329 } .bad { color: #a40e26 } footer { margin-top: 2rem; color: #57606a }
+.good { color: #116329 } .partial { color: #7d4e00 } .bad { color: #a40e26 } footer { margin-top: 2rem; color: #57606a }
 </style>
 "#;
 
@@ -22,12 +22,15 @@ h2 { margin-top: 2rem; font-size: 1.15rem }
 pub(crate) fn html(report: &Report) -> String {
     let title = format!("Recovery drill of {}", escape(&report.plan));
     let (class, verdict) = match report.verdict {
+        Verdict::Passed if !report.qualification().is_empty() => ("partial", "passed"),
         Verdict::Passed => ("good", "passed"),
         Verdict::MissedTarget => ("bad", "missed a target"),
         Verdict::Failed => ("bad", "failed"),
         Verdict::Stopped => ("bad", "stopped"),
     };
+    let verdict = format!("{verdict}{}", report.qualification());
     let facts = [
+        ("Recovered to", report.target().into()),
         ("Recovery time (RTO)", report.rto.text()),
         ("Data loss (RPO)", report.rpo.text()),
         (
@@ -46,10 +49,24 @@ pub(crate) fn html(report: &Report) -> String {
     let facts = facts
         .map(|(name, value)| format!("<tr><th>{name}</th><td>{}</td></tr>\n", escape(&value)))
         .concat();
+    let skipped = table(
+        ["Difference from a real recovery"],
+        report.skipped.iter().map(|text| [text.clone()]),
+    );
     let findings = table(
         ["Finding"],
-        report.findings.iter().map(|finding| [finding.clone()]),
+        report.other_findings().map(|finding| [finding.clone()]),
     );
+    let snapshots = report.snapshots.iter().map(|used| {
+        let point = used.recovery_point.clone().unwrap_or_default();
+        [
+            used.step.clone(),
+            used.source.clone(),
+            used.snapshot.clone(),
+            point,
+        ]
+    });
+    let snapshots = table(["Step", "Source", "Snapshot", "Recovery point"], snapshots);
     let steps = report.steps.iter().map(|step| {
         let took = step.duration_ms.map(duration).unwrap_or_default();
         [
@@ -74,7 +91,8 @@ pub(crate) fn html(report: &Report) -> String {
     let trend = table(["Started", "Result", "RTO", "RPO"], trend);
     format!(
         "{HEAD}<title>{title}</title>\n</head>\n<body>\n<h1>{title}: <span class=\"{class}\">{verdict}</span></h1>\n\
-         <table>\n{facts}</table>\n<h2>Findings</h2>\n{findings}<h2>Steps</h2>\n{steps}<h2>Earlier drills</h2>\n{trend}\
+         <h2>Not tested</h2>\n{skipped}<h2>Result</h2>\n<table>\n{facts}</table>\n<h2>Findings</h2>\n{findings}\
+         <h2>Snapshots</h2>\n{snapshots}<h2>Steps</h2>\n{steps}<h2>Earlier drills</h2>\n{trend}\
          <footer>Skipped steps are not included in the RTO. To check this file's signature, run \
          <code>holdfastctl plan verify-report FILE</code>.</footer>\n</body>\n</html>\n"
     )

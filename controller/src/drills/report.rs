@@ -1,11 +1,11 @@
-//! Builds the report of a drill from its run and its cleanup jobs.
+//! Builds the report of a drill from its run, its cleanup jobs and the check of the real plan.
 
 use crate::catalog::{
     drills::DrillRecord,
     model::{Job, JobState},
 };
 use holdfast_core::{ClusterId, UnixMillis};
-use holdfast_net::drill_report::{Measure, Report, Step, Verdict};
+use holdfast_net::drill_report::{Measure, NOT_TESTED, Report, Step, UsedSnapshot, Verdict};
 use holdfast_recovery::{Operation, Run, RunState, StepRun, StepState, Task};
 
 /// Earlier drills that a report shows: a year of monthly drills.
@@ -14,6 +14,7 @@ const TREND_MAX: usize = 12;
 pub(super) fn build(
     cluster: ClusterId,
     run: &Run,
+    check: Option<&Run>,
     cleanup: &[Job],
     earlier: &[DrillRecord],
     now: UnixMillis,
@@ -23,10 +24,16 @@ pub(super) fn build(
         measured_ms: measure.measured_ms.filter(|_| is_recovered),
         target_ms: measure.target_ms,
     };
-    let (rto, rpo) = (measure(run.rto()), measure(run.rpo()));
+    // The age of an older backup says nothing about the loss in a disaster.
+    let rpo = run.at.map_or_else(|| measure(run.rpo()), |_| Measure::default());
+    let rto = measure(run.rto());
     let mut findings = Vec::from_iter((!is_recovered).then(|| run.reason.clone()));
-    let (problems, warnings): (Vec<_>, Vec<_>) = run.findings.iter().partition(|finding| finding.is_blocking);
-    findings.extend(problems.iter().map(ToString::to_string));
+    let obstacles = check.map(obstacles).unwrap_or_default();
+    findings.extend(
+        obstacles
+            .iter()
+            .map(|why| format!("the real plan is not ready to run: {why}")),
+    );
     for job in cleanup.iter().filter(|job| job.state != JobState::Succeeded) {
         findings.push(format!(
             "scratch data may remain on agent {}: {}",
@@ -39,18 +46,38 @@ pub(super) fn build(
             findings.push(format!("the {name} was {}", measure.text()));
         }
     }
-    findings.extend(warnings.iter().map(ToString::to_string));
-    let mut steps = Vec::new();
+    let warnings: Vec<String> = run.findings.iter().map(ToString::to_string).collect();
+    findings.extend(warnings.iter().cloned());
+    for warning in check.iter().flat_map(|check| &check.findings) {
+        if !warning.is_blocking && !run.findings.contains(warning) {
+            findings.push(format!("the check of the real plan warns: {warning}"));
+        }
+    }
+    let (mut steps, mut skipped) = (Vec::new(), Vec::<String>::new());
     for task in run.plan.tasks() {
         let executed = run.steps.iter().find(|step| step.task.name == task.name);
-        findings.extend(limitation(&task, executed));
-        findings.extend(executed.and_then(|step| other_agents(&task, step)));
+        let limits = Vec::from_iter(
+            limitation(&task, executed)
+                .into_iter()
+                .chain(executed.and_then(|step| other_agents(&task, step))),
+        );
+        skipped.extend(omission(&task, executed).filter(|_| limits.is_empty()));
+        skipped.extend(limits.iter().cloned());
+        findings.extend(limits);
         steps.push(executed.map_or_else(|| skipped_step(&task), executed_step));
     }
+    skipped.extend(
+        warnings
+            .into_iter()
+            .filter(|warning| warning.contains(NOT_TESTED)),
+    );
+    skipped.extend(run.at.map(|_| {
+        "the drill recovered an earlier state, so the newest backups and the RPO were not tested".to_owned()
+    }));
     steps.extend(cleanup.iter().map(cleanup_step));
     let verdict = match run.state {
         _ if cleanup.iter().any(|job| job.state != JobState::Succeeded) => Verdict::Failed,
-        RunState::Succeeded if !problems.is_empty() => Verdict::Failed,
+        RunState::Succeeded if !obstacles.is_empty() => Verdict::Failed,
         RunState::Succeeded if rto.is_missed() || rpo.is_missed() => Verdict::MissedTarget,
         RunState::Succeeded => Verdict::Passed,
         RunState::Abandoned => Verdict::Stopped,
@@ -62,6 +89,7 @@ pub(super) fn build(
         .as_ref()
         .and_then(|settings| settings.store.as_ref());
     Report {
+        skipped,
         cluster,
         plan: run.plan.name.to_string(),
         run: run.id.to_string(),
@@ -72,6 +100,8 @@ pub(super) fn build(
         verdict,
         rto,
         rpo,
+        target_time: run.at.map(time),
+        snapshots: run.steps.iter().flat_map(snapshots).collect(),
         steps,
         findings,
         trend: earlier
@@ -79,6 +109,39 @@ pub(super) fn build(
             .take(TREND_MAX)
             .map(|drill| drill.report.summary())
             .collect(),
+    }
+}
+
+/// Why a check did not succeed.
+fn obstacles(check: &Run) -> Vec<String> {
+    let blocking = check.findings.iter().filter(|finding| finding.is_blocking);
+    let mut obstacles: Vec<String> = blocking.map(ToString::to_string).collect();
+    if obstacles.is_empty() && check.state != RunState::Succeeded {
+        obstacles.push(format!("its check did not finish: {}", check.reason));
+    }
+    obstacles
+}
+
+fn snapshots(step: &StepRun) -> impl Iterator<Item = UsedSnapshot> {
+    step.points.iter().map(move |point| UsedSnapshot {
+        step: step.task.name.clone(),
+        source: point.source.to_string(),
+        snapshot: point.snapshot.to_string(),
+        recovery_point: step.recovery_point.map(|_| time(point.at)),
+    })
+}
+
+/// Describes a step that the drill skipped or replaced.
+fn omission(task: &Task, executed: Option<&StepRun>) -> Option<String> {
+    let (name, planned) = (&task.name, task.operation.describe());
+    match executed.map(|step| &step.task.operation) {
+        None => Some(format!("step {name} was skipped ({planned})")),
+        Some(Operation::Restore(_)) if matches!(task.operation, Operation::Restore(_)) => None,
+        Some(operation) if *operation == task.operation => None,
+        Some(operation) => Some(format!(
+            "step {name} was replaced ({} instead of {planned})",
+            operation.describe()
+        )),
     }
 }
 
@@ -92,7 +155,7 @@ fn limitation(task: &Task, executed: Option<&StepRun>) -> Option<String> {
         )),
         Operation::Restore(step) if step.targets().iter().any(|target| target.into.is_some()) => {
             Some(format!(
-                "step {name} restored files but did not load them into a server, so loading was not tested and the RTO excludes it"
+                "step {name} restored into scratch space, so loading the data into its real target was not tested"
             ))
         }
         Operation::Promote(_) => Some(format!(
@@ -118,29 +181,6 @@ fn other_agents(task: &Task, executed: &StepRun) -> Option<String> {
             names.join(", ")
         )
     })
-}
-
-/// Whether a real recovery would start a server for this job's source on the same agent, in the state that the drill found.
-/// An earlier command or restore on that agent may install what the server needs.
-pub(crate) fn must_start(run: &Run, index: usize, job: &Job) -> bool {
-    let tasks = run.plan.tasks();
-    let Some(task) = tasks.iter().find(|task| task.name == run.steps[index].task.name) else {
-        return false;
-    };
-    let Operation::Restore(step) = &task.operation else {
-        return false;
-    };
-    let may_be_prepared = tasks.iter().any(|earlier| {
-        earlier.stage < task.stage
-            && matches!(earlier.operation, Operation::Command(_) | Operation::Restore(_))
-            && earlier.operation.agents().contains(&job.agent)
-    });
-    !may_be_prepared
-        && step.targets().iter().any(|target| {
-            (target.start || target.into.is_some())
-                && target.agent.as_ref() == Some(&job.agent)
-                && target.source.as_ref() == Some(&job.source)
-        })
 }
 
 fn executed_step(step: &StepRun) -> Step {

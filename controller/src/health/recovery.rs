@@ -1,7 +1,11 @@
-//! Recovery plans that could not run, and runs that need a person.
+//! Recovery plans that could not run, runs that need a person, and recovered data that has no backup.
 
 use super::Concern;
-use crate::{catalog::recovery::RecoveryQueries as _, error::Result, recovery::readiness::Surroundings};
+use crate::{
+    catalog::recovery::RecoveryQueries as _,
+    error::Result,
+    recovery::{readiness::Surroundings, recovered},
+};
 use holdfast_recovery::{RunKind, RunState};
 
 pub(super) fn concerns(surroundings: &Surroundings<'_>) -> Result<Vec<Concern>> {
@@ -11,6 +15,28 @@ pub(super) fn concerns(surroundings: &Surroundings<'_>) -> Result<Vec<Concern>> 
         let concern = |key: &str, text: String| {
             Concern::new(format!("plan {name} {key}"), format!("plan {name}"), text)
         };
+        let mut unprotected = recovered::find(view, surroundings.fleet, name)?;
+        unprotected.retain(|data| !data.is_backed_up);
+        if let Some(first) = unprotected.first() {
+            let what =
+                (first.original.as_ref()).map_or_else(|| format!("step {}", first.step), ToString::to_string);
+            let others = match unprotected.len() - 1 {
+                0 => String::new(),
+                count => format!(", and {count} more"),
+            };
+            let text = format!(
+                "the recovered application is unprotected, because it has not been backed up since the run ({what} on \
+                 agent {}{others})",
+                first.agent
+            );
+            let concern = Concern {
+                since: first.since,
+                ..concern("unprotected", text)
+            };
+            concerns.push(concern.broken().helps(format!(
+                "run `holdfastctl plan protect {name}`, with --dismiss if that data is not in use"
+            )));
+        }
         let heads = view.recovery_runs(name)?;
         if let Some(head) = heads
             .iter()

@@ -3,7 +3,7 @@
 use super::{notify::ChannelMap, readiness::Surroundings};
 use crate::{
     catalog::{
-        Command,
+        CatalogView, Command,
         recovery::{RecoveryChange, RecoveryQueries as _},
     },
     duty::{Duty, Leading, Next},
@@ -11,9 +11,9 @@ use crate::{
     fleet::Fleet,
     tail_spans::TailSpans,
 };
-use holdfast_core::Name;
+use holdfast_core::{Name, UnixMillis};
 use holdfast_notify::ChannelConfig;
-use holdfast_recovery::{Finding, RecoveryPlan, Run, RunId, RunKind, RunState};
+use holdfast_recovery::{Finding, RecoveryPlan, RunId, RunKind, RunState};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,6 +23,7 @@ const READY_INTERVAL_MS: u64 = 6 * 3_600_000;
 const NOT_READY_INTERVAL_MS: u64 = 15 * 60_000;
 
 /// The duty that starts checks.
+#[derive(Clone)]
 pub struct PlanChecks {
     fleet: Arc<dyn Fleet>,
     channels: Arc<ChannelMap>,
@@ -45,6 +46,17 @@ impl PlanChecks {
     pub fn with_tails(self, tails: TailSpans) -> Self {
         Self { tails, ..self }
     }
+
+    /// What a check examines.
+    pub(crate) fn surroundings<'a>(&'a self, view: &'a CatalogView, now: UnixMillis) -> Surroundings<'a> {
+        Surroundings {
+            view,
+            tails: self.tails.clone(),
+            fleet: &*self.fleet,
+            channels: &self.channels,
+            now,
+        }
+    }
 }
 
 #[async_trait::async_trait]
@@ -58,24 +70,11 @@ impl Duty for PlanChecks {
         for record in view.recovery_plans()? {
             // `status` reports an invalid plan.
             let Ok(plan) = record.plan() else { continue };
-            let surroundings = Surroundings {
-                view: &view,
-                tails: self.tails.clone(),
-                fleet: &*self.fleet,
-                channels: &self.channels,
-                now: leading.now(),
-            };
+            let surroundings = self.surroundings(&view, leading.now());
             if !is_due(&surroundings, &plan)? {
                 continue;
             }
-            let mut run = Run::new(
-                RunId::generate(),
-                plan.clone(),
-                RunKind::Check,
-                None,
-                plan.tasks(),
-            );
-            surroundings.prepare(&mut run)?;
+            let run = surroundings.new_check(RunId::generate(), &plan)?;
             match leading
                 .propose(Command::Recovery(RecoveryChange::Start(Box::new(run))))
                 .await

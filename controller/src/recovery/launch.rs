@@ -1,13 +1,12 @@
 //! Turns a step into the jobs that agents execute.
 
-use super::outlook;
+use super::{drill_jobs, outlook};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
         model::{Action, ActionSpec, JobState, JobWork, RecoveryPoint, Requirement, RestoreStep},
         recovery::NewJob,
     },
-    drills,
     error::{Error, Result},
     recovery_restore,
     tail_spans::TailSpans,
@@ -131,7 +130,7 @@ pub(crate) fn work(
     let order = match &task.operation {
         Operation::Approval(_) | Operation::Notify(_) => return Ok(Work::default()),
         Operation::Restore(step) if run.kind == RunKind::Drill => {
-            return drills::resolve(view, tails, &run.plan, (&task.name, step), now).map(work_of);
+            return drill_jobs::resolve(view, tails, run, (&task.name, step), now).map(work_of);
         }
         Operation::Restore(step) => return restore(view, tails, step, at, now),
         Operation::Command(step) => action(

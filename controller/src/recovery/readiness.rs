@@ -6,7 +6,7 @@
 use super::{
     launch,
     notify::{self, ChannelMap},
-    order, outlook,
+    omissions, order, outlook, repetition,
 };
 use crate::{
     catalog::{CatalogView, Queries as _, recovery::RecoveryQueries as _},
@@ -33,7 +33,7 @@ pub(crate) struct Surroundings<'a> {
 pub(crate) struct Readiness {
     /// The reasons why it could not.
     pub problems: Vec<String>,
-    /// The newest completed check of its current document.
+    /// The newest completed check of its current document, unless a real run followed it.
     pub check: Option<Run>,
 }
 
@@ -44,6 +44,9 @@ impl Surroundings<'_> {
     /// `Refused` for a real run with a required step that cannot start. An offline agent may still connect in time.
     pub fn prepare(&self, run: &mut Run) -> Result<()> {
         let findings = self.examine_steps(run)?;
+        for finding in omissions::findings(self.view, self.fleet, run)? {
+            run.add_finding(finding);
+        }
         if run.kind == RunKind::Real {
             return match findings.iter().find(|finding| finding.is_blocking) {
                 None => Ok(()),
@@ -83,6 +86,24 @@ impl Surroundings<'_> {
         Ok(())
     }
 
+    /// The run of `plan check`.
+    pub fn new_check(&self, id: RunId, plan: &RecoveryPlan) -> Result<Run> {
+        let mut run = Run::new(id, plan.clone(), RunKind::Check, None, plan.tasks());
+        if let Some(finding) = repetition::finding(self.view, &run, true)? {
+            run.add_finding(finding);
+        }
+        self.prepare(&mut run)?;
+        Ok(run)
+    }
+
+    /// Whether the catalog has everything that the required steps of a run need.
+    pub fn can_resolve(&self, mut run: Run) -> Result<bool> {
+        Ok(self
+            .examine_steps(&mut run)?
+            .iter()
+            .all(|finding| !finding.is_blocking))
+    }
+
     /// Whether a plan could run now.
     pub fn readiness(&self, plan: &RecoveryPlan) -> Result<Readiness> {
         let (check, mut problems) = (self.last_check(plan)?, Vec::new());
@@ -113,6 +134,7 @@ impl Surroundings<'_> {
         );
         let mut findings = self.offline_agents(&run)?;
         findings.extend(self.examine_steps(&mut run)?);
+        findings.extend(omissions::findings(self.view, self.fleet, &run)?);
         findings.retain(|finding| finding.is_blocking);
         Ok(findings)
     }
@@ -126,6 +148,13 @@ impl Surroundings<'_> {
         else {
             return Ok(None);
         };
+        // A real run changes the targets, so a check says nothing unless it started afterwards.
+        if let Some(real) = heads.iter().find(|head| head.kind == RunKind::Real) {
+            let finished_at = self.view.recovery_run(real.id)?.map_or(0, |run| run.finished_at);
+            if real.number > head.number || (head.started_at < finished_at && finished_at <= self.now) {
+                return Ok(None);
+            }
+        }
         Ok(self.view.recovery_run(head.id)?.filter(|run| run.plan == *plan))
     }
 

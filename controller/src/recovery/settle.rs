@@ -6,13 +6,11 @@ use crate::{
         CatalogView,
         model::{Job, JobOutcome, JobState, JobWork},
     },
-    drills,
     error::Result,
     recovery_restore,
     tail_spans::TailSpans,
 };
 use holdfast_core::{count_of, format_size};
-use holdfast_net::drill_report::CANNOT_START;
 use holdfast_policy::{RestoreStep, words};
 use holdfast_recovery::{Finding, Operation, Run, StepOutcome, StepRun};
 
@@ -110,12 +108,11 @@ fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
         {
             // The lists of restored paths are ordinary output, not warnings.
             if note.what != "plan" || note.why.starts_with("the target refused") {
-                let is_blocking = note.what == CANNOT_START && drills::must_start(run, index, job);
                 run.add_finding(Finding::new(
                     &subject,
                     &note.why,
                     &in_plan_terms(&note.fix),
-                    is_blocking,
+                    false,
                 ));
             }
         }

@@ -14,6 +14,7 @@ pub fn wire_drill_restore(spec: &DrillRestoreSpec) -> v1::DrillRestoreWork {
         recovery,
         paths,
         strip_prefix,
+        options,
         store,
     } = spec.clone();
     v1::DrillRestoreWork {
@@ -23,6 +24,7 @@ pub fn wire_drill_restore(spec: &DrillRestoreSpec) -> v1::DrillRestoreWork {
         recovery: recovery.map(wire_recovery),
         paths,
         strip_prefix,
+        options,
         stored_before: store.as_ref().map_or(0, |store| store.before),
         store: store.map_or_else(String::new, |store| store.name.to_string()),
     }

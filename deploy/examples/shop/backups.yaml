@@ -1,4 +1,4 @@
-# The shop's data at one site, backed up in order as one recovery point.
+# The shop's data at one site, backed up in order as one recovery point. `plan protect` derives those of the other site.
 kind: Source
 name: app-@SITE@/orders
 policy: none
@@ -18,4 +18,4 @@ files:
 kind: Group
 name: shop-@SITE@
 members: [app-@SITE@/orders, app-@SITE@/carts, app-@SITE@/uploads]
-policy: "@POLICY@"
+policy: shop

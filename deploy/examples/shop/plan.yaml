@@ -30,6 +30,7 @@ steps:
         drill: {check: {agent: app-@OTHER@, name: drill-orders}}
       - name: check-carts
         check: {agent: app-@OTHER@, name: carts}
+        drill: {check: {agent: app-@OTHER@, name: drill-carts}}
   - name: start-web
     command: {agent: app-@OTHER@, name: start-web}
   - name: check-web

@@ -120,15 +120,15 @@ create_site() {
     install -d -m 700 -o "$(postgres_user)" "$base/$1/run"
 }
 
-# render TEMPLATE SITE [POLICY]
+# render TEMPLATE SITE
 render() {
     local other=standby
     [ "$2" = primary ] || other=primary
-    sed -e "s|@DIR@|$base|g; s|@SITE@|$2|g; s|@OTHER@|$other|g; s|@POLICY@|${3:-}|g" \
+    sed -e "s|@DIR@|$base|g; s|@SITE@|$2|g; s|@OTHER@|$other|g" \
         -e "s|@WEB_PORT@|$(port "$2-web")|g; s|@POSTGRES_USER@|$(postgres_user)|g" "$here/$1"
 }
 
-# apply TEMPLATE SITE [POLICY]: the applied documents are kept for reference
+# apply TEMPLATE SITE: the applied documents are kept for reference
 apply() {
     render "$@" >"$base/$2-$1"
     quietly ctl apply -f "$base/$2-$1"
@@ -222,19 +222,8 @@ store = json.load(sys.stdin)["items"][0]
 sys.exit(store["state"] not in ("ok", "copying") or store["lag_seconds"] > int(sys.argv[1]))' $((now - $1))
 }
 
-# protect SITE: schedules the backups of the site at which the shop runs, and applies the plan that moves it away
-protect() {
-    apply backups.yaml "$1" shop
-    apply plan.yaml "$1"
-}
-
-# retire SITE: stops the schedule of a site that the shop has left. Its backups are kept.
-retire() {
-    local other=standby
-    [ "$1" = primary ] || other=primary
-    quietly ctl delete plan "shop-to-$other"
-    apply backups.yaml "$1" none
-}
+# protect PLAN SITE: backs up the site to which a plan has moved the shop, and stops the schedule of the site that it left
+protect() { show plan protect "$1" --group "shop-$2" --retire; }
 
 # --- Steps --------------------------------------------------------------------
 
@@ -255,7 +244,8 @@ up() {
     show site list
 
     say "Starting the shop at $(url primary), and placing orders"
-    protect primary
+    apply backups.yaml primary
+    apply plan.yaml primary
     quietly services primary init
     services primary start-web
     start_load primary
@@ -298,11 +288,10 @@ failover() {
     ctl plan show shop-to-standby -o json >"$base/failover.json"
     python3 "$here/load.py" check-rpo "$(url standby)" "$base/primary-orders.log" "$base/failover.json"
 
-    say "Placing orders at $(url standby), and backing that site up"
-    retire primary
-    protect standby
+    say "Protecting the shop again with one command, and placing orders at $(url standby)"
+    protect shop-to-standby standby
+    apply plan.yaml standby
     start_load standby
-    back_up standby
     echo failover >"$base/run/stage"
 }
 
@@ -325,9 +314,7 @@ failback() {
     python3 "$here/load.py" check-all "$(url primary)" "$base/standby-orders.log"
 
     say "Preparing the standby site for the next disaster"
-    retire standby
-    protect primary
-    back_up primary
+    protect shop-to-primary primary
     services standby stop
     rm -rf "$base/standby/shop/"*
     show plan check shop-to-standby

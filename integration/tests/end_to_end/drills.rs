@@ -1,5 +1,7 @@
 //! Recovery drills restore into scratch space, report truthfully, clean up, and leave production unchanged.
 
+mod application;
+
 use crate::metrics::get;
 use holdfast_integration::{
     harness::{
@@ -126,7 +128,7 @@ impl Shop {
             config.insert("allow".into(), vec![base.to_str().unwrap()].into());
             config.insert(
                 "restore_targets".into(),
-                vec![base.join("real").to_str().unwrap()].into(),
+                vec![base.join("real").to_str().unwrap(), uploads.to_str().unwrap()].into(),
             );
             toml::to_string(&config).unwrap()
         });
@@ -152,7 +154,8 @@ impl Shop {
     }
 
     fn apply_plan(&self, name: &str, settings: &str) {
-        let (data, uploads) = (self.world.server.data().display(), self.uploads.display());
+        let real = self.world.path("real");
+        let (data, uploads) = (real.display(), self.uploads.display());
         self.world.cluster.apply(&format!(
             "kind: RecoveryPlan
 name: {name}
@@ -352,9 +355,10 @@ fn apply_files_plan(cluster: &Cluster, settings: &str, command: Option<&str>) {
     let replacement = command.map_or_else(String::new, |name| {
         format!(", drill: {{command: {{agent: web1, name: {name}}}}}")
     });
+    let to = cluster.dir().join("agent-restores/data");
     cluster.apply(&format!(
         "kind: RecoveryPlan\nname: shop\n{settings}\nsteps:\n\
-         - {{name: files, restore: {{source: web1/data, agent: web1, to: /srv/data}}}}\n\
+         - {{name: files, restore: {{source: web1/data, agent: web1, to: {to:?}}}}}\n\
          - {{name: start, command: {{agent: web1, name: live}}{replacement}}}\n"
     ));
 }

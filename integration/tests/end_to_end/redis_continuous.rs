@@ -171,18 +171,23 @@ fn flushall_under_load_is_undone_by_every_kind_of_restore() {
     cluster.apply(&format!(
         "kind: RecoveryPlan\nname: undo\nsteps: [{{name: cache, restore: {{source: {SOURCE}, agent: {AGENT}, to: {dir:?}}}}}]\n"
     ));
-    let run = ctl(&cluster, &format!("plan run undo --at {at} -o json"))
-        .ok()
-        .json();
-    let point = millis(run["recovery_point"].as_str().unwrap());
-    assert!((target - 3500..=target).contains(&point), "{point} {target}");
-    assert_eq!(Server::start(&dir, "").digest(), digest);
     // The drill's recovery point is after FLUSHALL, so it has replayed the stream.
     let drill = ctl(&cluster, "plan drill undo -o json").ok().json();
     assert!(
         drill["rpo"]["measured_ms"].as_u64().unwrap() < now() - flushed_at,
         "{drill}"
     );
+    let drill = ctl(&cluster, &format!("plan drill undo --at {at} -o json"))
+        .ok()
+        .json();
+    let point = millis(drill["snapshots"][0]["recovery_point"].as_str().unwrap());
+    assert!((target - 3500..=target).contains(&point), "{drill}");
+    let run = ctl(&cluster, &format!("plan run undo --at {at} -o json"))
+        .ok()
+        .json();
+    let point = millis(run["recovery_point"].as_str().unwrap());
+    assert!((target - 3500..=target).contains(&point), "{point} {target}");
+    assert_eq!(Server::start(&dir, "").digest(), digest);
     assert_reports(
         cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]),
         0,

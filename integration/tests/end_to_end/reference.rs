@@ -98,7 +98,8 @@ fn metrics_are_current() {
         "kind: RecoveryPlan\nname: shop\ndrill: {schedule: '@every 30d'}\n\
          steps: [{name: db, restore: {source: db1/main, agent: db1, to: /srv/pg}}]\n",
     );
-    let _ = cluster.ctl(["plan", "drill", "shop"]).ok();
+    // The restore succeeds and is measured, but the real target is not allowed.
+    let _ = cluster.ctl(["plan", "drill", "shop"]).expect_code(1);
     // Its follower fails, which is enough for a sample of each metric.
     cluster.apply_redis("db1/cache", "continuous: true");
     let config = cluster.controller_config();

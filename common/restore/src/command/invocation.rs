@@ -1,7 +1,10 @@
 //! Describes an external command: its arguments, user and environment.
 
 use super::CommandError;
-use crate::postgres::{Network, RunAs};
+use crate::{
+    postgres::{Network, RunAs},
+    scratch_processes::{MARK_VARIABLE, Mark},
+};
 use holdfast_core::{Accounts, ErrorKind};
 use rustix::thread::CapabilitySet;
 use serde::Deserialize;
@@ -129,8 +132,19 @@ impl Invocation {
         self.command().map(drop)
     }
 
+    /// Makes the command and all its descendants carry a mark.
+    pub fn mark(&mut self, Mark(number): Mark) {
+        let script = format!("ulimit -S -x {number}; export {MARK_VARIABLE}={number}; exec \"$0\" \"$@\"");
+        let program = std::mem::replace(&mut self.line.program, SHELL[0].into());
+        let wrapper = ["-c".into(), script, program.display().to_string()];
+        self.line.arguments.splice(..0, wrapper);
+    }
+
     /// The user to switch to, if it differs from the user of this process.
-    pub(super) fn user(&self) -> Result<Option<RunAs>, CommandError> {
+    ///
+    /// # Errors
+    /// If the user does not exist, or this process cannot switch to it.
+    pub fn user(&self) -> Result<Option<RunAs>, CommandError> {
         let Some(name) = self
             .isolation
             .as_ref()

@@ -17,6 +17,8 @@ use holdfast_dump::{
 const NAME_LEN_MAX: usize = 63;
 /// The number of items that a message lists.
 const LISTED_MAX: usize = 10;
+/// The start of the note about a database that was replaced.
+pub(super) const REPLACED_NOTE: &str = "the previous database";
 
 /// A database to restore.
 struct Step<'s> {
@@ -126,7 +128,9 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
         report
             .notes
             .extend(notes.iter().map(|note| format!("database {name:?}: {note}")));
-        report.notes.extend(replaced.map(|replaced| format!("the previous database {name:?} was renamed to {replaced}; drop it when it is no longer needed")));
+        report.notes.extend(replaced.map(|replaced| {
+            format!("{REPLACED_NOTE} {name:?} was renamed to {replaced}; drop it when it is no longer needed")
+        }));
     }
     Ok(report)
 }

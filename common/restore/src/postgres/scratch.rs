@@ -34,19 +34,28 @@ const AUTO_SETTINGS: &str = "postgresql.auto.conf";
 /// The server is stopped when this is dropped. The caller removes the directory.
 pub(crate) struct ScratchServer {
     dir: PathBuf,
+    is_detached: bool,
 }
 
 impl Drop for ScratchServer {
     fn drop(&mut self) {
-        if let Err(error) = scratch_processes::stop(&self.dir) {
+        if !self.is_detached
+            && let Err(error) = scratch_processes::stop(&self.dir)
+        {
             tracing::error!(%error, dir = %self.dir.display(), "cannot stop the scratch server");
         }
     }
 }
 
 impl ScratchServer {
-    /// Starts an empty server that can load these databases under these names.
-    pub fn init(job: &RestoreJob<'_>, major: u32, databases: &[(&Database, &str)]) -> Result<Self> {
+    /// Starts an empty server that can load these databases under these names. It runs with `network` where the
+    /// host permits that.
+    pub fn init(
+        job: &RestoreJob<'_>,
+        major: u32,
+        databases: &[(&Database, &str)],
+        network: Network,
+    ) -> Result<Self> {
         let this = Self::prepare(job)?;
         let bin = find_programs(major)?;
         let data = this.make_private_dir(DATA_DIR, NOBODY)?;
@@ -74,7 +83,7 @@ impl ScratchServer {
         }
         let segment = SegmentSize::new(INITDB_SEGMENT_LEN).map_err(invalid_settings)?;
         let extensions = preload::for_dump(&bin, databases).map_err(invalid_settings)?;
-        this.start(job, major, segment, None, &extensions)?;
+        this.start(job, major, segment, None, &extensions, network)?;
         Ok(this)
     }
 
@@ -136,6 +145,7 @@ impl ScratchServer {
             manifest.wal_segment_size,
             backup.standby_limits(),
             &extensions,
+            Network::None,
         )?;
         let mut notes = Vec::new();
         if let Some(way) = restored.way {
@@ -168,6 +178,11 @@ impl ScratchServer {
         Server::scratch(&self.dir.join(SOCKET_DIR), scratch_settings::PORT, user, options)
     }
 
+    /// Leaves the server running.
+    pub fn detach(mut self) {
+        self.is_detached = true;
+    }
+
     fn prepare(job: &RestoreJob<'_>) -> Result<Self> {
         let dir = job.dir.canonicalize().map_err(failed("resolve", &job.dir))?;
         if !scratch_settings::fits_socket(&dir.join(SOCKET_DIR)) {
@@ -178,7 +193,10 @@ impl ScratchServer {
             return Err(DumpError::invalid(message).into());
         }
         set_mode(&dir, 0o711)?;
-        Ok(Self { dir })
+        Ok(Self {
+            dir,
+            is_detached: false,
+        })
     }
 
     fn make_private_dir(&self, name: &str, owner: RunAs) -> Result<PathBuf> {
@@ -198,6 +216,7 @@ impl ScratchServer {
         segment: SegmentSize,
         limits: Option<StandbyLimits>,
         more_settings: &str,
+        network: Network,
     ) -> Result<()> {
         let dir = self.dir.join(DATA_DIR);
         let data = DataDir::open(&dir)?;
@@ -224,7 +243,7 @@ impl ScratchServer {
             network: data
                 .owner()
                 .try_without_network()
-                .map_or(Network::Shared, |()| Network::None),
+                .map_or(Network::Shared, |()| network),
             for_others: true,
         };
         match start(&request, |_| !job.options.cancel.load(Ordering::Relaxed)) {

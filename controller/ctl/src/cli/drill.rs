@@ -6,13 +6,21 @@ use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DrillCommand {
-    /// Rehearse a plan in scratch directories, clean up, and show the report.
+    /// Rehearse a plan in scratch directories, clean up, check the real plan, and show the report.
     ///
-    /// Exits with 1 if the drill fails or is stopped, and with 4 if it misses its RTO or RPO target.
-    #[command(after_help = "Examples:\n  holdfastctl plan drill shop")]
+    /// Exits with 1 if the drill fails or is stopped, or if the real plan could not run, and with 4 if it misses its RTO or RPO target.
+    #[command(
+        after_help = "Examples:\n  holdfastctl plan drill shop\n  holdfastctl plan drill shop --backup random"
+    )]
     Drill {
         /// The plan.
         name: String,
+        /// Restore the newest backups, or random older ones [default: as the plan specifies].
+        #[arg(long, value_name = "WHICH", value_parser = ["newest", "random"])]
+        backup: Option<String>,
+        /// Recover the state at this time.
+        #[arg(long, value_name = "TIME", conflicts_with = "backup")]
+        at: Option<String>,
         /// Print the ID of the run and exit without waiting.
         #[arg(long)]
         detach: bool,

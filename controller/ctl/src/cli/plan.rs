@@ -23,6 +23,14 @@ pub(crate) enum PlanCommand {
     /// misses its RTO or RPO target.
     #[command(after_help = examples::PLAN_RUN)]
     Run(RunPlanArgs),
+    /// Back up the application that a run has recovered, at its new location.
+    ///
+    /// Defines the missing sources and groups like the original ones, with the same policies, and waits for their first
+    /// backups. A server needs its section in the new host's agent.toml. The command can be repeated.
+    #[command(
+        after_help = "Examples:\n  holdfastctl plan protect shop\n  holdfastctl plan protect shop --retire"
+    )]
+    Protect(ProtectPlanArgs),
     /// Stop a run.
     ///
     /// No further step starts. Commands and restores that have started finish first.
@@ -111,6 +119,24 @@ pub(crate) struct RunPlanArgs {
     pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) follow: FollowArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ProtectPlanArgs {
+    /// Name of the plan.
+    pub(crate) plan: Name,
+    /// Name of the new group [default: GROUP-AGENT].
+    #[arg(long, value_name = "NAME")]
+    pub(crate) group: Option<Name>,
+    /// After the backups have succeeded, set the policy of the original sources and groups to `none`. Their snapshots are retained.
+    #[arg(long)]
+    pub(crate) retire: bool,
+    /// Print the documents that would be applied. Changes nothing.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Back up nothing, and end the warning of `status`, because the recovered data is not in use.
+    #[arg(long, conflicts_with_all = ["group", "retire", "dry_run"])]
+    pub(crate) dismiss: bool,
 }
 
 #[derive(Debug, Args)]

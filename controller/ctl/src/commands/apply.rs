@@ -130,7 +130,7 @@ async fn check_run_after(cluster: &Cluster, documents: &[Document]) -> Result<()
     Ok(())
 }
 
-async fn put(cluster: &Cluster, document: &Document) -> Result<&'static str> {
+pub(super) async fn put(cluster: &Cluster, document: &Document) -> Result<&'static str> {
     let (created, changed) = match document {
         Document::Source(source) => put_source(cluster, source).await?,
         Document::Plan(plan) => super::plan::put(cluster, plan).await?,

@@ -2,6 +2,7 @@
 
 pub(super) mod drill;
 mod follow;
+mod protect;
 mod summary;
 
 use crate::{
@@ -38,6 +39,7 @@ pub(super) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
         }
         PlanCommand::Drill(command) => drill::run(cluster, command).await,
         PlanCommand::Run(args) => run_plan(cluster, args).await,
+        PlanCommand::Protect(args) => protect::run(cluster, &args).await,
         PlanCommand::Stop {
             run,
             now,

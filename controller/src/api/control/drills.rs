@@ -9,14 +9,14 @@ use crate::{
         recovery::RecoveryQueries as _,
     },
     check::lift,
-    drills::{html, new_run},
+    drills::{Target, html, new_run},
     error::{Error, Result},
     wire::{id, invalid},
 };
 use holdfast_core::{ErrorKind, JobId};
 use holdfast_net::signed_file::{Format, sign};
 use holdfast_proto::v1;
-use holdfast_recovery::{RecoveryPlan, RunKind};
+use holdfast_recovery::{DrillBackup, RecoveryPlan, RunKind};
 
 /// The most drills in one response.
 const LISTED_MAX: usize = 1000;
@@ -33,6 +33,20 @@ impl Control {
         } else {
             id(&request.run)?
         };
+        let target = match (request.at, request.backup.as_str()) {
+            (0, "") => Target::Planned,
+            (0, "newest") => Target::Backup(DrillBackup::Newest),
+            (0, "random") => Target::Backup(DrillBackup::Random),
+            (at, "") if at > self.catalog.now() => {
+                return Err(invalid("the time to recover to is in the future"));
+            }
+            (at, "") => Target::Time(at),
+            _ => {
+                return Err(invalid(
+                    "a drill takes either a time, or the backup `newest` or `random`",
+                ));
+            }
+        };
         let view = self.catalog.read().await?;
         let record = view.recovery_plan(&name)?.ok_or_else(|| {
             Error::refused(
@@ -45,7 +59,8 @@ impl Control {
             .map_err(|why| invalid(format!("plan {name}: {why}")))?;
         let known = view.recovery_run(run)?;
         if known.is_none_or(|known| known.plan.name != name || known.kind != RunKind::Drill) {
-            let change = DrillChange::Start(Box::new(new_run(run, plan)));
+            let run = new_run(&self.surroundings(&view), run, plan, target)?;
+            let change = DrillChange::Start(Box::new(run));
             self.catalog.propose(actor, None, Command::Drill(change)).await?;
         }
         Ok(v1::StartDrillResponse { run: run.to_string() })
@@ -90,12 +105,20 @@ impl Control {
             ));
         }
         let mut drills = view.drill_records(&plan)?.into_iter();
-        let Some(DrillRecord { report, .. }) = drills.find(|drill| run.is_empty() || drill.report.run == run)
+        let Some(DrillRecord { mut report, .. }) =
+            drills.find(|drill| run.is_empty() || drill.report.run == run)
         else {
             let which = if run.is_empty() { "" } else { "such " };
             let text = format!("plan {plan} has no {which}drill report; see `holdfastctl plan reports`");
             return Err(Error::refused(ErrorKind::NotFound, text));
         };
+        // Earlier versions did not record this list.
+        if report.skipped.is_empty() {
+            let steps = report.steps.iter().filter(|step| step.state == "skipped");
+            report.skipped = steps
+                .map(|step| format!("step {} was skipped", step.name))
+                .collect();
+        }
         let (text, format) = if request.html {
             (html(&report), Format::Html)
         } else {

@@ -11,11 +11,11 @@ use crate::{
         recovery::{PlanRecord, RecoveryChange, RecoveryQueries as _, RunHead, history_prefix},
     },
     error::{Error, Result},
-    recovery::{readiness::Surroundings, repetition},
+    recovery::{readiness::Surroundings, recovered, repetition},
     tail_spans::TailSpans,
     wire::invalid,
 };
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::{ErrorKind, Name, SourceRef};
 use holdfast_proto::v1;
 use holdfast_recovery::{Decision, RecoveryPlan, Run, RunId, RunKind, StepState};
 use std::time::Duration;
@@ -197,6 +197,9 @@ impl Control {
         for names in [&retry[..], &skip[..], std::slice::from_ref(&step)] {
             check_names(names)?;
         }
+        if action == "dismiss" {
+            return self.dismiss(actor, &run).await;
+        }
         let decision = match action.as_str() {
             "stop" | "abandon" => Decision::Stop {
                 now,
@@ -214,7 +217,7 @@ impl Control {
             },
             _ => {
                 return Err(invalid(
-                    "the action must be stop, abandon, resume, undo or approve",
+                    "the action must be stop, abandon, resume, undo, approve or dismiss",
                 ));
             }
         };
@@ -223,6 +226,32 @@ impl Control {
         self.change_recovery(actor, &request_id, RecoveryChange::Decide { run, decision })
             .await?;
         Ok(v1::ControlRecoveryRunResponse { run: run.to_string() })
+    }
+
+    /// Ends the warning that the data of a run has no backup.
+    async fn dismiss(&self, actor: Actor, run: &str) -> Result<v1::ControlRecoveryRunResponse> {
+        let mut run = find_run(&self.catalog.read().await?, run, false)?;
+        let id = run.id;
+        let conflict = |why: &str| Error::refused(ErrorKind::Conflict, format!("run {id} {why}"));
+        if run.kind != RunKind::Real || !run.state.is_over() {
+            return Err(conflict(
+                "is not a real run that has ended, so it has no warning to dismiss",
+            ));
+        }
+        if recovered::dismiss(&mut run, &actor.to_string()) {
+            let change = RecoveryChange::Update {
+                run: Box::new(run),
+                create: Vec::new(),
+                cancel: Vec::new(),
+            };
+            if !matches!(
+                self.change_recovery(actor, &[], change).await?,
+                Reply::Put { changed: true, .. }
+            ) {
+                return Err(conflict("has just changed; try again"));
+            }
+        }
+        Ok(v1::ControlRecoveryRunResponse { run: id.to_string() })
     }
 
     async fn change_recovery(
@@ -236,7 +265,7 @@ impl Control {
             .await
     }
 
-    fn surroundings<'a>(&'a self, view: &'a CatalogView) -> Surroundings<'a> {
+    pub(super) fn surroundings<'a>(&'a self, view: &'a CatalogView) -> Surroundings<'a> {
         Surroundings {
             view,
             tails: TailSpans::of(&self.health.member),
@@ -264,7 +293,18 @@ impl Control {
             .recovery_runs(&record.name)?
             .into_iter()
             .find(|head| head.kind == RunKind::Real);
+        let text = |source: Option<SourceRef>| source.map(|source| source.to_string()).unwrap_or_default();
+        let recovered = recovered::find(view, &*self.fleet, &record.name)?.into_iter();
+        let recovered = recovered.map(|data| v1::RecoveredData {
+            step: data.step,
+            agent: data.agent.to_string(),
+            original: text(data.original),
+            source: text(data.source),
+            document: data.proposal.unwrap_or_default(),
+            is_backed_up: data.is_backed_up,
+        });
         Ok(v1::RecoveryPlanInfo {
+            recovered: recovered.collect(),
             name: record.name.to_string(),
             document: record.document.clone(),
             changed_at: record.changed_at,

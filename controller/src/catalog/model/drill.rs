@@ -13,12 +13,15 @@ pub struct DrillRestoreSpec {
     pub directory: String,
     /// The snapshot.
     pub snapshot: SnapshotId,
-    /// Where PostgreSQL recovers to; none: the end of the backup.
+    /// Where PostgreSQL or Redis recovers to; none: the end of the backup.
     pub recovery: Option<RecoverySpec>,
     /// Restore only these files.
     pub paths: Vec<String>,
     /// Restore the contents of this snapshot path directly into the target; empty: none.
     pub strip_prefix: String,
+    /// For a dump, the JSON that selects and renames databases; empty: load all.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub options: String,
     /// Read only this secondary store.
     pub store: Option<StoreContents>,
 }

@@ -108,6 +108,9 @@ fn a_report_can_be_read_and_downloaded(cluster: &Cluster, console: &Console) {
         "Target 2 h Met",
         "uploads Succeeded",
         "start Skipped",
+        "Not tested",
+        "step start was skipped",
+        "Recovery point",
     ]);
     for format in ["html", "json"] {
         let file = console.get(&link(console, &report, &format!("format={format}")));

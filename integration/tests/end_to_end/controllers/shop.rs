@@ -51,12 +51,14 @@ fn the_shop_survives_the_loss_of_its_primary_site_and_fails_back() {
     let name = format!("/var/tmp/holdfast-shop-{}", std::process::id());
     let shop = Shop { dir: name.into() };
     shop.expect("up", "shop-to-standby");
-    shop.expect("drill", "passed");
+    shop.expect("drill", "passed, with 4 of 7 steps skipped");
     shop.expect("disaster", "disks are deleted");
     assert!(!shop.dir.join("primary").exists());
 
     let failover = shop.expect("failover", "the reported RPO covers the observed loss");
-    assert_eq!(failover.matches("$ holdfastctl ").count(), 2, "{failover}");
+    // Two commands recover the shop, and one protects it again.
+    assert_eq!(failover.matches("$ holdfastctl ").count(), 3, "{failover}");
+    assert!(failover.contains("recovered is backed up"), "{failover}");
     // The comparison means nothing unless some orders were recovered and others lost.
     assert!(
         !failover.contains(": 0 of ") && failover.contains("observed loss: "),

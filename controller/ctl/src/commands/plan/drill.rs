@@ -29,7 +29,20 @@ const FILE_MAX: usize = holdfast_core::limits::MESSAGE_MAX;
 
 pub(super) async fn run(cluster: &Cluster, command: DrillCommand) -> Result<()> {
     match command {
-        DrillCommand::Drill { name, detach, output } => drill(cluster, &name, detach, output.output).await,
+        DrillCommand::Drill {
+            name,
+            backup,
+            at,
+            detach,
+            output,
+        } => {
+            let at = at
+                .as_deref()
+                .map(|text| crate::commands::snapshot::time_of("--at", text))
+                .transpose()?;
+            let run = drills::start(cluster, &name, at, backup.as_deref().unwrap_or_default()).await?;
+            drill(cluster, &name, &run, detach, output.output).await
+        }
         DrillCommand::Reports { name, output } => output::print(&output::rows(
             &drills::list(cluster, name.as_deref()).await?,
             output.output,
@@ -49,23 +62,22 @@ pub(super) async fn run(cluster: &Cluster, command: DrillCommand) -> Result<()> 
     }
 }
 
-async fn drill(cluster: &Cluster, plan: &str, detach: bool, format: Format) -> Result<()> {
-    let run = drills::start(cluster, plan).await?;
+async fn drill(cluster: &Cluster, plan: &str, run: &str, detach: bool, format: Format) -> Result<()> {
     if detach {
         return output::report_as(&serde_json::json!({"plan": plan, "run": run}), format, || {
             format!("{run}\n")
         });
     }
-    follow(cluster, &run).await?;
+    follow(cluster, run).await?;
     let cleaned_up = async {
         loop {
-            match drills::report(cluster, plan, Some(&run)).await {
+            match drills::report(cluster, plan, Some(run)).await {
                 Err(error) if error.kind == ErrorKind::Conflict => tokio::time::sleep(POLL).await,
                 report => break report,
             }
         }
     };
-    message!("cleaning up");
+    message!("cleaning up, and checking the real plan");
     let report = tokio::select! {
         report = cleaned_up => report?,
         _ = tokio::signal::ctrl_c() => {
@@ -157,23 +169,38 @@ fn text(report: &Report) -> Result<String> {
         .store
         .as_ref()
         .map_or_else(|| "any".into(), |store| format!("only {store}"));
-    let mut lines = vec![
-        format!(
-            "Drill {} of plan {}: {}",
-            report.run,
-            report.plan,
-            report.verdict.as_str()
-        ),
+    let (plan, verdict) = (&report.plan, report.verdict.as_str());
+    let mut lines = vec![format!(
+        "Drill {} of plan {plan}: {verdict}{}",
+        report.run,
+        report.qualification()
+    )];
+    let section = |title: &str, items: Vec<String>| {
+        let head = (!items.is_empty()).then(|| [String::new(), format!("{title}:")]);
+        Vec::from_iter(
+            head.into_iter()
+                .flatten()
+                .chain(items.iter().map(|item| format!("  {item}"))),
+        )
+    };
+    lines.extend(section("Not tested", report.skipped.clone()));
+    lines.extend([
+        String::new(),
         format!("Started  {}", report.started_at),
+        format!("Target   {}", report.target()),
         format!("Stores   {stores}"),
         format!("RTO      {}", report.rto.text()),
         format!("RPO      {}", report.rpo.text()),
-    ];
-    if !report.findings.is_empty() {
-        lines.push(String::new());
-        lines.push("Findings:".into());
-        lines.extend(report.findings.iter().map(|finding| format!("  {finding}")));
-    }
+    ]);
+    lines.extend(section("Findings", report.other_findings().cloned().collect()));
+    let snapshots = report.snapshots.iter().map(|used| {
+        let point = used.recovery_point.as_deref().unwrap_or("unknown");
+        format!(
+            "{}@{} (step {}, recovery point {point})",
+            used.source, used.snapshot, used.step
+        )
+    });
+    lines.extend(section("Snapshots", snapshots.collect()));
     let lines: Vec<String> = lines.iter().map(|line| escape(line)).collect();
     let mut text = format!(
         "{}\n\n{}",

@@ -116,6 +116,12 @@ fn lines(report: &RunReport) -> String {
                 .map(|time| format!("Recovery point: {time}")),
         );
     }
+    if report.kind == RunKind::Real && report.state == RunState::Succeeded && report.recovery_point.is_some()
+    {
+        lines.push(format!(
+            "To back up the recovered data: holdfastctl plan protect {plan}"
+        ));
+    }
     if matches!(report.state, RunState::Stopped | RunState::Waiting) {
         lines.push(format!("Next: {}", next_step(report)));
         lines.extend(

@@ -1,4 +1,4 @@
-//! The run of a drill, and the jobs of its restore steps.
+//! Converts the restore steps of a drill into jobs that cannot name a target.
 
 use crate::{
     catalog::{
@@ -9,24 +9,20 @@ use crate::{
     recovery_restore::{ResolvedRestore, redis, resolve_with_tails},
     tail_spans::TailSpans,
 };
-use holdfast_core::{ErrorKind, Name, UnixMillis};
-use holdfast_recovery::{RecoveryPlan, Run, RunId, RunKind, drill_directory};
-
-/// A run that consists of the plan's drill tasks.
-pub(crate) fn new_run(id: RunId, plan: RecoveryPlan) -> Run {
-    let tasks = plan.drill_tasks();
-    Run::new(id, plan, RunKind::Drill, None, tasks)
-}
+use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
+use holdfast_recovery::{Operation, RecoveryPlan, Run, drill_directory};
+use serde_json::json;
 
 /// Selects the backups as a recovery would, from what the drill's store holds, and builds jobs that restore them into scratch
 /// space.
-pub(crate) fn resolve(
+pub(super) fn resolve(
     view: &impl Queries,
     tails: &TailSpans,
-    plan: &RecoveryPlan,
+    run: &Run,
     (name, step): (&str, &RestoreStep),
     now: UnixMillis,
 ) -> Result<ResolvedRestore> {
+    let plan = &run.plan;
     let store = plan.drill.as_ref().and_then(|settings| settings.store.as_ref());
     let store = store.map(|store| contents(view, store, step)).transpose()?;
     let known_until = store
@@ -35,7 +31,7 @@ pub(crate) fn resolve(
     // A secondary store has no tails.
     let none = TailSpans::default();
     let tails = if store.is_some() { &none } else { tails };
-    let mut resolved = resolve_with_tails(view, tails, step, None, now, known_until)?;
+    let mut resolved = resolve_with_tails(view, tails, step, run.at, now, known_until)?;
     for order in &mut resolved.jobs {
         let (snapshot, recovery, paths, strip_prefix) = match order.work.clone() {
             JobWork::Restore(spec) => {
@@ -44,9 +40,12 @@ pub(crate) fn resolve(
             }
             JobWork::RestoreCluster(spec) => (spec.snapshot, spec.recovery, Vec::new(), String::new()),
             JobWork::RestoreSource(spec) => {
+                let time = run
+                    .at
+                    .and_then(|at| jiff::Timestamp::from_millisecond(at.cast_signed()).ok());
                 let recovery = redis::replays(&order.work).then(|| RecoverySpec {
-                    target: "latest".into(),
-                    value: String::new(),
+                    target: if time.is_some() { "time" } else { "latest" }.into(),
+                    value: time.map(|time| time.to_string()).unwrap_or_default(),
                     timeline: "latest".into(),
                 });
                 (spec.snapshot, recovery, Vec::new(), String::new())
@@ -64,10 +63,21 @@ pub(crate) fn resolve(
             recovery,
             paths,
             strip_prefix,
+            options: dump_options(plan, name, &order.source).unwrap_or_default(),
             store: store.clone(),
         });
     }
     Ok(resolved)
+}
+
+/// The database that the real step loads from a dump, and its new name; `None` if it loads all.
+fn dump_options(plan: &RecoveryPlan, step: &str, source: &SourceRef) -> Option<String> {
+    let task = plan.tasks().into_iter().find(|task| task.name == step)?;
+    let Operation::Restore(real) = task.operation else {
+        return None;
+    };
+    let target = (real.targets().into_iter()).find(|target| target.source.as_ref() == Some(source))?;
+    Some(json!({"database": target.database?, "rename": target.rename}).to_string())
 }
 
 /// The time up to which the store has all backups of the step's vaults.

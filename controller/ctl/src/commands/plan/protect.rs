@@ -1,0 +1,314 @@
+//! `plan protect`: defines and backs up the sources of an application that a run has recovered.
+
+use crate::{
+    cli::ProtectPlanArgs,
+    cluster::{Cluster, request_id},
+    commands::{apply, backup, group},
+    document::{self, Document},
+    error::{Result, fault, invalid, lift_display},
+    output::{self, Format},
+    recovery,
+    rows::SourceRow,
+};
+use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_policy::GroupDocument;
+use holdfast_proto::v1;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+const NO_POLICY: &str = "none";
+
+/// The data of one source, at its old and its new location.
+struct Moved {
+    original: Option<SourceRef>,
+    source: SourceRef,
+    agent: Name,
+    /// The document of `source`, if that does not exist yet.
+    proposal: Option<Value>,
+    is_backed_up: bool,
+}
+
+/// The existing sources and groups.
+struct Existing {
+    sources: Vec<SourceRow>,
+    groups: Vec<GroupDocument>,
+}
+
+pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()> {
+    let plan = &args.plan;
+    if args.dismiss {
+        let request = v1::ControlRecoveryRunRequest {
+            request_id: request_id(),
+            run: plan.to_string(),
+            action: "dismiss".into(),
+            ..v1::ControlRecoveryRunRequest::default()
+        };
+        let id = super::control(cluster, request).await?;
+        output::report(&format!(
+            "The data of run {id} is no longer reported as unprotected.\n"
+        ));
+        return Ok(());
+    }
+    let (moved, existing) = (moved(cluster, plan).await?, Existing::read(cluster).await?);
+    let mut documents = existing.new_sources(&moved)?;
+    documents.extend(existing.new_groups(&moved, args.group.as_ref())?);
+    let retired = if args.retire {
+        existing.retired(&moved)?
+    } else {
+        Vec::new()
+    };
+    if args.dry_run {
+        let texts = documents.iter().chain(&retired).map(Document::to_yaml);
+        return output::print(&texts.collect::<Result<Vec<_>>>()?.join("---\n"));
+    }
+    put(cluster, &documents).await?;
+    let current = Existing::read(cluster).await?;
+    back_up(cluster, &current, &moved).await?;
+    if let Some(data) = self::moved(cluster, plan)
+        .await?
+        .iter()
+        .find(|data| !data.is_backed_up)
+    {
+        let text = format!(
+            "{} was backed up, but not from the recovered data on agent {}",
+            data.source, data.agent
+        );
+        return Err(fault(ErrorKind::Findings, text).with_hint(
+            "check that its section in agent.toml describes the recovered server, then repeat this command",
+        ));
+    }
+    put(cluster, &retired).await?;
+    let mut text = format!("The data that plan {plan} recovered is backed up.\n");
+    for Moved { source, .. } in &moved {
+        if current.policy(source).is_none()
+            && current.group_of(source).is_none_or(|group| !is_scheduled(group))
+        {
+            text +=
+                &format!("Warning: {source} has no policy, so it is not backed up again automatically.\n");
+        }
+    }
+    let is_server = |document: &Value| document["files"].is_null() && document["git"].is_null();
+    if moved
+        .iter()
+        .filter_map(|data| data.proposal.as_ref())
+        .any(is_server)
+    {
+        text += "Servers were reached through their sections in agent.toml; confirm that those describe the recovered servers.\n";
+    }
+    output::report(
+        &(text + "Next: check `holdfastctl status`, and write a plan that recovers the new sources.\n"),
+    );
+    Ok(())
+}
+
+async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<Moved>> {
+    let row = recovery::plans(cluster)
+        .await?
+        .into_iter()
+        .find(|row| row.name == plan.as_str());
+    let row = row.ok_or_else(|| {
+        fault(
+            ErrorKind::NotFound,
+            format!("there is no plan {plan}; see `holdfastctl get plans`"),
+        )
+    })?;
+    if row.recovered.is_empty() {
+        let text = format!(
+            "plan {plan} has no finished run that recovered data and was neither undone nor dismissed"
+        );
+        return Err(fault(ErrorKind::NotFound, text).with_hint(format!("holdfastctl plan runs {plan}")));
+    }
+    let mut all = Vec::<Moved>::new();
+    for data in row.recovered {
+        let mut proposal = serde_json::from_str::<Value>(&data.document).ok();
+        let name = proposal.as_ref().and_then(|document| document["name"].as_str());
+        let Ok(mut source) = name.unwrap_or(&data.source).parse::<SourceRef>() else {
+            let text = format!(
+                "cannot derive a source for the data of step {} on agent {}",
+                data.step, data.agent
+            );
+            return Err(fault(ErrorKind::NotFound, text)
+                .with_hint("apply a source for it on that agent, then repeat this command"));
+        };
+        // Sources of several hosts may have the same name.
+        if let Some(document) = &mut proposal {
+            let (name, mut number) = (source.to_string(), 1);
+            while all.iter().any(|other| other.source == source) {
+                number += 1;
+                source = format!("{name}-{number}").parse().map_err(lift_display)?;
+            }
+            document["name"] = json!(source);
+        }
+        all.push(Moved {
+            original: data.original.parse().ok(),
+            source,
+            agent: data.agent.parse().map_err(lift_display)?,
+            proposal,
+            is_backed_up: data.is_backed_up,
+        });
+    }
+    Ok(all)
+}
+
+impl Existing {
+    async fn read(cluster: &Cluster) -> Result<Self> {
+        let groups = group::list(cluster).await?.into_iter();
+        let groups = groups.map(|row| serde_json::from_value(row.document).map_err(lift_display));
+        Ok(Self {
+            groups: groups.collect::<Result<_>>()?,
+            sources: apply::sources(cluster).await?,
+        })
+    }
+
+    fn source(&self, name: &SourceRef) -> Option<&SourceRow> {
+        self.sources.iter().find(|row| row.name == *name)
+    }
+
+    /// A source's own policy, as opposed to one that it inherits from its group.
+    fn policy(&self, name: &SourceRef) -> Option<&str> {
+        let row = self.source(name)?;
+        let document: Value = serde_json::from_str(&row.document_text).unwrap_or_default();
+        row.policy.as_deref().filter(|_| document["policy"] != NO_POLICY)
+    }
+
+    fn group_of(&self, name: &SourceRef) -> Option<&GroupDocument> {
+        self.groups.iter().find(|group| group.members.contains(name))
+    }
+
+    /// The sources that are missing, and those that lack the policy of their originals, as after a failback.
+    fn new_sources(&self, moved: &[Moved]) -> Result<Vec<Document>> {
+        let mut documents = Vec::new();
+        for data in moved {
+            let policy = data.original.as_ref().and_then(|original| self.policy(original));
+            match (&data.proposal, self.source(&data.source), policy) {
+                (Some(proposal), ..) => {
+                    documents.extend(with_policy(&proposal.to_string(), policy.unwrap_or(NO_POLICY))?)
+                }
+                (None, Some(row), Some(policy)) if self.policy(&row.name).is_none() => {
+                    documents.extend(with_policy(&row.document_text, policy)?);
+                }
+                _ => {}
+            }
+        }
+        Ok(documents)
+    }
+
+    /// The same for the groups of the originals.
+    fn new_groups(&self, moved: &[Moved], name: Option<&Name>) -> Result<Vec<Document>> {
+        let mut groups = Vec::<GroupDocument>::new();
+        for original in &self.groups {
+            let moved_member = |member| moved.iter().find(|data| data.original.as_ref() == Some(member));
+            let members: Vec<&Moved> = original.members.iter().filter_map(moved_member).collect();
+            let Some(first) = members.first() else { continue };
+            let mut group = match members.iter().find_map(|data| self.group_of(&data.source)) {
+                Some(group) => group.clone(),
+                None => {
+                    let mut group = original.clone();
+                    let derived = || {
+                        format!("{}-{}", original.name, first.agent)
+                            .parse()
+                            .map_err(lift_display)
+                    };
+                    group.name = name.cloned().map_or_else(derived, Ok)?;
+                    if self
+                        .groups
+                        .iter()
+                        .chain(&groups)
+                        .any(|other| other.name == group.name)
+                    {
+                        return Err(invalid(format!("the group name {} is in use", group.name))
+                            .with_hint("choose another with --group; if the plan recovers several groups, omit --group"));
+                    }
+                    group.members.clear();
+                    group
+                }
+            };
+            for data in members {
+                if self.group_of(&data.source).is_none() && !group.members.contains(&data.source) {
+                    group.members.push(data.source.clone());
+                }
+            }
+            if !is_scheduled(&group) {
+                group.policy.clone_from(&original.policy);
+            }
+            if !self.groups.contains(&group) {
+                groups.push(group);
+            }
+        }
+        Ok(groups
+            .into_iter()
+            .map(|group| Document::Group(Box::new(group)))
+            .collect())
+    }
+
+    /// The originals without their policies. A group keeps its policy if it has a member that was not moved.
+    fn retired(&self, moved: &[Moved]) -> Result<Vec<Document>> {
+        let originals = moved.iter().filter_map(|data| data.original.as_ref());
+        let originals: BTreeSet<_> = originals
+            .filter(|name| moved.iter().all(|data| data.source != **name))
+            .collect();
+        let mut documents = Vec::new();
+        for row in originals.iter().filter_map(|name| self.source(name)) {
+            if self.policy(&row.name).is_some() {
+                documents.extend(with_policy(&row.document_text, NO_POLICY)?);
+            }
+        }
+        for group in self.groups.iter().filter(|group| is_scheduled(group)) {
+            if group.members.iter().all(|member| originals.contains(member)) {
+                documents.extend(with_policy(
+                    &serde_json::to_string(group).map_err(lift_display)?,
+                    NO_POLICY,
+                )?);
+            }
+        }
+        Ok(documents)
+    }
+}
+
+fn is_scheduled(group: &GroupDocument) -> bool {
+    group
+        .policy
+        .as_ref()
+        .is_none_or(|policy| policy.as_str() != NO_POLICY)
+}
+
+/// Validates a JSON document as `apply` does, after setting its policy.
+fn with_policy(text: &str, policy: &str) -> Result<Vec<Document>> {
+    let mut fields: serde_json::Map<String, Value> = serde_json::from_str(text).map_err(lift_display)?;
+    fields.insert("policy".into(), policy.into());
+    document::parse(&Value::Object(fields).to_string())
+}
+
+async fn put(cluster: &Cluster, documents: &[Document]) -> Result<()> {
+    for document in documents {
+        let outcome = apply::put(cluster, document).await?;
+        output::report(&format!("{}: {outcome}\n", document.title()));
+    }
+    Ok(())
+}
+
+/// Tries every backup, so that one failure does not leave the other data unprotected. Returns the first error.
+async fn back_up(cluster: &Cluster, current: &Existing, moved: &[Moved]) -> Result<()> {
+    let (mut groups, mut result) = (BTreeSet::new(), Ok(()));
+    for data in moved.iter().filter(|data| !data.is_backed_up) {
+        let outcome = match current.group_of(&data.source) {
+            Some(group) if !groups.insert(&group.name) => continue,
+            Some(group) => group::back_up(cluster, &group.name, true, Format::Table).await,
+            None => {
+                let wanted = backup::Wanted {
+                    source: data.source.clone(),
+                    agent: Some(data.agent.clone()),
+                };
+                backup::run(cluster, &wanted, true, Format::Table).await
+            }
+        };
+        if outcome
+            .as_ref()
+            .is_err_and(|fault| fault.kind == ErrorKind::Interrupted)
+        {
+            return outcome;
+        }
+        result = result.and(outcome);
+    }
+    result
+}

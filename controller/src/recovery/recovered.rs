@@ -1,0 +1,155 @@
+//! The data that real runs have recovered, and whether it is backed up at its new location. `status` and `plan protect` use this.
+
+mod location;
+
+use super::omissions::promoted;
+use crate::{
+    catalog::{
+        CatalogView, Queries as _, keys,
+        model::{RestoreStep, Source},
+        recovery::RecoveryQueries as _,
+    },
+    error::Result,
+    fleet::Fleet,
+};
+use holdfast_core::{Name, SourceRef, UnixMillis};
+use holdfast_recovery::{Finding, Operation, Phase, Run, RunKind, RunState, StepRun, StepState};
+use location::Location;
+
+/// The subject of the finding that records `plan protect --dismiss` in a run.
+const DISMISSED: &str = "recovered data";
+
+/// The data of one source after a recovery.
+pub(crate) struct Recovered {
+    pub step: String,
+    /// The agent that holds it now.
+    pub agent: Name,
+    /// `None` for the promotion of a standby whose source is unknown.
+    pub original: Option<SourceRef>,
+    /// When the step finished.
+    pub since: UnixMillis,
+    /// An existing source that includes it.
+    pub source: Option<SourceRef>,
+    /// Otherwise, the document of such a source, as JSON.
+    pub proposal: Option<String>,
+    /// Whether `source` has a complete snapshot that started after the step.
+    pub is_backed_up: bool,
+}
+
+/// What the newest finished run of a plan recovered. That run may have completed abandoned ones, whose steps then count too.
+pub(crate) fn find(view: &CatalogView, fleet: &dyn Fleet, plan: &Name) -> Result<Vec<Recovered>> {
+    let (mut found, mut sources) = (Vec::<Recovered>::new(), None::<Vec<Source>>);
+    let heads = view.recovery_runs(plan)?.into_iter();
+    let heads = heads.filter(|head| head.kind == RunKind::Real && head.state.is_over());
+    for head in heads {
+        let run = view.recovery_run(head.id)?;
+        let Some(run) = run.filter(|run| run.state != RunState::Undone && !is_dismissed(run)) else {
+            break;
+        };
+        let sources: &[Source] = match &mut sources {
+            Some(sources) => sources,
+            unread => unread.insert(view.all::<Source>(&[keys::SOURCE])?),
+        };
+        for step in &run.steps {
+            if found.iter().any(|newer| newer.step == step.task.name) {
+                continue;
+            }
+            for target in targets(fleet, &run, step) {
+                found.extend(examine(view, sources, step, &target)?);
+            }
+        }
+        if run.state == RunState::Succeeded && run.steps.iter().all(|step| step.state != StepState::Skipped) {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+/// Records that the data of a run needs no backup. Returns whether that changed the run.
+pub(crate) fn dismiss(run: &mut Run, by: &str) -> bool {
+    let is_new = !is_dismissed(run);
+    if is_new {
+        // Not `add_finding`, which drops warnings at its limit.
+        let text = format!("{by} declared that it needs no backup");
+        run.findings.push(Finding::new(DISMISSED, &text, "", false));
+    }
+    is_new
+}
+
+fn is_dismissed(run: &Run) -> bool {
+    run.findings.iter().any(|finding| finding.subject == DISMISSED)
+}
+
+/// Where a step has put data.
+fn targets(fleet: &dyn Fleet, run: &Run, step: &StepRun) -> Vec<RestoreStep> {
+    match &step.task.operation {
+        _ if step.phase != Phase::Main || step.state != StepState::Succeeded => Vec::new(),
+        Operation::Restore(restore) => restore.targets(),
+        Operation::Promote(promote) => vec![RestoreStep {
+            source: promoted(fleet, &run.plan, &step.task.name, promote),
+            agent: Some(promote.agent.clone()),
+            ..RestoreStep::default()
+        }],
+        _ => Vec::new(),
+    }
+}
+
+/// `None` if the agent was deleted, because its host is then no longer in use.
+fn examine(
+    view: &CatalogView,
+    sources: &[Source],
+    step: &StepRun,
+    target: &RestoreStep,
+) -> Result<Option<Recovered>> {
+    let Some(agent) = target
+        .agent
+        .as_ref()
+        .map(|name| view.agent(name))
+        .transpose()?
+        .flatten()
+    else {
+        return Ok(None);
+    };
+    let location = Location {
+        original: sources
+            .iter()
+            .find(|source| Some(&source.source) == target.source.as_ref()),
+        target,
+        agent: &agent.name,
+        since: step.finished_at,
+    };
+    let mut recovered = Recovered {
+        step: step.task.name.clone(),
+        agent: agent.name.clone(),
+        original: target.source.clone(),
+        since: step.finished_at,
+        source: None,
+        proposal: None,
+        is_backed_up: false,
+    };
+    for source in sources.iter().filter(|source| location.is_included_in(source)) {
+        let newest = view.find_snapshot(&source.source, |snapshot| !snapshot.partial)?;
+        if newest
+            .as_ref()
+            .is_some_and(|snapshot| location.is_left_out_of(snapshot))
+        {
+            continue;
+        }
+        let fresh = newest.filter(|snapshot| snapshot.started_at >= step.finished_at);
+        // Another member of the source may have backed up the old server.
+        recovered.is_backed_up = match fresh {
+            Some(snapshot) => view.job(snapshot.job)?.is_none_or(|job| job.agent == agent.name),
+            None => false,
+        };
+        if recovered.is_backed_up || recovered.source.is_none() {
+            recovered.source = Some(source.source.clone());
+        }
+        if recovered.is_backed_up {
+            break;
+        }
+    }
+    if recovered.source.is_none() {
+        recovered.proposal = location.proposal(sources);
+    }
+    Ok(Some(recovered))
+}

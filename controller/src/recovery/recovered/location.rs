@@ -1,0 +1,240 @@
+//! Decides which sources include recovered data, and derives such a source from the original one.
+//!
+//! Directories are compared by their paths. The address of a server is known only to its agent, so servers are compared by
+//! kind, section name and PostgreSQL system identifier.
+
+use crate::catalog::model::{RestoreStep, Snapshot, Source};
+use holdfast_core::{Name, UnixMillis};
+use serde_json::{Value, json};
+use std::{
+    ffi::OsStr,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+};
+
+/// Where a step has put the data of one source.
+pub(super) struct Location<'a> {
+    /// `None` if it is unknown or was deleted.
+    pub original: Option<&'a Source>,
+    pub target: &'a RestoreStep,
+    pub agent: &'a Name,
+    pub since: UnixMillis,
+}
+
+impl Location<'_> {
+    /// Whether a backup of `source` reads the data.
+    pub fn is_included_in(&self, source: &Source) -> bool {
+        if !source.agents().any(|agent| agent == self.agent) {
+            return false;
+        }
+        let is_new = source.created_at >= self.since;
+        let Some(original) = self.original else {
+            let name = self.target.source.as_ref().map(|original| &original.source);
+            return is_new || name.map_or(source.postgres.is_some(), |name| *name == source.source.source);
+        };
+        if let Some(dirs) = self.directories() {
+            let has_kind = source.files.is_some() || kind(source) == kind(original);
+            return has_kind && dirs.iter().all(|dir| includes_path(source, dir));
+        }
+        let is_named = section(source) == self.section(original);
+        match (kind(original), kind(source)) {
+            ("postgres", "postgres") => source.system_id.map_or(is_named || is_new, |id| {
+                original.system_id.is_none_or(|own| own == id)
+            }),
+            ("postgres_dump", "postgres") => is_named || is_new,
+            (old, new) if old != new => false,
+            _ => is_named || (self.target.into.is_none() && source.source.source == original.source.source),
+        }
+    }
+
+    /// Whether a snapshot skipped the file system that holds the data.
+    pub fn is_left_out_of(&self, snapshot: &Snapshot) -> bool {
+        let dirs = self.directories().unwrap_or_default();
+        let mut mounts = snapshot
+            .left_out
+            .iter()
+            .map(|mount| OsStr::from_bytes(&mount.path));
+        mounts.any(|mount| dirs.iter().any(|dir| dir.starts_with(mount)))
+    }
+
+    /// The original's document, changed to describe the new location. Its name is not among `existing`.
+    pub fn proposal(&self, existing: &[Source]) -> Option<String> {
+        let original = self.original?;
+        let (kind, target) = (kind(original), self.target);
+        let mut document: Value = serde_json::from_str(&original.document).ok()?;
+        let settings = document.get_mut(kind)?.as_object_mut()?;
+        let mut name = original.source.source.as_str();
+        let section = self.section(original);
+        match (kind, self.directories()) {
+            ("git", Some(dirs)) => {
+                settings.retain(|key, _| key != "remotes" && key != "exclude");
+                settings.insert("roots".into(), json!(dirs));
+            }
+            (_, Some(dirs)) => {
+                // Patterns are relative to a root.
+                if Some(&dirs) != self.moved(&roots(original)).as_ref() || self.splits_root(original) {
+                    settings.remove("exclude");
+                }
+                settings.insert("roots".into(), json!(dirs));
+            }
+            ("postgres", None) => {
+                settings.remove("members");
+            }
+            // Its section has the name of the source.
+            ("command", None) => name = &section,
+            (_, None) => {
+                settings.insert("instance".into(), json!(section));
+                if let Some(database) = target.rename.as_ref().or(target.database.as_ref()) {
+                    settings.insert("databases".into(), json!([database]));
+                }
+                if !target.namespaces.is_empty() {
+                    settings.insert("namespaces".into(), json!(target.namespaces));
+                }
+                for namespace in settings
+                    .get_mut("namespaces")
+                    .and_then(Value::as_array_mut)
+                    .into_iter()
+                    .flatten()
+                {
+                    if let Some(new) = namespace.as_str().and_then(|old| target.map_namespaces.get(old)) {
+                        *namespace = json!(new);
+                    }
+                }
+            }
+        }
+        let names = [name.to_owned(), format!("{}-{name}", original.source.agent)];
+        let mut names = names.into_iter().map(|name| format!("{}/{name}", self.agent));
+        let name = names.find(|name| existing.iter().all(|source| source.source.to_string() != *name))?;
+        document.as_object_mut()?.insert("name".into(), name.into());
+        Some(document.to_string())
+    }
+
+    fn section(&self, original: &Source) -> String {
+        (self.target.into.as_ref()).map_or_else(|| section(original), ToString::to_string)
+    }
+
+    /// The restored paths, for the kinds whose data is a directory.
+    fn directories(&self) -> Option<Vec<PathBuf>> {
+        let original = self.original?;
+        match kind(original) {
+            "git" => Some(vec![self.target.to.as_ref()?.into()]),
+            "files" if self.target.paths.is_empty() => self.moved(&roots(original)),
+            "files" => self.moved(&Vec::from_iter(self.target.paths.iter().map(PathBuf::from))),
+            _ => None,
+        }
+    }
+
+    /// Where the restore put these paths of the snapshot.
+    fn moved(&self, paths: &[PathBuf]) -> Option<Vec<PathBuf>> {
+        let (to, prefix) = (Path::new(self.target.to.as_ref()?), self.prefix());
+        let moved = paths.iter().filter_map(|path| match path.strip_prefix(prefix) {
+            Ok(rest) => Some(to.join(rest).components().collect()),
+            Err(_) => prefix.starts_with(path).then(|| to.to_owned()),
+        });
+        Some(moved.collect())
+    }
+
+    fn splits_root(&self, original: &Source) -> bool {
+        let prefix = self.prefix();
+        roots(original)
+            .iter()
+            .any(|root| prefix != root && prefix.starts_with(root))
+    }
+
+    fn prefix(&self) -> &Path {
+        Path::new(self.target.strip_prefix.as_deref().unwrap_or("/"))
+    }
+}
+
+/// The key of a source's settings in its document.
+fn kind(source: &Source) -> &str {
+    match &source.spec {
+        Some(spec) => spec.kind.as_str(),
+        None if source.postgres.is_some() => "postgres",
+        None => "files",
+    }
+}
+
+fn settings(source: &Source) -> Value {
+    match (&source.files, &source.spec) {
+        (Some(files), _) => json!({"roots": files.roots, "exclude": files.exclude}),
+        (None, Some(spec)) => serde_json::from_str(&spec.settings).unwrap_or_default(),
+        (None, None) => json!({"instance": source.postgres.as_ref().map(|postgres| &postgres.cluster)}),
+    }
+}
+
+fn roots(source: &Source) -> Vec<PathBuf> {
+    serde_json::from_value(settings(source)["roots"].clone()).unwrap_or_default()
+}
+
+/// The name of the section of `agent.toml` that describes a source's server.
+fn section(source: &Source) -> String {
+    let name = source.source.source.as_str();
+    settings(source)["instance"].as_str().unwrap_or(name).to_owned()
+}
+
+/// The controller does not evaluate patterns, so a source with excludes counts only for its roots.
+fn includes_path(source: &Source, path: &Path) -> bool {
+    let has_excludes = settings(source)["exclude"]
+        .as_array()
+        .is_some_and(|patterns| !patterns.is_empty());
+    roots(source)
+        .iter()
+        .any(|root| path == root || (!has_excludes && path.starts_with(root)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::model::FilesSpec;
+
+    fn files(name: &str, root: &str, exclude: &[&str]) -> Source {
+        Source {
+            document: json!({"name": name, "files": {"roots": [root], "exclude": exclude}}).to_string(),
+            files: Some(FilesSpec {
+                roots: vec![root.into()],
+                exclude: exclude.iter().map(ToString::to_string).collect(),
+                ..FilesSpec::default()
+            }),
+            ..Source::new(name.parse().unwrap(), 0)
+        }
+    }
+
+    #[test]
+    fn restored_files_are_included_only_by_a_source_that_reads_their_new_path() {
+        let original = files("old/app", "/srv/app", &["/cache"]);
+        for (prefix, root, keeps_excludes) in [
+            (None, "/new/srv/app", true),
+            (Some("/srv/app"), "/new", true),
+            (Some("/srv/app/data"), "/new", false),
+        ] {
+            let target = RestoreStep {
+                to: Some("/new".into()),
+                strip_prefix: prefix.map(Into::into),
+                ..RestoreStep::default()
+            };
+            let location = Location {
+                original: Some(&original),
+                target: &target,
+                agent: &"new".parse().unwrap(),
+                since: 1,
+            };
+            for (source, is_included) in [
+                (files("new/app", root, &["x"]), true),
+                (files("new/all", "/", &[]), true),
+                (files("new/all", "/", &["/new"]), false),
+                (files("new/app", "/etc", &[]), false),
+                (files("old/app", root, &[]), false),
+            ] {
+                assert_eq!(location.is_included_in(&source), is_included, "{source:?}");
+            }
+            let proposal = location.proposal(&[files("new/app", "/etc", &[])]).unwrap();
+            let proposal: Value = serde_json::from_str(&proposal).unwrap();
+            assert_eq!(
+                (&proposal["name"], &proposal["files"]["roots"]),
+                (&json!("new/old-app"), &json!([root]))
+            );
+            assert_eq!(proposal["files"]["exclude"].is_array(), keeps_excludes);
+        }
+    }
+}
