@@ -20,11 +20,21 @@ const DATABASES: &str = "SELECT datname::text, has_database_privilege(oid, 'CONN
 const ROWS: &str = "SELECT coalesce(sum(CASE \
         WHEN least(pg_stat_get_tuples_deleted(oid), pg_stat_get_dead_tuples(oid)) >= greatest(reltuples * 0.9, 1) \
         THEN pg_stat_get_live_tuples(oid) \
-        ELSE greatest(pg_stat_get_live_tuples(oid), reltuples::int8) END), 0)::int8 \
+        ELSE greatest(pg_stat_get_live_tuples(oid), reltuples::int8) END), 0)::int8, \
+        coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::int8 \
     FROM pg_class WHERE relkind = 'r' AND relpersistence = 'p' AND oid >= 16384";
 
+/// The totals of all databases.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Rows {
+    /// The estimated number of rows.
+    pub live: u64,
+    /// The rows that were deleted since the counters were reset.
+    pub deleted: u64,
+}
+
 /// None if any database cannot be queried. That does not affect the backup.
-pub async fn estimate(order: &Order) -> Option<u64> {
+pub async fn estimate(order: &Order) -> Option<Rows> {
     match tokio::time::timeout(TIMEOUT, count(order)).await {
         Ok(Ok(rows)) => rows,
         Ok(Err(error)) => {
@@ -35,7 +45,7 @@ pub async fn estimate(order: &Order) -> Option<u64> {
     }
 }
 
-async fn count(order: &Order) -> Result<Option<u64>> {
+async fn count(order: &Order) -> Result<Option<Rows>> {
     const ACTION: &str = "estimate the number of rows";
     let session = Session::open(&order.settings, &order.cancel).await?;
     let databases = session.rows(ACTION, DATABASES).await?;
@@ -44,13 +54,15 @@ async fn count(order: &Order) -> Result<Option<u64>> {
     if databases.len() > DATABASES_MAX || databases.iter().any(|row| !column(row, 1).unwrap_or(false)) {
         return Ok(None);
     }
-    let mut total = 0_u64;
+    let mut total = Rows::default();
     for database in &databases {
         let mut settings = order.settings.clone();
         settings.dbname(column::<String>(database, 0)?);
         let session = Session::open(&settings, &order.cancel).await?;
-        let rows: i64 = column(&session.last_row(ACTION, ROWS).await?, 0)?;
-        total = total.saturating_add(u64::try_from(rows).unwrap_or(0));
+        let row = session.last_row(ACTION, ROWS).await?;
+        for (index, sum) in [&mut total.live, &mut total.deleted].into_iter().enumerate() {
+            *sum = sum.saturating_add(u64::try_from(column::<i64>(&row, index)?).unwrap_or(0));
+        }
     }
     Ok(Some(total))
 }

@@ -24,6 +24,7 @@ pub(crate) fn to_wire(measures: &Measures, selection: u64) -> v1::Measures {
     v1::Measures {
         selection,
         items: measures.items,
+        items_may_reset: measures.items_may_reset,
         may_compact: measures.may_compact,
         bytes: Some(tally(measures.bytes)),
         files: Some(tally(measures.files)),

@@ -117,7 +117,10 @@ impl Capture for PostgresCapture {
         }
         let rows = postgres::rows::estimate(&self.order).await;
         let Taken { mut outcome, held } = postgres::take(&self.order, writer).await?;
-        outcome.measures.items = rows;
+        outcome.measures.items = rows.map(|rows| rows.live);
+        // After a crash or a failover, a table that was never analysed appears to be empty.
+        outcome.measures.items_may_reset =
+            rows.is_some_and(|rows| rows.deleted <= rows.live.saturating_mul(2));
         self.held = Some(held);
         Ok(outcome)
     }

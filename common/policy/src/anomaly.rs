@@ -4,6 +4,8 @@
 //! cluster level. Agents supply the numbers, so all arithmetic saturates.
 
 mod measures;
+#[cfg(test)]
+mod tests;
 
 pub use measures::{Backup, DENSITY_PERCENT, DataKind, Measures, Tally};
 
@@ -141,7 +143,10 @@ impl History {
         let may_surge = match (&self.suspect, &self.normal[..]) {
             (None, [.., before, now]) => {
                 let old = now.bytes.total.saturating_sub(now.new_bytes);
-                !now.may_compact && now.kind != DataKind::Redis && old <= before.bytes.total / 3 * 2
+                !now.may_compact
+                    && now.kind != DataKind::Redis
+                    && old <= before.bytes.total / 3 * 2
+                    && now.files.kept <= before.files.total / 3 * 2
             }
             _ => false,
         };
@@ -151,6 +156,9 @@ impl History {
     fn collapse(&self, good: &Profile, now: &Profile) -> Option<Anomaly> {
         now.kind.units().iter().find_map(|&unit| {
             let (last, count) = (good.count(unit)?, now.count(unit)?);
+            if unit == Unit::Rows && now.items_may_reset && now.bytes.total > good.bytes.total / 2 {
+                return None;
+            }
             let usual = self.median(unit);
             let before = if count == 0 && last > 0 && is_emptied(unit, good, now) {
                 last

@@ -26,6 +26,7 @@ pub(super) fn of(
         measures: Measures {
             selection: measures.selection,
             items: measures.items,
+            items_may_reset: measures.items_may_reset,
             may_compact: measures.may_compact,
             bytes: tally(measures.bytes),
             files: tally(measures.files),

@@ -48,6 +48,9 @@ pub struct Measures {
     pub selection: u64,
     /// Keys, rows or Git objects, if they are known.
     pub items: Option<u64>,
+    /// Whether a decrease of `items` may only mean that the server has reset its statistics. The size must then confirm it.
+    #[serde(default)]
+    pub items_may_reset: bool,
     /// Whether maintenance can shrink the data without losing any, as `VACUUM FULL` and `git gc` do.
     pub may_compact: bool,
     /// The bytes of user data.
@@ -78,6 +81,8 @@ pub(super) struct Profile {
     pub selection: u64,
     pub entries: u64,
     pub items: Option<u64>,
+    #[serde(default)]
+    pub items_may_reset: bool,
     pub may_compact: bool,
     pub new_bytes: u64,
     pub bytes: Tally,
@@ -117,6 +122,7 @@ impl Profile {
         let Measures {
             selection,
             items,
+            items_may_reset,
             may_compact,
             mut bytes,
             files,
@@ -129,6 +135,7 @@ impl Profile {
             selection,
             entries: backup.entries,
             items,
+            items_may_reset,
             may_compact: may_compact || matches!(backup.kind, DataKind::Postgres | DataKind::Git),
             new_bytes: backup.new_bytes,
             bytes: bytes.after(previous.map(|previous| previous.bytes).unwrap_or_default()),
