@@ -15,6 +15,7 @@
 mod access;
 mod agent_certificate_is_powerless;
 mod all_metadata_comes_back;
+mod anomalies;
 mod audit_log;
 mod captured_controller;
 mod check_agreement;

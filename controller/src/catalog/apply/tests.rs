@@ -13,6 +13,7 @@ use holdfast_core::{
 };
 
 mod access;
+mod anomalies;
 mod clock;
 mod cluster_restores;
 mod clusters;

@@ -6,7 +6,7 @@ use crate::catalog::model::{PolicyChange, SnapshotState};
 const DAY: u64 = 24 * 3600 * 1000;
 const WEEK: u64 = 7 * DAY;
 
-fn put_source(policy: PolicyChange) -> Command {
+pub(super) fn put_source(policy: PolicyChange) -> Command {
     Command::PutSource {
         source: source(),
         document: "{}".into(),
