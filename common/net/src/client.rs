@@ -2,6 +2,7 @@
 
 mod addresses;
 mod generation;
+mod probe;
 mod race;
 mod refusal;
 mod silence;
@@ -46,8 +47,10 @@ pub type Connection = InterceptedService<Channel, TraceInterceptor>;
 
 /// The port of controllers unless an address names another.
 pub const DEFAULT_PORT: u16 = 7443;
-/// How long a silent controller may take to answer a probe, both before another one is tried and after that one has answered.
-const PROBE_HEAD_START: Duration = Duration::from_secs(1);
+/// A cluster member pings a client from which it has received nothing for this long.
+pub const MEMBER_PING_INTERVAL: Duration = Duration::from_secs(2);
+/// A name in the certificate of every cluster member. It tells a client to expect those pings.
+pub const MEMBER_DNS_NAME: &str = "member.holdfast.internal";
 /// Connection timeout between cluster members.
 const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -286,8 +289,9 @@ impl Dialer {
         let (address, stream) = self.dial_any(self.addresses.in_order()).await?;
         let (dialer, addresses, generation) = (self.clone(), self.addresses.clone(), generation_of(&stream));
         let is_superseded = move || generation < addresses.generation().get();
+        let server = probe::Server::of(&stream);
         Ok(Watched::new(stream, is_superseded, move || {
-            Box::pin(dialer.clone().should_abandon(address.clone()))
+            Box::pin(dialer.clone().probe(address.clone(), server.clone()))
         }))
     }
 
@@ -302,25 +306,6 @@ impl Dialer {
                 Ok((order[at].clone(), stream))
             }
             Err(failures) => Err(refusal::of_all(order.iter().zip(failures).collect())),
-        }
-    }
-
-    /// Whether another address completes a handshake while this one does not.
-    async fn should_abandon(self, address: String) -> bool {
-        let mut others = self.addresses.in_order();
-        others.retain(|other| *other != address);
-        if others.is_empty() {
-            return false;
-        }
-        let another_answers = async {
-            tokio::time::sleep(PROBE_HEAD_START).await;
-            let answers = self.dial_any(others).await.is_ok();
-            tokio::time::sleep(PROBE_HEAD_START).await;
-            answers
-        };
-        tokio::select! {
-            Ok(_) = self.clone().dial_one(address) => false,
-            answers = another_answers => answers,
         }
     }
 
@@ -370,13 +355,12 @@ impl Dialer {
 
 /// The generation in a controller's certificate, which the handshake has verified.
 fn generation_of(stream: &TlsStream<ReadAhead<TcpStream>>) -> u32 {
-    let leaf = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .and_then(|chain| chain.first());
-    let identity = leaf.and_then(|leaf| Identity::from_certificate(leaf).ok());
+    let identity = leaf_of(stream).and_then(|leaf| Identity::from_certificate(leaf).ok());
     identity.map_or(0, |identity| identity.incarnation)
+}
+
+fn leaf_of(stream: &TlsStream<ReadAhead<TcpStream>>) -> Option<&CertificateDer<'static>> {
+    stream.get_ref().1.peer_certificates()?.first()
 }
 
 /// Adds the default port to an address without one.

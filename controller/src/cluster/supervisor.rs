@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Frequent pings let clients notice a silent member. Interrupted requests are retried at the next leader.
 const MEMBER_TIMING: Timing = Timing {
-    ping_interval: Duration::from_secs(2),
+    ping_interval: holdfast_net::client::MEMBER_PING_INTERVAL,
     shutdown_grace: Duration::from_millis(500),
 };
 /// Timeout of each phase of a handover: replicating the log, and the election.

@@ -2,6 +2,7 @@
 //!
 //! Silence alone proves nothing, because the link may be slow. It only starts a probe, which decides.
 
+use super::MEMBER_PING_INTERVAL;
 use std::{
     io,
     pin::Pin,
@@ -15,9 +16,20 @@ use tokio::{
 
 /// Silence before the first probe. Cluster members send keepalive pings more often than this.
 const SILENCE: Duration = Duration::from_secs(3);
+/// More bytes without a reply belong to an upload. A server that is receiving one sends no pings.
+const SMALL_WRITE_MAX: usize = 4096;
+/// How long an upload may take to leave the buffers of a slow link.
+const DRAIN_TIME: Duration = Duration::from_secs(30);
 
-/// Resolves to true if the connection should be abandoned.
-pub(super) type Probe = Pin<Box<dyn Future<Output = bool> + Send>>;
+/// The result of a probe.
+pub(super) enum Verdict {
+    Keep,
+    Abandon,
+    /// The server is running, and would have sent a ping unless it was receiving data.
+    AbandonIfIdle,
+}
+
+pub(super) type Probe = Pin<Box<dyn Future<Output = Verdict> + Send>>;
 
 /// A stream whose blocked reads and writes fail once a probe has decided against it. Reads also fail once the
 /// client has seen a newer generation.
@@ -25,8 +37,14 @@ pub(super) struct Watched<S> {
     stream: S,
     is_superseded: Box<dyn Fn() -> bool + Send>,
     start_probe: Box<dyn Fn() -> Probe + Send>,
-    probe: Option<Probe>,
+    /// The running probe, and when it started.
+    probe: Option<(Probe, Instant)>,
+    written_at: Instant,
     read_at: Instant,
+    /// Bytes written since the last read.
+    unanswered: usize,
+    /// When that last exceeded [`SMALL_WRITE_MAX`].
+    uploaded_at: Option<Instant>,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -41,8 +59,21 @@ impl<S> Watched<S> {
             is_superseded: Box::new(is_superseded),
             start_probe: Box::new(start_probe),
             probe: None,
+            written_at: Instant::now(),
             read_at: Instant::now(),
+            unanswered: 0,
+            uploaded_at: None,
             timer: Box::pin(tokio::time::sleep(SILENCE)),
+        }
+    }
+
+    fn note_write(&mut self, written: &Poll<io::Result<usize>>) {
+        self.written_at = Instant::now();
+        if let Poll::Ready(Ok(len)) = written {
+            self.unanswered = self.unanswered.saturating_add(*len);
+        }
+        if written.is_pending() || self.unanswered > SMALL_WRITE_MAX {
+            self.uploaded_at = Some(Instant::now());
         }
     }
 
@@ -63,7 +94,17 @@ impl<S> Watched<S> {
             ready!(self.timer.as_mut().poll(cx));
             let silent_for = self.read_at.elapsed();
             if silent_for >= SILENCE {
-                let is_abandoned = ready!(self.probe.get_or_insert_with(&self.start_probe).as_mut().poll(cx));
+                let (probe, started_at) = self
+                    .probe
+                    .get_or_insert_with(|| ((self.start_probe)(), Instant::now()));
+                let is_abandoned = match ready!(probe.as_mut().poll(cx)) {
+                    Verdict::Keep => false,
+                    Verdict::Abandon => true,
+                    Verdict::AbandonIfIdle => {
+                        self.written_at + MEMBER_PING_INTERVAL <= *started_at
+                            && self.uploaded_at.is_none_or(|at| at.elapsed() > DRAIN_TIME)
+                    }
+                };
                 self.probe = None;
                 if is_abandoned {
                     return Poll::Ready(());
@@ -89,7 +130,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         }
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         if read.is_ready() {
-            (self.read_at, self.probe) = (Instant::now(), None);
+            (self.read_at, self.probe, self.unanswered) = (Instant::now(), None, 0);
         }
         self.or_abandoned(cx, read)
     }
@@ -98,6 +139,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.note_write(&written);
         self.or_abandoned(cx, written)
     }
 
@@ -107,6 +149,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        self.note_write(&written);
         self.or_abandoned(cx, written)
     }
 

@@ -50,6 +50,10 @@ impl HostNames {
         }
     }
 
+    pub(crate) fn has_name(&self, name: &str) -> bool {
+        self.names.contains(name)
+    }
+
     /// The hosts in a certificate; none if it is malformed.
     #[must_use]
     pub fn of_certificate(certificate: &CertificateDer<'_>) -> Self {

@@ -1,7 +1,9 @@
 //! Explains to a client why this controller cannot serve it.
 
-use super::{Acceptor, PeerIdentity, ServerTls};
-use crate::{error::Result, identity::Role, pki::verify::AllowAll, status::Fault};
+use super::{Acceptor, PeerIdentity, ServerTls, Timing};
+use crate::{
+    client::MEMBER_PING_INTERVAL, error::Result, identity::Role, pki::verify::AllowAll, status::Fault,
+};
 use axum::Extension;
 use holdfast_core::limits;
 use std::sync::Arc;
@@ -43,8 +45,11 @@ pub async fn refuse(socket: TcpStream, tls: &ServerTls, fault: Fault, exceptions
             std::future::pending().await
         }
     };
-    Acceptor::new(tls, Arc::new(AllowAll))?
-        .serve(next, router.into(), answered.clone())
-        .await;
+    let acceptor = Acceptor::new(tls, Arc::new(AllowAll))?;
+    acceptor.handle().set_timing(Timing {
+        ping_interval: MEMBER_PING_INTERVAL,
+        shutdown_grace: limits::SHUTDOWN_GRACE,
+    });
+    acceptor.serve(next, router.into(), answered.clone()).await;
     Ok(())
 }
