@@ -43,6 +43,8 @@ pub struct Machine {
     building: Arc<Mutex<()>>,
     /// Held while snapshot files are removed, or one is chosen and opened.
     listing: Arc<Mutex<()>>,
+    /// What openraft is told while there is no snapshot file; see [`Self::defer_snapshot`].
+    deferred: Option<SnapshotMeta<u64, openraft::BasicNode>>,
 }
 
 impl Machine {
@@ -76,6 +78,7 @@ impl Machine {
             time: Arc::new(Mutex::new(None)),
             building: Arc::new(Mutex::new(())),
             listing: Arc::default(),
+            deferred: None,
         })
     }
 
@@ -99,6 +102,21 @@ impl Machine {
         Ok(newest_snapshot(&self.snapshots)?
             .as_deref()
             .and_then(snapshot_index))
+    }
+
+    /// If the log was purged and the snapshot is missing, openraft builds one before it starts, which waits for as long as
+    /// the disk is full. This announces a snapshot whose file does not exist instead; sending it to a follower fails and is
+    /// retried. Returns whether the caller must request a real one.
+    pub(super) fn defer_snapshot(&mut self, purged: Option<LogId>) -> Result<bool> {
+        let applied = self.store.applied();
+        if purged.is_some() && purged <= applied.last && self.reached_snapshots()?.is_empty() {
+            self.deferred = Some(SnapshotMeta {
+                last_log_id: purged,
+                last_membership: applied.membership,
+                snapshot_id: "deferred".into(),
+            });
+        }
+        Ok(self.deferred.is_some())
     }
 
     pub(super) fn keep_time(&self, time: Arc<CatalogTime>) {
@@ -294,7 +312,11 @@ impl RaftStateMachine<TypeConfig> for Machine {
         blocking(ErrorSubject::Snapshot(None), ErrorVerb::Read, move || {
             let _stable = machine.listing.lock();
             let Some(path) = machine.reached_snapshots()?.pop() else {
-                return Ok(None);
+                let path = machine.snapshots.join("deferred");
+                return Ok(machine.deferred.clone().map(|meta| Snapshot {
+                    meta,
+                    snapshot: Box::new(SnapshotFile { path }),
+                }));
             };
             let meta = meta(DumpReader::open(&path)?.header());
             Ok(Some(Snapshot {

@@ -82,7 +82,7 @@ impl Node {
             data_dir.join("snapshots"),
         );
         // Both read whole files.
-        let (mut log, machine) = tokio::task::spawn_blocking(move || -> Result<_> {
+        let (mut log, mut machine) = tokio::task::spawn_blocking(move || -> Result<_> {
             Ok((
                 LogStore::open(&raft_dir)?,
                 Machine::open(&catalog_dir, &snapshot_dir)?,
@@ -91,6 +91,7 @@ impl Node {
         .await
         .map_err(|e| Error::Internal(e.to_string()))??;
         log.demote(options.id);
+        let needs_snapshot = machine.defer_snapshot(log.purged())?;
         let (last_time, leap) = (machine.store().catalog_time()?, machine.store().clock_leap()?);
         let last_time = if undoes(leap, last_time, options.clock.wall()) {
             tracing::warn!(
@@ -119,6 +120,9 @@ impl Node {
         let raft = Raft::new(options.id, config, network, log.clone(), machine.clone())
             .await
             .map_err(stopped)?;
+        if needs_snapshot {
+            raft.trigger().snapshot().await.map_err(stopped)?;
+        }
         if seed.is_some() && !raft.is_initialized().await.map_err(stopped)? {
             let members = BTreeMap::from([(options.id, BasicNode::new(options.address))]);
             raft.initialize(members)
@@ -279,19 +283,24 @@ pub(crate) async fn clear_log(
     }
 }
 
-/// A node whose storage failed can do nothing right any more; a new process checks and mends what is on disk.
+/// A node whose storage failed or whose core panicked cannot recover; a new process checks and repairs what is on disk.
 async fn stop_when_broken(raft: Raft) {
-    let mut metrics = raft.metrics();
-    let broken = metrics
-        .wait_for(|metrics| matches!(&metrics.running_state, Err(e) if *e != openraft::error::Fatal::Stopped))
-        .await
-        .map(|metrics| format!("{:?}", metrics.running_state));
-    // An error here only says that the node was shut down.
-    if let Ok(state) = broken {
-        tracing::error!(%state, "the Raft node failed; exiting");
-        message!("holdfast-controller: the Raft node failed; exiting: {state}");
+    if let Some(error) = failure(&raft).await {
+        tracing::error!(%error, "the Raft node failed; exiting");
+        message!("holdfast-controller: the Raft node failed; exiting: {error}");
         std::process::abort();
     }
+}
+
+/// Waits until the Raft core has ended, and returns why; none after a shutdown.
+async fn failure(raft: &Raft) -> Option<openraft::error::Fatal<u64>> {
+    // A panic closes the channel without a last report, so only a call to the core reveals the cause.
+    let _ = raft
+        .metrics()
+        .wait_for(|metrics| metrics.running_state.is_err())
+        .await;
+    let error = raft.with_raft_state(|_| ()).await.err();
+    error.filter(|error| *error != openraft::error::Fatal::Stopped)
 }
 
 fn stopped(error: openraft::error::Fatal<u64>) -> Error {

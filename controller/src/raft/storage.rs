@@ -33,7 +33,7 @@ const QUEUE: usize = 256;
 const GROUP: usize = 64;
 /// Most entries read at a time.
 const READ_BATCH: u64 = 512;
-/// A batch for a follower ends after this many bytes, because it must be acknowledged within one heartbeat.
+/// A batch for a follower ends after this many bytes, so that a slow link makes steady progress.
 const READ_BATCH_BYTES: usize = 128 * 1024;
 /// Pause before a full disk is tried again.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
@@ -139,6 +139,11 @@ impl LogStore {
     #[must_use]
     pub fn len_bytes(&self) -> u64 {
         self.shared.log.lock().len_bytes()
+    }
+
+    /// See [`Log::purged`].
+    pub(super) fn purged(&self) -> Option<LogId> {
+        self.shared.log.lock().purged()
     }
 
     /// Duration of the last append, including its sync.

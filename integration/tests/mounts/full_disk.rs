@@ -381,3 +381,20 @@ fn a_cluster_for_which_there_is_no_room_is_not_begun() {
     assert!(to.join("global/pg_control").exists());
     world.server.stop();
 }
+
+#[test]
+fn a_controller_starts_while_its_data_directory_is_full() {
+    let mut cluster = Cluster::init(Options::default());
+    let disk = SmallDisk::new(&cluster.data_dir(), 64);
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    let mut scenario = Scenario::on(cluster, seed::of_run("full_data_dir"), 5);
+    let id = scenario.backup();
+    for filler in ["first", "second"] {
+        scenario.cluster.stop_controller();
+        fs::write(disk.at.join(filler), vec![1; 64 << 20]).unwrap_err();
+        scenario.cluster.start_controller(None);
+        scenario.cluster.wait_ready();
+        scenario.assert_restores(&id);
+    }
+}

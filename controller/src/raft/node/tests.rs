@@ -216,3 +216,58 @@ async fn a_cleared_log_holds_nothing_of_old_entries() {
     assert_eq!(node.catalog().read().await.unwrap().vaults().unwrap().len(), 2);
     node.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_panic_of_the_core_is_a_failure_and_a_shutdown_is_not() {
+    for is_panic in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut node = start(dir.path(), SNAPSHOT_LOG_BYTES, 0).await;
+        // It would abort this process.
+        node.tasks[1].abort();
+        let _ = (&mut node.tasks[1]).await;
+        let raft = node.catalog().raft();
+        if is_panic {
+            raft.external_request(|_| panic!("planted"));
+        } else {
+            raft.shutdown().await.unwrap();
+        }
+        assert_eq!(failure(raft).await.is_some(), is_panic);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_does_not_wait_for_a_missing_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), SNAPSHOT_LOG_BYTES, 0).await;
+    let (index, _) = node
+        .catalog()
+        .propose_indexed(alice(), None, put_vault(1))
+        .await
+        .unwrap();
+    let raft = node.catalog().raft().clone();
+    clear_log(&raft, index).await.unwrap();
+    raft.wait(Some(WAIT))
+        .metrics(|metrics| metrics.purged.is_some(), "a purge")
+        .await
+        .unwrap();
+    drop(raft);
+    node.shutdown().await;
+    std::fs::remove_dir_all(dir.path().join("snapshots")).unwrap();
+
+    // openraft builds a snapshot at its start unless it is given one.
+    let mut machine = Machine::open(&dir.path().join("catalog"), &dir.path().join("snapshots")).unwrap();
+    assert!(machine.defer_snapshot(machine.store().applied().last).unwrap());
+    let announced = openraft::storage::RaftStateMachine::get_current_snapshot(&mut machine).await;
+    assert!(announced.unwrap().is_some());
+    drop(machine);
+
+    let node = start(dir.path(), SNAPSHOT_LOG_BYTES, 0).await;
+    assert_eq!(node.catalog().read().await.unwrap().vaults().unwrap().len(), 1);
+    let rebuilt = async {
+        while node.machine().snapshot_index().unwrap().is_none() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(WAIT, rebuilt).await.unwrap();
+    node.shutdown().await;
+}

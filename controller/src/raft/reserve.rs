@@ -1,0 +1,38 @@
+//! A file that reserves space in the data directory. A start writes to the log, the catalog and the index, so without it a
+//! controller whose disk has filled up could not start, and could serve no restore.
+
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+use std::{fs::File, io, path::Path};
+
+const FILE: &str = "reserve";
+/// The length of the file. It is allocated only while twice as much is free.
+const RESERVE_BYTES: u64 = 16 << 20;
+/// With less free space than this, a start releases half of the file. The rest is for further starts.
+const START_BYTES: u64 = 4 << 20;
+
+/// Allocates the reserve, or releases a part of it if the disk is full. A failure is only logged.
+pub(crate) fn adjust(data_dir: &Path) {
+    let path = data_dir.join(FILE);
+    if let Err(error) = resize(&path) {
+        tracing::warn!(%error, path = %path.display(), "cannot reserve space for starting on a full disk");
+    }
+}
+
+fn resize(path: &Path) -> io::Result<()> {
+    let file = File::options()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(path)?;
+    let space = fstatvfs(&file)?;
+    let free = space.f_bavail.saturating_mul(space.f_frsize);
+    if free < START_BYTES {
+        tracing::warn!(path = %path.display(), "the disk of the data directory is full; releasing reserved space");
+        file.set_len(file.metadata()?.len() / 2)?;
+        // Some file systems reuse the blocks only after a commit.
+        file.sync_all()?;
+    } else if free >= 2 * RESERVE_BYTES {
+        fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES)?;
+    }
+    Ok(())
+}
