@@ -5,6 +5,8 @@
 //! A member accepts no mirrored write until its own tenure has stopped completely. Nobody deletes remotely: in-sync
 //! members follow the catalog's tombstones. See `docs/design/cluster.md`.
 
+mod addresses;
+mod candidacy;
 mod catch_up;
 mod credentials;
 mod directory;
@@ -14,6 +16,7 @@ mod force;
 mod healing;
 pub mod join;
 mod layout;
+mod leftovers;
 mod listener;
 mod local_copy;
 mod member;
@@ -22,6 +25,7 @@ mod mirror;
 mod outage;
 mod peers;
 mod protocol;
+mod rollback;
 mod service;
 mod sites;
 mod start;

@@ -23,7 +23,7 @@ const REPLACE_FILE: &str = "holdfast-store.replace";
 /// When the directory is missing or not empty.
 pub fn replace_store(path: &Path) -> Result<()> {
     std::fs::read_dir(path).map_err(|error| Error::io("open", path, error))?;
-    if path.join(REPLACE_FILE).exists() {
+    if is_replacement(path) {
         return Ok(());
     }
     let is_empty = DirStore::is_unused(path)? || (path.join(MARKER).exists() && has_no_packs(path));
@@ -37,6 +37,11 @@ pub fn replace_store(path: &Path) -> Result<()> {
     durable::write(&path.join(REPLACE_FILE), b"", durable::PRIVATE_FILE).map_err(lift)
 }
 
+/// Whether [`replace_store`] has prepared this directory.
+pub(crate) fn is_replacement(path: &Path) -> bool {
+    path.join(REPLACE_FILE).exists()
+}
+
 fn has_no_packs(path: &Path) -> bool {
     std::fs::read_dir(path.join(Area::Packs.dir())).map_or_else(
         |error| error.kind() == std::io::ErrorKind::NotFound,
@@ -45,7 +50,7 @@ fn has_no_packs(path: &Path) -> bool {
 }
 
 /// Creates the store that [`replace_store`] asked for. After a crash in between, the controller asks for that command again.
-fn create_replacement(path: &Path, id: Option<StoreId>) -> Result<()> {
+pub(crate) fn create_replacement(path: &Path, id: Option<StoreId>) -> Result<()> {
     let request = path.join(REPLACE_FILE);
     std::fs::remove_file(&request).map_err(|error| Error::io("remove", &request, error))?;
     let Some(id) = id else { return Ok(()) };
@@ -76,7 +81,7 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
     let stores = view.stores()?;
     let recorded = stores.iter().find(|record| record.path == path);
     let has_packs = has_packs(&view)?;
-    if config.path.join(REPLACE_FILE).exists() {
+    if is_replacement(&config.path) {
         create_replacement(&config.path, recorded.or(stores.first()).map(|record| record.id))?;
     }
     // Who may not look there is told so by the attempt to open it.

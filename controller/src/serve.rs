@@ -7,6 +7,7 @@ use crate::{
         control::Control,
         standard,
     },
+    catalog::split::Split,
     check::{check_identity, lift},
     cluster::{self, Failover, LocalMember, Services},
     config::Config,
@@ -25,7 +26,7 @@ use crate::{
     index::sync,
     ingest::Ingest,
     jobs::{Hub, dispatch, lose_jobs_without_agent},
-    raft::Catalog,
+    raft::{Catalog, reserve},
     recovery::{PlanChecks, advance_runs_with_tails},
     session::{Leases, expire_leases},
     sites::Sites,
@@ -94,6 +95,7 @@ async fn serve(config: &Config, stop: CancellationToken) -> Result<()> {
     check_identity(config)?;
     std::fs::create_dir_all(&config.data_dir).map_err(|e| Error::io("create", &config.data_dir, e))?;
     let _lock = lock(&config.lock_path())?;
+    reserve::adjust(&config.data_dir);
     let (node, listener, member) = cluster::open(config).await?;
     notify::spawn_watchdog(stop.clone(), || true);
     let services = |server: ServerHandle| -> Services {
@@ -168,8 +170,10 @@ async fn assemble(
     let gc = Gc::new(catalog.clone(), Arc::clone(&store), Arc::clone(&index));
     // Backups are refused until a collection that a crash broke off has ended.
     gc.resume().await?;
-    // In a cluster the catalog cannot be older than the store, and missing packs are copied from other members.
-    if !member.is_clustered() {
+    // With other members, the catalog cannot be older than the store, and missing packs are copied from them. After a
+    // forced failover, an import adds what only the store has.
+    let is_alone = member.is_alone() && Split::read(&catalog.view())?.is_none();
+    if is_alone {
         gc.take_back().await?;
     }
     gc.check_after_forced_failover().await?;
@@ -181,7 +185,7 @@ async fn assemble(
         tracing::warn!(%error, "cannot compare the catalog with its copies");
     }
     // After the comparison, because an import adds audit records.
-    if !member.is_clustered() {
+    if is_alone {
         copies.import_newer_keys().await?;
     }
     let upkeep = Upkeep {

@@ -26,6 +26,7 @@ mod journal;
 mod key;
 mod logs;
 mod manual;
+mod member_addresses;
 mod members;
 mod notify;
 mod plan;
@@ -118,7 +119,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::User(command) => user::run(&connect(config_dir).await?, command).await,
         Command::Approve(args) => approve::run(&connect(config_dir).await?, &args).await,
         Command::Store(command) => store::run(&connect(config_dir).await?, command).await,
-        Command::Cluster(command) => members::run(&connect(config_dir).await?, command).await,
+        Command::Cluster(command) => members::run(config_dir, command).await,
         Command::Site(command) => site::run(config_dir, command).await,
         Command::Address(command) => address::run(&connect(config_dir).await?, command).await,
         Command::Delete {

@@ -513,6 +513,7 @@ control_service! {
     install_member_ca: InstallMemberCaRequest -> InstallMemberCaResponse;
     add_member: AddMemberRequest -> AddMemberResponse;
     remove_member: RemoveMemberRequest -> RemoveMemberResponse;
+    set_member_addresses: SetMemberAddressesRequest -> SetMemberAddressesResponse;
     transfer_leader: TransferLeaderRequest -> TransferLeaderResponse;
     upgrade_cluster: UpgradeClusterRequest -> UpgradeClusterResponse;
     list_sites: ListSitesRequest -> ListSitesResponse;

@@ -111,6 +111,7 @@ const CONTROL: &[Rule] = &[
     ("ResumeRetention", Admins, AllVaults),
     ("RevokeUser", Admins, AllVaults),
     ("SetApprovalRule", Admins, AllVaults),
+    ("SetMemberAddresses", Admins, AllVaults),
     ("TestChannels", Admins, AllVaults),
     ("TransferLeader", Admins, AllVaults),
     ("UndeleteSnapshot", Admins, OwnVaults),
@@ -158,6 +159,7 @@ const FAILOVER: &[Rule] = &[
     ("FindMissingRanges", KitAdmins, AllVaults),
     ("ForceFailover", KitAdmins, AllVaults),
     ("ImportObject", KitAdmins, AllVaults),
+    ("LocateMembers", KitAdmins, AllVaults),
     ("PreviewForcedFailover", KitAdmins, AllVaults),
     ("ResolveFormerMember", KitAdmins, AllVaults),
 ];

@@ -2,7 +2,7 @@
 
 use super::{
     command::{Command, NewPage, Refusal},
-    model::{CLUSTER_LEVEL, Source},
+    model::{CLUSTER_LEVEL, RosterChange, Source},
     query::Queries,
 };
 use crate::error::Result;
@@ -12,6 +12,8 @@ use holdfast_core::{ErrorKind, is_range_entry};
 pub const FIRST: u8 = 1;
 /// The level that adds followed sources, range entries, snapshot positions and anomaly detection.
 pub const STREAMS: u8 = 2;
+/// The level that adds changes of members' addresses.
+pub const ADDRESSES: u8 = 3;
 
 /// The level at which entries are applied. A single controller always uses the level of its program.
 ///
@@ -27,11 +29,16 @@ pub(crate) fn check(view: &impl Queries, needed: u8) -> Result<Option<Refusal>> 
         return Ok(None);
     }
     let level = in_force(view)?;
+    let feature = if needed == STREAMS {
+        "continuous protection"
+    } else {
+        "this change"
+    };
     Ok((level < needed).then(|| {
         Refusal::new(
             ErrorKind::Conflict,
             format!(
-                "continuous protection needs cluster level {needed}, but this cluster is at level {level}; upgrade \
+                "{feature} needs cluster level {needed}, but this cluster is at level {level}; upgrade \
                  all controllers, then run: holdfastctl cluster upgrade"
             ),
         )
@@ -53,6 +60,7 @@ impl Command {
     /// but it can propose any file name.
     pub(super) fn field_level(&self) -> u8 {
         let uses_streams = match self {
+            Self::Roster(RosterChange::SetAddresses { .. }) => return ADDRESSES,
             Self::PutSource { postgres, .. } => {
                 postgres.as_ref().is_some_and(|spec| spec.streaming.is_some())
             }

@@ -113,8 +113,12 @@ impl LocalCopy {
         for object in unrepaired {
             inventory.remove(&object.kind);
         }
-        let suspects =
-            blocking(move || object::all(&view, |object| !object.is_in(&inventory) || reads(object))).await?;
+        let leftovers = Arc::clone(&self.leftovers);
+        let suspects = blocking(move || {
+            leftovers.note_listed(&view, inventory.keys().copied())?;
+            object::all(&view, |object| !object.is_in(&inventory) || reads(object))
+        })
+        .await?;
         let mut missing = Vec::new();
         for object in suspects {
             // It may have arrived, or been deleted, since the listing.

@@ -224,6 +224,17 @@ impl FailoverService for Failover {
         respond(forced.map(|()| v1::ForceFailoverResponse {}))
     }
 
+    async fn locate_members(
+        &self,
+        request: Request<v1::LocateMembersRequest>,
+    ) -> Result<Response<v1::LocateMembersResponse>, Status> {
+        if self.tenure.is_none() {
+            kit_holder(&request)?;
+        }
+        let problems = self.member.locate(request.into_inner().members).await;
+        respond(problems.map(|problems| v1::LocateMembersResponse { problems }))
+    }
+
     async fn list_former_members(
         &self,
         _: Request<v1::ListFormerMembersRequest>,
@@ -269,7 +280,7 @@ fn kit_holder<T>(request: &Request<T>) -> Result<Actor, Status> {
     }
     Err(to_status(&Error::refused(
         ErrorKind::Denied,
-        "a forced failover requires the recovery kit",
+        "this call requires the recovery kit",
     )))
 }
 

@@ -116,6 +116,7 @@ impl LocalMember {
             EntryPayload::Normal(proposal),
         ];
         let index = self.commit_alone(payloads).await?;
+        self.set_forked(false).await?;
         self.catalog.wait_applied(index, APPLY_TIMEOUT).await?;
         let this = Arc::clone(&self);
         blocking(move || this.refresh()).await?;
@@ -126,6 +127,19 @@ impl LocalMember {
             )));
         }
         self.catalog.raft().trigger().elect().await.map_err(unavailable)
+    }
+
+    /// Ends this member's leadership. openraft does that only when it sees a leader of a later term.
+    pub(super) async fn step_down(&self) -> Result<()> {
+        let raft = self.catalog.raft();
+        let term = raft.server_metrics().borrow().vote.leader_id.term + 1;
+        let request = AppendEntriesRequest {
+            vote: Vote::new_committed(term, FORCING_NODE),
+            prev_log_id: None,
+            leader_commit: None,
+            entries: Vec::new(),
+        };
+        raft.append_entries(request).await.map(drop).map_err(unavailable)
     }
 
     /// Whether this member has learned that a forced failover replaced its generation.

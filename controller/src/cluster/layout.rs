@@ -141,6 +141,7 @@ mod tests {
             missing_bytes: 0,
             log_sync_ms: 0,
             problems: Vec::new(),
+            has_lost_backups: false,
         };
         let mut members = Vec::new();
         for (site, kinds) in text.split('/').enumerate() {

@@ -1,6 +1,6 @@
 //! This member's store and chunk index, as a copy of what the catalog has registered.
 
-use super::{peers::Peers, protocol::CopyState};
+use super::{leftovers::Leftovers, peers::Peers, protocol::CopyState};
 use crate::{
     blocking::blocking,
     catalog::{CatalogView, Queries as _, keys, model::PendingRoot},
@@ -40,6 +40,7 @@ pub(super) struct LocalCopy {
     pub lost: Mutex<Vec<Object>>,
     /// Objects that the next scan must read again, because a corrupt one can have the right length. Locked during a scan.
     pub unrepaired: tokio::sync::Mutex<Vec<Object>>,
+    pub leftovers: Arc<Leftovers>,
     /// Packs registered up to this entry are indexed.
     indexed: AtomicU64,
     /// Lowers `indexed` at the next update, because an older pack has arrived.
@@ -68,6 +69,7 @@ impl LocalCopy {
             state: Mutex::default(),
             lost: Mutex::default(),
             unrepaired: Default::default(),
+            leftovers: Arc::default(),
             indexed: AtomicU64::new(0),
             reindex_after: AtomicU64::new(u64::MAX),
             dropped: Mutex::default(),
@@ -104,6 +106,7 @@ impl LocalCopy {
         if !state.is_verified || (state.missing > 0 && self.is_in_sync()?) {
             return Err(not_ready("it is checking its store"));
         }
+        let _writing = self.leftovers.begin_write(kind).await;
         upload.replace(&kind.into()).await?;
         self.note_arrival(kind).map(drop)
     }

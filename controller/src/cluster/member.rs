@@ -1,13 +1,16 @@
 //! This process as a member of its cluster: the parts and the state that outlive tenures.
 
 use super::{
+    candidacy,
     credentials::Credentials,
     directory::{Directory, MemberFile},
     election::is_quorum,
     healing::HealingStore,
+    leftovers::UNKNOWN_ROOTS,
     local_copy::LocalCopy,
     peers::{POLL_INTERVAL, Peers},
     protocol::Report,
+    rollback::FORKED,
     stream_mirror::StreamMirror,
 };
 use crate::{
@@ -116,6 +119,11 @@ impl LocalMember {
         self.peers.is_clustered()
     }
 
+    /// Whether this is a single controller or the only member, so that no other one has a newer catalog.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.peers.others().is_empty()
+    }
+
     /// Returns once this controller is part of a cluster.
     pub(super) async fn clustered(&self) {
         while !self.is_clustered() {
@@ -208,6 +216,9 @@ impl LocalMember {
             let (view, node) = (self.catalog.view(), &self.config.node);
             let mut hosts = HostNames::default();
             hosts.add_listener(&node.listen);
+            if self.is_clustered() {
+                hosts.add(holdfast_net::client::MEMBER_DNS_NAME);
+            }
             let advertised = view.meta()?.into_iter().flat_map(|meta| meta.addresses);
             let members = view.roster()?.into_iter().flat_map(|roster| roster.members);
             let configured = node.advertise.iter().chain(&node.tls_names).cloned();
@@ -294,7 +305,7 @@ impl LocalMember {
             && (copy.is_verified || !state.problems.contains_key(CATCH_UP_FAILED))
             && !self.log.is_disk_full()
             && own.is_some_and(|own| own.is_voter && own.is_in_sync())
-            && ![STORE_FAILED, ACTIVATION_FAILED]
+            && ![STORE_FAILED, ACTIVATION_FAILED, FORKED]
                 .iter()
                 .any(|problem| state.problems.contains_key(problem))
     }
@@ -333,6 +344,11 @@ impl LocalMember {
 
     pub(super) fn report(&self) -> Report {
         let (leads, can_serve) = (self.leads(), self.can_serve());
+        let openraft::metrics::RaftDataMetrics {
+            last_log,
+            last_applied,
+            ..
+        } = *self.catalog.raft().data_metrics().borrow();
         let confirmed_index = self.leadership().and_then(|known| known.confirmed_index);
         let copy = self.copy.state.lock().clone();
         let state = self.state.lock();
@@ -362,11 +378,26 @@ impl LocalMember {
                 .as_ref()
                 .is_some_and(|roster| roster.is_preferred(self.id())),
             is_witness: self.is_witness(),
-            has_disk_failure: self.log.is_disk_full() || state.problems.contains_key(STORE_FAILED),
+            has_disk_failure: self.log.is_disk_full()
+                || [STORE_FAILED, FORKED]
+                    .iter()
+                    .any(|problem| state.problems.contains_key(problem)),
             is_behind: state
                 .behind_since
                 .is_some_and(|since| since.elapsed() > UNCONFIRMED_MAX),
-            last_log: self.catalog.raft().data_metrics().borrow().last_log,
+            last_log,
+            last_applied,
+            instance: candidacy::instance(),
+            instances: Some(
+                self.peers
+                    .reachable()
+                    .iter()
+                    .map(|(id, report)| (*id, report.instance))
+                    .collect(),
+            ),
+            has_lost_backups: [FORKED, UNKNOWN_ROOTS]
+                .iter()
+                .any(|problem| state.problems.contains_key(problem)),
             applied_index: state.applied.0,
             catalog_hash: state.applied.1.clone(),
             log_sync_ms: self.log.sync_millis(),

@@ -171,8 +171,17 @@ impl LocalMember {
                 self.name, own.address
             )));
         }
-        self.ask::<()>(&name, Request::ReachLeader(own.address.clone()))
-            .await?;
+        let is_last = roster.as_ref().is_some_and(|roster| roster.members.len() == 1);
+        match self
+            .ask::<()>(&name, Request::ReachLeader(own.address.clone()))
+            .await
+        {
+            Err(_) if is_last => {
+                self.readdress(catalog, actor.clone(), &name, leader_address)
+                    .await?
+            }
+            reached => reached?,
+        }
         if level > FIRST_LEVEL {
             self.ask::<()>(&name, Request::RaiseLevel(level)).await?;
         }
@@ -197,6 +206,23 @@ impl LocalMember {
             },
         )
         .await
+    }
+
+    /// Gives the only member the address that it would get as the first one, if the applicant reaches that. Its recorded
+    /// address is often outdated after a forced failover.
+    async fn readdress(
+        self: &Arc<Self>,
+        catalog: &Catalog,
+        actor: Actor,
+        applicant: &Name,
+        fallback: &str,
+    ) -> Result<()> {
+        let address = self.as_peer(fallback)?.address;
+        self.ask::<()>(applicant, Request::ReachLeader(address.clone()))
+            .await?;
+        let members = vec![(self.name.clone(), address)];
+        self.change(catalog, actor, RosterChange::SetAddresses { members })
+            .await
     }
 
     pub(crate) async fn remove(
@@ -363,6 +389,10 @@ pub(super) async fn record_reports(member: Arc<LocalMember>, catalog: Catalog) {
                 continue;
             };
             let (event, change) = if member.peers.reverted.lock().contains(&id) && !known.is_failed {
+                // Otherwise the entry could not commit now, and would expel the member after it has been refilled.
+                if catalog.read().await.is_err() {
+                    continue;
+                }
                 (
                     "a member's disk was rolled back; it must be replaced",
                     RosterChange::Fail { id },

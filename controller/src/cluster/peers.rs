@@ -41,12 +41,13 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_millis(1500);
 /// A call or transfer that makes no progress for this long fails, although the member still answers polls.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Bulk data and stream frames have their own connections, so that they delay neither heartbeats nor each other.
+/// Bulk data, stream frames and large batches of entries have their own connections, so that they delay neither heartbeats nor each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lane {
     Control,
     Bulk,
     Stream,
+    Log,
 }
 
 pub(super) struct Peers {
@@ -54,7 +55,7 @@ pub(super) struct Peers {
     pub id: u64,
     pub key: TlsIdentity,
     directory: RwLock<Directory>,
-    channels: Mutex<BTreeMap<(u64, Lane), Channel>>,
+    channels: Mutex<BTreeMap<(u64, (Lane, String)), Channel>>,
     reports: Mutex<BTreeMap<u64, (Instant, Arc<Report>)>>,
     /// Members that no longer have entries which they acknowledged to this one.
     pub reverted: Mutex<BTreeSet<u64>>,
@@ -91,6 +92,13 @@ impl Peers {
             let is_peer = |id: u64| directory.peers.iter().any(|peer| peer.id == id);
             self.channels.lock().retain(|(id, _), _| is_peer(*id));
             self.reports.lock().retain(|id, _| is_peer(*id));
+        }
+    }
+
+    /// Uses another address for a member until a newer directory arrives.
+    pub(super) fn redirect(&self, id: u64, address: &str) {
+        if let Some(peer) = self.directory.write().peers.iter_mut().find(|peer| peer.id == id) {
+            address.clone_into(&mut peer.address);
         }
     }
 
@@ -208,6 +216,19 @@ impl Peers {
         )
     }
 
+    /// Sends an encoded append, on its own connection if it is large.
+    pub(super) async fn append<T: DeserializeOwned>(
+        &self,
+        id: u64,
+        frame: PeerFrame,
+        is_large: bool,
+        limit: Duration,
+    ) -> Result<T> {
+        let lane = if is_large { Lane::Log } else { Lane::Control };
+        let mut client = self.client(&self.get(id)?, lane)?;
+        decode(within(limit, client.call(frame)).await?.get_ref())
+    }
+
     /// Sends a header and its bytes. A read error ends the stream early, which the receiver refuses.
     pub(super) async fn push<T: DeserializeOwned>(
         &self,
@@ -265,13 +286,18 @@ impl Peers {
     }
 
     fn client(&self, peer: &Peer, lane: Lane) -> Result<PeerServiceClient<Channel>> {
+        // The directory can be ahead of the roster.
+        let address = self
+            .get(peer.id)
+            .map_or_else(|_| peer.address.clone(), |known| known.address);
+        let key = (peer.id, (lane, address.clone()));
         let mut channels = self.channels.lock();
-        let channel = match channels.get(&(peer.id, lane)) {
+        let channel = match channels.get(&key) {
             Some(channel) => channel.clone(),
             None => {
                 let _runtime = self.runtime.enter();
-                let channel = connect_peer(&peer.address, &peer.key, &self.key).map_err(lift)?;
-                channels.entry((peer.id, lane)).or_insert(channel).clone()
+                let channel = connect_peer(&address, &peer.key, &self.key).map_err(lift)?;
+                channels.entry(key).or_insert(channel).clone()
             }
         };
         Ok(PeerServiceClient::new(channel).max_decoding_message_size(FRAME_MAX))

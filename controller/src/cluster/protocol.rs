@@ -36,6 +36,8 @@ pub(super) enum Request {
         read_data: bool,
     },
     StreamTail(TailRequest),
+    /// Answered by the active member with those of the named objects that it does not have and will not register.
+    FindUnused(Vec<String>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -122,6 +124,14 @@ pub(super) struct Report {
     /// Its catalog has not kept up with the leader's.
     pub is_behind: bool,
     pub last_log: Option<LogId>,
+    /// The last entry that it knows to be committed.
+    pub last_applied: Option<LogId>,
+    /// Identifies its process.
+    pub instance: u64,
+    /// The process that answers it at each member's address; none from an older program.
+    pub instances: Option<std::collections::BTreeMap<u64, u64>>,
+    /// It may have the only copy of backups that the leader's catalog lacks.
+    pub has_lost_backups: bool,
     pub applied_index: u64,
     pub catalog_hash: String,
     pub log_sync_ms: u64,

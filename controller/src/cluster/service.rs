@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     blocking::blocking,
+    catalog::dump::DumpReader,
     error::{Error, Result},
     object::{Content, Object},
     raft::{files, types::Vote},
@@ -93,14 +94,7 @@ impl Service {
         match request {
             Request::Report => encode(&member.report()),
             Request::RaiseLevel(level) => encode(&member.raise_level(level).await?),
-            Request::Append(append) => encode(
-                &member
-                    .catalog
-                    .raft()
-                    .append_entries(append)
-                    .await
-                    .map_err(unavailable)?,
-            ),
+            Request::Append(append) => encode(&member.append(append).await?),
             Request::Vote(vote) => encode(&member.catalog.raft().vote(vote).await.map_err(unavailable)?),
             Request::StoreRoot(root) => {
                 let mut upload = member.copy.begin_write(root.bytes.len() as u64).await?;
@@ -138,6 +132,7 @@ impl Service {
                 }
                 encode(&member.copy.scan(move |_| read_data).await?)
             }
+            Request::FindUnused(names) => encode(&member.find_unused(names).await?),
             Request::StreamTail(request) => self.answer_for_tail(request).await,
         }
     }
@@ -236,6 +231,7 @@ impl Service {
         path: &Path,
         mut frames: Streaming<PeerFrame>,
     ) -> Result<PeerFrame> {
+        self.0.check_snapshot(vote, None).await?;
         let failed = |error| Error::io("write", path, error);
         let mut file = tokio::fs::File::create(path).await.map_err(failed)?;
         while let Some(frame) = within(STALL_TIMEOUT, frames.message()).await? {
@@ -243,6 +239,10 @@ impl Service {
         }
         file.flush().await.map_err(failed)?;
         let (machine, path) = (self.0.machine.clone(), path.to_owned());
+        // Before it is accepted: the next start would otherwise install it.
+        let received = path.clone();
+        let last = blocking(move || Ok(DumpReader::open(&received)?.header().applied.last)).await?;
+        self.0.check_snapshot(vote, last).await?;
         let snapshot = blocking(move || machine.accept(&path)).await?;
         encode(
             &self

@@ -1,28 +1,32 @@
 //! Opens the state of a single controller or a cluster member, and runs the tasks that outlive tenures.
 
 use super::{
+    addresses::refuse_if_running,
     catch_up,
     credentials::Credentials,
     directory::{MemberFile, PEER_KEY_FILE},
-    listener,
+    leftovers, listener,
     local_copy::LocalCopy,
     member::LocalMember,
     outage,
     peers::Peers,
-    stream_copy,
+    rollback, stream_copy,
     supervisor::{Supervisor, check_not_retired},
     tenure::Services,
     transport::Transport,
     watch, witness,
 };
 use crate::{
-    catalog::model::{AdminKey, CLUSTER_LEVEL, Meta},
+    catalog::{
+        Queries as _,
+        model::{AdminKey, CLUSTER_LEVEL, Meta},
+    },
     check::{identity, lift},
     config::Config,
     error::{Error, Result},
     index::{ChunkIndex, IndexOptions},
     moved::refuse_if_moved,
-    open_store::open_store,
+    open_store::{create_replacement, is_replacement, open_store},
     raft::{Node, NodeOptions, node::SNAPSHOT_LOG_BYTES},
     stream_tail::StreamTails,
 };
@@ -74,6 +78,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         _ => TlsIdentity::load(&key_file),
     };
     let peers = Peers::new(file.id, key.map_err(lift)?, file.directory.clone());
+    refuse_if_running(&peers, &file.name).await?;
     let credentials = Credentials::new(dir.clone(), identity)?;
     let options = NodeOptions {
         id: file.id,
@@ -141,6 +146,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         reconfiguring: Default::default(),
         stream_mirror: Default::default(),
     });
+    member.load_forked();
     member.refresh()?;
     check_not_retired(&member)?;
     Ok((node, listener, member))
@@ -176,29 +182,49 @@ async fn initialise(config: &Config, node: &Node, file: &mut MemberFile) -> Resu
     Ok(store)
 }
 
-/// A member that has lost its log or its store must not vote or count as a copy again.
+/// A member that has lost its log or its store must not vote or count as a copy again. The only voter cannot be replaced,
+/// so it follows the procedures of a single controller.
 fn reopen(config: &Config, node: &Node, file: &MemberFile, id: StoreId) -> Result<DirStore> {
-    let path = &config.served_store()?.path;
-    let missing = |what: &str, path: &std::path::Path| {
-        Error::refused(
-            ErrorKind::Unavailable,
-            format!(
-                "the {what} of member {name} is not in {}; mount its disk. If it is lost, replace the member: run `holdfastctl cluster \
-             remove {name}`, move its identity, data and store directories away, and join again",
-                path.display(),
-                name = file.name
-            ),
-        )
+    let (path, name) = (&config.served_store()?.path, &file.name);
+    let missing = |what: &str, path: &std::path::Path, remedy: &str| {
+        let text = format!(
+            "the {what} of member {name} is not in {}; mount its disk. If it is lost, {remedy}",
+            path.display()
+        );
+        Error::refused(ErrorKind::Unavailable, text)
     };
+    let mut remedy = format!(
+        "replace the member: run `holdfastctl cluster remove {name}`, move its identity, data and store directories away, \
+         and join again"
+    );
     if node.log().level() == 0 {
-        return Err(missing("Raft log", &config.data_dir));
+        if file.directory.peers.iter().all(|peer| peer.id == file.id) {
+            remedy = format!(
+                "move {} away, start the controller again, and import its store with `holdfastctl takeover`",
+                config.identity_dir.join(crate::config::MEMBER_FILE).display()
+            );
+        }
+        return Err(missing("Raft log", &config.data_dir, &remedy));
+    }
+    let roster = node.catalog().view().roster()?;
+    if roster.is_some_and(|roster| roster.voters() == [file.id].into()) {
+        if is_replacement(path) {
+            create_replacement(path, Some(id))?;
+        }
+        remedy = format!(
+            "mount an empty disk there, run `holdfast-controller replace-store {}`, and start the controller again",
+            path.display()
+        );
+    } else if is_replacement(path) {
+        remedy = format!("{remedy}. `replace-store` does not apply while there are other voters");
+        return Err(missing("store", path, &remedy));
     }
     let store = (!DirStore::is_unused(path)?)
         .then(|| DirStore::open(path))
         .transpose()?;
     store
         .filter(|store| store.id() == id)
-        .ok_or_else(|| missing("store", path))
+        .ok_or_else(|| missing("store", path, &remedy))
 }
 
 /// Serves until `stop`. `services` is called once, with the handle of the client-facing server.
@@ -261,7 +287,9 @@ async fn member_tasks(member: Arc<LocalMember>) -> Result<()> {
     tasks.spawn(watch::poll_peers(Arc::clone(&member)));
     tasks.spawn(watch::confirm_leadership(Arc::clone(&member)));
     tasks.spawn(watch::follow_leader(Arc::clone(&member)));
+    tasks.spawn(rollback::refill_majority(Arc::clone(&member)));
     if !member.is_witness() {
+        tasks.spawn(leftovers::keep_swept(Arc::clone(&member)));
         tasks.spawn(watch::probe_store(Arc::clone(&member)));
         tasks.spawn(watch::check_secondary_stores(Arc::clone(&member)));
         tasks.spawn(catch_up::keep_complete(Arc::clone(&member)));

@@ -65,6 +65,8 @@ pub struct MemberStatus {
     pub missing_bytes: u64,
     pub log_sync_ms: u64,
     pub problems: Vec<String>,
+    /// It may have the only copy of backups that the catalog lacks.
+    pub has_lost_backups: bool,
 }
 
 impl LocalMember {
@@ -99,6 +101,7 @@ impl LocalMember {
             missing_bytes: 0,
             log_sync_ms: own.log_sync_ms,
             problems: Vec::new(),
+            has_lost_backups: false,
         }]
     }
 
@@ -145,6 +148,7 @@ impl LocalMember {
             missing_bytes: report.copy.missing_bytes,
             log_sync_ms: report.log_sync_ms,
             problems,
+            has_lost_backups: report.has_lost_backups,
         }
     }
 

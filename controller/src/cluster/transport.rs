@@ -1,8 +1,8 @@
 //! openraft's network, over the connections between members.
 
 use super::{
-    peers::Peers,
-    protocol::{PushHeader, Request},
+    peers::{Peers, STALL_TIMEOUT},
+    protocol::{PushHeader, Request, encode},
 };
 use crate::{
     error::{Error, Result},
@@ -10,6 +10,7 @@ use crate::{
 };
 use futures::{StreamExt as _, TryStreamExt as _};
 use holdfast_core::limits;
+use holdfast_proto::v1::PeerFrame;
 use openraft::{
     BasicNode, OptionalSend, RaftNetwork, RaftNetworkFactory, Snapshot,
     error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable},
@@ -17,12 +18,15 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
 };
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio_util::io::ReaderStream;
+use tokio_util::{io::ReaderStream, task::AbortOnDropHandle};
 
 /// Time for a follower to install a catalog snapshot after its last byte.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(1800);
+/// The slowest supported link between members, in bytes per second.
+const SLOWEST_RATE: u64 = 16 * 1024;
+/// Largest append that crosses such a link well within one heartbeat interval.
+const SMALL_APPEND_MAX: usize = 4 * 1024;
 
 type RpcError = RPCError<u64, BasicNode, RaftError<u64>>;
 
@@ -38,6 +42,16 @@ type Acknowledged = (Vote, Option<LogId>);
 pub(super) struct Link {
     transport: Transport,
     target: u64,
+    /// A large append whose reply openraft has not received yet.
+    sending: Option<(Batch, AbortOnDropHandle<Result<AppendEntriesResponse<u64>>>)>,
+}
+
+/// The entries of an append.
+#[derive(Clone, Copy)]
+struct Batch {
+    vote: Vote,
+    previous: Option<LogId>,
+    last: Option<LogId>,
 }
 
 impl Transport {
@@ -56,27 +70,81 @@ impl RaftNetworkFactory<TypeConfig> for Transport {
         Link {
             transport: self.clone(),
             target,
+            sending: None,
         }
     }
 }
 
-impl Link {
-    async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, RpcError> {
-        let peers = &self.transport.peers;
-        let reply = async { peers.call(&peers.get(self.target)?, &request).await };
-        reply.await.map_err(|error| Unreachable::new(&error).into())
-    }
-
-    fn acknowledged(&self, vote: Vote) -> Option<LogId> {
-        let known = *self.transport.acknowledged.lock().get(&self.target)?;
+impl Transport {
+    fn acknowledged(&self, target: u64, vote: Vote) -> Option<LogId> {
+        let known = *self.acknowledged.lock().get(&target)?;
         known.1.filter(|_| known.0 == vote)
     }
 
-    fn acknowledge(&self, vote: Vote, last: Option<LogId>) {
-        let mut all = self.transport.acknowledged.lock();
-        let known = all.entry(self.target).or_insert((vote, last));
+    fn acknowledge(&self, target: u64, vote: Vote, last: Option<LogId>) {
+        let mut all = self.acknowledged.lock();
+        let known = all.entry(target).or_insert((vote, last));
         if (vote, last) > *known {
             *known = (vote, last);
+        }
+    }
+
+    async fn append(
+        self,
+        target: u64,
+        batch: Batch,
+        frame: PeerFrame,
+        is_large: bool,
+    ) -> Result<AppendEntriesResponse<u64>> {
+        let acknowledged = self.acknowledged(target, batch.vote);
+        let limit = STALL_TIMEOUT + Duration::from_secs(frame.payload.len() as u64 / SLOWEST_RATE);
+        let response = self.peers.append(target, frame, is_large, limit).await?;
+        match response {
+            AppendEntriesResponse::Success => self.acknowledge(target, batch.vote, batch.last),
+            // Raft is unsafe with a member that forgets entries, and openraft asserts that none does.
+            AppendEntriesResponse::Conflict if batch.previous <= acknowledged => {
+                self.peers.reverted.lock().insert(target);
+                return Err(Error::corrupt("the member's Raft log", "it was rolled back"));
+            }
+            _ => {}
+        }
+        Ok(response)
+    }
+}
+
+impl Link {
+    /// openraft cancels an append after one heartbeat interval and repeats it, so a batch that takes longer would never
+    /// arrive. A large one therefore continues in a task, and the repetition waits for that.
+    async fn append(
+        &mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<u64>> {
+        let (vote, previous) = (request.vote, request.prev_log_id);
+        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+        let batch = Batch { vote, previous, last };
+        let is_repeated = |sent: &Batch| (sent.vote, sent.previous) == (vote, previous) && sent.last <= last;
+        let (sent, task) = match &mut self.sending {
+            Some((sent, task)) if is_repeated(sent) => (*sent, task),
+            sending => {
+                let frame = encode(&Request::Append(request))?;
+                // A task would wait for long on a dead connection, and delay the member's return.
+                let is_large = frame.payload.len() > SMALL_APPEND_MAX
+                    && self.transport.peers.reachable().contains_key(&self.target);
+                let append = self.transport.clone().append(self.target, batch, frame, is_large);
+                if !is_large {
+                    return append.await;
+                }
+                let task = AbortOnDropHandle::new(tokio::spawn(append));
+                (batch, &mut sending.insert((batch, task)).1)
+            }
+        };
+        let outcome = task.await;
+        self.sending = None;
+        match outcome.map_err(|error| Error::Internal(error.to_string()))?? {
+            AppendEntriesResponse::Success if sent.last < last => {
+                Ok(AppendEntriesResponse::PartialSuccess(sent.last))
+            }
+            response => Ok(response),
         }
     }
 }
@@ -87,26 +155,18 @@ impl RaftNetwork<TypeConfig> for Link {
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        let (vote, previous) = (request.vote, request.prev_log_id);
-        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-        let acknowledged = self.acknowledged(vote);
-        let response = self.call(Request::Append(request)).await?;
-        match response {
-            AppendEntriesResponse::Success => self.acknowledge(vote, last),
-            // Raft is unsafe with a member that forgets entries, and openraft asserts that none does.
-            AppendEntriesResponse::Conflict if previous <= acknowledged => {
-                self.transport.peers.reverted.lock().insert(self.target);
-                return Err(
-                    Unreachable::new(&Error::corrupt("the member's Raft log", "it was rolled back")).into(),
-                );
-            }
-            _ => {}
-        }
-        Ok(response)
+        let response = self.append(request).await;
+        response.map_err(|error| Unreachable::new(&error).into())
     }
 
     async fn vote(&mut self, request: VoteRequest<u64>, _: RPCOption) -> Result<VoteResponse<u64>, RpcError> {
-        self.call(Request::Vote(request)).await
+        let peers = &self.transport.peers;
+        let reply = async {
+            peers
+                .call(&peers.get(self.target)?, &Request::Vote(request))
+                .await
+        };
+        reply.await.map_err(|error| Unreachable::new(&error).into())
     }
 
     async fn full_snapshot(
@@ -139,7 +199,8 @@ impl RaftNetwork<TypeConfig> for Link {
         };
         let response = sent.map_err(|error| Unreachable::new(&error))?;
         if response.vote == vote {
-            self.acknowledge(vote, snapshot.meta.last_log_id);
+            self.transport
+                .acknowledge(self.target, vote, snapshot.meta.last_log_id);
         }
         Ok(response)
     }

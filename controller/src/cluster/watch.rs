@@ -1,6 +1,7 @@
 //! The loops in which every member observes its peers, its leadership and its disks, and starts elections.
 
 use super::{
+    candidacy::may_campaign,
     election::{self, TURN},
     member::{Leadership, LocalMember, STORE_FAILED},
     peers::{POLL_INTERVAL, SILENCE_MAX, STALL_TIMEOUT},
@@ -146,7 +147,9 @@ pub(super) async fn follow_leader(member: Arc<LocalMember>) {
         if leader.is_none() && member.leader_term().is_none() {
             let mut reports = member.peers.reachable();
             reports.insert(member.id(), Arc::new(member.report()));
-            delay = election::delay(member.id(), &member.voter_sets(), &reports);
+            if may_campaign(member.id(), &member.voter_sets(), &reports) {
+                delay = election::delay(member.id(), &member.voter_sets(), &reports);
+            }
         }
         eligible_since = delay.and(eligible_since.or(Some(Instant::now())));
         if eligible_since

@@ -27,6 +27,16 @@ pub(super) fn concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Conce
         let concern = |key: &str, text: String| {
             Concern::new(format!("member {name} {key}"), format!("controller {name}"), text)
         };
+        if member.has_lost_backups {
+            let text = "it may have the only copy of acknowledged backups, because the disks of other members were rolled back";
+            let remedy = format!(
+                "keep its directories. List the backups on its host with `holdfastctl recover --from STORE --kit FILE --list`; \
+                 to return to them, stop the other controllers and run: holdfastctl site failover {} --force --kit FILE",
+                member.site
+            );
+            concerns.push(concern("lost backups", text.into()).broken().helps(remedy));
+            continue;
+        }
         let remedy = format!("repair and start it, or replace it: holdfastctl cluster remove {name}");
         // One key for all states, so that the alert clears only when the member is in sync again.
         let state = match member.state {

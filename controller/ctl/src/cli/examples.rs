@@ -142,6 +142,12 @@ examples! {
         "holdfastctl cluster add ctl2 --site standby --kit kit.txt --wait",
         "holdfastctl cluster add ctl3 --site third --witness --wait",
     ]
+    CLUSTER_SET_ADDRESS: [
+        "holdfastctl cluster set-address ctl2=ctl2.example.com",
+        "# After all addresses have changed",
+        "holdfastctl cluster set-address --kit kit.txt \\",
+        "    ctl1=10.0.1.1 ctl2=10.0.1.2 ctl3=10.0.1.3",
+    ]
     SITE_FAILBACK: [
         "holdfastctl site failback",
         "# After a forced failover",

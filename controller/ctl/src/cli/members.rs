@@ -26,6 +26,9 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         output: OutputArgs,
     },
+    /// Change the addresses of controllers that are running at new ones.
+    #[command(after_help = examples::CLUSTER_SET_ADDRESS)]
+    SetAddress(SetAddressArgs),
     /// Make another controller the leader, for example before maintenance.
     TransferLeader {
         /// The new leader [default: any in-sync follower].
@@ -59,4 +62,22 @@ pub(crate) struct AddMembersArgs {
     pub(crate) leader_address: Option<String>,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SetAddressArgs {
+    /// Each controller's name and its new address (HOST or HOST:PORT).
+    #[arg(required = true, value_name = "NAME=ADDRESS", value_parser = member_address)]
+    pub(crate) members: Vec<(Name, String)>,
+    /// The recovery kit, which is needed if the change has left the controllers without a quorum. It is not sent anywhere.
+    #[arg(long)]
+    pub(crate) kit: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+fn member_address(text: &str) -> Result<(Name, String), String> {
+    let (name, address) = text.split_once('=').ok_or("expected NAME=ADDRESS")?;
+    let address = holdfast_net::client::with_port(address).map_err(|error| error.to_string())?;
+    Ok((name.parse::<Name>().map_err(|error| error.to_string())?, address))
 }

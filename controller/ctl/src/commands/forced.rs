@@ -129,7 +129,7 @@ pub(super) async fn confirm(yes: bool, question: &str) -> Result<()> {
     }
 }
 
-async fn client(
+pub(super) async fn client(
     all: &Addresses,
     address: &str,
     tls: &ClientTls,

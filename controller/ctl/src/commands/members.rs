@@ -1,4 +1,4 @@
-//! `cluster members`, `add`, `remove`, `transfer-leader` and `upgrade`. All but the last print the resulting member list.
+//! `cluster members`, `add`, `remove`, `set-address`, `transfer-leader` and `upgrade`. All but the last print the resulting member list.
 
 use crate::{
     cli::{AddMembersArgs, ClusterCommand},
@@ -10,7 +10,10 @@ use crate::{
 use holdfast_core::{ErrorKind, message};
 use holdfast_net::kit::RecoveryKit;
 use holdfast_proto::v1;
-use std::{path::Path, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -21,8 +24,15 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Most voters; further members stay learners.
 const VOTERS_MAX: usize = 5;
 
-pub(super) async fn run(cluster: &Cluster, command: ClusterCommand) -> Result<()> {
+pub(super) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) -> Result<()> {
+    let cluster = &match &command {
+        ClusterCommand::SetAddress(args) => {
+            super::member_addresses::set(&crate::context::directory(config_dir)?, args).await?
+        }
+        _ => super::connect(config_dir).await?,
+    };
     let format = match command {
+        ClusterCommand::SetAddress(args) => args.output.output,
         ClusterCommand::Members(output) => output.output,
         ClusterCommand::Upgrade(output) => return upgrade(cluster, output.output).await,
         ClusterCommand::Add(args) => {

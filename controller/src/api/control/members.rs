@@ -138,6 +138,19 @@ impl Control {
         Ok(v1::RemoveMemberResponse {})
     }
 
+    pub(super) async fn set_member_addresses(
+        &self,
+        actor: Actor,
+        request: v1::SetMemberAddressesRequest,
+    ) -> Result<v1::SetMemberAddressesResponse> {
+        self.health
+            .member
+            .set_addresses(&self.catalog, actor, request.members)
+            .await?;
+        self.fleet.addresses_changed(&self.addresses()?);
+        Ok(v1::SetMemberAddressesResponse {})
+    }
+
     pub(super) async fn transfer_leader(
         &self,
         actor: Actor,

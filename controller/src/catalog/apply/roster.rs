@@ -181,6 +181,7 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &Ro
         RosterChange::Form { .. } => {}
         RosterChange::Upgrade { level } => roster.level = roster.level.max(*level),
         RosterChange::TransferLeader { .. } => roster.return_after = cx.now.saturating_add(TRANSFER_HOLD_MS),
+        RosterChange::SetAddresses { members } => set_addresses(cx, roster, members)?,
         RosterChange::Sites(change) => member_sites::change(roster, change)?,
         RosterChange::Add {
             name,
@@ -291,6 +292,38 @@ fn add<R: Read>(
     Ok(cx.txn.put(vec![keys::APPLICANTS], &applicants)?)
 }
 
+fn set_addresses<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    roster: &mut Roster,
+    changes: &[(Name, String)],
+) -> Outcome<()> {
+    let mut advertised = Vec::new();
+    for (name, address) in changes {
+        let Some(member) = roster.members.iter_mut().find(|member| member.name == *name) else {
+            return refuse(ErrorKind::NotFound, format!("there is no member {name}"));
+        };
+        let old = std::mem::replace(&mut member.peer.address, address.clone());
+        if !member.is_witness {
+            identity::put_address(cx, &old, true)?;
+            advertised.push(address);
+        }
+    }
+    for (name, address) in changes {
+        let clashes = |other: &&Member| other.name != *name && other.peer.address == *address;
+        if let Some(Member { name: other, .. }) = roster.members.iter().find(clashes) {
+            return refuse(
+                ErrorKind::Conflict,
+                format!("member {other} has the address {address}; change it in the same command"),
+            );
+        }
+    }
+    for address in advertised {
+        identity::put_address(cx, address, false)?;
+    }
+    roster.changed_at = cx.index;
+    announce_active_first(cx, roster)
+}
+
 /// The member to remove, or why it must stay.
 pub(crate) fn check_removal<'r>(
     roster: &'r Roster,
@@ -324,6 +357,13 @@ pub(super) fn describe(change: &RosterChange) -> (&'static str, String) {
         RosterChange::Upgrade { level } => ("cluster.upgrade", format!("level {level}")),
         RosterChange::Add { name, .. } => ("member.add", name.to_string()),
         RosterChange::Sites(change) => member_sites::describe(change),
+        RosterChange::SetAddresses { members } => {
+            let changes: Vec<String> = members
+                .iter()
+                .map(|(name, address)| format!("{name}={address}"))
+                .collect();
+            ("member.set-address", changes.join(", "))
+        }
         RosterChange::Remove { name, .. } => ("member.remove", name.to_string()),
         RosterChange::TransferLeader { name } => ("leader.transfer", name.to_string()),
         RosterChange::Activate { id } => ("leader.activate", format!("node {id}")),

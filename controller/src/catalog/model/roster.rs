@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 /// The highest cluster level that this program implements. Members at one level apply every entry identically, so any
 /// change to what `apply` stores needs a new level.
-pub const CLUSTER_LEVEL: u8 = 2;
+pub const CLUSTER_LEVEL: u8 = 3;
 /// Most voters.
 pub const VOTERS_MAX: usize = 5;
 
@@ -284,6 +284,8 @@ pub enum RosterChange {
     Sites(SiteChange),
     /// Raises the level. Every member has already locked out older programs.
     Upgrade { level: u8 },
+    /// Changes the addresses of members in one step, so that they can also be swapped.
+    SetAddresses { members: Vec<(Name, String)> },
 }
 
 /// An operator's change of the members' sites.
