@@ -32,8 +32,8 @@ pub(crate) use forced::{ForceArgs, FormerMemberArgs};
 pub(crate) use keys::{KeyArgs, KeyCommand};
 pub(crate) use kubernetes::{ExistingPolicy, KubernetesArgs};
 pub(crate) use logs::{LogFormat, LogsArgs};
-pub(crate) use plan::{FollowArgs, PlanCommand, ProtectPlanArgs, RunPlanArgs};
 pub(crate) use members::{AddMembersArgs, ClusterCommand, SetAddressArgs};
+pub(crate) use plan::{FollowArgs, PlanCommand, ProtectPlanArgs, RunPlanArgs};
 pub(crate) use restore::{
     Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs,
     Timeline,

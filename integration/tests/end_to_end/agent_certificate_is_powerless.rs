@@ -92,6 +92,7 @@ async fn operators_calls(connection: Connection, codes: &[Code]) -> Vec<String> 
         install_member_ca: InstallMemberCaRequest,
         add_member: AddMemberRequest,
         remove_member: RemoveMemberRequest,
+        set_member_addresses: SetMemberAddressesRequest,
         transfer_leader: TransferLeaderRequest,
         upgrade_cluster: UpgradeClusterRequest,
         list_sites: ListSitesRequest,

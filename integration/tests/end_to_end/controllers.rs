@@ -1,5 +1,6 @@
 //! Clusters of three and five controllers.
 
+mod addresses;
 mod failover;
 mod fleet;
 mod forced;
@@ -10,12 +11,13 @@ mod partitions;
 mod quickstart;
 mod recovery_plans;
 mod repair;
+mod rollback;
 mod shop;
 mod sites;
 mod stream_tail;
 
 use holdfast_integration::{
-    harness::{Cluster, entries, restored_root},
+    harness::{Cluster, Output, entries, restored_root},
     tree::{self, Tree},
 };
 use holdfast_net::{client::ClientTls, pem, pki::TlsIdentity};
@@ -23,6 +25,7 @@ use std::{
     collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 const DAY: u64 = 24 * 3600;
@@ -35,6 +38,14 @@ fn objects(store: &Path) -> BTreeSet<PathBuf> {
     dirs.flat_map(|dir| entries(&dir))
         .map(|path| path.strip_prefix(store).unwrap().to_owned())
         .collect()
+}
+
+/// Replaces a directory by a copy of another.
+fn copy(from: &Path, to: &Path) {
+    let _ = fs::remove_dir_all(to);
+    let mut command = Command::new("cp");
+    command.arg("-a").args([from, to]);
+    let _ = Output::of(command).ok();
 }
 
 /// Restores from one store alone, without any controller.

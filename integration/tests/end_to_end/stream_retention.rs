@@ -115,7 +115,7 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
     world.wait_for("protected");
     assert_reports(world.cluster.backup("web1/logs"), 2, "needs no backup");
     assert_reports(ctl(&world.cluster, "status"), 0, "web1/logs: streaming");
-    assert_reports(ctl(&world.cluster, "cluster upgrade"), 0, "already at level 2");
+    assert_reports(ctl(&world.cluster, "cluster upgrade"), 0, "already at level 3");
     let first = wait::until("a copy of a page", || roots(&copy).pop());
     let page = Console::start(&world.cluster)
         .get("/source?source=web1/logs")

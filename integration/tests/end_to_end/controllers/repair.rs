@@ -1,12 +1,12 @@
 //! Members that lag, lose objects, or come back with an emptied or reverted disk.
 
-use super::{DAY, assert_verifies, objects};
+use super::{DAY, assert_verifies, copy, objects};
 use holdfast_integration::{
-    harness::{Members, Options, Output},
+    harness::{Members, Options},
     scenario::Scenario,
     seed, wait,
 };
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path};
 
 fn start(test: &str) -> (Scenario, Members) {
     let mut scenario = Scenario::start(Options::with_test_clock(), seed::of_run(test), 20);
@@ -15,13 +15,6 @@ fn start(test: &str) -> (Scenario, Members) {
     scenario.backup();
     scenario.cluster.wait_in_sync();
     (scenario, members)
-}
-
-fn copy(from: &Path, to: &Path) {
-    let _ = fs::remove_dir_all(to);
-    let mut command = Command::new("cp");
-    command.arg("-a").args([from, to]);
-    let _ = Output::of(command).ok();
 }
 
 #[test]
