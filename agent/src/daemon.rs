@@ -1,5 +1,6 @@
 //! The running agent: one control stream to whichever controller answers, held open for ever.
 
+mod reach;
 mod reload;
 
 use crate::{
@@ -19,13 +20,13 @@ use holdfast_core::{
 };
 use holdfast_net::{
     Fault,
-    client::{ClientTls, ConnectOptions, Connection, connect, watch_generation},
+    client::{ClientTls, ConnectOptions, Connection, connect},
     keys::TlsKey,
     metrics::Metrics,
     notify, shutdown, telemetry,
 };
 use holdfast_proto::v1::{
-    AgentHello, AgentMessage, ControllerMessage, RenewRequest, agent_message,
+    AgentHello, AgentMessage, ControllerMessage, ReachReport, RenewRequest, agent_message,
     agent_service_client::AgentServiceClient, controller_message,
 };
 use reload::Reloader;
@@ -116,7 +117,8 @@ async fn serve(
     let reloader = tokio::spawn(reloader.run(reload, stop.clone()));
     notify::ready();
     notify::spawn_watchdog(stop.clone(), || true);
-    tokio::spawn(watch_generation(state.addresses.clone(), tls.clone()));
+    let (probed, reach) = watch::channel(ReachReport::default());
+    tokio::spawn(reach::monitor(state.addresses.clone(), tls.clone(), probed));
     tokio::spawn(keep_certificate_fresh(
         Arc::clone(&state),
         tls.clone(),
@@ -137,7 +139,7 @@ async fn serve(
                 let mut settings = jobs.settings();
                 let hello = hello(&state, &settings.borrow_and_update(), boot_id);
                 let parts = (&*state, &jobs, &archives, &followers);
-                let ended = hold_stream(connection, hello, settings, parts, &stop).await;
+                let ended = hold_stream(connection, hello, settings, reach.clone(), parts, &stop).await;
                 // It held for longer than we had waited for it: a new trouble, not the old one.
                 if began.elapsed() > pause {
                     pause = RECONNECT_PAUSE.0;
@@ -207,6 +209,7 @@ async fn hold_stream(
     connection: Connection,
     hello: AgentHello,
     mut settings: watch::Receiver<Arc<Config>>,
+    mut reach: watch::Receiver<ReachReport>,
     parts: Parts<'_>,
     stop: &CancellationToken,
 ) -> std::result::Result<(), Fault> {
@@ -230,6 +233,7 @@ async fn hold_stream(
     let mut reports = followers.changes();
     let mut requests = tokio::time::interval(on_change::REQUEST_INTERVAL);
     requests.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    reach.mark_changed();
     loop {
         let message = tokio::select! {
             () = stop.cancelled() => return Ok(()),
@@ -248,6 +252,12 @@ async fn hold_stream(
                 if outbox.capacity() > OUTBOX_LEN / 2 {
                     tell_queues(parts, 0, &outbox);
                 }
+                continue;
+            }
+            // Sent only once, so it waits for the half of the outbox that is not left for the results of jobs.
+            Ok(()) = reach.changed(), if outbox.capacity() > OUTBOX_LEN / 2 => {
+                let body = Some(agent_message::Body::Reach(reach.borrow_and_update().clone()));
+                let _ = outbox.try_send(AgentMessage { body });
                 continue;
             }
             _ = requests.tick() => {

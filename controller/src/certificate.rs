@@ -162,7 +162,7 @@ impl Certificates {
         *self.now.write() = Arc::new(identity);
     }
 
-    fn renew_if_due(&self) {
+    pub(crate) fn renew_if_due(&self) {
         // Whoever holds it brings a certificate, too, and waits for the disk.
         let Some(_alone) = self.wanted.try_lock() else {
             return;

@@ -2,7 +2,8 @@
 
 use futures::future::BoxFuture;
 use holdfast_core::{JobId, Name, UnixMillis};
-use holdfast_proto::v1::{JobProgress, Limits, QueueReport};
+use holdfast_proto::v1::{AddressProbe, JobProgress, Limits, QueueReport};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// What to do when a machine was copied with its agent.
@@ -22,6 +23,10 @@ pub trait Fleet: Send + Sync {
     /// Whether an agent is connected and asks for automatic test restores.
     fn has_automatic_tests(&self, _agent: &Name) -> bool {
         false
+    }
+    /// The controller addresses that each connected agent has tested; empty for one that has not reported any.
+    fn address_probes(&self) -> Vec<(Name, Arc<[AddressProbe]>)> {
+        Vec::new()
     }
     /// When it was last heard of; 0 = not since this controller started.
     fn last_seen(&self, agent: &Name) -> UnixMillis;

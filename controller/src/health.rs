@@ -23,6 +23,7 @@ mod streams;
 mod unlisted;
 
 pub(crate) use cluster::{CLOCK_OFFSET_MAX_MS, MESSAGES};
+pub(crate) use members::full_in as members_full_in;
 pub use protection::Protection;
 pub use span_cache::SpanCache;
 
@@ -292,10 +293,9 @@ impl Health {
         if !scope.is_limited() {
             report.concerns.extend(groups::concerns(&view, &policies, now)?);
         }
-        let min_copies = view.roster()?.map_or(1, |roster| roster.min_copies());
         report
             .concerns
-            .extend(members::concerns(&self.member.statuses(), min_copies));
+            .extend(members::concerns(&view, &self.member, now)?);
         report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
         self.leftovers(&view, scope, &mut report.concerns)?;
         standbys::add(&view, &*self.fleet, scope, &mut report)?;

@@ -277,6 +277,11 @@ pub(crate) fn reserve_of(configured: Option<u64>, total: u64) -> u64 {
     configured.unwrap_or_else(|| (total / 50).min(RESERVE_MAX))
 }
 
+/// Whether a store refuses backups: it does so as soon as the next pack would not fit above the reserve.
+pub(crate) fn is_in_reserve(free: u64, reserve: u64) -> bool {
+    free < reserve.saturating_add(limits::PACK_TARGET as u64)
+}
+
 /// What a session must leave free of a store. WAL may use half of the reserve: a backup can be taken again when there is room,
 /// while a server whose WAL nobody takes fills its own disk and stops.
 fn kept_free(reserve: u64, is_journal: bool) -> u64 {

@@ -250,6 +250,7 @@ async fn assemble(
         .add_service(ControlServiceServer::new(control).max_decoding_message_size(limits::MESSAGE_MAX));
     let routes = standard::add_to(routes, catalog, stop)?;
     tokio::spawn(gauges);
+    tokio::spawn(Arc::clone(member).watch_tolerance(hub.clone()));
     tokio::spawn(log_clock_steps(catalog.clone()));
     tokio::spawn(dispatch(catalog.clone(), Arc::clone(&hub), stop.clone()));
     tokio::spawn(advance_runs_with_tails(

@@ -6,7 +6,7 @@ use crate::{
     error::{Error, Result},
     gc::{Gc, GcOptions, TAKEOVER, Takeover, UnknownRoots},
     index::ChunkIndex,
-    ingest::Ingest,
+    ingest::{Ingest, is_in_reserve},
     maintenance::Maintenance,
     raft::Catalog,
     sites::Sites,
@@ -199,8 +199,7 @@ impl Upkeep {
                 .map(|record| record.site.to_string())
                 .unwrap_or_default(),
             location: record.map(|record| record.path).unwrap_or_default(),
-            // Data is refused as soon as the next pack would not fit.
-            state: if space.free < reserve.saturating_add(limits::PACK_TARGET as u64) {
+            state: if is_in_reserve(space.free, reserve) {
                 "reserve"
             } else {
                 "ok"

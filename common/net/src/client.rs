@@ -54,9 +54,6 @@ pub const MEMBER_DNS_NAME: &str = "member.holdfast.internal";
 /// Connection timeout between cluster members.
 const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often [`watch_generation`] asks the other controllers.
-const GENERATION_CHECK: Duration = Duration::from_secs(60);
-
 /// Who we are and whom we trust. Clones share the certificate, so that one renewal serves all connections.
 #[derive(Clone)]
 pub struct ClientTls {
@@ -157,19 +154,6 @@ where
         pool.push(connect(&addresses, tls, options).await?);
     }
     Ok(pool)
-}
-
-/// Looks for a newer generation at the addresses that are not in use. Finding one closes the connections to the current
-/// controller, which may be cut off from it and unaware of the forced failover. Never returns.
-pub async fn watch_generation(addresses: Addresses, tls: ClientTls) {
-    loop {
-        tokio::time::sleep(crate::retry::jittered(GENERATION_CHECK)).await;
-        for address in addresses.in_order().iter().skip(1) {
-            if let Ok(other) = addresses.only(address) {
-                let _ = connect(&other, &tls, &ConnectOptions::default()).await;
-            }
-        }
-    }
 }
 
 /// Connects without a certificate, to join: the server is recognised by the fingerprint of its root, which is

@@ -12,6 +12,7 @@ mod source;
 mod store;
 mod stream;
 mod tables;
+mod tolerance;
 
 pub(crate) use agent::AgentRow;
 pub(crate) use cluster::{AuditRow, MemberRow};
@@ -23,6 +24,7 @@ pub(crate) use site::SiteRow;
 pub(crate) use source::SourceRow;
 pub(crate) use store::{Rule, StoreRow};
 pub(crate) use stream::{StreamDescription, StreamRow};
+pub(crate) use tolerance::ToleranceRow;
 
 pub(crate) use holdfast_client::rows::*;
 

@@ -380,6 +380,7 @@ impl Agents {
                         tracing::warn!(%agent, %error, "cannot record the agent's key epoch");
                     }
                 }
+                Some(agent_message::Body::Reach(report)) => self.hub.set_probes(agent, report.probes),
                 Some(agent_message::Body::Hello(_)) | None => {}
             }
         }

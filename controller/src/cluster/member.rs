@@ -11,7 +11,10 @@ use super::{
     peers::{POLL_INTERVAL, Peers},
     protocol::Report,
     rollback::FORKED,
+    skew::is_skewed,
+    space::{StoreSpace, should_yield},
     stream_mirror::StreamMirror,
+    tolerance::ToleranceSample,
 };
 use crate::{
     catalog::{
@@ -23,10 +26,11 @@ use crate::{
     config::Config,
     error::{Error, Result},
     index::ChunkIndex,
+    ingest::reserve_of,
     raft::{Catalog, machine::Machine, storage::LogStore},
     stream_tail::TailSummary,
 };
-use holdfast_core::{Name, SourceRef, UnixMillis, unix_millis};
+use holdfast_core::{Clock as _, Name, SourceRef, SystemClock, UnixMillis, unix_millis};
 use holdfast_net::pki::{HostNames, ends_at};
 use holdfast_postgres::Generation;
 use holdfast_store::Store;
@@ -44,9 +48,13 @@ use tokio::{
 
 /// A leader that cannot confirm a read for this long has lost its quorum, or its disk is stalled.
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(5);
+/// A voter whose catalog lags for this long is not merely busy.
+const BEHIND_MAX: Duration = Duration::from_secs(45);
 /// Problems that keep a member from serving.
 pub(super) const STORE_FAILED: &str = "its store is not usable";
 pub(super) const CATCH_UP_FAILED: &str = "cannot update its copy of the data";
+pub(super) const LOG_DISK_FAILED: &str = "the disk of its Raft log is not usable";
+pub(super) const CLOCK_WRONG: &str = "it cannot lead, because its clock is wrong";
 pub(super) const ACTIVATION_FAILED: &str = "it could not start serving";
 
 /// This controller, alone or as a cluster member.
@@ -93,6 +101,10 @@ pub(super) struct State {
     pub behind_since: Option<Instant>,
     /// Members whose catalog hash differed from this one's at the same index.
     pub diverged: BTreeSet<u64>,
+    /// Of the last successful test of the store.
+    pub space: Option<StoreSpace>,
+    /// Of the current or last tenure.
+    pub tolerance: Option<ToleranceSample>,
     pub problems: BTreeMap<&'static str, String>,
 }
 
@@ -305,13 +317,50 @@ impl LocalMember {
             && (copy.is_verified || !state.problems.contains_key(CATCH_UP_FAILED))
             && !self.log.is_disk_full()
             && own.is_some_and(|own| own.is_voter && own.is_in_sync())
-            && ![STORE_FAILED, ACTIVATION_FAILED, FORKED]
+            && ![STORE_FAILED, LOG_DISK_FAILED, CLOCK_WRONG, ACTIVATION_FAILED, FORKED]
                 .iter()
                 .any(|problem| state.problems.contains_key(problem))
     }
 
     /// The other voters that could take over now, those at the preferred site first.
     pub(super) fn successors(&self) -> Vec<u64> {
+        let candidates = self.candidates();
+        let mut ready: Vec<u64> = candidates.keys().copied().collect();
+        ready.retain(|id| !self.yields_for_space(*id, &candidates));
+        let roster = self.roster();
+        ready.sort_by_key(|id| !roster.as_ref().is_some_and(|roster| roster.is_preferred(*id)));
+        ready
+    }
+
+    /// Updates the free space that this member reports.
+    pub(super) async fn measure_store(&self) -> Result<()> {
+        let space = self.copy.store.space().await?;
+        self.state.lock().space = Some(StoreSpace {
+            free: space.free,
+            total: space.total,
+            reserve: reserve_of(self.copy.reserve, space.total),
+        });
+        Ok(())
+    }
+
+    /// Whether this member should hand over, because its store is full and enough others are not.
+    pub(super) fn is_too_full_to_lead(&self) -> bool {
+        let is_full = self.state.lock().space.is_some_and(StoreSpace::is_full);
+        is_full && self.yields_for_space(self.id(), &self.candidates())
+    }
+
+    fn yields_for_space(&self, id: u64, candidates: &BTreeMap<u64, Arc<Report>>) -> bool {
+        let own = self.state.lock().space;
+        let others = candidates.iter().map(|(id, report)| (*id, report.space));
+        let stores = others
+            .chain([(self.id(), own)])
+            .filter_map(|(id, space)| Some((id, space?)));
+        let min_copies = self.roster().map_or(1, |roster| roster.min_copies());
+        should_yield(id, &stores.collect(), min_copies)
+    }
+
+    /// The other voters that are able to serve.
+    fn candidates(&self) -> BTreeMap<u64, Arc<Report>> {
         let (roster, voters) = (self.roster(), self.voter_sets());
         let mut ready = self.peers.reachable();
         ready.retain(|id, report| {
@@ -320,8 +369,6 @@ impl LocalMember {
                 && voters.iter().all(|set| set.contains(id))
                 && roster.as_ref().is_some_and(|roster| roster.is_in_sync(*id))
         });
-        let mut ready: Vec<u64> = ready.into_keys().collect();
-        ready.sort_by_key(|id| !roster.as_ref().is_some_and(|roster| roster.is_preferred(*id)));
         ready
     }
 
@@ -362,6 +409,21 @@ impl LocalMember {
                 .is_disk_full()
                 .then(|| "the disk of its Raft log is full".to_owned()),
         );
+        let is_voter = state
+            .roster
+            .as_ref()
+            .and_then(|roster| roster.member(self.id()))
+            .is_some_and(|own| own.is_voter);
+        if is_voter
+            && state
+                .behind_since
+                .is_some_and(|since| since.elapsed() > BEHIND_MAX)
+        {
+            problems.push(
+                "its catalog does not keep up with the leader's; check its disk and its log".to_owned(),
+            );
+        }
+        let offsets = self.peers.clock_offsets();
         Report {
             version: env!("CARGO_PKG_VERSION").into(),
             level: CLUSTER_LEVEL,
@@ -379,7 +441,7 @@ impl LocalMember {
                 .is_some_and(|roster| roster.is_preferred(self.id())),
             is_witness: self.is_witness(),
             has_disk_failure: self.log.is_disk_full()
-                || [STORE_FAILED, FORKED]
+                || [STORE_FAILED, LOG_DISK_FAILED, FORKED]
                     .iter()
                     .any(|problem| state.problems.contains_key(problem)),
             is_behind: state
@@ -405,6 +467,10 @@ impl LocalMember {
             ca_expires_at: state.ca_expires_at,
             channels: self.config.notify.keys().cloned().collect(),
             problems,
+            reaches: Some(self.peers.reachable().into_keys().collect()),
+            wall: Some(SystemClock.wall()),
+            agreeing_clocks: offsets.values().filter(|offset| !is_skewed(**offset)).count(),
+            space: state.space,
             has_stream_tails: true,
         }
     }

@@ -6,6 +6,7 @@ use super::{
     member::LocalMember,
     peers::{POLL_INTERVAL, STALL_TIMEOUT},
     protocol::{CaGrant, Report, Request},
+    skew,
 };
 use crate::{
     blocking::blocking,
@@ -20,7 +21,7 @@ use crate::{
     plans::local_zone,
     raft::{Catalog, node::clear_log},
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name};
+use holdfast_core::{Clock as _, ErrorKind, HasKind as _, Name, SystemClock};
 use holdfast_net::client::with_port;
 use openraft::{BasicNode, ChangeMembers};
 use serde::de::DeserializeOwned;
@@ -138,6 +139,15 @@ impl LocalMember {
             return Err(conflict(format!(
                 "controller {name} runs version {}, which is too old for this cluster",
                 report.version
+            )));
+        }
+        if let Some(difference) = report
+            .wall
+            .and_then(|wall| skew::difference(wall, SystemClock.wall()))
+        {
+            return Err(conflict(format!(
+                "the clock of controller {name} is {difference} that of {}; correct it (timedatectl set-ntp true), restart the controller and add it again",
+                self.name
             )));
         }
         if report.is_witness != is_witness {

@@ -11,7 +11,7 @@ use crate::{
 };
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream::BoxStream};
-use holdfast_core::{ErrorKind, Name, limits};
+use holdfast_core::{Clock as _, ErrorKind, Name, SystemClock, UnixMillis, limits};
 use holdfast_net::{
     Identity,
     client::connect_peer,
@@ -57,6 +57,8 @@ pub(super) struct Peers {
     directory: RwLock<Directory>,
     channels: Mutex<BTreeMap<(u64, (Lane, String)), Channel>>,
     reports: Mutex<BTreeMap<u64, (Instant, Arc<Report>)>>,
+    /// The [`clock_base`] of each member's last report. It outlasts the member, so that two survivors know who is right.
+    clocks: Mutex<BTreeMap<u64, i64>>,
     /// Members that no longer have entries which they acknowledged to this one.
     pub reverted: Mutex<BTreeSet<u64>>,
     /// Connections must outlive the runtime of a tenure.
@@ -71,6 +73,7 @@ impl Peers {
             directory: RwLock::new(directory),
             channels: Mutex::default(),
             reports: Mutex::default(),
+            clocks: Mutex::default(),
             reverted: Mutex::default(),
             runtime: Handle::current(),
         })
@@ -92,6 +95,7 @@ impl Peers {
             let is_peer = |id: u64| directory.peers.iter().any(|peer| peer.id == id);
             self.channels.lock().retain(|(id, _), _| is_peer(*id));
             self.reports.lock().retain(|id, _| is_peer(*id));
+            self.clocks.lock().retain(|id, _| is_peer(*id));
         }
     }
 
@@ -143,6 +147,15 @@ impl Peers {
         self.reports.lock().get(&id).map(|(_, report)| Arc::clone(report))
     }
 
+    /// Milliseconds by which each member's clock is ahead of this one's.
+    pub(super) fn clock_offsets(&self) -> BTreeMap<u64, i64> {
+        let (own, clocks) = (clock_base(), self.clocks.lock());
+        clocks
+            .iter()
+            .map(|(id, base)| (*id, base.saturating_sub(own)))
+            .collect()
+    }
+
     /// The other member that leads, if any.
     pub(super) fn leader(&self) -> Option<(u64, Arc<Report>)> {
         self.reachable()
@@ -153,6 +166,7 @@ impl Peers {
 
     /// Asks a member for its report.
     pub(super) async fn poll(&self, peer: &Peer) -> Result<()> {
+        let asked_at = SystemClock.boot();
         let report: Report = self
             .call_within(peer, &Request::Report, SILENCE_MAX)
             .await
@@ -161,6 +175,12 @@ impl Peers {
                 self.channels.lock().retain(|(id, _), _| *id != peer.id);
             })?;
         self.learn(&report.directory);
+        // If this machine was suspended meanwhile, the answer says nothing about the clock.
+        if let Some(wall) = report.wall
+            && SystemClock.boot().saturating_sub(asked_at) <= SILENCE_MAX
+        {
+            self.clocks.lock().insert(peer.id, base_of(wall, asked_at));
+        }
         self.reports
             .lock()
             .insert(peer.id, (Instant::now(), Arc::new(report)));
@@ -318,6 +338,16 @@ impl Authorizer for Peers {
             Err("not a member".into())
         }
     }
+}
+
+/// The wall clock less the time since this machine booted, in milliseconds. It changes only when the clock is set.
+pub(super) fn clock_base() -> i64 {
+    base_of(SystemClock.wall(), SystemClock.boot())
+}
+
+fn base_of(wall: UnixMillis, boot: Duration) -> i64 {
+    let boot = i64::try_from(boot.as_millis()).unwrap_or(i64::MAX);
+    i64::try_from(wall).unwrap_or(i64::MAX) - boot
 }
 
 /// Awaits a gRPC call or frame with a timeout.

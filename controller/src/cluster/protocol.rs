@@ -1,6 +1,6 @@
 //! The records that members exchange inside `PeerService` frames.
 
-use super::directory::Directory;
+use super::{directory::Directory, space::StoreSpace};
 use crate::{
     catalog::{kv, model::PendingRoot},
     error::Result,
@@ -13,6 +13,7 @@ use holdfast_repo::tail::TailId;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_bytes::ByteBuf;
+use std::collections::BTreeSet;
 
 /// Largest frame: a batch of entries whose last one holds the largest client request.
 pub(super) const FRAME_MAX: usize = 3 * limits::MESSAGE_MAX;
@@ -141,6 +142,13 @@ pub(super) struct Report {
     /// Its notification channels.
     pub channels: Vec<Name>,
     pub problems: Vec<String>,
+    /// The members that answer its polls; none if its program does not report them.
+    pub reaches: Option<BTreeSet<u64>>,
+    /// Its wall clock.
+    pub wall: Option<UnixMillis>,
+    /// How many other members' clocks agreed with its own when they last answered.
+    pub agreeing_clocks: usize,
+    pub space: Option<StoreSpace>,
     /// Its program answers a [`TailRequest`].
     pub has_stream_tails: bool,
 }

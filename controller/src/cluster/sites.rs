@@ -13,6 +13,7 @@ use crate::{
         model::{RosterChange, SiteChange},
     },
     error::{Error, Result},
+    fleet::Fleet,
     raft::Catalog,
 };
 use holdfast_core::{ErrorKind, Name};
@@ -38,16 +39,11 @@ impl LocalMember {
     }
 
     /// The members' sites, and which losses the cluster survives.
-    pub(crate) fn layout(&self) -> Result<Layout> {
-        let members = self.statuses();
+    pub(crate) fn layout(&self, fleet: &dyn Fleet) -> Result<Layout> {
+        let model = self.model(fleet);
         Ok(match self.catalog.view().roster()? {
-            Some(roster) => Layout::new(
-                &members,
-                roster.min_copies(),
-                roster.preferred_site,
-                roster.home_site,
-            ),
-            None => Layout::new(&members, 1, self.site()?, self.site()?),
+            Some(roster) => Layout::new(&model, roster.preferred_site, roster.home_site),
+            None => Layout::new(&model, self.site()?, self.site()?),
         })
     }
 
@@ -155,6 +151,7 @@ fn cannot_take_over(site: &Name, members: &[MemberStatus]) -> Error {
             MemberState::InSync if !member.is_voter => {
                 "does not vote, because a cluster needs three or five voters"
             }
+            MemberState::InSync if member.space.is_some_and(|space| space.is_full()) => "has a full store",
             MemberState::InSync => "is not ready to serve",
         };
         format!("{} {why}", member.name)

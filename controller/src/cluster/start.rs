@@ -2,11 +2,12 @@
 
 use super::{
     addresses::refuse_if_running,
-    catch_up,
+    catch_up, clocks,
     credentials::Credentials,
     directory::{MemberFile, PEER_KEY_FILE},
     leftovers, listener,
     local_copy::LocalCopy,
+    log_disk,
     member::LocalMember,
     outage,
     peers::Peers,
@@ -288,6 +289,8 @@ async fn member_tasks(member: Arc<LocalMember>) -> Result<()> {
     tasks.spawn(watch::confirm_leadership(Arc::clone(&member)));
     tasks.spawn(watch::follow_leader(Arc::clone(&member)));
     tasks.spawn(rollback::refill_majority(Arc::clone(&member)));
+    tasks.spawn(clocks::compare(Arc::clone(&member)));
+    tasks.spawn(log_disk::probe_log_disk(Arc::clone(&member)));
     if !member.is_witness() {
         tasks.spawn(leftovers::keep_swept(Arc::clone(&member)));
         tasks.spawn(watch::probe_store(Arc::clone(&member)));

@@ -3,6 +3,8 @@
 use super::{
     member::LocalMember,
     protocol::{Report, Request, ScanOutcome},
+    space::StoreSpace,
+    tolerance::ToleranceSample,
 };
 use crate::{catalog::model::Member, error::Result};
 use futures::future::join_all;
@@ -29,7 +31,7 @@ pub enum MemberState {
     CatchingUp,
     /// It does not answer.
     Unreachable,
-    /// Its store or its log is not usable.
+    /// Its store or its log is not usable, or its catalog differs from the majority's.
     Failed,
 }
 
@@ -67,6 +69,10 @@ pub struct MemberStatus {
     pub problems: Vec<String>,
     /// It may have the only copy of backups that the catalog lacks.
     pub has_lost_backups: bool,
+    /// Its catalog differs from the majority's, or from the leader's if there is no majority.
+    pub is_diverged: bool,
+    pub space: Option<StoreSpace>,
+    pub clock_offset_ms: Option<i64>,
 }
 
 impl LocalMember {
@@ -102,6 +108,9 @@ impl LocalMember {
             log_sync_ms: own.log_sync_ms,
             problems: Vec::new(),
             has_lost_backups: false,
+            is_diverged: false,
+            space: own.space,
+            clock_offset_ms: Some(0),
         }]
     }
 
@@ -118,6 +127,7 @@ impl LocalMember {
         } else {
             member.is_in_sync() && report.copy.is_verified && report.copy.missing == 0
         };
+        let is_diverged = is_reachable && self.is_diverged(id);
         let (state, problems) = if member.is_failed {
             (
                 MemberState::Failed,
@@ -127,6 +137,8 @@ impl LocalMember {
             (MemberState::Unreachable, Vec::new())
         } else if report.has_disk_failure {
             (MemberState::Failed, report.problems.clone())
+        } else if is_diverged {
+            (MemberState::Failed, self.problems_of(id, report, own))
         } else if is_complete && !report.is_behind {
             (MemberState::InSync, self.problems_of(id, report, own))
         } else {
@@ -149,16 +161,41 @@ impl LocalMember {
             log_sync_ms: report.log_sync_ms,
             problems,
             has_lost_backups: report.has_lost_backups,
+            is_diverged,
+            space: report.space,
+            clock_offset_ms: if id == self.id() {
+                Some(0)
+            } else {
+                self.peers.clock_offsets().get(&id).copied()
+            },
+        }
+    }
+
+    /// If a majority of the members differ from this one and agree with each other, this one is the outlier.
+    fn is_diverged(&self, id: u64) -> bool {
+        let (diverged, count) = (self.state.lock().diverged.clone(), self.peers.others().len() + 1);
+        let differing = diverged.iter().filter_map(|id| self.peers.last_report(*id));
+        let hashes: Vec<_> = differing
+            .map(|report| (report.applied_index, report.catalog_hash.clone()))
+            .collect();
+        let agree = hashes
+            .iter()
+            .all(|one| hashes.iter().all(|other| one.0 != other.0 || one == other));
+        if 2 * hashes.len() > count && agree {
+            id == self.id()
+        } else {
+            diverged.contains(&id)
         }
     }
 
     fn problems_of(&self, id: u64, report: &Report, own: &Report) -> Vec<String> {
         let mut problems = report.problems.clone();
-        if self.state.lock().diverged.contains(&id) {
-            problems.push(format!(
-                "its catalog differs from that of {}; replace the member that differs from the majority",
-                self.name
-            ));
+        if self.is_diverged(id) {
+            problems.push(if id == self.id() {
+                "its catalog differs from that of the other members".to_owned()
+            } else {
+                format!("its catalog differs from that of {}", self.name)
+            });
         }
         if report.copy.repaired > 0 {
             problems.push(format!("{} missing or corrupt objects were repaired from other members since it started; check its disk", report.copy.repaired));
@@ -267,6 +304,40 @@ impl Collector for MemberGauges {
                 let labels = [("member", member.name.to_string())];
                 ConstGauge::new(value(member)).encode(family.encode_family(&labels)?)?;
             }
+        }
+        let mut family = encoder.encode_descriptor(
+            "member_free_bytes",
+            "Free space in the member's store",
+            None,
+            MetricType::Gauge,
+        )?;
+        for member in &members {
+            if let Some(space) = member.space {
+                let labels = [("member", member.name.to_string())];
+                ConstGauge::new(space.free as f64).encode(family.encode_family(&labels)?)?;
+            }
+        }
+        let Some(ToleranceSample { tolerance, .. }) = self.0.tolerance_sample() else {
+            return Ok(());
+        };
+        for (name, help, value) in [
+            (
+                "failure_tolerance",
+                "Controllers that can be lost now without stopping backups",
+                tolerance.current,
+            ),
+            (
+                "failure_tolerance_design",
+                "Controllers that can be lost when all are healthy",
+                tolerance.design,
+            ),
+        ] {
+            ConstGauge::new(i64::from(value)).encode(encoder.encode_descriptor(
+                name,
+                help,
+                None,
+                MetricType::Gauge,
+            )?)?;
         }
         Ok(())
     }

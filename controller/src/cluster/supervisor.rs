@@ -75,7 +75,7 @@ impl Supervisor {
     /// The member that should lead instead of this one.
     fn wanted_successor(&self) -> Option<u64> {
         let chosen = self.member.state.lock().transfer_to;
-        if chosen.is_some() || self.member.can_serve() {
+        if chosen.is_some() || (self.member.can_serve() && !self.member.is_too_full_to_lead()) {
             chosen
         } else {
             self.member.successors().first().copied()

@@ -169,7 +169,7 @@ pub(super) async fn follow_leader(member: Arc<LocalMember>) {
 pub(super) async fn probe_store(member: Arc<LocalMember>) {
     loop {
         let mut probe = std::pin::pin!(async {
-            member.copy.store.space().await?;
+            member.measure_store().await?;
             member.copy.store.begin_upload().await?.abort().await;
             Ok::<_, Error>(())
         });

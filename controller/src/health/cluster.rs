@@ -21,7 +21,7 @@ pub(crate) const CLOCK_OFFSET_MAX_MS: u64 = 24 * 3600 * 1000;
 /// How long before an administrator's certificate expires the warning starts.
 const ADMIN_NOTICE_MS: u64 = 30 * DAY_MS;
 /// A store that will be full sooner than this is told.
-const ROOM_MIN_MS: u64 = 30 * DAY_MS;
+pub(super) const ROOM_MIN_MS: u64 = 30 * DAY_MS;
 
 impl Health {
     pub(super) fn cluster(&self, view: &CatalogView, now: UnixMillis, report: &mut Report) -> Result<()> {

@@ -1,8 +1,19 @@
 //! Problems of the controller cluster's members.
 
-use super::{Concern, protection::Copies};
-use crate::cluster::{MemberState, MemberStatus};
-use holdfast_core::Name;
+use super::{Concern, cluster::ROOM_MIN_MS, protection::Copies};
+use crate::{
+    catalog::{CatalogView, Queries as _},
+    cluster::{LocalMember, MemberState, MemberStatus, ToleranceSample},
+    error::Result,
+};
+use holdfast_core::{Name, UnixMillis};
+use holdfast_policy::words;
+use std::{collections::BTreeMap, time::Duration};
+
+/// A fault may lower the failure tolerance for this long before it is a problem. Restarts and elections take less.
+const FAULT_MAX: Duration = Duration::from_secs(10);
+/// The same for a member that is catching up.
+const CATCH_UP_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Whether the members at a site hold all data. A site without members is judged by its secondary stores instead.
 pub(super) fn copies_at(members: &[MemberStatus], site: &Name) -> Copies {
@@ -20,7 +31,82 @@ pub(super) fn copies_at(members: &[MemberStatus], site: &Name) -> Copies {
     }
 }
 
-pub(super) fn concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
+/// Milliseconds until each member's store is full, by node ID. All members store the same data, so the leader's forecast
+/// is scaled by their free space.
+pub(crate) fn full_in(
+    view: &CatalogView,
+    members: &[MemberStatus],
+    now: UnixMillis,
+) -> Result<BTreeMap<u64, u64>> {
+    let leader = members
+        .iter()
+        .find(|member| member.is_leader)
+        .and_then(|leader| leader.space);
+    let free = leader.map_or(0, |space| space.usable());
+    let left = view.room(free, now)?;
+    let scaled = |member: &MemberStatus| {
+        let scaled = (u128::from(left?) * u128::from(member.space?.usable())).checked_div(free.into())?;
+        Some((member.id, u64::try_from(scaled).unwrap_or(u64::MAX)))
+    };
+    Ok(members.iter().filter_map(scaled).collect())
+}
+
+pub(super) fn concerns(view: &CatalogView, local: &LocalMember, now: UnixMillis) -> Result<Vec<Concern>> {
+    let (members, min_copies) = (
+        local.statuses(),
+        view.roster()?.map_or(1, |roster| roster.min_copies()),
+    );
+    let mut concerns = of_states(&members, min_copies);
+    // A voter that is down already has its own alert.
+    if !concerns.iter().any(|concern| concern.is_broken) {
+        concerns.extend(local.tolerance_sample().as_ref().and_then(of_tolerance));
+    }
+    if members.len() > 1 {
+        let full_in = full_in(view, &members, now)?;
+        concerns.extend(
+            members
+                .iter()
+                .filter_map(|member| of_space(member, full_in.get(&member.id).copied())),
+        );
+    }
+    Ok(concerns)
+}
+
+fn of_tolerance(sample: &ToleranceSample) -> Option<Concern> {
+    let tolerance = &sample.tolerance;
+    let remedy = if sample.faulty_for > FAULT_MAX {
+        "correct this before another controller fails; see `holdfastctl cluster status`"
+    } else if sample.low_for > CATCH_UP_MAX {
+        "check the disk and the network of the controller that is catching up; see `holdfastctl cluster status`"
+    } else {
+        return None;
+    };
+    let text = format!(
+        "the failure tolerance is {} instead of {}: {}",
+        tolerance.current,
+        tolerance.design,
+        tolerance.reasons.join("; ")
+    );
+    Some(Concern::new("members tolerance", "", text).broken().helps(remedy))
+}
+
+/// The leader's forecast is reported with its store.
+fn of_space(member: &MemberStatus, full_in: Option<u64>) -> Option<Concern> {
+    let text = match (member.space?.is_full(), member.is_leader) {
+        (true, true) => "its store is full, and it remains the leader because too few in-sync controllers have ample free space".to_owned(),
+        (true, false) => "its store is full".to_owned(),
+        (false, true) => return None,
+        (false, false) => format!(
+            "its store will be full in {} at the growth rate of recent weeks",
+            words(full_in.filter(|left| *left < ROOM_MIN_MS)?)
+        ),
+    };
+    let name = &member.name;
+    let concern = Concern::new(format!("member {name} space"), format!("controller {name}"), text);
+    Some(concern.helps("add storage to it"))
+}
+
+fn of_states(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
     let mut concerns = Vec::new();
     for member in members {
         let name = &member.name;
@@ -48,11 +134,14 @@ pub(super) fn concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Conce
             MemberState::Unreachable => {
                 Some(concern("state", format!("unreachable at {}", member.address)).helps(remedy))
             }
+            MemberState::Failed if member.is_diverged => Some(concern("state", "its catalog differs".into()).helps(
+                "keep its store, which may hold backups that the others lack (`holdfastctl recover --from STORE --kit KIT --list`), and replace it",
+            )),
             MemberState::Failed => Some(concern("state", "failed".into()).helps(remedy)),
         };
         let is_recovering = member.state == MemberState::CatchingUp && member.problems.is_empty();
         concerns.extend(state.map(|state| {
-            if member.is_voter && !is_recovering {
+            if member.is_diverged || (member.is_voter && !is_recovering) {
                 state.broken()
             } else {
                 state
@@ -89,4 +178,24 @@ pub(super) fn concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Conce
         );
     }
     concerns
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn catching_up_is_given_more_time_than_a_fault() {
+        let is_problem = |low_minutes: u64, faulty_seconds| {
+            let sample = ToleranceSample {
+                low_for: Duration::from_secs(low_minutes * 60),
+                faulty_for: Duration::from_secs(faulty_seconds),
+                ..ToleranceSample::default()
+            };
+            of_tolerance(&sample).is_some_and(|concern| concern.is_broken)
+        };
+        assert!(!is_problem(14, 9));
+        assert!(is_problem(1, 11));
+        assert!(is_problem(16, 0));
+    }
 }

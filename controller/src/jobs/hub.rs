@@ -4,9 +4,10 @@ use super::followed::FollowedLists;
 use crate::fleet::Fleet;
 use futures::future::BoxFuture;
 use holdfast_core::{Clock, JobId, Name, UnixMillis};
+use holdfast_net::client::ADDRESSES_MAX;
 use holdfast_proto::v1::{
-    AskQueues, CancelJob, ControllerAddresses, ControllerMessage, JobProgress, Limits, QueueReport,
-    SetLimits, controller_message,
+    AddressProbe, AskQueues, CancelJob, ControllerAddresses, ControllerMessage, JobProgress, Limits,
+    QueueReport, SetLimits, controller_message,
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -24,6 +25,9 @@ const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
 /// So long after its last attempt to connect, a second machine with an agent's identity counts as running. Agents try each 30 s.
 const DOUBLE_TERM: Duration = Duration::from_secs(45);
 
+/// The longest DNS name, with a port.
+const ADDRESS_LEN_MAX: usize = 260;
+
 struct Stream {
     number: u64,
     /// Of the agent's process.
@@ -33,6 +37,8 @@ struct Stream {
     /// The names of its hook sections.
     hooks: Vec<String>,
     has_automatic_tests: bool,
+    /// Its last test of the controller addresses.
+    probes: Arc<[AddressProbe]>,
     /// Cancelled when a newer stream of the same agent takes its place.
     replaced: CancellationToken,
     messages: mpsc::Sender<ControllerMessage>,
@@ -112,6 +118,7 @@ impl Hub {
             queues: None,
             hooks: Vec::new(),
             has_automatic_tests: false,
+            probes: Arc::default(),
             replaced: replaced.clone(),
             messages,
         };
@@ -162,6 +169,20 @@ impl Hub {
     pub fn set_automatic_tests(&self, agent: &Name, is_enabled: bool) {
         if let Some(stream) = self.state.lock().streams.get_mut(agent) {
             stream.has_automatic_tests = is_enabled;
+        }
+    }
+
+    /// Records which controller addresses a connected agent can reach. Keeps a bounded part, because it is outside input.
+    pub fn set_probes(&self, agent: &Name, mut probes: Vec<AddressProbe>) {
+        probes.truncate(ADDRESSES_MAX);
+        for probe in &mut probes {
+            probe.resolved.truncate(ADDRESSES_MAX);
+            for text in probe.resolved.iter_mut().chain([&mut probe.address]) {
+                *text = text.chars().take(ADDRESS_LEN_MAX).collect();
+            }
+        }
+        if let Some(stream) = self.state.lock().streams.get_mut(agent) {
+            stream.probes = probes.into();
         }
     }
 
@@ -278,6 +299,14 @@ impl Fleet for Hub {
             .streams
             .get(agent)
             .is_some_and(|stream| stream.has_automatic_tests)
+    }
+
+    fn address_probes(&self) -> Vec<(Name, Arc<[AddressProbe]>)> {
+        let state = self.state.lock();
+        let streams = state.streams.iter();
+        streams
+            .map(|(agent, stream)| (agent.clone(), Arc::clone(&stream.probes)))
+            .collect()
     }
 
     fn is_connected(&self, agent: &Name) -> bool {

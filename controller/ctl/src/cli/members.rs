@@ -7,6 +7,8 @@ use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
+    /// Show how many controllers can be lost, and what lowers that number.
+    Status(OutputArgs),
     /// List the controllers with their role, state and lag.
     Members(OutputArgs),
     /// Add controllers that have joined and are running.

@@ -33,6 +33,7 @@ pub(super) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) ->
     };
     let format = match command {
         ClusterCommand::SetAddress(args) => args.output.output,
+        ClusterCommand::Status(output) => return super::status::of_controllers(cluster, output.output).await,
         ClusterCommand::Members(output) => output.output,
         ClusterCommand::Upgrade(output) => return upgrade(cluster, output.output).await,
         ClusterCommand::Add(args) => {

@@ -10,7 +10,7 @@ use crate::{
     cluster::{Cluster, retry},
     error::{Result, fault, lift},
     output::{self, Format, bytes, time},
-    rows::{MemberRow, Rule, SiteRow, StoreRow, StreamRow, id, optional_id},
+    rows::{MemberRow, Rule, SiteRow, StoreRow, StreamRow, ToleranceRow, id, optional_id},
 };
 use holdfast_core::{Clock as _, ClusterId, ErrorKind, StoreId, SystemClock};
 use holdfast_net::Fault;
@@ -41,6 +41,8 @@ pub(crate) struct Status {
     sites: Vec<SiteRow>,
     /// How many members must store a write.
     min_copies: Option<u32>,
+    /// None if the controller predates it, or the user is limited to certain vaults.
+    failure_tolerance: Option<ToleranceRow>,
     pub(super) stores: Vec<Store>,
     pub(super) copies: Vec<StoreRow>,
     rule_3_2_1_1_0: Rule,
@@ -237,7 +239,8 @@ impl TryFrom<v1::StatusResponse> for Status {
             node,
             members: members.into_iter().map(MemberRow::from).collect(),
             sites: layout.as_ref().map(SiteRow::all).unwrap_or_default(),
-            min_copies: layout.map(|layout| layout.min_copies),
+            min_copies: layout.as_ref().map(|layout| layout.min_copies),
+            failure_tolerance: layout.and_then(|layout| layout.tolerance).map(ToleranceRow::from),
             copies: copies.into_iter().map(StoreRow::from).collect(),
             rule_3_2_1_1_0: rule.into(),
             standbys: standbys.into_iter().map(Standby::from).collect(),
@@ -373,8 +376,7 @@ fn text(s: &Status, is_wide: bool) -> String {
         ));
     }
     if s.members.len() > 1 {
-        text.extend(s.members.iter().map(MemberRow::line));
-        text.extend(s.sites.iter().map(SiteRow::line));
+        text.push_str(&cluster_lines(s));
     }
     for store in &s.stores {
         let full = match store.full_millis.checked_sub(s.now_millis) {
@@ -447,6 +449,34 @@ fn text(s: &Status, is_wide: bool) -> String {
         text.push_str(&format!("warning    {warning}\n"));
     }
     text
+}
+
+/// `cluster status`: the part of the status that describes the controllers.
+pub(super) async fn of_controllers(cluster: &Cluster, format: Format) -> Result<()> {
+    let status = ask(cluster).await?;
+    let value = serde_json::json!({
+        "failure_tolerance": status.failure_tolerance,
+        "members": status.members,
+        "sites": status.sites,
+        "min_copies": status.min_copies,
+    });
+    output::print(&match format {
+        Format::Json | Format::Yaml => output::value(&value, format)?,
+        Format::Name => format!("{}\n", status.name),
+        Format::Table | Format::Wide => {
+            let problems: String = status.members.iter().map(MemberRow::warnings).collect();
+            cluster_lines(&status) + &problems
+        }
+    })
+}
+
+fn cluster_lines(s: &Status) -> String {
+    let tolerance = s.failure_tolerance.iter().map(ToleranceRow::line);
+    let members = s.members.iter().map(|member| member.line(s.now_millis));
+    tolerance
+        .chain(members)
+        .chain(s.sites.iter().map(SiteRow::line))
+        .collect()
 }
 
 /// Whether everything is protected.

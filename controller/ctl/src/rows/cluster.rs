@@ -2,6 +2,7 @@
 
 use super::VaultRow;
 use crate::output::{Row, bytes, count_of, short_time, time};
+use holdfast_policy::words;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -22,6 +23,12 @@ pub(crate) struct MemberRow {
     problems: Vec<String>,
     site: String,
     witness: bool,
+    free_bytes: Option<u64>,
+    total_bytes: Option<u64>,
+    full_at: Option<String>,
+    #[serde(skip)]
+    full_millis: u64,
+    clock_offset_ms: Option<i64>,
 }
 
 impl From<v1::Member> for MemberRow {
@@ -41,6 +48,10 @@ impl From<v1::Member> for MemberRow {
             problems,
             site,
             is_witness,
+            free_bytes,
+            total_bytes,
+            full_at,
+            clock_offset_ms,
         }: v1::Member,
     ) -> Self {
         Self {
@@ -58,13 +69,30 @@ impl From<v1::Member> for MemberRow {
             problems,
             site,
             witness: is_witness,
+            free_bytes: (total_bytes > 0).then_some(free_bytes),
+            total_bytes: (total_bytes > 0).then_some(total_bytes),
+            full_at: time(full_at),
+            full_millis: full_at,
+            clock_offset_ms,
         }
     }
 }
 
 impl MemberRow {
+    /// Its problems, as lines of `cluster status`.
+    pub(crate) fn warnings(&self) -> String {
+        let line = |problem: &String| {
+            format!(
+                "warning    controller {}: {}\n",
+                self.name,
+                holdfast_core::escape(problem)
+            )
+        };
+        self.problems.iter().map(line).collect()
+    }
+
     /// Its line in `status`.
-    pub(crate) fn line(&self) -> String {
+    pub(crate) fn line(&self, now: u64) -> String {
         let lag = match self.state.as_str() {
             "catching-up" => format!(
                 "; {} and {} behind",
@@ -73,8 +101,16 @@ impl MemberRow {
             ),
             _ => String::new(),
         };
+        let space = self.free_bytes.zip(self.total_bytes);
+        let space = space
+            .map(|(free, total)| format!("; {} of {} free", bytes(free), bytes(total)))
+            .unwrap_or_default();
+        let full = match self.full_millis.saturating_sub(now) {
+            0 => String::new(),
+            left => format!("; full in {}", words(left)),
+        };
         format!(
-            "member     {} {}: {}, {}{lag}\n",
+            "member     {} {}: {}, {}{lag}{space}{full}\n",
             self.name, self.address, self.role, self.state
         )
     }
@@ -83,9 +119,10 @@ impl MemberRow {
 impl Row for MemberRow {
     const LIST: &'static str = "MemberList";
     const COLUMNS: &'static [&'static str] = &[
-        "NODE", "ADDRESS", "ROLE", "VERSION", "NAME", "SITE", "STATE", "LAG", "TO COPY", "LOG SYNC",
+        "NODE", "ADDRESS", "ROLE", "VERSION", "NAME", "SITE", "STATE", "LAG", "TO COPY", "FREE", "LOG SYNC",
+        "CLOCK",
     ];
-    const NARROW: usize = 9;
+    const NARROW: usize = 10;
 
     fn name(&self) -> String {
         self.node.to_string()
@@ -102,7 +139,9 @@ impl Row for MemberRow {
             self.state.clone(),
             self.lag_entries.to_string(),
             bytes(self.missing_bytes),
+            super::or_dash(&self.free_bytes.map(bytes)),
             format!("{} ms", self.log_sync_ms),
+            super::or_dash(&self.clock_offset_ms.map(|offset| format!("{offset:+} ms"))),
         ]
     }
 }

@@ -68,6 +68,7 @@ impl SiteRow {
 fn consequence(on_loss: &str) -> &str {
     match on_loss {
         "automatic" => "service continues automatically",
+        "partial" => "service continues, but not for every agent",
         "read-only" => "restores continue, backups wait",
         "forced" => "needs a forced failover",
         "none" => "no controller can take over",

@@ -11,7 +11,7 @@ use holdfast_proto::v1::{self, configure_sites_request::Change};
 
 impl Control {
     pub(super) fn layout(&self) -> Result<v1::Layout> {
-        let layout = self.health.member.layout()?;
+        let layout = self.health.member.layout(&*self.fleet)?;
         let site = |site: SiteStatus| v1::MemberSite {
             name: site.name.to_string(),
             members: site.members.iter().map(ToString::to_string).collect(),
@@ -24,6 +24,12 @@ impl Control {
             preferred_site: layout.preferred_site.to_string(),
             home_site: layout.home_site.to_string(),
             min_copies: layout.min_copies as u32,
+            tolerance: Some(v1::FailureTolerance {
+                current: layout.tolerance.current,
+                design: layout.tolerance.design,
+                reasons: layout.tolerance.reasons,
+                unknown: layout.tolerance.unknown,
+            }),
         })
     }
 

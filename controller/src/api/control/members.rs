@@ -5,6 +5,7 @@ use crate::{
     catalog::{Actor, Queries as _, level},
     error::{Error, Result},
     gc::TAKEOVER,
+    health::members_full_in,
 };
 use futures::{
     StreamExt as _, TryStreamExt as _,
@@ -15,9 +16,18 @@ use holdfast_proto::v1::{self, verify_stores_response::Body};
 
 impl Control {
     pub(super) fn members(&self) -> Vec<v1::Member> {
-        let members = self.health.member.statuses().into_iter();
+        let (members, now) = (self.health.member.statuses(), self.catalog.now());
+        // The members are listed even if the history of free space cannot be read.
+        let full_in = members_full_in(&self.catalog.view(), &members, now).unwrap_or_default();
         members
+            .into_iter()
             .map(|member| v1::Member {
+                free_bytes: member.space.map_or(0, |space| space.free),
+                total_bytes: member.space.map_or(0, |space| space.total),
+                full_at: full_in
+                    .get(&member.id)
+                    .map_or(0, |left| now.saturating_add(*left)),
+                clock_offset_ms: member.clock_offset_ms,
                 node: member.id,
                 address: member.address,
                 role: match (member.id == self.node.0, member.is_voter) {

@@ -1,0 +1,49 @@
+//! How many controllers can be lost.
+
+use crate::output::count_of;
+use holdfast_core::escape;
+use holdfast_proto::v1;
+use serde::Serialize;
+
+/// The cluster's failure tolerance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct ToleranceRow {
+    current: u32,
+    design: u32,
+    reasons: Vec<String>,
+    unknown: Vec<String>,
+}
+
+impl From<v1::FailureTolerance> for ToleranceRow {
+    fn from(wire: v1::FailureTolerance) -> Self {
+        let v1::FailureTolerance {
+            current,
+            design,
+            reasons,
+            unknown,
+        } = wire;
+        Self {
+            current,
+            design,
+            reasons,
+            unknown,
+        }
+    }
+}
+
+impl ToleranceRow {
+    /// Its line in `status`.
+    pub(crate) fn line(&self) -> String {
+        let mut text = match self.current {
+            0 => "no controller can be lost".to_owned(),
+            count => format!("{} can be lost", count_of(u64::from(count), "controller")),
+        };
+        if self.current < self.design {
+            text += &format!(" (designed for {}): {}", self.design, self.reasons.join("; "));
+        }
+        if !self.unknown.is_empty() {
+            text += &format!("; unknown: {}", self.unknown.join("; "));
+        }
+        format!("tolerance  {}\n", escape(&text))
+    }
+}

@@ -1,0 +1,336 @@
+//! Which losses of members the cluster survives. Pure.
+//!
+//! The members' reports are passed to the real election rule, as each candidate would see them after the loss.
+
+#[cfg(test)]
+mod tests;
+
+use super::{
+    election,
+    protocol::Report,
+    skew,
+    space::{StoreSpace, should_yield},
+    status::{MemberState, MemberStatus},
+};
+use holdfast_core::Name;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+/// Agents that one message names.
+const NAMES_MAX: usize = 5;
+
+/// What happens when members are lost with their disks. Ordered from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Survival {
+    /// The other members continue to serve backups and restores.
+    Automatic,
+    /// The other members continue to serve, but some connected agents cannot reach them.
+    Partial,
+    /// The other members serve restores, but have too few copies to acknowledge a write.
+    ReadOnly,
+    /// A store survives, but without a quorum or without the newest data. It needs a forced failover.
+    Forced,
+    /// No member with a store survives.
+    None,
+}
+
+impl Survival {
+    /// The name in JSON and on the wire.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Automatic => "automatic",
+            Self::Partial => "partial",
+            Self::ReadOnly => "read-only",
+            Self::Forced => "forced",
+            Self::None => "none",
+        }
+    }
+}
+
+/// How many members can be lost.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[allow(
+    missing_docs,
+    reason = "the fields are documented at `holdfast.v1.FailureTolerance`"
+)]
+pub struct Tolerance {
+    pub current: u32,
+    pub design: u32,
+    pub reasons: Vec<String>,
+    pub unknown: Vec<String>,
+}
+
+/// The latest figure of this tenure.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ToleranceSample {
+    pub tolerance: Tolerance,
+    /// How long it has been below the design.
+    pub low_for: Duration,
+    /// How long it has been so for a reason that catching up does not remove.
+    pub faulty_for: Duration,
+}
+
+/// One member, as the leader sees it.
+#[derive(Clone)]
+pub(super) struct Node {
+    pub status: MemberStatus,
+    pub report: Arc<Report>,
+}
+
+/// Everything on which a failover depends.
+#[derive(Clone)]
+pub(super) struct Model {
+    pub nodes: Vec<Node>,
+    pub min_copies: usize,
+    /// The connected agents, by the members to which they can connect.
+    pub agents: BTreeMap<BTreeSet<u64>, Vec<Name>>,
+    /// Connected agents for which that is not known.
+    pub unknown_agents: Vec<Name>,
+}
+
+impl Node {
+    fn is_running(&self) -> bool {
+        matches!(self.status.state, MemberState::InSync | MemberState::CatchingUp)
+    }
+
+    fn is_full(&self) -> bool {
+        self.status.space.is_some_and(StoreSpace::is_full)
+    }
+
+    fn can_lead(&self) -> bool {
+        self.status.state == MemberState::InSync && self.report.can_serve
+    }
+
+    /// Clients are known to work only with the clock of the current leader.
+    fn skew(&self) -> Option<i64> {
+        self.status
+            .clock_offset_ms
+            .filter(|offset| skew::is_skewed(*offset))
+    }
+
+    /// Such a member is elected, so that its CA can be renewed, but agents reject it.
+    fn has_expired_ca(&self) -> bool {
+        self.report
+            .wall
+            .is_some_and(|wall| self.report.ca_expires_at <= wall)
+    }
+
+    fn counts_as_copy(&self) -> bool {
+        let status = &self.status;
+        status.is_voter && !status.is_witness && status.state == MemberState::InSync && !self.is_full()
+    }
+
+    /// A member that does not report its connections is assumed to have all of them.
+    fn reaches(&self, other: &Self) -> bool {
+        let (id, reached) = (other.status.id, self.report.reaches.as_ref());
+        id == self.status.id || reached.is_none_or(|reached| reached.contains(&id))
+    }
+
+    /// The leader connects to replicate, and a follower to poll and to relay.
+    fn is_linked(&self, other: &Self) -> bool {
+        self.reaches(other) && other.reaches(self)
+    }
+
+    fn mark_in_sync(&mut self) {
+        self.status.state = MemberState::InSync;
+        Arc::make_mut(&mut self.report).can_serve = self.status.is_voter && !self.status.is_witness;
+    }
+
+    /// What keeps this member from doing its part in a failover.
+    fn obstacle(&self) -> Option<String> {
+        let what = match (self.status.state, self.skew()) {
+            _ if !self.status.is_voter => return None,
+            (MemberState::Unreachable, _) => "is unreachable".to_owned(),
+            (MemberState::Failed, _) => "has failed".to_owned(),
+            (MemberState::CatchingUp, _) => "is catching up".to_owned(),
+            _ if self.status.is_witness => return None,
+            _ if self.is_full() => "has a full store".to_owned(),
+            (_, Some(offset)) => format!("has a clock that is {} the leader's", skew::describe(offset)),
+            _ if self.has_expired_ca() => "has an expired CA".to_owned(),
+            _ if !self.can_lead() => "cannot lead".to_owned(),
+            _ => return None,
+        };
+        Some(format!("{} {what}", self.status.name))
+    }
+}
+
+impl Model {
+    /// The same layout without any fault.
+    pub(super) fn designed(&self) -> Self {
+        let healthy = |node: &Node| {
+            let mut node = node.clone();
+            node.mark_in_sync();
+            (node.status.space, node.status.clock_offset_ms) = (None, None);
+            let report = Arc::make_mut(&mut node.report);
+            (report.reaches, report.wall) = (None, None);
+            node
+        };
+        Self {
+            nodes: self.nodes.iter().map(healthy).collect(),
+            min_copies: self.min_copies,
+            agents: BTreeMap::new(),
+            unknown_agents: Vec::new(),
+        }
+    }
+
+    /// The cluster as it will be once the members that are catching up have finished.
+    pub(super) fn caught_up(mut self) -> Self {
+        let is_catching_up = |node: &&mut Node| node.status.state == MemberState::CatchingUp;
+        self.nodes
+            .iter_mut()
+            .filter(is_catching_up)
+            .for_each(Node::mark_in_sync);
+        self
+    }
+
+    pub(super) fn tolerance(&self) -> Tolerance {
+        let (current, design) = (self.losses_survived(), self.designed().losses_survived());
+        Tolerance {
+            current,
+            design,
+            reasons: if current < design {
+                self.reasons()
+            } else {
+                Vec::new()
+            },
+            unknown: if design > 0 { self.unknown() } else { Vec::new() },
+        }
+    }
+
+    /// The largest number of members that can be lost, whichever they are, without stopping any agent's backups.
+    pub(super) fn losses_survived(&self) -> u32 {
+        let running: Vec<u64> = self.running().map(|node| node.status.id).collect();
+        let (mut losses, mut count) = (BTreeSet::from([BTreeSet::new()]), 0);
+        for _ in 0..running.len() {
+            let extended = |lost: &BTreeSet<u64>| -> Vec<BTreeSet<u64>> {
+                running.iter().map(|id| lost | &BTreeSet::from([*id])).collect()
+            };
+            losses = losses.iter().flat_map(extended).collect();
+            if losses
+                .iter()
+                .any(|lost| self.survival(lost) != Survival::Automatic)
+            {
+                break;
+            }
+            count += 1;
+        }
+        count
+    }
+
+    /// The outcome of losing these members, with the worst leader that could be elected.
+    pub(super) fn survival(&self, lost: &BTreeSet<u64>) -> Survival {
+        let left: Vec<&Node> = self
+            .running()
+            .filter(|node| !lost.contains(&node.status.id))
+            .collect();
+        let candidates = left
+            .iter()
+            .filter(|node| node.can_lead() && self.can_win(node, &left));
+        let incumbent = candidates.clone().find(|node| node.status.is_leader);
+        let leaders = candidates.filter(|node| incumbent.is_none() || node.status.is_leader);
+        let fallback = if left.iter().any(|node| !node.status.is_witness) {
+            Survival::Forced
+        } else {
+            Survival::None
+        };
+        leaders
+            .map(|leader| self.service_of(leader, &left))
+            .max()
+            .unwrap_or(fallback)
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().filter(|node| node.is_running())
+    }
+
+    /// Logs are taken as equal: a member with a longer one wins first, replicates it and hands over.
+    fn can_win(&self, candidate: &Node, left: &[&Node]) -> bool {
+        let voters = self.nodes.iter().filter(|node| node.status.is_voter);
+        let leaderless = |node: &&Node| {
+            let report = Report {
+                sees_leader: false,
+                successor: None,
+                last_log: None,
+                ..(*node.report).clone()
+            };
+            (node.status.id, Arc::new(report))
+        };
+        let reports = left
+            .iter()
+            .filter(|node| candidate.is_linked(node))
+            .map(leaderless);
+        let voters = [voters.map(|node| node.status.id).collect()];
+        election::delay(candidate.status.id, &voters, &reports.collect()).is_some()
+    }
+
+    fn service_of(&self, leader: &Node, left: &[&Node]) -> Survival {
+        let linked = || left.iter().filter(|node| leader.is_linked(node));
+        let is_served = |reached: &BTreeSet<u64>| linked().any(|node| reached.contains(&node.status.id));
+        let stores = linked().filter(|node| node.can_lead());
+        let stores = stores.filter_map(|node| Some((node.status.id, node.status.space?)));
+        let refuses_backups =
+            leader.is_full() && !should_yield(leader.status.id, &stores.collect(), self.min_copies);
+        if leader.skew().is_some() || leader.has_expired_ca() {
+            Survival::Forced
+        } else if refuses_backups || linked().filter(|node| node.counts_as_copy()).count() < self.min_copies {
+            Survival::ReadOnly
+        } else if self.agents.keys().all(is_served) {
+            Survival::Automatic
+        } else {
+            Survival::Partial
+        }
+    }
+
+    fn reasons(&self) -> Vec<String> {
+        let mut reasons: Vec<String> = self.nodes.iter().filter_map(Node::obstacle).collect();
+        let mut add = |who: String, is_reached: &dyn Fn(&Node) -> bool| {
+            let missed = self.running().filter(|node| !is_reached(node));
+            let missed: Vec<_> = missed
+                .map(|node| format!("{} at {}", node.status.name, node.status.address))
+                .collect();
+            if !missed.is_empty() {
+                reasons.push(format!("{who} cannot connect to {}", missed.join(" or ")));
+            }
+        };
+        for node in self.running() {
+            add(node.status.name.to_string(), &|other| node.reaches(other));
+        }
+        for (reached, names) in &self.agents {
+            add(agents(names), &|node| reached.contains(&node.status.id));
+        }
+        reasons
+    }
+
+    fn unknown(&self) -> Vec<String> {
+        let silent = self.running().filter(|node| node.report.reaches.is_none());
+        let mut unknown: Vec<String> = silent
+            .map(|node| {
+                format!(
+                    "the clock, free space and connections of controller {}",
+                    node.status.name
+                )
+            })
+            .collect();
+        if !self.unknown_agents.is_empty() {
+            unknown.push(format!(
+                "which controllers {} can reach",
+                agents(&self.unknown_agents)
+            ));
+        }
+        unknown
+    }
+}
+
+fn agents(names: &[Name]) -> String {
+    let shown: Vec<&str> = names.iter().take(NAMES_MAX).map(Name::as_str).collect();
+    let shown = shown.join(", ");
+    match names.len() {
+        1 => format!("agent {shown}"),
+        count if count <= NAMES_MAX => format!("agents {shown}"),
+        count => format!("agents {shown} and {} more", count - NAMES_MAX),
+    }
+}
