@@ -35,8 +35,8 @@ readonly MOTO_VERSION=5.2.1
 readonly ROTEL_VERSION=0.0.1a15
 readonly AZURITE_VERSION=3.35.0
 # These tests mount file systems, create namespaces or switch users. Each entry is a prefix of test names.
-readonly ROOT_TESTS="controllers::partitions:: git::repositories_refs_ agent_socket:: full_disk:: left_out::disks_ odd_targets:: \
-power_cut:: powercut:: units::"
+readonly ROOT_TESTS="controllers::partitions:: controllers::tolerance:: git::repositories_refs_ agent_socket:: full_disk:: \
+left_out::disks_ odd_targets:: power_cut:: powercut:: units::"
 # The shop example starts MinIO. The others use Object Lock requests that moto does not support.
 readonly MINIO_TESTS="controllers::shop:: sites::accounts::s3_accepts_ sites::locks::lock_for_ sites::locks::locks_that_"
 # Workspaces of their own, with lock files of their own.

@@ -7,6 +7,7 @@ mod forced;
 mod groups;
 mod host_loss;
 mod membership;
+mod network;
 mod partitions;
 mod quickstart;
 mod recovery_plans;
@@ -15,6 +16,7 @@ mod rollback;
 mod shop;
 mod sites;
 mod stream_tail;
+mod tolerance;
 
 use holdfast_integration::{
     harness::{Cluster, Output, entries, restored_root},

@@ -1,9 +1,12 @@
 //! Partitions and pauses while garbage collection runs: the catalog stays linearizable, and a deposed leader deletes nothing.
 //! Needs root, because each controller runs in its own network namespace.
 
-use super::{DAY, admin_tls, assert_nothing_was_repaired, assert_verifies, objects};
+use super::{
+    DAY, admin_tls, assert_nothing_was_repaired, assert_verifies,
+    network::{self, set_link},
+    objects,
+};
 use holdfast_integration::{
-    harness::{Cluster, Members, Options, Output},
     scenario::{AGENT, Scenario},
     seed, wait,
 };
@@ -12,7 +15,6 @@ use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
 use porcupine_rs::{CheckResult, Model, Operation};
 use std::{
     collections::HashSet,
-    process::Command,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
@@ -20,8 +22,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Set in the copy of this test that runs inside its own network and mount namespaces.
-const INSIDE: &str = "HOLDFAST_TEST_IN_NAMESPACE";
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_INTERVAL: Duration = Duration::from_millis(100);
 /// The source whose root serves as a register.
@@ -158,82 +158,13 @@ impl History {
     }
 }
 
-fn run(line: &str) {
-    let mut words = line.split(' ');
-    let mut command = Command::new(words.next().unwrap());
-    command.args(words);
-    let _ = Output::of(command).ok();
-}
-
-/// In the range reserved for documentation.
-fn host(name: &str) -> String {
-    name.replace("ctl", "192.0.2.")
-}
-
-/// Drops, or passes again, all packets from one member to another. A wrong hardware address does so silently.
-fn set_link(from: &str, to: &str, is_up: bool) {
-    let prefix = if is_up { "02" } else { "06" };
-    run(&format!(
-        "ip -n {from} neigh replace {} dev eth0 lladdr {prefix}{}",
-        host(to),
-        mac_suffix(to)
-    ));
-}
-
-fn mac_suffix(name: &str) -> String {
-    name.replace("ctl", ":00:00:00:00:0")
-}
-
-fn start() -> (Scenario, Members) {
-    for line in [
-        "mount -t tmpfs none /run",
-        "ip link set lo up",
-        "ip link add lan address 02:00:00:00:00:ff up type bridge",
-        "ip addr add 192.0.2.254/24 dev lan",
-    ] {
-        run(line);
-    }
-    let address = |name| format!("{}:7443", host(name));
-    let mut cluster = Cluster::init(Options {
-        address: Some(address("ctl1")),
-        ..Options::with_test_clock()
-    });
-    let mut members = Members::of(&mut cluster);
-    for name in ["ctl1", "ctl2", "ctl3"] {
-        run(&format!("ip netns add {name}"));
-        run(&format!(
-            "ip link add {name} master lan up type veth peer name eth0 netns {name}"
-        ));
-        run(&format!(
-            "ip -n {name} link set eth0 address 02{} up",
-            mac_suffix(name)
-        ));
-        run(&format!("ip -n {name} addr add {}/24 dev eth0", host(name)));
-        if name != "ctl1" {
-            members.join(&cluster, &address(name));
-        }
-        members.all.get_mut(name).unwrap().namespace = Some(name.into());
-        members.start(&cluster, name);
-    }
-    members.add_all(&cluster);
-    (Scenario::on(cluster, seed::of_run("partitions"), 200), members)
-}
-
 #[test]
 fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
-    if std::env::var_os(INSIDE).is_none() {
-        let mut command = Command::new("unshare");
-        command
-            .args(["--net", "--mount"])
-            .arg(std::env::current_exe().unwrap());
-        command
-            .args(["--nocapture", "controllers::partitions::"])
-            .env(INSIDE, "1");
-        let text = Output::of(command).ok().text();
-        assert!(text.contains("1 passed"), "{text}");
-        return println!("{text}");
+    if network::ran_inside("controllers::partitions::") {
+        return;
     }
-    let (mut scenario, members) = start();
+    let (cluster, members) = network::start(|_| {});
+    let mut scenario = Scenario::on(cluster, seed::of_run("partitions"), 200);
     let history = Arc::new(History {
         began: Instant::now(),
         last_value: 0.into(),

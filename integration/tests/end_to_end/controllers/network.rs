@@ -1,0 +1,86 @@
+//! Three controllers, each in a network namespace of its own, on a private network. Needs root.
+
+use holdfast_integration::harness::{Cluster, Member, Members, Options, Output};
+use std::process::Command;
+
+/// Set in the copy of a test that runs inside its own network and mount namespaces.
+const INSIDE: &str = "HOLDFAST_TEST_IN_NAMESPACE";
+
+/// Runs the one test that matches `filter` in new namespaces, and returns true. Returns false in that copy.
+pub(super) fn ran_inside(filter: &str) -> bool {
+    if std::env::var_os(INSIDE).is_some() {
+        return false;
+    }
+    let mut command = Command::new("unshare");
+    command
+        .args(["--net", "--mount"])
+        .arg(std::env::current_exe().unwrap());
+    command.args(["--nocapture", filter]).env(INSIDE, "1");
+    let text = Output::of(command).ok().text();
+    assert!(text.contains("1 passed"), "{text}");
+    println!("{text}");
+    true
+}
+
+pub(super) fn run(line: &str) {
+    let mut words = line.split(' ');
+    let mut command = Command::new(words.next().unwrap());
+    command.args(words);
+    let _ = Output::of(command).ok();
+}
+
+/// In the range reserved for documentation.
+pub(super) fn host(name: &str) -> String {
+    name.replace("ctl", "192.0.2.")
+}
+
+/// Drops, or passes again, all packets from one member to another. A wrong hardware address does so silently.
+pub(super) fn set_link(from: &str, to: &str, is_up: bool) {
+    let prefix = if is_up { "02" } else { "06" };
+    run(&format!(
+        "ip -n {from} neigh replace {} dev eth0 lladdr {prefix}{}",
+        host(to),
+        mac_suffix(to)
+    ));
+}
+
+fn mac_suffix(name: &str) -> String {
+    name.replace("ctl", ":00:00:00:00:0")
+}
+
+/// Starts three members. `prepare` is called before the first start of each.
+pub(super) fn start(prepare: impl Fn(&Member)) -> (Cluster, Members) {
+    for line in [
+        "mount -t tmpfs none /run",
+        "ip link set lo up",
+        "ip link add lan address 02:00:00:00:00:ff up type bridge",
+        "ip addr add 192.0.2.254/24 dev lan",
+    ] {
+        run(line);
+    }
+    let address = |name| format!("{}:7443", host(name));
+    let mut cluster = Cluster::init(Options {
+        address: Some(address("ctl1")),
+        ..Options::with_test_clock()
+    });
+    let mut members = Members::of(&mut cluster);
+    for name in ["ctl1", "ctl2", "ctl3"] {
+        run(&format!("ip netns add {name}"));
+        run(&format!(
+            "ip link add {name} master lan up type veth peer name eth0 netns {name}"
+        ));
+        run(&format!(
+            "ip -n {name} link set eth0 address 02{} up",
+            mac_suffix(name)
+        ));
+        run(&format!("ip -n {name} addr add {}/24 dev eth0", host(name)));
+        if name != "ctl1" {
+            members.join(&cluster, &address(name));
+        }
+        members.all.get_mut(name).unwrap().namespace = Some(name.into());
+        prepare(&members.all[name]);
+        members.start(&cluster, name);
+    }
+    members.add_all(&cluster);
+    (cluster, members)
+}
