@@ -64,6 +64,20 @@ tests:
             exp_annotations:
               summary: "Controller ctl3 is unreachable or lacks data"
               description: "The cluster tolerates one failure fewer. See: holdfastctl cluster members"
+  # The followers lose contact with each other after an hour.
+  - interval: 5m
+    input_series:
+      - {series: 'holdfast_failure_tolerance', values: '1x12 0x12'}
+      - {series: 'holdfast_failure_tolerance_design', values: '1x24'}
+    alert_rule_test:
+      - {eval_time: 70m, alertname: HoldfastFailureToleranceLow}
+      - eval_time: 90m
+        alertname: HoldfastFailureToleranceLow
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "The cluster tolerates fewer controller failures than it is designed for"
+              description: "See: holdfastctl cluster status"
   # A stream stops after an hour, and its slot then retains 1 GiB more every five minutes.
   - interval: 5m
     input_series:

@@ -51,6 +51,13 @@ groups:
         annotations:
           summary: "Controller {{ $labels.member }} is unreachable or lacks data"
           description: "The cluster tolerates one failure fewer. See: holdfastctl cluster members"
+      - alert: HoldfastFailureToleranceLow
+        expr: holdfast_failure_tolerance < holdfast_failure_tolerance_design
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster tolerates fewer controller failures than it is designed for"
+          description: "See: holdfastctl cluster status"
       - alert: HoldfastBackupTooLong
         expr: holdfast_source_backup_running_seconds > 2 * 3600
         for: 5m

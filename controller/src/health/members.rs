@@ -31,24 +31,22 @@ pub(super) fn copies_at(members: &[MemberStatus], site: &Name) -> Copies {
     }
 }
 
-/// Milliseconds until each member's store is full, by node ID. All members store the same data, so the leader's forecast
-/// is scaled by their free space.
+/// Milliseconds until each member's store is full, by node ID. All members store the same data, so the leader's growth
+/// rate applies to each.
 pub(crate) fn full_in(
     view: &CatalogView,
     members: &[MemberStatus],
     now: UnixMillis,
 ) -> Result<BTreeMap<u64, u64>> {
-    let leader = members
-        .iter()
-        .find(|member| member.is_leader)
-        .and_then(|leader| leader.space);
-    let free = leader.map_or(0, |space| space.usable());
-    let left = view.room(free, now)?;
-    let scaled = |member: &MemberStatus| {
-        let scaled = (u128::from(left?) * u128::from(member.space?.usable())).checked_div(free.into())?;
-        Some((member.id, u64::try_from(scaled).unwrap_or(u64::MAX)))
-    };
-    Ok(members.iter().filter_map(scaled).collect())
+    let mut full_in = BTreeMap::new();
+    for member in members {
+        if let Some(space) = member.space
+            && let Some(left) = view.room(space.usable(), now)?
+        {
+            full_in.insert(member.id, left);
+        }
+    }
+    Ok(full_in)
 }
 
 pub(super) fn concerns(view: &CatalogView, local: &LocalMember, now: UnixMillis) -> Result<Vec<Concern>> {
