@@ -317,9 +317,15 @@ impl LocalMember {
             && (copy.is_verified || !state.problems.contains_key(CATCH_UP_FAILED))
             && !self.log.is_disk_full()
             && own.is_some_and(|own| own.is_voter && own.is_in_sync())
-            && ![STORE_FAILED, LOG_DISK_FAILED, CLOCK_WRONG, ACTIVATION_FAILED, FORKED]
-                .iter()
-                .any(|problem| state.problems.contains_key(problem))
+            && ![
+                STORE_FAILED,
+                LOG_DISK_FAILED,
+                CLOCK_WRONG,
+                ACTIVATION_FAILED,
+                FORKED,
+            ]
+            .iter()
+            .any(|problem| state.problems.contains_key(problem))
     }
 
     /// The other voters that could take over now, those at the preferred site first.
@@ -467,7 +473,6 @@ impl LocalMember {
             ca_expires_at: state.ca_expires_at,
             channels: self.config.notify.keys().cloned().collect(),
             problems,
-            reaches: Some(self.peers.reachable().into_keys().collect()),
             wall: Some(SystemClock.wall()),
             agreeing_clocks: offsets.values().filter(|offset| !is_skewed(**offset)).count(),
             space: state.space,

@@ -13,7 +13,6 @@ use holdfast_repo::tail::TailId;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_bytes::ByteBuf;
-use std::collections::BTreeSet;
 
 /// Largest frame: a batch of entries whose last one holds the largest client request.
 pub(super) const FRAME_MAX: usize = 3 * limits::MESSAGE_MAX;
@@ -142,8 +141,6 @@ pub(super) struct Report {
     /// Its notification channels.
     pub channels: Vec<Name>,
     pub problems: Vec<String>,
-    /// The members that answer its polls; none if its program does not report them.
-    pub reaches: Option<BTreeSet<u64>>,
     /// Its wall clock.
     pub wall: Option<UnixMillis>,
     /// How many other members' clocks agreed with its own when they last answered.

@@ -6,6 +6,7 @@
 mod tests;
 
 use super::{
+    candidacy::may_campaign,
     election,
     protocol::Report,
     skew,
@@ -126,8 +127,8 @@ impl Node {
 
     /// A member that does not report its connections is assumed to have all of them.
     fn reaches(&self, other: &Self) -> bool {
-        let (id, reached) = (other.status.id, self.report.reaches.as_ref());
-        id == self.status.id || reached.is_none_or(|reached| reached.contains(&id))
+        let (id, reached) = (other.status.id, self.report.instances.as_ref());
+        id == self.status.id || reached.is_none_or(|reached| reached.get(&id) == Some(&other.report.instance))
     }
 
     /// The leader connects to replicate, and a follower to poll and to relay.
@@ -166,7 +167,7 @@ impl Model {
             node.mark_in_sync();
             (node.status.space, node.status.clock_offset_ms) = (None, None);
             let report = Arc::make_mut(&mut node.report);
-            (report.reaches, report.wall) = (None, None);
+            (report.instances, report.wall) = (None, None);
             node
         };
         Self {
@@ -255,6 +256,7 @@ impl Model {
                 sees_leader: false,
                 successor: None,
                 last_log: None,
+                last_applied: None,
                 ..(*node.report).clone()
             };
             (node.status.id, Arc::new(report))
@@ -264,7 +266,8 @@ impl Model {
             .filter(|node| candidate.is_linked(node))
             .map(leaderless);
         let voters = [voters.map(|node| node.status.id).collect()];
-        election::delay(candidate.status.id, &voters, &reports.collect()).is_some()
+        let (id, reports) = (candidate.status.id, reports.collect());
+        may_campaign(id, &voters, &reports) && election::delay(id, &voters, &reports).is_some()
     }
 
     fn service_of(&self, leader: &Node, left: &[&Node]) -> Survival {
@@ -306,7 +309,7 @@ impl Model {
     }
 
     fn unknown(&self) -> Vec<String> {
-        let silent = self.running().filter(|node| node.report.reaches.is_none());
+        let silent = self.running().filter(|node| node.report.instances.is_none());
         let mut unknown: Vec<String> = silent
             .map(|node| {
                 format!(

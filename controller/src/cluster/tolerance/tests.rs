@@ -45,7 +45,7 @@ fn model(text: &str, min_copies: usize) -> Model {
         report: Arc::new(Report {
             can_serve: "dL".contains(kind),
             sees_leader: true,
-            reaches: Some((0..9).collect()),
+            instances: Some((0..9).map(|id| (id, 0)).collect()),
             ..Report::default()
         }),
     };
@@ -148,7 +148,7 @@ fn each_fault_is_named_and_changes_the_verdict_on_the_leaders_site() {
         Arc::make_mut(&mut model.nodes[at].report).can_serve = can_serve;
     };
     check(
-        &|model| Arc::make_mut(&mut model.nodes[1].report).reaches = Some([0].into()),
+        &|model| Arc::make_mut(&mut model.nodes[1].report).instances = Some([(0, 0)].into()),
         Forced,
         "ctl1 cannot connect to ctl2 at host2:1",
     );
@@ -189,7 +189,7 @@ fn each_fault_is_named_and_changes_the_verdict_on_the_leaders_site() {
 #[test]
 fn older_members_and_agents_are_named_but_not_counted_as_faults() {
     let mut model = model("Ldd", 2);
-    Arc::make_mut(&mut model.nodes[1].report).reaches = Option::None;
+    Arc::make_mut(&mut model.nodes[1].report).instances = Option::None;
     model.unknown_agents.push(name("web"));
     let found = model.tolerance();
     assert_eq!(found.current, 1);
