@@ -209,6 +209,11 @@ impl TableCopy<'_> {
         if is_created && (request.rename.is_some() || request.no_owner) {
             notes.push("only its owner has privileges on the new table".into());
         }
+        if is_created && table.has_parent {
+            notes.push(
+                "the table inherits columns; one that was added to its parent later may have another position".into(),
+            );
+        }
         if table.has_children {
             notes.push(
                 "the rows of its child tables are not restored; restore each child table separately".into(),

@@ -260,6 +260,8 @@ fn triggers_partitions_sequences_and_child_tables_do_not_corrupt_a_restore() {
     let _ = restore(cluster, &into, "--table t --triggers fire").ok();
     assert_eq!(server.query_in("a", "SELECT nextval('t_id_seq')"), "11");
     assert_reports(restore(cluster, &into, "--table parent"), 0, "child tables");
+    server.query_in("a", "DROP TABLE child");
+    assert_reports(restore(cluster, &into, "--table child"), 0, "inherits columns");
     target::assert_table_restores(cluster, &server, &into);
 
     // `slug` needs a search path. The table restores above were not affected.

@@ -44,6 +44,8 @@ pub struct Table {
     pub(super) dependents: u64,
     /// Whether other tables inherit from it. Partitions do not count.
     pub(super) has_children: bool,
+    /// Whether it inherits from another table. Partitions do not count.
+    pub(super) has_parent: bool,
 }
 
 #[derive(Deserialize)]

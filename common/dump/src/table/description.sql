@@ -60,6 +60,7 @@ SELECT coalesce((SELECT json_build_object(
             UNION ALL
             SELECT json_build_array('statistics', stxname) FROM pg_statistic_ext JOIN tree ON tree.oid = stxrelid),
         'has_children', r.relkind = 'r' AND EXISTS (SELECT FROM pg_inherits WHERE inhparent = r.oid),
+        'has_parent', NOT r.relispartition AND EXISTS (SELECT FROM pg_inherits WHERE inhrelid = r.oid),
         'dependents',
             (SELECT count(*) FROM pg_constraint WHERE confrelid = r.oid AND conrelid NOT IN (SELECT oid FROM tree))
             + (SELECT count(*) FROM pg_inherits WHERE inhparent = r.oid AND r.relkind = 'r')
