@@ -204,7 +204,8 @@ impl Trial<'_> {
         let data = DataDir::open(&self.scratch.way().join(DATA_DIR)).map_err(restore_job::lift)?;
         let data = data.shown_as(self.data());
         let run_as = data.owner();
-        self.write_settings(&data, &self.extensions().await?)?;
+        let extensions = restoring::preloaded_extensions(&self.opened.snapshot, self.backup).await;
+        self.write_settings(&data, &extensions.map_err(restore_job::lift)?)?;
         made_elsewhere::refuse(&restored.made_elsewhere)?;
         let network = match run_as.try_without_network() {
             Ok(()) if self.checks_data => Network::None,
@@ -270,15 +271,6 @@ impl Trial<'_> {
             cancel: &self.context.cancel,
         };
         isolation::examine(&server, &self.roles(), network).await
-    }
-
-    /// The settings that preload the source's extensions.
-    async fn extensions(&self) -> Result<String> {
-        let (snapshot, major) = (self.opened.snapshot.clone(), self.backup.manifest.version);
-        let reader = self.opened.snapshot.reader();
-        let settings =
-            reader.blocking(move |opener| restoring::preload::for_backup(opener, &snapshot, major));
-        settings.await.map_err(restore_job::lift)
     }
 
     /// Files of settings that are ours, and a directory for the socket that only the server's user and root enter.

@@ -4,7 +4,9 @@ use super::*;
 use crate::catalog::{
     keys,
     kv::{MemoryKv, encode},
-    model::{Agent, Journal, JournalFile, PostgresSpec, ReplayedWal, RunStats, SourceSpec, Tail, WalRange},
+    model::{
+        Agent, Journal, JournalFile, PostgresSpec, ReplayedWal, RunStats, Source, SourceSpec, Tail, WalRange,
+    },
 };
 use holdfast_core::{JobId, SnapshotId, VaultId};
 use holdfast_postgres::Generation;

@@ -4,7 +4,7 @@
 //! restored job runs.
 
 use super::{
-    owner,
+    Backup, owner,
     prerequisites::{BackedUpSettings, PRELOAD, library_dir, library_names},
     programs,
 };
@@ -50,7 +50,16 @@ pub(super) fn for_dump(bin: &Path, databases: &[(&Database, &str)]) -> Result<St
 ///
 /// # Errors
 /// If the snapshot cannot be read.
-pub fn for_backup(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) -> Result<String> {
+pub async fn preloaded_extensions(snapshot: &Snapshot, backup: &Backup) -> Result<String> {
+    let (this, major) = (snapshot.clone(), backup.manifest.version);
+    let reader = snapshot.reader();
+    reader
+        .blocking(move |opener| for_backup(opener, &this, major))
+        .await
+}
+
+/// The blocking form of [`preloaded_extensions`].
+pub(super) fn for_backup(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) -> Result<String> {
     let names = match BackedUpSettings::read(opener, snapshot) {
         Ok(settings) => settings.value(PRELOAD).unwrap_or_default(),
         // The temporary server does not use these files, so it starts even if they are invalid.

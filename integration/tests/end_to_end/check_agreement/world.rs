@@ -234,7 +234,7 @@ impl World {
             Kind::Command => start_of(dir.join("app")),
             Kind::IntoCommand => start_of(self.path("imported")),
             Kind::Git => {
-                git::checked_refs(&dir.join("app/.git"));
+                let _ = git::checked_refs(&dir.join("app/.git"));
                 git::git(&dir.join("app"), "show HEAD:version").trim().into()
             }
             Kind::Redis => redis::Server::start(dir, "").query("GET version"),
