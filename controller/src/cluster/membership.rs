@@ -181,17 +181,8 @@ impl LocalMember {
                 self.name, own.address
             )));
         }
-        let is_last = roster.as_ref().is_some_and(|roster| roster.members.len() == 1);
-        match self
-            .ask::<()>(&name, Request::ReachLeader(own.address.clone()))
-            .await
-        {
-            Err(_) if is_last => {
-                self.readdress(catalog, actor.clone(), &name, leader_address)
-                    .await?
-            }
-            reached => reached?,
-        }
+        self.check_reached(catalog, &actor, &name, (&own, leader_address))
+            .await?;
         if level > FIRST_LEVEL {
             self.ask::<()>(&name, Request::RaiseLevel(level)).await?;
         }
@@ -218,20 +209,27 @@ impl LocalMember {
         .await
     }
 
-    /// Gives the only member the address that it would get as the first one, if the applicant reaches that. Its recorded
-    /// address is often outdated after a forced failover.
-    async fn readdress(
+    /// Checks that an applicant reaches this member. The address of the only member is often outdated after a forced
+    /// failover, so it changes to the one that a first member would get, if the applicant reaches only that.
+    async fn check_reached(
         self: &Arc<Self>,
         catalog: &Catalog,
-        actor: Actor,
+        actor: &Actor,
         applicant: &Name,
-        fallback: &str,
+        (own, fallback): (&Peer, &str),
     ) -> Result<()> {
+        let reached = self
+            .ask::<()>(applicant, Request::ReachLeader(own.address.clone()))
+            .await;
+        let roster = catalog.view().roster()?;
+        if reached.is_ok() || roster.is_none_or(|roster| roster.members.len() > 1) {
+            return reached;
+        }
         let address = self.as_peer(fallback)?.address;
         self.ask::<()>(applicant, Request::ReachLeader(address.clone()))
             .await?;
         let members = vec![(self.name.clone(), address)];
-        self.change(catalog, actor, RosterChange::SetAddresses { members })
+        self.change(catalog, actor.clone(), RosterChange::SetAddresses { members })
             .await
     }
 

@@ -133,7 +133,7 @@ fn of_states(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
                 Some(concern("state", format!("unreachable at {}", member.address)).helps(remedy))
             }
             MemberState::Failed if member.is_diverged => Some(concern("state", "its catalog differs".into()).helps(
-                "keep its store, which may hold backups that the others lack (`holdfastctl recover --from STORE --kit KIT --list`), and replace it",
+                "keep its store, which may hold the only copy of some backups; compare `holdfastctl recover --from STORE --kit KIT --list` with the catalog before you give up the member",
             )),
             MemberState::Failed => Some(concern("state", "failed".into()).helps(remedy)),
         };

@@ -13,8 +13,8 @@ use holdfast_net::{
 use holdfast_proto::v1::{ListRequest, control_service_client::ControlServiceClient};
 use std::{fs, path::Path};
 
-/// 1 Mbit/s.
-const THIN_LINE: u64 = 125_000;
+/// 512 kbit/s.
+const THIN_LINE: u64 = 64_000;
 
 /// Stops a member and gives it another address. Returns its argument for `set-address`.
 fn relocate(cluster: &Cluster, members: &mut Members, name: &str) -> String {
@@ -100,7 +100,7 @@ fn members_change_their_addresses_and_the_last_one_its_store() {
     // One batch of entries takes longer than a heartbeat interval to reach ctl3.
     let line = Line::to(&members.all["ctl3"].address, THIN_LINE);
     let _ = set_address(cluster, &[&format!("ctl3={}", line.address())]).ok();
-    let patterns: Vec<String> = (0..100)
+    let patterns: Vec<String> = (0..60)
         .map(|n| format!("/{n}{}", "/directory".repeat(90)))
         .collect();
     let patterns: Vec<&str> = patterns.iter().map(String::as_str).collect();
