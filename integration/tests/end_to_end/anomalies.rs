@@ -146,13 +146,7 @@ fn run(cluster: &Cluster, sources: &[&str], set: impl Fn(State), maintain: impl 
         });
     }
     assert_alerts(cluster, sources, false);
-    assert!(
-        cluster
-            .ctl(["get", "audit"])
-            .ok()
-            .text()
-            .contains("source.accept")
-    );
+    assert!(cluster.ctl(["audit"]).ok().text().contains("source.accept"));
 }
 
 fn set_files(dir: &Path, state: State) {
