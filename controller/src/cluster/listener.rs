@@ -195,7 +195,7 @@ pub(super) fn outage(member: &LocalMember) -> Fault {
         member.name.as_str()
     };
     Fault::new(ErrorKind::NoQuorum, format!("{what} ({})", states.join("; "))).with_hint(format!(
-        "start or reconnect the other controllers. If their site is lost, see `holdfastctl site failover --help`. To restore without them, run on {host}: holdfastctl recover --from {} --kit KIT --list",
+        "start or reconnect the other controllers. If their addresses have changed, see `holdfastctl cluster set-address --help`. If their site is lost, see `holdfastctl site failover --help`. To restore without them, run on {host}: holdfastctl recover --from {} --kit KIT --list",
         store.display()
     ))
 }

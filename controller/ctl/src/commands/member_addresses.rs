@@ -56,7 +56,7 @@ pub(super) async fn set(dir: &Path, args: &SetAddressArgs) -> Result<Cluster> {
                 Context::load(dir.to_owned())?
                     .learn_addresses(&listed.into_inner().addresses, &cluster.notices);
                 message!(
-                    "Changed the addresses. Agents that are not connected need one of them in agent.toml."
+                    "Changed the addresses. An agent that knows no current address needs one in its agent.toml."
                 );
                 return Ok(cluster);
             }
