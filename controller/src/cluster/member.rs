@@ -330,9 +330,8 @@ impl LocalMember {
 
     /// The other voters that could take over now, those at the preferred site first.
     pub(super) fn successors(&self) -> Vec<u64> {
-        let candidates = self.candidates();
-        let mut ready: Vec<u64> = candidates.keys().copied().collect();
-        ready.retain(|id| !self.yields_for_space(*id, &candidates));
+        let mut ready: Vec<u64> = self.candidates().into_keys().collect();
+        ready.retain(|id| !self.yields_for_space(*id));
         let roster = self.roster();
         ready.sort_by_key(|id| !roster.as_ref().is_some_and(|roster| roster.is_preferred(*id)));
         ready
@@ -352,17 +351,23 @@ impl LocalMember {
     /// Whether this member should hand over, because its store is full and enough others are not.
     pub(super) fn is_too_full_to_lead(&self) -> bool {
         let is_full = self.state.lock().space.is_some_and(StoreSpace::is_full);
-        is_full && self.yields_for_space(self.id(), &self.candidates())
+        is_full && self.yields_for_space(self.id())
     }
 
-    fn yields_for_space(&self, id: u64, candidates: &BTreeMap<u64, Arc<Report>>) -> bool {
-        let own = self.state.lock().space;
-        let others = candidates.iter().map(|(id, report)| (*id, report.space));
-        let stores = others
-            .chain([(self.id(), own)])
-            .filter_map(|(id, space)| Some((id, space?)));
-        let min_copies = self.roster().map_or(1, |roster| roster.min_copies());
-        should_yield(id, &stores.collect(), min_copies)
+    fn yields_for_space(&self, id: u64) -> bool {
+        let Some(roster) = self.roster() else {
+            return false;
+        };
+        let (mut reports, voters) = (self.peers.reachable(), roster.voters());
+        reports.insert(self.id(), Arc::new(self.report()));
+        reports.retain(|id, report| {
+            voters.contains(id) && roster.is_in_sync(*id) && !report.has_disk_failure && !report.is_behind
+        });
+        let stores = reports
+            .iter()
+            .filter_map(|(id, report)| Some((*id, report.space?)));
+        let can_lead = |id: u64| reports.get(&id).is_some_and(|report| report.can_serve);
+        should_yield(id, &stores.collect(), roster.min_copies(), can_lead)
     }
 
     /// The other voters that are able to serve.

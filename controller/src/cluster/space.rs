@@ -34,11 +34,21 @@ impl StoreSpace {
     }
 }
 
-/// Whether member `id` should leave leadership to another, given the stores of all members that could lead. That helps
-/// only if `min_copies` stores have space. Otherwise it would merely interrupt the garbage collection that is needed.
-pub(super) fn should_yield(id: u64, stores: &BTreeMap<u64, StoreSpace>, min_copies: usize) -> bool {
-    stores.get(&id).is_some_and(|own| own.is_full())
-        && stores.values().filter(|store| store.is_ample()).count() >= min_copies
+/// Whether member `id` should leave leadership to another, given the stores of the in-sync voters. That helps only if
+/// `min_copies` of them have space. Otherwise it would merely interrupt the garbage collection that is needed.
+pub(super) fn should_yield(
+    id: u64,
+    stores: &BTreeMap<u64, StoreSpace>,
+    min_copies: usize,
+    can_lead: impl Fn(u64) -> bool,
+) -> bool {
+    let ample = || {
+        stores
+            .iter()
+            .filter(|(_, store)| store.is_ample())
+            .map(|(id, _)| *id)
+    };
+    stores.get(&id).is_some_and(|own| own.is_full()) && ample().count() >= min_copies && ample().any(can_lead)
 }
 
 #[cfg(test)]
@@ -53,10 +63,13 @@ mod tests {
                 total: 1 << 40,
                 reserve: 10 << 30,
             };
-            should_yield(1, &(1..).zip(free_gib.map(store)).collect(), min_copies)
+            should_yield(1, &(1..).zip(free_gib.map(store)).collect(), min_copies, |id| {
+                id != 3
+            })
         };
         assert!(yields([9, 50, 50], 2));
         assert!(yields([9, 50, 9], 1));
+        assert!(!yields([9, 9, 50], 1), "the member with space cannot lead");
         assert!(!yields([11, 50, 50], 2));
         assert!(!yields([9, 50, 9], 2));
         assert!(!yields([9, 11, 11], 2));

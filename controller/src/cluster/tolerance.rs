@@ -120,9 +120,12 @@ impl Node {
             .is_some_and(|wall| self.report.ca_expires_at <= wall)
     }
 
+    fn is_in_sync_voter(&self) -> bool {
+        self.status.is_voter && self.status.state == MemberState::InSync
+    }
+
     fn counts_as_copy(&self) -> bool {
-        let status = &self.status;
-        status.is_voter && !status.is_witness && status.state == MemberState::InSync && !self.is_full()
+        self.is_in_sync_voter() && !self.status.is_witness && !self.is_full()
     }
 
     /// A member that does not report its connections is assumed to have all of them.
@@ -273,10 +276,11 @@ impl Model {
     fn service_of(&self, leader: &Node, left: &[&Node]) -> Survival {
         let linked = || left.iter().filter(|node| leader.is_linked(node));
         let is_served = |reached: &BTreeSet<u64>| linked().any(|node| reached.contains(&node.status.id));
-        let stores = linked().filter(|node| node.can_lead());
+        let stores = linked().filter(|node| node.is_in_sync_voter());
         let stores = stores.filter_map(|node| Some((node.status.id, node.status.space?)));
+        let can_lead = |id: u64| linked().any(|node| node.status.id == id && node.can_lead());
         let refuses_backups =
-            leader.is_full() && !should_yield(leader.status.id, &stores.collect(), self.min_copies);
+            leader.is_full() && !should_yield(leader.status.id, &stores.collect(), self.min_copies, can_lead);
         if leader.skew().is_some() || leader.has_expired_ca() {
             Survival::Forced
         } else if refuses_backups || linked().filter(|node| node.counts_as_copy()).count() < self.min_copies {
