@@ -186,14 +186,15 @@ fn git_commands_dumps_and_redis_keys_are_restored() {
     assert_eq!(postgres.query_in("copy", "SELECT i FROM rows"), "7");
     assert_eq!(cache.query::<String>("GET cart"), "full");
 
-    // The check finds a role that only the dump has.
+    // The check finds a role that only the dump has, and that the accepted snapshot has no keys to restore.
     postgres.execute("CREATE ROLE app");
     let _ = cluster.backup(&format!("{}/main", git::AGENT)).ok();
     postgres.execute("DROP ROLE app");
     (steps[2]["rename"], steps[3]["accept_loss"]) = (json!("other"), json!(true));
     apply(&cluster, &steps[2..]);
-    let checked = cluster.ctl(["plan", "check", "test"]).ok().text();
+    let checked = cluster.ctl(["plan", "check", "test"]).expect_code(4).text();
     for expected in [
+        "no key matches",
         "roles of the source (app)",
         "`no_owner: true`",
         "the smaller snapshot is restored",
