@@ -296,6 +296,7 @@ impl Health {
         report
             .concerns
             .extend(members::concerns(&view, &self.member, now)?);
+        report.concerns.extend(anomalies::disabled(&view)?);
         report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
         self.leftovers(&view, scope, &mut report.concerns)?;
         standbys::add(&view, &*self.fleet, scope, &mut report)?;

@@ -93,7 +93,7 @@ pub struct NewSnapshot {
     /// Where the source's stream continues from this snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<StreamPosition>,
-    /// None below cluster level 2.
+    /// None below cluster level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub comparison: Option<Box<Comparison>>,
 }

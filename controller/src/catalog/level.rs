@@ -10,10 +10,12 @@ use holdfast_core::{ErrorKind, is_range_entry};
 
 /// The level that every controller supports.
 pub const FIRST: u8 = 1;
-/// The level that adds followed sources, range entries, snapshot positions and anomaly detection.
+/// The level that adds followed sources, range entries and snapshot positions.
 pub const STREAMS: u8 = 2;
 /// The level that adds changes of members' addresses.
 pub const ADDRESSES: u8 = 3;
+/// The level that adds anomaly detection.
+pub const ANOMALIES: u8 = 3;
 
 /// The level at which entries are applied. A single controller always uses the level of its program.
 ///
@@ -21,6 +23,11 @@ pub const ADDRESSES: u8 = 3;
 /// When the catalog cannot be read.
 pub fn in_force(view: &impl Queries) -> Result<u8> {
     Ok(view.roster()?.map_or(CLUSTER_LEVEL, |roster| roster.level))
+}
+
+/// Whether commits are compared with the history of their source. Members of a lower level would apply them differently.
+pub(crate) fn detects_anomalies(view: &impl Queries) -> Result<bool> {
+    Ok(in_force(view)? >= ANOMALIES)
 }
 
 /// Refuses a command that needs a higher level than the one in force.

@@ -14,7 +14,7 @@ pub(super) fn of(
     source: &SourceRef,
     measures: Option<pb::Measures>,
 ) -> Result<Option<Comparison>> {
-    if level::in_force(view)? < level::STREAMS {
+    if !level::detects_anomalies(view)? {
         return Ok(None);
     }
     let plan = view.source_plan(source)?;

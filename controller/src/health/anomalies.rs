@@ -3,7 +3,7 @@
 use super::Concern;
 use crate::{
     anomalies::incidents,
-    catalog::{Queries, model::Source},
+    catalog::{Queries, level, model::Source},
     error::Result,
 };
 use holdfast_policy::{Anomaly, Unit};
@@ -44,4 +44,18 @@ pub(super) fn concern(view: &impl Queries, source: &Source) -> Result<Option<Con
             .broken()
             .helps(remedy)
     }))
+}
+
+/// A note that the cluster's level is too low for anomaly detection.
+pub(super) fn disabled(view: &impl Queries) -> Result<Option<Concern>> {
+    let note = || Concern {
+        is_quiet: true,
+        ..Concern::new(
+            "anomalies disabled",
+            "",
+            "emptied or encrypted data is not detected at this cluster level",
+        )
+        .helps("upgrade all controllers, then run `holdfastctl cluster upgrade`")
+    };
+    Ok((!level::detects_anomalies(view)?).then(note))
 }

@@ -239,7 +239,7 @@ pub(super) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome:
                     .as_ref()
                     .is_some_and(|snapshot| snapshot.anomaly.is_some())
             } else {
-                // Below cluster level 2, every member must apply the rule of the earlier version.
+                // Below cluster level 3, every member must apply the rule of the earlier version.
                 let mut known = Known {
                     files: plan.files,
                     lost_since: plan.lost_since,

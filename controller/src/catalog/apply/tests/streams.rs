@@ -177,6 +177,10 @@ fn level_1_refuses_streams_until_the_cluster_is_upgraded() {
     world.ok(Command::Roster(RosterChange::Upgrade { level: 1 }));
     world.ok(put_postgres(Some(Streaming::Sync)));
     assert!(world.followed().is_followed());
+    // Released controllers support level 2, and do not know anomalies.
+    assert!(!crate::catalog::level::detects_anomalies(&world.kv).unwrap());
+    world.ok(Command::Roster(RosterChange::Upgrade { level: 3 }));
+    assert!(crate::catalog::level::detects_anomalies(&world.kv).unwrap());
 }
 
 #[test]
