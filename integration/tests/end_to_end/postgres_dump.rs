@@ -400,8 +400,19 @@ fn incomplete_dumps_and_unverified_servers_are_refused() {
         cluster.ctl(["get", "sources", "-o", "json"]).ok().rows()[0]["last_test"]["verdict"],
         "failed"
     );
+    // The snapshot is named, because a restore would otherwise skip it.
+    let (rejected, into) = (cluster.snapshots(SOURCE).remove(0), server.connection());
     assert_reports(
-        restore(cluster, &server.connection(), "--database shop --as copy"),
+        cluster.ctl([
+            "restore",
+            &rejected,
+            "--into",
+            &into,
+            "--database",
+            "shop",
+            "--as",
+            "copy",
+        ]),
         1,
         "check constraint",
     );
