@@ -50,12 +50,15 @@ enum Lane {
     Log,
 }
 
+/// A lane, and the address at which the member was when the connection was made.
+type Route = (Lane, String);
+
 pub(super) struct Peers {
     /// This member's node ID and peer key.
     pub id: u64,
     pub key: TlsIdentity,
     directory: RwLock<Directory>,
-    channels: Mutex<BTreeMap<(u64, (Lane, String)), Channel>>,
+    channels: Mutex<BTreeMap<(u64, Route), Channel>>,
     reports: Mutex<BTreeMap<u64, (Instant, Arc<Report>)>>,
     /// The [`clock_base`] of each member's last report. It outlasts the member, so that two survivors know who is right.
     clocks: Mutex<BTreeMap<u64, i64>>,
