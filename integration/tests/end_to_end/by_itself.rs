@@ -41,7 +41,8 @@ impl Nights {
     /// Has the controller tell a receiver what is wrong, and call it while nothing is.
     fn tell(&mut self, receiver: &Receiver) {
         let config = self.cluster.controller_config();
-        let mut text = fs::read_to_string(&config).unwrap();
+        // Depending on the weekday, the weekly report would keep the controller busy during a clock step.
+        let mut text = format!("report = \"never\"\n{}", fs::read_to_string(&config).unwrap());
         text += &format!(
             "\n[notify.ops]\nwebhook = {{ style = \"generic\", url = {:?} }}\n[notify.alive]\nping = {{ url = {:?} }}\n",
             receiver.url("/ops"),
@@ -62,15 +63,11 @@ impl Nights {
     }
 
     fn pass(&mut self, seconds: u64) {
-        self.advance_clock(seconds);
-        self.cluster.wait_connected("web1");
-    }
-
-    fn advance_clock(&mut self, seconds: u64) {
         self.ahead += seconds;
         let new = self.cluster.dir().join("clock.new");
         fs::write(&new, self.ahead.to_string()).unwrap();
         rustix::fs::rename(&new, self.cluster.dir().join(CLOCK.1)).unwrap();
+        self.cluster.wait_connected("web1");
     }
 
     /// Lets time pass while the controller's date alone is wrong by `step` seconds.
@@ -254,10 +251,9 @@ fn people_are_told_once_when_something_is_wrong_and_when_it_is_over() {
     // Only what lasts is told.
     wait::pause_for(Duration::from_secs(3));
     assert_eq!(receiver.news("/ops", "new"), []);
-    nights.advance_clock(HOUR / 3);
+    nights.ahead += HOUR / 3;
+    fs::write(nights.cluster.dir().join(CLOCK.1), nights.ahead.to_string()).unwrap();
     wait::until("the message", || {
-        // A controller that was busy sending the weekly report has only now seen the problem.
-        nights.advance_clock(5);
         (!receiver.news("/ops", "new").is_empty()).then_some(())
     });
     let _ = receiver.wait("/ping/fail", 1);
