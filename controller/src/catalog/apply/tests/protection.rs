@@ -424,7 +424,6 @@ fn the_last_copy_of_an_unmounted_disk_is_retained_until_the_loss_is_accepted() {
 
 #[test]
 fn a_snapshot_that_failed_its_test_neither_protects_nor_displaces_an_intact_one() {
-    use crate::catalog::{keys, kv::encode};
     let mut scene = Scene::new(true, &format!(r#"{DAILY},"keep":{{"last":1}}"#));
     scene.back_up(Run::Complete, 0);
     scene.back_up(Run::Complete, 48);
@@ -435,7 +434,12 @@ fn a_snapshot_that_failed_its_test_neither_protects_nor_displaces_an_intact_one(
         "recovered": null, "databases": 0, "tables": 0, "rows": 0, "findings": 1, "not_run": [],
     });
     newest.last_test = serde_json::from_value(test).unwrap();
-    (scene.world.kv.0).insert(keys::snapshot(newest.id), encode(&newest).unwrap());
+    let mut txn = Txn::new(&scene.world.kv);
+    txn.put(crate::catalog::keys::snapshot(newest.id), &newest)
+        .unwrap();
+    let (changes, hash) = txn.finish(scene.world.hash).unwrap();
+    scene.world.kv.write(changes);
+    scene.world.hash = hash;
     scene.apply_retention();
     assert_eq!((scene.state(), scene.snapshots().len()), (AtRisk, 2));
     scene.back_up(Run::Complete, 24);
