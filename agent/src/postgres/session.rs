@@ -29,11 +29,10 @@ const CANCEL_LOOK: Duration = Duration::from_millis(100);
 const CANCEL_PATIENCE: Duration = Duration::from_secs(2);
 /// Where servers listen unless told.
 pub(super) const DEFAULT_PORT: u16 = 5432;
-/// Settings of roles and databases that would end a session or query of ours, as far as the server knows them; and
-/// nothing is found by a path that others may write to.
-const SETTINGS: &str = "SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN \
-    ('statement_timeout', 'lock_timeout', 'idle_session_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout'); \
-    SET search_path = pg_catalog";
+/// Disables the timeouts of roles and databases that this server version has. The search path is set first: a database's owner
+/// could otherwise make the session run functions of their own.
+const SETTINGS: &str = "SET search_path = pg_catalog; SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN \
+    ('statement_timeout', 'lock_timeout', 'idle_session_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')";
 
 /// A session. The server undoes what hangs on it when it is dropped.
 pub(crate) struct Session {
