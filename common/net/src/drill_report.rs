@@ -113,11 +113,11 @@ pub struct UsedSnapshot {
     pub recovery_point: Option<String>,
 }
 
-/// The report of one drill.
+/// The report of one drill. The catalog stores it, so a new field needs a new cluster level and must be omitted when empty.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// What a real recovery does that this drill did not test. It is the first field, so that it is read first.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<String>,
     /// The cluster.
     pub cluster: ClusterId,
@@ -140,10 +140,10 @@ pub struct Report {
     /// The longest period whose writes a restore did not recover.
     pub rpo: Measure,
     /// The time that the drill recovered to, in RFC 3339 format; none: the newest state.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target_time: Option<String>,
     /// The snapshots that its steps selected.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<UsedSnapshot>,
     /// All steps of the plan, then the cleanup.
     pub steps: Vec<Step>,
@@ -162,6 +162,16 @@ impl Report {
             0 => String::new(),
             skipped => format!(", with {skipped} of {} steps skipped", steps.count()),
         }
+    }
+
+    /// The same report without the fields that need cluster level 3. What was skipped is listed in the findings.
+    #[must_use]
+    pub fn for_level_2(mut self) -> Self {
+        let others: Vec<String> = self.other_findings().cloned().collect();
+        self.findings = std::mem::take(&mut self.skipped);
+        self.findings.extend(others);
+        (self.target_time, self.snapshots) = (None, Vec::new());
+        self
     }
 
     /// The findings that `skipped` does not repeat.
@@ -212,6 +222,22 @@ pub fn duration(millis: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_report_for_level_2_has_the_fields_of_that_level() {
+        let measure = serde_json::json!({"measured_ms": 1, "target_ms": null});
+        let stored = serde_json::json!({
+            "cluster": ClusterId([1; 16]), "plan": "p", "run": "r", "requested_by": "admin", "store": null, "started_at": "",
+            "finished_at": "", "verdict": "passed", "rto": measure, "rpo": measure, "steps": [], "findings": ["a", "b"], "trend": [],
+        });
+        let report = Report {
+            skipped: vec!["a".into()],
+            target_time: Some("then".into()),
+            findings: vec!["b".into()],
+            ..serde_json::from_value(stored.clone()).unwrap()
+        };
+        assert_eq!(serde_json::to_value(report.for_level_2()).unwrap(), stored);
+    }
 
     #[test]
     fn a_target_is_met_only_by_a_measurement_within_it() {

@@ -4,9 +4,12 @@ use super::{
     command::{Command, NewPage, Refusal},
     model::{CLUSTER_LEVEL, RosterChange, Source},
     query::Queries,
+    recovery::RecoveryChange,
 };
 use crate::error::Result;
 use holdfast_core::{ErrorKind, is_range_entry};
+use holdfast_policy::Policy;
+use holdfast_recovery::RecoveryPlan;
 
 /// The level that every controller supports.
 pub const FIRST: u8 = 1;
@@ -16,6 +19,9 @@ pub const STREAMS: u8 = 2;
 pub const ADDRESSES: u8 = 3;
 /// The level that adds anomaly detection.
 pub const ANOMALIES: u8 = 3;
+/// The level that adds `omit` and `drill.backup` to plans, the options of dumps to drill jobs, and the skipped steps and
+/// snapshots to drill reports.
+pub const DRILL_OPTIONS: u8 = 3;
 
 /// The level at which entries are applied. A single controller always uses the level of its program.
 ///
@@ -59,6 +65,18 @@ impl Command {
         let has_ranges = |page: &NewPage| page.files.iter().any(|file| is_range_entry(&file.name));
         match self {
             Self::AppendJournal { page, .. } | Self::TakeOverPage { page, .. } if has_ranges(page) => STREAMS,
+            // An older member cannot decode a log entry that contains such a plan, and a leader cannot read such a document.
+            Self::Recovery(RecoveryChange::Start(run)) if has_drill_options(&run.plan) => DRILL_OPTIONS,
+            Self::Recovery(RecoveryChange::Put { document, .. })
+                if RecoveryPlan::from_json(document).is_ok_and(|plan| has_drill_options(&plan)) =>
+            {
+                DRILL_OPTIONS
+            }
+            Self::PutPolicy { document, .. }
+                if Policy::from_json(document).is_ok_and(|policy| policy.ignore_anomalies) =>
+            {
+                ANOMALIES
+            }
             other => other.field_level(),
         }
     }
@@ -81,7 +99,41 @@ impl Command {
     }
 }
 
+fn has_drill_options(plan: &RecoveryPlan) -> bool {
+    !plan.omit.is_empty() || plan.drill.as_ref().is_some_and(|drill| drill.backup.is_some())
+}
+
 fn has_stream_fields(source: &Source) -> bool {
     let mut journal = source.journal.iter();
     source.is_followed() || journal.any(|journal| journal.expired.is_some() || journal.deleted.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn documents_that_older_members_cannot_read_need_level_3() {
+        let plan = |fields: &str| {
+            let step = r#"{"name":"f","restore":{"source":"a/b","agent":"s","to":"/srv/x"}}"#;
+            let document = format!(r#"{{"kind":"RecoveryPlan","name":"p",{fields}"steps":[{step}]}}"#);
+            RecoveryPlan::from_json(&document).unwrap();
+            let name = "p".parse().unwrap();
+            Command::Recovery(RecoveryChange::Put { name, document }).level()
+        };
+        assert_eq!(plan(""), FIRST);
+        assert_eq!(plan(r#""omit":["a/c"],"#), 3);
+        assert_eq!(plan(r#""drill":{"backup":"random"},"#), 3);
+        let policy = |fields: &str| {
+            let document = format!(r#"{{"kind":"Policy","name":"p"{fields}}}"#);
+            Policy::from_json(&document).unwrap();
+            let command = Command::PutPolicy {
+                name: "p".parse().unwrap(),
+                document,
+                time_zone: "UTC".into(),
+            };
+            command.level()
+        };
+        assert_eq!((policy(""), policy(r#","ignore_anomalies":true"#)), (FIRST, 3));
+    }
 }

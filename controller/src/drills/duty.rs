@@ -10,7 +10,7 @@ use crate::{
     catalog::{
         Command, Queries as _,
         drills::{DrillChange, DrillQueries as _, OpenDrill},
-        keys,
+        keys, level,
         model::{Job, JobState},
         recovery::{RecoveryChange, RecoveryQueries as _},
     },
@@ -156,6 +156,8 @@ fn conclude(surroundings: &Surroundings<'_>, drill: &OpenDrill) -> Result<Need> 
     let report = run
         .zip(view.meta()?)
         .map(|(run, meta)| report::build(meta.cluster, &run, check.as_ref(), &jobs, &earlier, now));
+    let is_current = level::in_force(view)? >= level::DRILL_OPTIONS;
+    let report = report.map(|report| if is_current { report } else { report.for_level_2() });
     Ok(Need::Changes(vec![DrillChange::Finish {
         plan: drill.plan.clone(),
         run: drill.run,

@@ -2,7 +2,7 @@
 
 use crate::{
     catalog::{
-        Queries,
+        Queries, level,
         model::{DrillRestoreSpec, JobWork, RecoverySpec, RestoreStep, StoreContents},
     },
     error::{Error, Result},
@@ -32,6 +32,8 @@ pub(super) fn resolve(
     let none = TailSpans::default();
     let tails = if store.is_some() { &none } else { tails };
     let mut resolved = resolve_with_tails(view, tails, step, run.at, now, known_until)?;
+    // Members of a lower level would store the job without its options, and their catalogs would differ.
+    let has_options = level::in_force(view)? >= level::DRILL_OPTIONS;
     for order in &mut resolved.jobs {
         let (snapshot, recovery, paths, strip_prefix) = match order.work.clone() {
             JobWork::Restore(spec) => {
@@ -63,7 +65,7 @@ pub(super) fn resolve(
             recovery,
             paths,
             strip_prefix,
-            options: dump_options(plan, name, &order.source).unwrap_or_default(),
+            options: (dump_options(plan, name, &order.source).filter(|_| has_options)).unwrap_or_default(),
             store: store.clone(),
         });
     }
