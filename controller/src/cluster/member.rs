@@ -310,6 +310,10 @@ impl LocalMember {
     }
 
     pub(super) fn can_serve(&self) -> bool {
+        // As the leader, it would hide backups that the majority has acknowledged.
+        if self.is_diverged(self.id()) {
+            return false;
+        }
         let copy = self.copy.state.lock().clone();
         let state = self.state.lock();
         let own = state.roster.as_ref().and_then(|roster| roster.member(self.id()));
