@@ -3,7 +3,7 @@
 use super::{
     keys,
     kv::{Read, decode},
-    model::{Group, GroupRun, GroupRunRef, GroupRunState, Snapshot, SnapshotState},
+    model::{Group, GroupRun, GroupRunRef, GroupRunState, Snapshot, SnapshotState, Verdict},
     query::Queries,
 };
 use crate::error::Result;
@@ -171,6 +171,10 @@ pub trait GroupQueries: Queries {
                 defect = Some(format!("snapshot {id} of {source} is missing most of its files"));
             } else if let Some(loss) = losses.iter().find(|loss| loss.since <= snapshot.finished_at) {
                 doubt = Some(format!("{source} is missing most files of {:?}", loss.path));
+            } else if let Some(anomaly) = snapshot.anomaly {
+                doubt = Some(format!("snapshot {id} of {source} has an anomaly: {anomaly}"));
+            } else if (snapshot.last_test.as_ref()).is_some_and(|test| test.verdict == Verdict::Failed) {
+                doubt = Some(format!("snapshot {id} of {source} failed its test restore"));
             } else if !self
                 .page(&keys::pack_damage_prefix(snapshot.vault), None, 1)?
                 .is_empty()
