@@ -183,9 +183,27 @@ fn as_corrupt(cause: RestoreError) -> RestoreError {
     }
 }
 
+/// Malformed author lines, which old tools and importers wrote. Such commits are restored exactly and work as before.
+const HARMLESS_DEFECTS: [&str; 10] = [
+    "badDate",
+    "badDateOverflow",
+    "badEmail",
+    "badName",
+    "badTimezone",
+    "missingEmail",
+    "missingNameBeforeEmail",
+    "missingSpaceBeforeDate",
+    "missingSpaceBeforeEmail",
+    "zeroPaddedDate",
+];
+
 /// Retains only the format and the severities of `git fsck` from the output of `git config --null --list`.
 fn safe_config(original: &str, is_partial_clone: bool) -> String {
-    let mut config = String::from("[core]\nrepositoryformatversion = 1\nbare = true\n");
+    let mut config = String::from("[fsck]\n");
+    for defect in HARMLESS_DEFECTS {
+        let _ = writeln!(config, "{defect} = ignore");
+    }
+    config.push_str("[core]\nrepositoryformatversion = 1\nbare = true\n");
     let is_word = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric());
     for (key, value) in original
         .split('\0')
@@ -230,9 +248,12 @@ mod tests {
         let original = "core.fsmonitor\nrun\0include.path\n/x\0extensions.objectformat\nsha256\0core.bare\0\
                         extensions.worktreeconfig\ntrue\0extensions.refstorage\na\n[core]\0fsck.baddate\nignore\0\
                         fsck.skiplist\nignore\0fsck.a]\nwarn\0";
+        let config = safe_config(original, false);
+        let (defaults, retained) = config.split_once("[core]\n").unwrap();
+        assert!(defaults.starts_with("[fsck]\n") && defaults.contains("\nbadTimezone = ignore\n"));
         assert_eq!(
-            safe_config(original, false),
-            "[core]\nrepositoryformatversion = 1\nbare = true\n[extensions]\nobjectformat = sha256\n[fsck]\nbaddate = ignore\n"
+            retained,
+            "repositoryformatversion = 1\nbare = true\n[extensions]\nobjectformat = sha256\n[fsck]\nbaddate = ignore\n"
         );
     }
 }
