@@ -34,6 +34,8 @@ pub(crate) struct Recovered {
     pub proposal: Option<String>,
     /// Whether `source` has a complete snapshot that started after the step.
     pub is_backed_up: bool,
+    /// Whether the step restored only a part of `original`.
+    pub is_partial: bool,
 }
 
 /// What the newest finished run of a plan recovered. That run may have completed abandoned ones, whose steps then count too.
@@ -126,6 +128,7 @@ fn examine(
         source: None,
         proposal: None,
         is_backed_up: false,
+        is_partial: location.is_partial(),
     };
     for source in sources.iter().filter(|source| location.is_included_in(source)) {
         let newest = view.find_snapshot(&source.source, |snapshot| !snapshot.partial)?;

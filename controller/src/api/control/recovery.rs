@@ -302,6 +302,7 @@ impl Control {
             source: text(data.source),
             document: data.proposal.unwrap_or_default(),
             is_backed_up: data.is_backed_up,
+            is_partial: data.is_partial,
         });
         Ok(v1::RecoveryPlanInfo {
             recovered: recovered.collect(),

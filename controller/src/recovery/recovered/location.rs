@@ -47,6 +47,21 @@ impl Location<'_> {
         }
     }
 
+    /// Whether the step may have left out some of the original's data.
+    pub fn is_partial(&self) -> bool {
+        let step = self.target;
+        let is_selected = |root: &PathBuf| {
+            root.starts_with(self.prefix())
+                && (step.paths.is_empty() || step.paths.iter().any(|path| root.starts_with(path)))
+        };
+        let files = self.original.filter(|original| kind(original) == "files");
+        files.is_some_and(|original| !roots(original).iter().all(is_selected))
+            || step.keys.is_some()
+            || step.database.is_some()
+            || step.repository.is_some()
+            || !step.namespaces.is_empty()
+    }
+
     /// Whether a snapshot skipped the file system that holds the data.
     pub fn is_left_out_of(&self, snapshot: &Snapshot) -> bool {
         let dirs = self.directories().unwrap_or_default();

@@ -10,7 +10,7 @@ use crate::{
     recovery,
     rows::SourceRow,
 };
-use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_core::{ErrorKind, Name, SourceRef, message};
 use holdfast_policy::GroupDocument;
 use holdfast_proto::v1;
 use serde_json::{Value, json};
@@ -26,6 +26,8 @@ struct Moved {
     /// The document of `source`, if that does not exist yet.
     proposal: Option<Value>,
     is_backed_up: bool,
+    /// The rest of the original may still be in use.
+    is_partial: bool,
 }
 
 /// The existing sources and groups.
@@ -53,6 +55,16 @@ pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()>
     let mut documents = existing.new_sources(&moved)?;
     documents.extend(existing.new_groups(&moved, args.group.as_ref())?);
     let retired = if args.retire {
+        for original in moved
+            .iter()
+            .filter(|data| data.is_partial)
+            .flat_map(|data| &data.original)
+        {
+            message!(
+                "note: {original} keeps its policy, because the plan selects only a part of it; if the rest is no longer \
+                 in use, apply it with `policy: none`"
+            );
+        }
         existing.retired(&moved)?
     } else {
         Vec::new()
@@ -145,6 +157,7 @@ async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<Moved>> {
             agent: data.agent.parse().map_err(lift_display)?,
             proposal,
             is_backed_up: data.is_backed_up,
+            is_partial: data.is_partial,
         });
     }
     Ok(all)
@@ -241,9 +254,10 @@ impl Existing {
             .collect())
     }
 
-    /// The originals without their policies. A group keeps its policy if it has a member that was not moved.
+    /// The originals that were moved completely, without their policies. A group keeps its policy if it has a member that was not moved.
     fn retired(&self, moved: &[Moved]) -> Result<Vec<Document>> {
-        let originals = moved.iter().filter_map(|data| data.original.as_ref());
+        let complete = moved.iter().filter(|data| !data.is_partial);
+        let originals = complete.filter_map(|data| data.original.as_ref());
         let originals: BTreeSet<_> = originals
             .filter(|name| moved.iter().all(|data| data.source != **name))
             .collect();
