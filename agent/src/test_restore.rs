@@ -91,21 +91,24 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
     })
     .await?;
     scratch.is_automatic = *is_automatic;
-    let outcome = match (restorer, &backup) {
-        (Some(restorer), _) => by_kind::run(context, restorer, &opened.snapshot, &scratch).await,
-        (None, Some(backup)) => {
-            let trial = Trial {
-                context,
-                source,
-                opened: &opened,
-                backup,
-                scratch: &scratch,
-                checks_data: true,
-            };
-            trial.run(recovery).await
+    let test = async {
+        match (restorer, &backup) {
+            (Some(restorer), _) => by_kind::run(context, restorer, &opened.snapshot, &scratch).await,
+            (None, Some(backup)) => {
+                let trial = Trial {
+                    context,
+                    source,
+                    opened: &opened,
+                    backup,
+                    scratch: &scratch,
+                    checks_data: true,
+                };
+                trial.run(recovery).await
+            }
+            (None, None) => files::run(context, &opened.snapshot, &scratch).await,
         }
-        (None, None) => files::run(context, &opened.snapshot, &scratch).await,
     };
+    let outcome = strain::supervise(&scratch, &context.cancel, test).await;
     context.set_phase(Phase::Clean);
     tracing::debug!(target: "holdfast::phase", phase = "test-clean");
     let removed = blocking(move || scratch.remove()).await;

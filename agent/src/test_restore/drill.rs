@@ -14,7 +14,7 @@ use crate::{
     restore_job::{self, OneStore, aim, counts, explained, gaps},
     sources,
 };
-use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, count_of};
+use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, count_of};
 use holdfast_net::{Fault, drill_report::CANNOT_START};
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{DrillRestoreWork, JobResult, RunStats};
@@ -49,8 +49,12 @@ pub(crate) async fn run(
     })?;
     let (plan, name, job) = (plan_name(&work.plan)?, work.directory.clone(), context.job);
     let scratch = blocking(move || Scratch::make_named(&drill_dir::create(&root, &plan)?, name, job)).await?;
-    let mut result = restore_into(context, source, work, &scratch).await;
-    let is_cancelled = context.is_cancelled();
+    let restoring = restore_into(context, source, work, &scratch);
+    let mut result = super::strain::supervise(&scratch, &context.cancel, restoring).await;
+    let is_exhausted = result
+        .as_ref()
+        .is_err_and(|error| error.kind() == ErrorKind::NoSpace);
+    let is_cancelled = context.is_cancelled() && !is_exhausted;
     if is_cancelled {
         result = Err(stopped());
     }
@@ -160,8 +164,8 @@ pub(crate) fn describe_missing(files: &[MissingFile]) -> Option<String> {
     let names: Vec<String> = files.iter().map(ToString::to_string).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "PostgreSQL would not start with the backed-up settings, because its user cannot read {} on this host; \
-             install what is missing",
+            "PostgreSQL would not start with the backed-up settings, because its user cannot access {} on this host; \
+             install or create what is missing",
             names.join(", ")
         )
     })

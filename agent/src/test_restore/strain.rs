@@ -1,4 +1,7 @@
-//! Refuses a test restore for which the host lacks space or memory. Automatic tests must leave most of both to production.
+//! Keeps test restores and drills from exhausting the host's disk or memory, which production also needs.
+//!
+//! Estimates refuse work in advance. They can be far too low, because indexes and Redis values expand when they are loaded, so
+//! [`supervise`] also watches what is left.
 
 use super::scratch::Scratch;
 use crate::error::{AgentError, Result};
@@ -6,6 +9,10 @@ use holdfast_core::{ErrorKind, Name};
 use holdfast_net::Fault;
 use holdfast_repo::EntryKind;
 use holdfast_restore::Snapshot;
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 /// An automatic test may need at most this fraction of the free space. A loaded dump is larger than its snapshot, and the
 /// disk is usually shared with production.
@@ -15,10 +22,92 @@ const AUTOMATIC_BYTES_MAX: u64 = 100 << 30;
 /// Memory that must be available for each byte of a Redis snapshot, which is compressed and is loaded in full.
 const REDIS_MEMORY_FACTOR: u64 = 8;
 
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Most disk space that a requested test or a drill must leave free.
+const SPACE_RESERVE_MAX: u64 = 1 << 30;
+/// Most memory that any test or drill must leave available.
+const MEMORY_RESERVE_MAX: u64 = 1 << 30;
+
+/// What the host has left, in bytes.
+#[derive(Debug, Clone, Copy)]
+struct Headroom {
+    space: u64,
+    memory: u64,
+}
+
+impl Headroom {
+    /// An unknown amount is never too small.
+    fn of(scratch: &Scratch) -> Self {
+        Self {
+            space: free_space(scratch).unwrap_or(u64::MAX),
+            memory: read_available_memory().unwrap_or(u64::MAX),
+        }
+    }
+
+    /// What must remain of this initial headroom.
+    fn reserve(self, is_automatic: bool) -> Self {
+        Self {
+            space: if is_automatic {
+                self.space / 2
+            } else {
+                (self.space / 10).min(SPACE_RESERVE_MAX)
+            },
+            memory: (self.memory / 3).min(MEMORY_RESERVE_MAX),
+        }
+    }
+
+    fn shortfall(self, reserve: Self) -> Option<String> {
+        let (amount, what) = if self.space < reserve.space {
+            (self.space, "of disk space in `scratch`")
+        } else if self.memory < reserve.memory {
+            (self.memory, "of memory")
+        } else {
+            return None;
+        };
+        Some(format!(
+            "the restore was stopped because the host had only {} MiB {what} left. Add more, or use another agent",
+            amount >> 20
+        ))
+    }
+}
+
+/// Runs work that writes to `scratch`. If the host runs low on space or memory, this sets `cancel`, waits for the work to end,
+/// and fails with `NoSpace`.
+pub(super) async fn supervise<T>(
+    scratch: &Scratch,
+    cancel: &AtomicBool,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let reserve = Headroom::of(scratch).reserve(scratch.is_automatic);
+    cancel_on(|| Headroom::of(scratch).shortfall(reserve), cancel, work).await
+}
+
+async fn cancel_on<T>(
+    shortfall: impl Fn() -> Option<String>,
+    cancel: &AtomicBool,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let mut work = Box::pin(work);
+    loop {
+        if let Ok(outcome) = tokio::time::timeout(POLL_INTERVAL, &mut work).await {
+            return outcome;
+        }
+        if let Some(why) = shortfall() {
+            cancel.store(true, Ordering::Relaxed);
+            drop(work.await);
+            return Err(refusal(why));
+        }
+    }
+}
+
+fn free_space(scratch: &Scratch) -> Result<u64> {
+    let about = rustix::fs::statvfs(scratch.way()).map_err(AgentError::io("inspect", scratch.path()))?;
+    Ok(about.f_bavail.saturating_mul(about.f_frsize))
+}
+
 /// Fails with `NoSpace` unless the test may write `need` bytes.
 pub(super) fn check_space(need: u64, scratch: &Scratch) -> Result<()> {
-    let about = rustix::fs::statvfs(scratch.way()).map_err(AgentError::io("inspect", scratch.path()))?;
-    let free = about.f_bavail.saturating_mul(about.f_frsize);
+    let free = free_space(scratch)?;
     let root = scratch.path().parent().unwrap_or(scratch.path());
     space_shortfall(need, free, scratch.is_automatic).map_or(Ok(()), |why| {
         Err(refusal(format!(
@@ -57,8 +146,7 @@ pub(super) fn check_memory(snapshot: &Snapshot) -> Result<()> {
         return Ok(());
     }
     let need = restored_bytes(snapshot, 0).saturating_mul(REDIS_MEMORY_FACTOR);
-    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let available = available_memory(&meminfo).unwrap_or(0);
+    let available = read_available_memory().unwrap_or(0);
     if need <= available {
         return Ok(());
     }
@@ -68,6 +156,10 @@ pub(super) fn check_memory(snapshot: &Snapshot) -> Result<()> {
         need.div_ceil(1 << 20),
         available >> 20
     )))
+}
+
+fn read_available_memory() -> Option<u64> {
+    available_memory(&std::fs::read_to_string("/proc/meminfo").ok()?)
 }
 
 fn available_memory(meminfo: &str) -> Option<u64> {
@@ -99,6 +191,42 @@ fn refusal(text: String) -> AgentError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_core::HasKind as _;
+
+    #[tokio::test]
+    async fn work_is_cancelled_when_it_reaches_the_reserve() {
+        let mib = |space: u64, memory: u64| Headroom {
+            space: space << 20,
+            memory: memory << 20,
+        };
+        for (left, is_automatic, expected) in [
+            (mib(499, 900), true, Some("499 MiB of disk space")),
+            (mib(499, 900), false, None),
+            (mib(99, 900), false, Some("99 MiB of disk space")),
+            (mib(1000, 299), false, Some("299 MiB of memory")),
+        ] {
+            let (reserve, cancel) = (mib(1000, 900).reserve(is_automatic), AtomicBool::new(false));
+            let work = async {
+                tokio::time::sleep(POLL_INTERVAL * 2).await;
+                while expected.is_some() && !cancel.load(Ordering::Relaxed) {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                Ok(())
+            };
+            match (
+                cancel_on(|| left.shortfall(reserve), &cancel, work).await,
+                expected,
+            ) {
+                (Err(error), Some(text)) => {
+                    assert!(
+                        error.kind() == ErrorKind::NoSpace && error.to_string().contains(text),
+                        "{error}"
+                    );
+                }
+                (outcome, expected) => assert!(outcome.is_ok() && expected.is_none()),
+            }
+        }
+    }
 
     #[test]
     fn automatic_tests_leave_most_of_the_disk_free() {
