@@ -33,7 +33,7 @@ const FINDINGS_MAX: usize = 16;
 /// Precedes the step's name in a finding that does not block the plan.
 const WARNING_PREFIX: &str = "warning: ";
 /// Words in a standby's `options` that may override which files its server needs.
-const OVERRIDING_OPTIONS: [&str; 3] = ["ssl", "librar", "config"];
+const OVERRIDING_OPTIONS: [&str; 6] = ["ssl", "librar", "config", "socket", "-k", "log"];
 
 /// Returns one finding for each step that could not run. `steps` are in the plan's order.
 pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Result<JobResult> {
@@ -244,6 +244,13 @@ impl Preflight<'_> {
         if spec.start {
             server_programs(&backup).await?;
             self.server_files(&opened.snapshot, &backup).await?;
+            // It may be the original server, which a disaster would stop.
+            let address = postgres::address_in_use(&opened.snapshot)
+                .await
+                .map_err(explained)?;
+            self.warnings.extend(address.map(|address| {
+                format!("another server uses {address}; the restored server cannot start while that one runs")
+            }));
         }
         Ok(())
     }

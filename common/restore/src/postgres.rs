@@ -62,7 +62,7 @@ pub use error::PostgresError;
 pub use manifest::{DamagedBlock, Manifest, Tablespace};
 pub use plan::{Begin, Plan, TablespaceTarget};
 pub use preload::preloaded_extensions;
-pub use prerequisites::{MissingFile, missing_files};
+pub use prerequisites::{MissingFile, address_in_use, missing_files};
 pub use recovery::{NO_ARCHIVE, RecoverTo, SegmentSet, Way, way};
 pub use run_as::{Network, RunAs};
 pub use saved_config::{ConfigPaths, SavedConfig};

@@ -23,6 +23,7 @@ use std::{
 };
 
 const READ: u32 = 4;
+const WRITE: u32 = 2;
 const SEARCH: u32 = 1;
 /// Longest access control list that is read: 511 entries.
 const ACL_MAX: usize = 4096;
@@ -65,6 +66,12 @@ impl OwnerView {
         let file = open_file(dir, name.as_bytes())?;
         self.require(&file, READ)?;
         Ok(file)
+    }
+
+    /// Whether the user can create files in a directory.
+    pub(super) fn can_write_in(&self, dir: &Path) -> bool {
+        let dir = dir.canonicalize().and_then(|dir| self.enter(&dir));
+        dir.and_then(|dir| self.require(&dir, WRITE)).is_ok()
     }
 
     /// Walks an absolute path that has no links.

@@ -1,4 +1,5 @@
-//! What the backed-up settings require of the host that starts the server: TLS files and preloaded libraries.
+//! What the backed-up settings require of the host that starts the server: TLS files, directories, preloaded libraries
+//! and a free port.
 
 use super::{
     Backup, DATA, PostgresError, SavedConfig, owner,
@@ -13,18 +14,24 @@ use std::{
     cell::RefCell,
     ffi::OsString,
     fmt, io,
+    net::{Ipv4Addr, SocketAddr, TcpStream},
     os::unix::ffi::{OsStrExt as _, OsStringExt as _},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 const AUTO: &str = "postgresql.auto.conf";
 pub(super) const PRELOAD: &str = "shared_preload_libraries";
+const SOCKET_DIRECTORIES: &str = "unix_socket_directories";
+const LOG_DIRECTORY: &str = "log_directory";
+const DEFAULT_PORT: u16 = 5432;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Most libraries that are examined.
 const LIBRARIES_MAX: usize = 64;
 /// Where installations keep their libraries, relative to the parent of `bin`.
 const LIBRARY_DIRS: [&str; 5] = ["lib", "lib/postgresql", "lib/pgsql", "lib64", "lib64/pgsql"];
 
-/// A file without which the server does not start.
+/// A file or directory without which the server does not start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingFile {
     /// The setting that names it.
@@ -50,6 +57,19 @@ pub async fn missing_files(snapshot: &Snapshot, backup: &Backup) -> Result<Vec<M
         .reader()
         .blocking(move |opener| find(opener, &this, major))
         .await
+}
+
+/// The address of another server on this host that the backed-up settings also name.
+///
+/// # Errors
+/// If the snapshot cannot be read.
+pub async fn address_in_use(snapshot: &Snapshot) -> Result<Option<String>> {
+    let this = snapshot.clone();
+    let find = move |opener: &mut BlobOpener| {
+        let settings = BackedUpSettings::read(opener, &this)?;
+        Ok(occupied_address(&|name| settings.value(name)))
+    };
+    snapshot.reader().blocking(find).await
 }
 
 /// The server's settings, as they were backed up.
@@ -115,6 +135,7 @@ fn find(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) -> Result<Vec<
             missing.push(MissingFile { setting, path });
         }
     }
+    missing.extend(missing_directories(&value, &OwnerView::of(owner)));
     if let Some(names) = value(PRELOAD).filter(|names| !names.is_empty())
         && let Some(libdir) = programs(major, owner).and_then(|bin| library_dir(&bin))
     {
@@ -122,6 +143,43 @@ fn find(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) -> Result<Vec<
         missing.extend(missing_libraries(&names, &search, &libdir));
     }
     Ok(missing)
+}
+
+type Settings<'s> = &'s dyn Fn(&str) -> Option<String>;
+
+/// The directories outside the data directory in which the server must create its sockets and logs.
+fn missing_directories(value: Settings<'_>, owner: &OwnerView) -> Vec<MissingFile> {
+    let missing = |setting, path| MissingFile { setting, path };
+    let sockets = socket_directories(value).into_iter();
+    let sockets = sockets.filter(|dir| !owner.can_write_in(dir));
+    let logs = value(LOG_DIRECTORY).filter(|_| value("logging_collector").is_some_and(|text| is_on(&text)));
+    let logs = logs.map(PathBuf::from).filter(|dir| {
+        // The server creates only the last component.
+        let existing = dir.parent().filter(|_| !dir.exists()).unwrap_or(dir);
+        dir.is_absolute() && !owner.can_write_in(existing)
+    });
+    (sockets.map(|dir| missing(SOCKET_DIRECTORIES, dir)))
+        .chain(logs.map(|dir| missing(LOG_DIRECTORY, dir)))
+        .collect()
+}
+
+fn socket_directories(value: Settings<'_>) -> Vec<PathBuf> {
+    let list = value(SOCKET_DIRECTORIES).unwrap_or_default();
+    let dirs = library_names(&list).map(PathBuf::from);
+    dirs.filter(|dir| dir.is_absolute()).collect()
+}
+
+/// PostgreSQL logs nothing about a connection that is closed without a message.
+fn occupied_address(value: Settings<'_>) -> Option<String> {
+    let port: u16 = value("port").map_or(Some(DEFAULT_PORT), |text| text.trim().parse().ok())?;
+    let mut sockets = (socket_directories(value).into_iter()).map(|dir| dir.join(format!(".s.PGSQL.{port}")));
+    // The server removes its socket when it stops.
+    if let Some(socket) = sockets.find(|socket| socket.exists()) {
+        return Some(crate::shown(socket.as_os_str().as_bytes()));
+    }
+    let local = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let uses_tcp = value("listen_addresses").is_none_or(|list| !list.trim().is_empty());
+    (uses_tcp && TcpStream::connect_timeout(&local, CONNECT_TIMEOUT).is_ok()).then(|| format!("port {port}"))
 }
 
 fn default_file(setting: &str) -> &'static str {
@@ -209,6 +267,34 @@ impl ConfigFiles for SnapshotFiles<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn directories_and_addresses_are_checked_on_this_host() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name).display().to_string();
+        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let owner = OwnerView::of(super::super::RunAs {
+            uid: rustix::process::geteuid().as_raw(),
+            gid: rustix::process::getegid().as_raw(),
+        });
+        for (logs, expected) in [
+            ("new", vec![at("absent")]),
+            ("a/b", vec![at("absent"), at("a/b")]),
+        ] {
+            let value = |name: &str| match name {
+                SOCKET_DIRECTORIES => Some(format!("{}, {}, @abstract", at(""), at("absent"))),
+                "logging_collector" => Some("on".into()),
+                LOG_DIRECTORY => Some(at(logs)),
+                "port" => Some(port.to_string()),
+                _ => None,
+            };
+            let missing = missing_directories(&value, &owner);
+            let paths: Vec<String> = missing.iter().map(|one| one.path.display().to_string()).collect();
+            assert_eq!(paths, expected);
+            assert_eq!(occupied_address(&value), Some(format!("port {port}")));
+        }
+    }
 
     #[test]
     fn libraries_are_found_as_the_server_finds_them() {
