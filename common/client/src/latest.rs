@@ -7,7 +7,7 @@ use crate::{
     format::{count_of, short_time},
     rows::SnapshotRow,
 };
-use holdfast_core::{ErrorKind, SourceRef};
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
 use holdfast_restore::latest::{
     Wanted,
     selection::{Candidate, Counts, Flaw, Measure, Rule, Selection, select},
@@ -70,6 +70,29 @@ pub(crate) fn choose_by(
             "holdfastctl get sources, then: holdfastctl backup run {source} --wait"
         )),
     })
+}
+
+/// Refuses to overwrite data with `chosen` if a newer snapshot was skipped because of an anomaly or a failed test. Both can be
+/// false alarms, and the overwritten data would then be the current data.
+pub(crate) fn refuse_rollback(at: At, chosen: SnapshotId, all: &[SnapshotRow]) -> Result<()> {
+    let is_in_time = |row: &SnapshotRow| match at {
+        At::Latest => true,
+        At::Time(time) => row.finished_millis <= time,
+        At::Snapshot(_) => false,
+    };
+    let newer = all.iter().take_while(|row| row.id != chosen);
+    let mut skipped = newer.filter(|row| is_in_time(row) && is_base(row));
+    match skipped.find_map(|row| Some((row, warning(row)?))) {
+        None => Ok(()),
+        Some((newer, finding)) => Err(fault(
+            ErrorKind::Conflict,
+            format!("{finding}, and this restore would overwrite data with an older snapshot; nothing was restored"),
+        )
+        .with_hint(format!(
+            "name the snapshot: {0}@{chosen} for the older one, or {0}@{1} for the newer one",
+            newer.source, newer.id
+        ))),
+    }
 }
 
 /// Whether a snapshot can be the base from which a journal is replayed.
@@ -215,6 +238,20 @@ mod tests {
         assert_eq!(at(999).unwrap_err().kind, ErrorKind::NotFound);
         let fault = choose(At::Latest, Wanted::Files, &[]).unwrap_err();
         assert!(fault.hint.unwrap().contains("backup run"));
+
+        let older = all[2].id;
+        all[0].anomaly = Some("the number of files fell".into());
+        assert!(
+            refuse_rollback(At::Latest, older, &all).is_ok(),
+            "a partial snapshot is no alternative"
+        );
+        all[0].partial = false;
+        let refusal = refuse_rollback(At::Latest, older, &all).unwrap_err();
+        assert!(refusal.hint.unwrap().contains(&format!("@{older} for the older")));
+        for at in [At::Snapshot(older), At::Time(all[2].finished_millis)] {
+            assert!(refuse_rollback(at, older, &all).is_ok());
+        }
+        (all[0].partial, all[0].anomaly) = (true, None);
 
         all[0].stats = files(0);
         let (taken, note) = choose(At::Latest, Wanted::Files, &all).unwrap();

@@ -95,6 +95,16 @@ pub async fn select(cluster: &Cluster, request: &mut RestoreRequest) -> Result<C
     .await
 }
 
+/// For a restore that overwrites data: fails if `chosen` is not the newest snapshot only because of a finding that may be a
+/// false alarm, unless the user has named it.
+pub async fn refuse_rollback(cluster: &Cluster, address: &Address, chosen: SnapshotId) -> Result<()> {
+    if matches!(address.at, At::Snapshot(_)) {
+        return Ok(());
+    }
+    let all = cluster.snapshots(Some(&address.source), false).await?;
+    crate::latest::refuse_rollback(address.at, chosen, &all)
+}
+
 /// Plans the restore of a selected snapshot as files or as a PostgreSQL data directory.
 pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen) -> Result<Prepared> {
     let Chosen {
@@ -176,6 +186,9 @@ pub async fn prepare_without_keys(
         return Ok(None);
     }
     agent::refuse_local(&request)?;
+    if request.files.overwrites() {
+        refuse_rollback(cluster, &request.address, row.id).await?;
+    }
     let restore = AgentRestore::new(agent, &request, row.id, false, None)?;
     let plan = RestorePlan {
         source: row.source,

@@ -43,6 +43,11 @@ pub struct FileOptions {
 }
 
 impl FileOptions {
+    /// Whether the restore may replace current files with older ones.
+    pub fn overwrites(&self) -> bool {
+        self.in_place && !self.only_missing && !self.keep_newer
+    }
+
     /// Whether the complete snapshot is restored in the layout of its source kind.
     pub fn is_whole(&self) -> bool {
         self.paths.is_empty() && !self.as_files

@@ -29,7 +29,7 @@ use crate::{
 };
 use confirm::Origin;
 use holdfast_client::restore::{
-    LocalRestore, Work, beside_tail, prepare, prepare_without_keys, select, select_replay,
+    LocalRestore, Work, beside_tail, prepare, prepare_without_keys, refuse_rollback, select, select_replay,
 };
 use holdfast_core::message;
 use holdfast_restore::RestoreOptions;
@@ -54,6 +54,10 @@ pub(super) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreA
         };
     }
     let chosen = select(cluster, &mut request).await?;
+    // A replay of WAL reaches the same state from any snapshot.
+    if chosen.recover_to.is_none() && (request.files.overwrites() || args.delete || args.redis.replace) {
+        refuse_rollback(cluster, &request.address, chosen.snapshot.root().clear.snapshot).await?;
+    }
     // A time that selected the snapshot is not a recovery target.
     args.target.at.clone_from(&request.recovery.at);
     let (args, format) = (&*args, args.output.output);

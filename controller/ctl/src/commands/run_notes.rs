@@ -32,10 +32,17 @@ pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
         source: job.source.clone(),
         at: At::Latest,
     };
+    // A replay of WAL or Redis commands starts from the newest snapshot, whatever it contains.
+    let replays = async || {
+        let source = cluster.source(&job.source).await;
+        newest[at].position.is_some()
+            || source.is_ok_and(|found| found.is_some_and(|found| found.postgres.is_some()))
+    };
     if at == 0
         && let Ok(choice) = cluster.latest(&latest, false, &newest).await
         && choice.snapshot.id != id
         && let Some(note) = choice.note
+        && !replays().await
     {
         message!("warning: restores still use {note}");
     }
