@@ -19,6 +19,12 @@ pub struct DumpedKey {
 }
 
 impl DumpedKey {
+    /// The size of its name and its serialised value. A server needs more memory than that.
+    #[must_use]
+    pub fn serialised_len(&self) -> usize {
+        self.name.len() + self.payload.len()
+    }
+
     /// The encoded `RESTORE` command that recreates the key.
     #[must_use]
     pub fn restore_command(&self, replace: bool) -> Vec<u8> {

@@ -243,7 +243,9 @@ pub(crate) fn run(
     let mut room = survey::room_of(site.nearest.as_fd(), site.path);
     room.written = totals.1;
     // With nothing in the way and room for everything, a walk would only cost time.
-    let is_plain = is_empty && room.is_enough();
+    let padding = totals.0.saturating_mul(survey::block_size(site.nearest.as_fd()));
+    let inodes = survey::free_inodes(site.nearest.as_fd()).unwrap_or(u64::MAX);
+    let is_plain = is_empty && totals.1.saturating_add(padding) <= room.free && totals.0 <= inodes;
     let mut found = if options.dry_run || !(is_plain || options.is_cluster()) {
         let owners = owners(opener);
         survey::survey(opener, &parts, &site, &owners, options)?
@@ -283,6 +285,10 @@ pub(crate) fn run(
                 }
                 found.report.problems = preview.problems;
             }
+        }
+        // All files of an empty target are on one file system.
+        if is_empty && found.inodes > inodes && !options.no_space_check {
+            return Err(lack_of_inodes(&site, found.inodes, inodes));
         }
         approve(&plan, options)?;
         found.report.plan = Some(plan);
@@ -324,6 +330,15 @@ fn mapping(part: &Part<'_>, site: &Site<'_>) -> Mapping {
     Mapping {
         from: shown(&part.path),
         to: shown(&way.fold(site.path.to_vec(), |path, name| join_path(&path, name))),
+    }
+}
+
+fn lack_of_inodes(site: &Site<'_>, needed: u64, free: u64) -> RestoreError {
+    let text = format!("{needed} inodes are needed, but only {free} are free");
+    RestoreError::Io {
+        doing: "restore to",
+        what: shown(site.path),
+        source: std::io::Error::new(std::io::ErrorKind::StorageFull, text),
     }
 }
 

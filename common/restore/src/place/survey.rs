@@ -49,6 +49,8 @@ pub(super) struct Survey {
     /// What the run would report.
     pub(super) report: RestoreReport,
     pub(super) large: LargeFiles,
+    /// New files without further hard links. Each needs an inode.
+    pub(super) inodes: u64,
 }
 
 /// The target as it is before the restore.
@@ -75,6 +77,8 @@ struct Surveyor<'s> {
     found: Survey,
     problems: ProblemList,
     rooms: BTreeMap<u64, Room>,
+    /// The allocation unit of each file system.
+    block_sizes: BTreeMap<u64, u64>,
     /// Small files whose chunks are asked for together.
     waiting: Vec<Write>,
     open: Rc<()>,
@@ -97,6 +101,7 @@ pub(super) fn survey(
         found: Survey::default(),
         problems: ProblemList::default(),
         rooms: BTreeMap::new(),
+        block_sizes: BTreeMap::new(),
         waiting: Vec::new(),
         open: Rc::default(),
         open_max: super::target::open_dirs_max(),
@@ -119,6 +124,25 @@ pub(super) fn survey(
     Ok(found)
 }
 
+/// The unit in which a directory's file system allocates space. It is 1 for those that pack or compress small files.
+pub(super) fn block_size(dir: BorrowedFd<'_>) -> u64 {
+    let found = fs::fstatvfs(dir).ok().filter(|_| is_exact(dir));
+    found.map_or(1, |found| found.f_frsize.max(1))
+}
+
+/// The number of files that can be created in a directory's file system, if that is fixed.
+pub(super) fn free_inodes(dir: BorrowedFd<'_>) -> Option<u64> {
+    let found = fs::fstatvfs(dir).ok().filter(|found| found.f_files > 0)?;
+    matches!(lookup::file_system(dir), Some(magic::EXT | magic::TMPFS)).then_some(found.f_ffree)
+}
+
+fn is_exact(dir: BorrowedFd<'_>) -> bool {
+    matches!(
+        lookup::file_system(dir),
+        Some(magic::EXT | magic::XFS | magic::TMPFS | magic::FAT | magic::EXFAT)
+    )
+}
+
 /// The room of a directory's file system, with nothing written yet.
 pub(crate) fn room_of(dir: BorrowedFd<'_>, at: &[u8]) -> Room {
     // Some have no size, or do not tell it.
@@ -136,10 +160,7 @@ pub(crate) fn room_of(dir: BorrowedFd<'_>, at: &[u8]) -> Room {
     Room {
         at: shown(at),
         free: free.unwrap_or(u64::MAX),
-        is_exact: matches!(
-            lookup::file_system(dir),
-            Some(magic::EXT | magic::XFS | magic::TMPFS | magic::FAT | magic::EXFAT)
-        ),
+        is_exact: is_exact(dir),
         ..Room::default()
     }
 }
@@ -186,6 +207,7 @@ impl Surveyor<'_> {
         self.rooms
             .entry(device)
             .or_insert_with(|| room_of(handle.as_fd(), &place.path()));
+        (self.block_sizes.entry(device)).or_insert_with(|| block_size(handle.as_fd()));
         let refusal = fs::accessat(&handle, ".", Access::WRITE_OK, AtFlags::empty())
             .err()
             .filter(|errno| match *errno {
@@ -388,11 +410,13 @@ impl Surveyor<'_> {
             .as_ref()
             .and_then(|more| more.hard_link)
             .map_or(1, |link| link.names.max(1));
+        self.found.inodes += u64::from(names == 1 && there.is_none());
         // How much of a sparse file is stored is not recorded.
         let new = if entry.is_sparse {
             old.min(size)
         } else {
-            size / names
+            let block = self.block_sizes.get(&dir.device).copied().unwrap_or(1);
+            size.checked_next_multiple_of(block).unwrap_or(size) / names
         };
         let begun = dir.fd().filter(|_| size > REWRITE_MIN).and_then(|fd| {
             let left = dir.leftovers.get_or_init(|| leftovers::left_in(fd));

@@ -13,7 +13,7 @@ use crate::{
     restorer::{Report, RestoreJob},
     target_dir,
 };
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::{ErrorKind, HasKind as _, format_size};
 use holdfast_redis::{
     Client, Connection, InstanceConfig, ReadFrom, RedisError, cluster::slot_of, cmd, scan::KeyScan,
     topology::Topology,
@@ -42,6 +42,8 @@ struct Counts {
     restored: u64,
     skipped: u64,
     expired: u64,
+    /// The size of the matching keys in their serialised form.
+    bytes: u64,
     /// The restored keys, if the target can evict them.
     written: Option<WrittenKeys>,
 }
@@ -74,6 +76,7 @@ pub(super) fn restore(
         mut restored,
         skipped,
         expired,
+        bytes,
         written,
     } = counts;
     match copied {
@@ -97,6 +100,14 @@ pub(super) fn restore(
     if expired > 0 {
         notes.push(format!(
             "{expired} keys of the snapshot have expired and were not considered"
+        ));
+    }
+    if dry_run && let Some(free) = Target::connect(&client)?.memory_below_limit()? {
+        notes.push(format!(
+            "the target refuses writes at maxmemory and has {} left, while the matching keys need more than {}; the restore \
+             fails if they do not fit",
+            format_size(free),
+            format_size(bytes)
         ));
     }
     let mut evicted = 0;
@@ -235,6 +246,7 @@ impl Target {
                     self.select(database)?;
                 }
                 counts.matched += 1;
+                counts.bytes += key.serialised_len() as u64;
                 if !dry_run {
                     let command = key.restore_command(selection.replace);
                     self.send(key.name, &command)?;
@@ -263,6 +275,20 @@ impl Target {
             }
         }
         Ok(counters)
+    }
+
+    /// The memory that is left on the servers that refuse writes at their limit; `None` if there are none.
+    fn memory_below_limit(&mut self) -> Result<Option<u64>, RedisError> {
+        let mut free = None;
+        for connection in &mut self.connections {
+            let info = connection.info()?;
+            if info.number("maxmemory") > 0 && info.text("maxmemory_policy") == "noeviction" {
+                *free.get_or_insert(0) += info
+                    .number("maxmemory")
+                    .saturating_sub(info.number("used_memory"));
+            }
+        }
+        Ok(free)
     }
 
     fn count_missing(&mut self, written: WrittenKeys) -> Result<u64, RedisError> {
