@@ -117,6 +117,7 @@ impl LocalMember {
         ];
         let index = self.commit_alone(payloads).await?;
         self.set_forked(false).await?;
+        self.state.lock().diverged.clear();
         self.catalog.wait_applied(index, APPLY_TIMEOUT).await?;
         let this = Arc::clone(&self);
         blocking(move || this.refresh()).await?;

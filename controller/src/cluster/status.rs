@@ -174,7 +174,8 @@ impl LocalMember {
     /// If a majority of the members differ from this one and agree with each other, this one is the outlier.
     pub(super) fn is_diverged(&self, id: u64) -> bool {
         let (diverged, count) = (self.state.lock().diverged.clone(), self.peers.others().len() + 1);
-        let differing = diverged.iter().filter_map(|id| self.peers.last_report(*id));
+        let members = diverged.iter().filter(|id| self.peers.get(**id).is_ok());
+        let differing = members.filter_map(|id| self.peers.last_report(*id));
         let hashes: Vec<_> = differing
             .map(|report| (report.applied_index, report.catalog_hash.clone()))
             .collect();
