@@ -77,6 +77,10 @@ impl Command {
             {
                 ANOMALIES
             }
+            Self::TakeBackSnapshot { snapshot, .. } if snapshot.is_assessed || snapshot.anomaly.is_some() => {
+                ANOMALIES
+            }
+            Self::TakeOverSource { findings, .. } if findings.shortfall.anomalies.is_some() => ANOMALIES,
             other => other.field_level(),
         }
     }
