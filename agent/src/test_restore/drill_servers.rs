@@ -36,9 +36,10 @@ pub(super) async fn redis_restorer(
     scratch: &Scratch,
     notes: &mut Vec<String>,
 ) -> Result<Option<Box<dyn Restorer>>> {
-    let start = match sources::check_redis_programs(context, &opened.snapshot, true).await {
+    let programs = sources::check_redis_programs(context, &opened.snapshot, true).await;
+    let start = match programs.and_then(|()| super::strain::check_memory(&opened.snapshot)) {
         Ok(()) => true,
-        Err(error) if error.kind() == ErrorKind::Unsupported => {
+        Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NoSpace) => {
             notes.push(format!(
                 "Redis was not started, so loading was {NOT_TESTED}: {error}"
             ));
