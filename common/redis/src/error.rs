@@ -51,6 +51,7 @@ impl RedisError {
             _ if command == "AUTH" => "(check the user name and the password file)",
             "NOAUTH" => "(the server requires a password; specify a password file)",
             "NOPERM" => "(grant the ACL user this command and its keys)",
+            "OOM" => "(the server has reached maxmemory; raise it, or delete keys)",
             // Servers quote the arguments of a rejected command.
             _ => detail.split(['\'', '`', '"']).next().unwrap_or_default().trim(),
         };

@@ -54,7 +54,11 @@ fn summary(action: &str) -> Option<&'static str> {
         }
         "plan.put" => "stores the plan; its drills then run without approval",
         "plan.delete" => "deletes the plan with the records of its runs and drills",
-        "plan.run" | "plan.resume" => "executes the plan's commands and restores on your hosts",
+        "plan.run" => {
+            "executes the plan's commands and restores on your hosts, which can overwrite an application that an earlier \
+             run has recovered"
+        }
+        "plan.resume" => "executes the plan's commands and restores on your hosts",
         "plan.undo" => "executes the plan's undo steps, which may stop the recovered application",
         "user.create" => "gives the requester the credentials of a new user with this role",
         "approval.disable" => "lets one administrator perform every destructive operation alone",
