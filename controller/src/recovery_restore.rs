@@ -145,6 +145,9 @@ pub(crate) fn resolve_with_tails(
             }
         };
         if group.is_some() {
+            if !settings.accept_loss || matches!(kind, Kind::Files | Kind::Postgres) {
+                choice::refuse_anomaly(&snapshot)?;
+            }
             choice::warn_about_member(view, &source, &snapshot, warnings)?;
         }
         require_keys(view, agent, &snapshot)?;

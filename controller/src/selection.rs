@@ -20,6 +20,8 @@ pub(crate) struct Facts {
     /// When the last damaged pack of each vault was found. Later backups do not rely on it.
     pack_damage: BTreeMap<VaultId, UnixMillis>,
     accepted_loss: Option<(UnixMillis, UnixMillis)>,
+    /// When the oldest anomaly that still needs a decision began.
+    anomaly_since: Option<UnixMillis>,
 }
 
 impl Facts {
@@ -37,6 +39,9 @@ impl Facts {
                 .collect(),
             pack_damage,
             accepted_loss: view.source_plan(source)?.and_then(|plan| plan.meant),
+            anomaly_since: crate::anomalies::incidents(view, source)?
+                .first()
+                .map(|incident| incident.since),
         })
     }
 
@@ -45,6 +50,9 @@ impl Facts {
         Candidate {
             damaged_root: self.damaged_roots.contains(&snapshot.id),
             damaged_packs: pack_damage.is_some_and(|found_at| snapshot.started_at <= *found_at),
+            follows_anomaly: self
+                .anomaly_since
+                .is_some_and(|since| since < snapshot.finished_at),
             ..recorded(snapshot, self.accepted_loss)
         }
     }

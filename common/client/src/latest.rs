@@ -152,6 +152,7 @@ fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
         // The restore itself reads the journal, with the keys that the catalog lacks.
         gap: false,
         anomaly: restores && row.anomaly.is_some(),
+        follows_anomaly: restores && row.findings.follows_anomaly,
     }
 }
 

@@ -86,7 +86,7 @@ impl Rule {
 
     fn tolerates(self, flaw: Flaw) -> bool {
         match flaw {
-            Flaw::DamagedPacks | Flaw::AfterFailedTest => true,
+            Flaw::DamagedPacks | Flaw::AfterFailedTest | Flaw::AfterAnomaly => true,
             Flaw::Partial => self.accepts_partial,
             Flaw::Anomaly => self.accepts_loss,
             Flaw::Shrunk => self.accepts_loss || self.measure == Measure::Repositories,
@@ -125,6 +125,8 @@ pub struct Candidate {
     pub gap: bool,
     /// See [`Flaw::Anomaly`].
     pub anomaly: bool,
+    /// See [`Flaw::AfterAnomaly`].
+    pub follows_anomaly: bool,
 }
 
 impl Candidate {
@@ -148,6 +150,7 @@ impl Candidate {
             (self.gap, Flaw::Gap),
             (self.restored_in_test == Some(false), Flaw::FailedTest),
             (self.anomaly, Flaw::Anomaly),
+            (self.follows_anomaly && !self.anomaly, Flaw::AfterAnomaly),
             (self.damaged_packs, Flaw::DamagedPacks),
         ];
         all.into_iter().filter_map(|(has, flaw)| has.then_some(flaw))
@@ -161,6 +164,8 @@ pub enum Flaw {
     DamagedPacks,
     /// It is untested, and the last test of an earlier snapshot failed.
     AfterFailedTest,
+    /// It looks normal, but new data may only have filled the place of what an earlier anomaly lost.
+    AfterAnomaly,
     /// It differs suspiciously from the source's history, and nobody has accepted the change.
     Anomaly,
     /// Its last test restore failed.
@@ -184,6 +189,10 @@ impl Flaw {
                 "may need damaged packs (`holdfastctl verify --read-data` lists the affected snapshots)"
             }
             Self::AfterFailedTest => "is untested, and follows a snapshot that failed its test restore",
+            Self::AfterAnomaly => {
+                "follows an anomaly that has not been accepted, and may lack the data that was lost or encrypted then \
+                 (`holdfastctl status` names the last good snapshot)"
+            }
             Self::Anomaly => "has an anomaly that has not been accepted",
             Self::FailedTest => "failed its test restore",
             Self::Shrunk => "has lost most of its data",
@@ -285,6 +294,7 @@ mod tests {
             damaged_packs: word.contains('d'),
             gap: word.contains('g'),
             anomaly: word.contains('a'),
+            follows_anomaly: word.contains('l'),
         };
         words.split_whitespace().map(candidate).collect()
     }
@@ -297,6 +307,7 @@ mod tests {
         for (words, rule, chosen, skipped, doubts) in [
             ("", strict, None, &[][..], &[][..]),
             ("- -", strict, Some(0), &[], &[]),
+            ("l a -", strict, Some(0), &[], &[Flaw::AfterAnomaly]),
             ("r p", strict, None, &[DamagedRoot, Partial], &[]),
             (
                 "g f a s -",

@@ -128,6 +128,18 @@ impl Choice {
     }
 }
 
+/// Refuses the snapshot of a group's member if it has an anomaly. No other snapshot matches the other members, and a plan must
+/// not report success after restoring an empty or encrypted one.
+pub(super) fn refuse_anomaly(snapshot: &Snapshot) -> Result<()> {
+    snapshot.anomaly.map_or(Ok(()), |anomaly| {
+        let (id, source) = (snapshot.id, &snapshot.source);
+        Err(not_found(format!(
+            "snapshot {id} of {source} has an anomaly ({anomaly}); use --at to restore an earlier run of the group, or \
+             accept the change with `holdfastctl retention accept {source}`"
+        )))
+    })
+}
+
 /// Warns about a member of a group's run. Another snapshot would not match the other members.
 pub(super) fn warn_about_member(
     view: &impl Queries,

@@ -116,11 +116,30 @@ fn run(cluster: &Cluster, sources: &[&str], set: impl Fn(State), maintain: impl 
 
     set(State::Encrypted);
     all(Some("is suspect"));
+    // The alarm could be false, so the older snapshot does not overwrite anything unless it is named.
+    let target = cluster.dir().join("overwritten");
+    let refused = cluster.ctl([
+        "restore",
+        sources[0],
+        "--in-place",
+        "--to",
+        target.to_str().unwrap(),
+    ]);
+    assert!(
+        refused.code != 0 && refused.stderr.contains(&before_encryption[0]) && !target.exists(),
+        "{refused:?}"
+    );
     assert_alerts(cluster, sources, true);
     // Other data is no recovery, so the alert and the hold remain.
     set(State::Filled(2));
     let before_loss = all(None);
     assert_alerts(cluster, sources, true);
+    let listing = cluster.ctl(["ls", sources[0]]).ok();
+    assert!(
+        listing.stderr.contains("follows an anomaly"),
+        "{}",
+        listing.stderr
+    );
 
     set(State::Emptied);
     let empty = |source: &&str| {

@@ -226,6 +226,7 @@ fn with_findings<'s>(
                 damaged_root: candidate.damaged_root,
                 damaged_packs: candidate.damaged_packs,
                 loss_accepted: candidate.loss_accepted,
+                follows_anomaly: candidate.follows_anomaly,
             }),
             ..wire_snapshot(snapshot)
         });
