@@ -285,7 +285,7 @@ impl Cluster {
             .and_then(|found| Some(found.files?.exclude)))
     }
 
-    async fn source(&self, source: &SourceRef) -> Result<Option<v1::Source>> {
+    pub async fn source(&self, source: &SourceRef) -> Result<Option<v1::Source>> {
         let wanted = Some(wire_source(source));
         let sources = pages(|after| async {
             let request = v1::ListRequest { after, limit: 0 };
