@@ -139,3 +139,15 @@ fn a_role_with_a_password_and_no_more_rights_than_needed_is_enough() {
     fs::write(password.path(), "correct horse\n").unwrap();
     backups.take();
 }
+
+#[test]
+fn functions_in_a_databases_search_path_are_not_called() {
+    let server = Server::new();
+    server.sql(
+        "CREATE FUNCTION public.set_config(text, text, boolean) RETURNS text LANGUAGE plpgsql \
+         AS 'BEGIN RAISE ''called''; END'; ALTER DATABASE postgres SET search_path = public, pg_catalog",
+    );
+    if let Err(error) = Backups::of(&server).try_take() {
+        panic!("{error}");
+    }
+}

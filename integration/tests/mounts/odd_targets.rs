@@ -73,6 +73,27 @@ fn without_room_for_a_copy_the_plan_says_so_and_without_room_nothing_begins() {
 }
 
 #[test]
+fn a_dry_run_counts_blocks_and_inodes() {
+    let saved = Saved::new(|root| (0..300).for_each(|n| fs::write(root.join(n.to_string()), "x").unwrap()));
+    for (options, expected) in [
+        ("size=600k", "needs 1.2 MiB"),
+        ("size=8m,nr_inodes=100", "300 inodes"),
+    ] {
+        run(
+            "mount",
+            &["-t", "tmpfs", "-o", options, "holdfast-test"],
+            &[&saved.disk],
+        );
+        let _disk = SmallDisk::mounted(&saved.disk);
+        for more in [&["--dry-run"][..], &[]] {
+            let refused = saved.restore(more).expect_code(1);
+            assert!(refused.stderr.contains(expected), "{}", refused.stderr);
+        }
+        assert_eq!(fs::read_dir(&saved.disk).unwrap().count(), 0);
+    }
+}
+
+#[test]
 fn where_case_is_ignored_no_file_takes_the_place_of_another_or_is_deleted_for_its_spelling() {
     let saved = Saved::new(|root| {
         fs::create_dir_all(root.join("Photos/Summer")).unwrap();

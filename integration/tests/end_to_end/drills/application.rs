@@ -181,3 +181,50 @@ fn a_plan_is_ready_only_if_it_could_run_and_its_result_is_unprotected_until_back
     assert_contains(&groups, r#""members":["web2/data"]"#);
     assert_contains(&groups, r#""policy":"standard""#);
 }
+
+#[test]
+fn a_partly_recovered_source_keeps_its_policy_and_an_encrypted_member_is_refused() {
+    let mut cluster = Cluster::start();
+    files_cluster(&mut cluster);
+    add_standby(&mut cluster);
+    let ctl = |line: &str| cluster.ctl(line.split(' '));
+    let (data, targets) = (cluster.dir().join("data"), cluster.dir().join("agent-restores"));
+    let orders = data.join("orders");
+    fs::create_dir(&orders).unwrap();
+    let write = |content: fn(u64) -> Vec<u8>| {
+        (0..20).for_each(|index| fs::write(orders.join(index.to_string()), content(index)).unwrap());
+    };
+    write(|index| format!("order {index} was shipped\n").repeat(400).into());
+    cluster.apply(
+        &(holdfast_integration::harness::source_document("web1/data", &data, &[]) + "policy: standard\n"),
+    );
+    cluster.apply("kind: Group\nname: shop\nmembers: [web1/data]\n");
+    let _ = ctl("backup run --group shop --wait").ok();
+
+    let (part, all) = (targets.join("part"), targets.join("all"));
+    cluster.apply(&format!(
+        "kind: RecoveryPlan\nname: part\nsteps:\n\
+         - {{name: data, restore: {{source: web1/data, agent: web2, to: {part:?}, paths: [{orders:?}]}}}}\n---\n\
+         kind: RecoveryPlan\nname: all\nsteps:\n\
+         - {{name: data, restore: {{group: shop, agent: web2, members: [{{source: web1/data, to: {all:?}}}]}}}}\n"
+    ));
+    let _ = ctl("plan run part").ok();
+    let proposed = ctl("plan protect part --retire --dry-run").ok();
+    assert!(
+        proposed.stderr.contains("web1/data keeps its policy")
+            && !proposed.text().contains("name: web1/data"),
+        "{proposed:?}"
+    );
+
+    let _ = ctl("plan check all").ok();
+    write(|index| crate::commands::random_bytes(index, 8000));
+    let backup = ctl("backup run --group shop --wait").expect_code(4);
+    assert!(backup.stderr.contains("has an anomaly"), "{backup:?}");
+    let check = ctl("plan check all").expect_code(4);
+    assert!(
+        format!("{check:?}").contains("retention accept web1/data"),
+        "{check:?}"
+    );
+    let _ = ctl("retention accept web1/data").ok();
+    let _ = ctl("plan check all").ok();
+}
