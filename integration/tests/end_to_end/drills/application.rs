@@ -221,10 +221,7 @@ fn a_partly_recovered_source_keeps_its_policy_and_an_encrypted_member_is_refused
     let backup = ctl("backup run --group shop --wait").expect_code(4);
     assert!(backup.stderr.contains("has an anomaly"), "{backup:?}");
     let check = ctl("plan check all").expect_code(4);
-    assert!(
-        format!("{check:?}").contains("retention accept web1/data"),
-        "{check:?}"
-    );
+    assert!(check.text().contains("retention accept web1/data"), "{check:?}");
     let _ = ctl("retention accept web1/data").ok();
     let _ = ctl("plan check all").ok();
 }

@@ -424,7 +424,7 @@ fn the_last_copy_of_an_unmounted_disk_is_retained_until_the_loss_is_accepted() {
 
 #[test]
 fn a_snapshot_that_failed_its_test_neither_protects_nor_displaces_an_intact_one() {
-    let mut scene = Scene::new(true, &format!(r#"{DAILY},"keep":{{"last":1}}"#));
+    let mut scene = Scene::new(true, &format!(r#"{DAILY},"keep":{{"last":1,"at_least":1}}"#));
     scene.back_up(Run::Complete, 0);
     scene.back_up(Run::Complete, 48);
     assert_eq!(scene.state(), Protected);
