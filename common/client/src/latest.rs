@@ -81,7 +81,9 @@ pub(crate) fn refuse_rollback(at: At, chosen: SnapshotId, all: &[SnapshotRow]) -
         At::Snapshot(_) => false,
     };
     let newer = all.iter().take_while(|row| row.id != chosen);
-    let mut skipped = newer.filter(|row| is_in_time(row) && is_base(row));
+    // A snapshot without files has no newer data to lose.
+    let is_empty = |row: &SnapshotRow| row.stats.as_ref().is_some_and(|stats| stats.files == 0);
+    let mut skipped = newer.filter(|row| is_in_time(row) && is_base(row) && !is_empty(row));
     match skipped.find_map(|row| Some((row, warning(row)?))) {
         None => Ok(()),
         Some((newer, finding)) => Err(fault(
