@@ -56,7 +56,7 @@ impl Location<'_> {
         };
         let files = self.original.filter(|original| kind(original) == "files");
         files.is_some_and(|original| !roots(original).iter().all(is_selected))
-            || step.keys.is_some()
+            || step.keys.as_ref().is_some_and(|pattern| pattern != "*")
             || step.database.is_some()
             || step.repository.is_some()
             || !step.namespaces.is_empty()
