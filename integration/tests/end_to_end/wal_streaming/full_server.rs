@@ -113,6 +113,11 @@ fn fill_connections(world: &Archiving, clients: &mut Vec<Process>) {
             pgbench.arg(world.path("insert.sql"));
             Process::start("pgbench", pgbench, None)
         });
+        // Until it is refused, a client can also hold one of the reserved connections, which the query needs.
+        wait::until("the surplus clients to be refused", || {
+            let running = clients.iter().filter(|client| client.exited().is_none());
+            (running.count() <= ORDINARY_CONNECTIONS).then_some(())
+        });
         let busy = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'app' AND query LIKE 'INSERT%'";
         (world.server.query(busy) == ORDINARY_CONNECTIONS.to_string()).then_some(())
     });
