@@ -1,5 +1,7 @@
 //! `agent.toml`: where state is, and what this host allows, whatever a controller asks.
 
+mod journald;
+
 use crate::{
     actions::config::{ActionConfig, CheckConfig, StandbyConfig},
     engine::Levels,
@@ -8,7 +10,7 @@ use crate::{
     sources::{CommandConfig, HooksConfig, JournaldConfig},
 };
 use holdfast_core::{Name, limits::SEGMENT_CHUNKS_MAX};
-use holdfast_net::{client::with_port, settings, telemetry::TelemetryConfig};
+use holdfast_net::{address::with_port, settings, telemetry::TelemetryConfig};
 use serde::Deserialize;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,9 +1,14 @@
 //! What can go wrong in an agent.
 
-use holdfast_core::{ErrorKind, HasKind};
+use crate::error::AgentError;
+use holdfast_core::{
+    ErrorKind,
+    HasKind::{self, self as _},
+};
 use holdfast_net::{Fault, NetError};
 use holdfast_postgres::PgError;
 use holdfast_repo::RepoError;
+use holdfast_restore::RestoreError;
 use std::path::{Path, PathBuf};
 
 /// The result of anything here.
@@ -36,7 +41,7 @@ pub enum AgentError {
     Net(#[from] NetError),
     /// A command or hook from `agent.toml`.
     #[error(transparent)]
-    Command(#[from] holdfast_restore::command::CommandError),
+    Command(#[from] holdfast_restore::error::command::CommandError),
     /// The engine.
     #[error(transparent)]
     Repo(#[from] RepoError),
@@ -119,4 +124,16 @@ impl AgentError {
             source: source.into(),
         }
     }
+}
+
+pub(crate) fn lift(error: RestoreError) -> AgentError {
+    AgentError::Remote(Fault::new(error.kind(), error.to_string()))
+}
+
+/// An error with what to do about it: whoever reads it sits elsewhere.
+pub(crate) fn explained(error: RestoreError) -> AgentError {
+    let Some(hint) = error.hint() else {
+        return lift(error);
+    };
+    AgentError::Remote(Fault::new(error.kind(), format!("{error}; {hint}")))
 }

@@ -5,6 +5,7 @@ mod slots;
 mod trace;
 
 pub use context::{JobContext, Phase};
+pub(crate) use context::{PROGRESS_EVERY, failed};
 
 use crate::{
     actions,
@@ -43,8 +44,6 @@ pub const OUTBOX_LEN: usize = 64;
 const WAITING_MAX: usize = 1024;
 /// Results that are told again after a reconnect, in case the stream broke before they arrived.
 const RESULTS_KEPT: usize = 64;
-/// How often progress is told.
-pub(crate) const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 
 /// A job that runs here, as others reach it.
 struct Running {
@@ -566,20 +565,6 @@ fn backup_work(work: &BackupWork) -> Result<Work> {
         spec,
     } = work.clone();
     Work::from_wire(files, postgres, spec)
-}
-
-/// The result of a job that failed.
-pub(crate) fn failed(error: &AgentError) -> JobResult {
-    JobResult {
-        state: "failed".into(),
-        error_kind: error.kind().as_str().into(),
-        error: error
-            .to_string()
-            .chars()
-            .take(limits::SLED_VALUE_MAX / 8)
-            .collect(),
-        ..JobResult::default()
-    }
 }
 
 fn source_of(offer: &JobOffer) -> Result<SourceRef> {

@@ -3,9 +3,10 @@
 pub(crate) mod aim;
 pub(crate) mod cluster;
 pub(crate) mod journal;
+mod replay;
 
 use crate::{
-    error::{AgentError, Result},
+    error::{AgentError, Result, explained, lift},
     jobs::{JobContext, Phase},
     limits::JobLimits,
 };
@@ -428,18 +429,6 @@ pub(crate) fn check_target(target: &Path, allowed: &AllowedTargets) -> Result<()
             place: target.display().to_string(),
         })),
     }
-}
-
-pub(crate) fn lift(error: RestoreError) -> AgentError {
-    AgentError::Remote(Fault::new(error.kind(), error.to_string()))
-}
-
-/// An error with what to do about it: whoever reads it sits elsewhere.
-pub(crate) fn explained(error: RestoreError) -> AgentError {
-    let Some(hint) = error.hint() else {
-        return lift(error);
-    };
-    AgentError::Remote(Fault::new(error.kind(), format!("{error}; {hint}")))
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! The restore job for source kinds that have their own restorer.
 
 use crate::{
-    error::{AgentError, Result},
+    error::{self, AgentError, Result},
     jobs::{JobContext, Phase},
-    restore_job, sources,
+    restore_job::{self, replay},
+    sources,
     test_restore::{Scratch, blocking},
 };
 use holdfast_core::{SnapshotId, SourceRef};
@@ -41,7 +42,7 @@ pub(crate) async fn execute(
             "the snapshot belongs to another source".into(),
         ));
     }
-    let restorer = sources::replaying_restorer(context, &opened, server, &spec.options)
+    let restorer = replay::replaying_restorer(context, &opened, server, &spec.options)
         .await?
         .ok_or_else(|| AgentError::Invalid("this type of restore does not apply to the snapshot".into()))?;
     let scratch = match server {
@@ -67,8 +68,8 @@ pub(crate) async fn execute(
     {
         tracing::error!(%error, "cannot remove the scratch directory; the agent retries at its next start");
     }
-    let report = report.map_err(restore_job::explained)?;
-    let recovery_point = sources::recovery_point(&report);
+    let report = report.map_err(error::explained)?;
+    let recovery_point = replay::recovery_point(&report);
     Ok(JobResult {
         state: "succeeded".into(),
         snapshot: spec.snapshot.clone(),

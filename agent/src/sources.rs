@@ -23,7 +23,10 @@ pub use writer::SnapshotWriter;
 use crate::{
     error::{AgentError, Result},
     jobs::JobContext,
-    restore_job::{self, Opened},
+    restore_job::{
+        self, Opened,
+        replay::{recovery_point, replay_options, replaying_restorer},
+    },
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name};
 use holdfast_policy::RecoveryPoint;
@@ -96,7 +99,7 @@ pub(crate) async fn check_redis_programs(
 ) -> Result<()> {
     holdfast_restore::redis::check_programs(snapshot, redis::programs(&context.config), loads)
         .await
-        .map_err(crate::restore_job::lift)
+        .map_err(crate::error::lift)
 }
 
 /// The restorer for a snapshot's recorded kind, or `None` if it needs none.
@@ -137,46 +140,6 @@ pub(crate) fn dump_restorer(
     options: &str,
 ) -> Result<holdfast_restore::dump::DumpRestorer> {
     postgres_dump::restorer(context, source, None, parse(options)?)
-}
-
-/// The options with which test restores replay everything that is stored after a snapshot.
-pub(crate) async fn replay_options(snapshot: &Snapshot) -> Result<&'static str> {
-    let position = holdfast_restore::redis::position_of(snapshot).await;
-    Ok(match position {
-        Ok(Some(_)) => r#"{"replay": {"if_possible": true}}"#,
-        Err(error) if error.kind() != ErrorKind::Corrupt => return Err(restore_job::explained(error)),
-        // The restorer reports a corrupt manifest.
-        _ => "{}",
-    })
-}
-
-/// Like [`restorer`], and also opens the source's journal if the options replay it.
-pub(crate) async fn replaying_restorer(
-    context: &JobContext,
-    opened: &Opened,
-    server: Option<&str>,
-    options: &str,
-) -> Result<Option<Box<dyn Restorer>>> {
-    let root = opened.snapshot.root();
-    if root.sealed.source_kind().map(Name::as_str) != Some(holdfast_redis::KIND) {
-        return restorer(context, &opened.snapshot, server, options);
-    }
-    let mut restorer = redis::restorer(&context.config, server, parse(options)?)?;
-    if restorer.options.replay.is_some() {
-        let journal = restore_job::journal::journal(&root.clear.source, opened, &context.state.keys).await?;
-        restorer.streams = Some(journal.streams());
-    }
-    Ok(Some(Box::new(restorer)))
-}
-
-/// The finding from which a recovery plan learns how far a restore has replayed a stream.
-pub(crate) fn recovery_point(report: &Report) -> Option<CheckFinding> {
-    let time = report.counts.get(holdfast_restore::redis::RECOVERED_UNTIL)?;
-    findings(
-        RecoveryPoint::FINDING,
-        vec![holdfast_restore::redis::exact_time(*time)],
-    )
-    .next()
 }
 
 /// Lines of a report as job findings. `label` is `result`, `note` or `warning`.

@@ -25,9 +25,9 @@ mod verdict;
 pub(crate) use scratch::Scratch;
 
 use crate::{
-    error::{AgentError, Result},
+    error::{self, AgentError, Result},
     jobs::{JobContext, Phase},
-    restore_job::{self, aim},
+    restore_job::{self, aim, replay},
     sources,
 };
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef};
@@ -82,9 +82,9 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
     if *is_automatic {
         strain::check_memory(&opened.snapshot)?;
     }
-    let backup = Backup::find(&opened.snapshot).await.map_err(restore_job::lift)?;
-    let options = sources::replay_options(&opened.snapshot).await?;
-    let restorer = sources::replaying_restorer(context, &opened, None, options).await?;
+    let backup = Backup::find(&opened.snapshot).await.map_err(error::lift)?;
+    let options = replay::replay_options(&opened.snapshot).await?;
+    let restorer = replay::replaying_restorer(context, &opened, None, options).await?;
     let mut scratch = blocking({
         let (root, job) = (root.clone(), context.job);
         move || Scratch::make(&root, job)

@@ -23,8 +23,9 @@ pub mod recovery;
 pub mod split;
 pub mod store;
 
+pub use crate::error::Refusal;
 pub use command::{
-    Actor, Command, NewFile, NewPage, NewSnapshot, PackOutcome, PackRegistration, Proposal, Refusal, Reply,
+    Actor, Command, NewFile, NewPage, NewSnapshot, PackOutcome, PackRegistration, Proposal, Reply,
     RewrittenPack,
 };
 pub use query::{CatalogView, Page, Queries};

@@ -3,10 +3,7 @@
 //! Its certificate it makes anew by itself, at two thirds of its life. The CA below the offline root is renewed by an admin who
 //! has the recovery kit: its new key is made here and never leaves; only a request goes out, and a certificate comes in.
 
-use crate::{
-    check::lift,
-    error::{Error, Result},
-};
+use crate::error::{Error, Result, lift};
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, limits};
 use holdfast_net::{

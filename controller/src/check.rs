@@ -2,10 +2,10 @@
 
 use crate::{
     config::{Config, MEMBER_FILE},
-    error::{Error, Result},
+    error::{Error, Result, lift},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_net::{NetError, client::with_port, metrics, preflight, seed::ControllerIdentity, telemetry};
+use holdfast_net::{NetError, address::with_port, metrics, preflight, seed::ControllerIdentity, telemetry};
 
 /// Looks at everything that a start needs besides the state itself.
 ///
@@ -60,10 +60,6 @@ pub fn identity(config: &Config) -> Result<ControllerIdentity> {
             ),
         )
     })
-}
-
-pub(crate) fn lift(error: NetError) -> Error {
-    Error::refused(error.kind(), error.to_string())
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use crate::{
     error::{Error, Result},
-    plans::local_zone,
+    policies::local_zone,
 };
 use holdfast_core::{HasKind as _, Name, Size};
 use holdfast_net::{pki::HostNames, settings, telemetry::TelemetryConfig};
@@ -141,7 +141,7 @@ impl Config {
                 "node.tls_names: {name:?} is not a valid host name or IP address"
             ));
         }
-        let listen = holdfast_net::client::with_port(&self.node.listen)
+        let listen = holdfast_net::address::with_port(&self.node.listen)
             .map_err(|error| format!("node.listen: {error}"))?;
         match listen.strip_prefix("*:") {
             Some(port) => Err(format!(

@@ -20,7 +20,7 @@ mod streams;
 pub(crate) mod tails;
 mod wire;
 
-pub(crate) use roots::{page_object, root_object};
+pub(crate) use crate::object::{page_object, root_object};
 pub(crate) use streams::Streams;
 
 use crate::{

@@ -1,7 +1,12 @@
 //! What can go wrong in a controller.
 
-use crate::catalog::command::Refusal;
-use holdfast_core::{ErrorKind, HasKind};
+use crate::error::Error;
+use holdfast_core::{
+    ErrorKind,
+    HasKind::{self, self as _},
+};
+use holdfast_net::NetError;
+use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
 /// An error of the controller. Texts say what failed, why, and what to do next.
@@ -86,3 +91,28 @@ impl HasKind for Error {
 
 /// Short for results of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+pub(crate) fn lift(error: NetError) -> Error {
+    Error::refused(error.kind(), error.to_string())
+}
+
+/// Why the catalog said no.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{text}")]
+pub struct Refusal {
+    /// Coarsely.
+    pub kind: ErrorKind,
+    /// For people: what, why, what next.
+    pub text: String,
+}
+
+impl Refusal {
+    /// A refusal of that kind.
+    #[must_use]
+    pub fn new(kind: ErrorKind, text: impl Into<String>) -> Self {
+        Self {
+            kind,
+            text: text.into(),
+        }
+    }
+}

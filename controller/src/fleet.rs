@@ -1,8 +1,9 @@
 //! What the leader knows of agents beside the catalog: who is connected, how jobs go on.
 
+use crate::catalog::Queries;
 use futures::future::BoxFuture;
-use holdfast_core::{JobId, Name, UnixMillis};
-use holdfast_proto::v1::{AddressProbe, JobProgress, Limits, QueueReport};
+use holdfast_core::{JobId, Name, SourceRef, UnixMillis};
+use holdfast_proto::v1::{AddressProbe, JobProgress, Limits, Queue, QueueReport};
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -46,4 +47,19 @@ pub trait Fleet: Send + Sync {
     fn queues(&self, agent: &Name) -> Option<QueueReport>;
     /// Asks an agent what waits there. The answer is of a moment after the question; none when it does not come soon.
     fn ask_queues<'a>(&'a self, agent: &'a Name) -> BoxFuture<'a, Option<QueueReport>>;
+}
+
+/// What an agent's report says of a source: by its name alone if it is the agent's own, else by all of its address.
+pub(crate) fn queue_of<'r>(
+    report: Option<&'r QueueReport>,
+    agent: &Name,
+    source: &SourceRef,
+) -> Option<&'r Queue> {
+    let address = source.to_string();
+    let name = if source.agent == *agent {
+        source.source.as_str()
+    } else {
+        &address
+    };
+    report?.queues.iter().find(|queue| queue.source == name)
 }

@@ -13,7 +13,8 @@ use crate::{
     error::Result,
     fleet::Fleet,
     health::{Health, Protection, Report},
-    plans::{Policies, outlook},
+    plans::outlook,
+    policies::Policies,
     raft::Catalog,
 };
 use holdfast_core::{UnixMillis, limits};

@@ -39,7 +39,7 @@ use crate::{
     error::Result,
     fleet::Fleet,
     maintenance::Maintenance,
-    plans::Policies,
+    policies::Policies,
     raft::Catalog,
     recovery::readiness::Surroundings,
     scope::Scope,

@@ -38,6 +38,7 @@ mod moved;
 mod object;
 pub mod open_store;
 pub mod plans;
+mod policies;
 pub mod raft;
 pub mod recovery;
 pub mod recovery_restore;

@@ -3,13 +3,13 @@
 
 use crate::{
     catalog::{CatalogView, Queries as _},
-    check::lift,
     config::Config,
-    error::{Error, Result},
+    error::{Error, Result, lift},
 };
 use holdfast_core::ErrorKind;
 use holdfast_net::{
-    client::{ClientTls, ConnectOptions, connect, with_port},
+    address::with_port,
+    client::{ClientTls, ConnectOptions, connect},
     durable,
     server::ServerTls,
 };

@@ -3,13 +3,15 @@
 use crate::{
     blocking::blocking,
     catalog::{
-        CatalogView, Page, Queries as _, keys,
+        CatalogView, Page,
+        Queries::{self as _, self},
+        keys,
         model::{JournalPage, Pack, Snapshot, Watermark},
     },
-    error::Result,
+    error::{Error, Result},
 };
 use bytes::Bytes;
-use holdfast_core::{SnapshotId, UnixMillis, VaultId, limits};
+use holdfast_core::{HasKind, SnapshotId, UnixMillis, VaultId, limits};
 use holdfast_repo::Root;
 use holdfast_store::{Area, ObjectKind, ObjectName, Store};
 use std::collections::{HashMap, HashSet};
@@ -241,4 +243,26 @@ impl Locks {
     pub async fn lock(&self, object: &Object) -> MutexGuard<'_, ()> {
         self.0[usize::from(object.hash[0]) % self.0.len()].lock().await
     }
+}
+
+/// A snapshot's root object, checked against the catalog.
+pub(crate) async fn root_object(store: &dyn Store, snapshot: &Snapshot) -> Result<Bytes> {
+    read_root(store, &snapshot.vault, snapshot.id, snapshot.root_hash).await
+}
+
+/// A journal page's root object, checked against the catalog.
+pub(crate) async fn page_object(store: &dyn Store, page: &JournalPage) -> Result<Bytes> {
+    read_root(store, &page.vault, page.id, page.root_hash).await
+}
+
+async fn read_root(store: &dyn Store, vault: &VaultId, id: SnapshotId, hash: [u8; 32]) -> Result<Bytes> {
+    let name = ObjectName::root(vault, &id);
+    let bytes = store.get(&name, limits::ROOT_MAX).await?;
+    if Root::hash(&bytes) != hash {
+        return Err(Error::corrupt(
+            name.as_str(),
+            "its hash differs from the one in the catalog; restore it from another site",
+        ));
+    }
+    Ok(bytes)
 }

@@ -2,10 +2,9 @@
 
 use crate::{
     catalog::{Actor, CatalogView, Command, Queries as _, model},
-    check::lift,
     config::Store as StoreConfig,
     copies::repair_keys,
-    error::{Error, Result},
+    error::{Error, Result, lift},
     raft::Catalog,
 };
 use holdfast_core::{ErrorKind, StoreId};

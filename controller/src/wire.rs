@@ -4,6 +4,7 @@ mod action;
 mod cluster_restore;
 mod document;
 mod drill;
+mod journal;
 mod opaque;
 mod peer;
 mod restore;
@@ -26,8 +27,8 @@ use crate::{
         Agent, Audit, CheckFinding, FilesSpec, Job, JobOutcome, JobState, JobWork, LimitsInForce,
         PostgresSpec, Problem, RunStats, Snapshot, SnapshotState, Source, Streaming,
     },
-    data::journal::journal_to_wire,
     error::{Error, Result},
+    wire::journal::journal_to_wire,
 };
 use holdfast_core::{ErrorKind, HostLimits, IdError, NameError, SourceRef, count_of, limits};
 use holdfast_net::host_limits;

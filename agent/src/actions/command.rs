@@ -9,7 +9,8 @@ use crate::{
 };
 use holdfast_net::durable;
 use holdfast_restore::{
-    command::{CommandError, Invocation, Isolation, Process},
+    command::{Invocation, Isolation, Process},
+    error::command::CommandError,
     scratch_processes::Mark,
 };
 use std::{

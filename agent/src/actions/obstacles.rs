@@ -2,10 +2,10 @@
 
 use super::{config::StandbyConfig, replica::Replica};
 use crate::{
-    error::{AgentError, Result},
+    error::{AgentError, Result, explained},
     jobs::JobContext,
     postgres::will_confirm,
-    restore_job::{explained, journal},
+    restore_job::journal,
 };
 use holdfast_core::ErrorKind;
 use holdfast_net::Fault;

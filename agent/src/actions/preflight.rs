@@ -8,9 +8,9 @@ use super::{
     promote, standby,
 };
 use crate::{
-    error::{AgentError, Result},
+    error::{AgentError, Result, explained},
     jobs::JobContext,
-    restore_job::{self, Opened, allowed, check_target, cluster, explained},
+    restore_job::{self, Opened, allowed, check_target, cluster},
     source_restore,
     test_restore::{blocking, drill::describe_missing},
 };

@@ -1,9 +1,6 @@
 //! What the earlier steps of a plan will have written to this host. The dry run of a single restore cannot see that.
 
-use crate::{
-    error::{AgentError, Result},
-    restore_job::explained,
-};
+use crate::error::{AgentError, Result, explained};
 use holdfast_core::{ErrorKind, HasKind as _, format_size};
 use holdfast_proto::v1::RestoreSpec;
 use holdfast_repo::EntryKind;

@@ -2,9 +2,8 @@
 
 use super::{config::StandbyConfig, obstacles::Obstacles, replica::Replica};
 use crate::{
-    error::{AgentError, Result},
+    error::{AgentError, Result, explained},
     jobs::{JobContext, Phase},
-    restore_job::explained,
     sources,
     test_restore::blocking,
 };

@@ -5,9 +5,9 @@ use super::{
     replica::{Replica, is_built},
 };
 use crate::{
-    error::{AgentError, Result},
+    error::{AgentError, Result, explained},
     jobs::{JobContext, Phase},
-    restore_job::{self, Opened, allowed, check_target, cluster, explained, journal::journal},
+    restore_job::{self, Opened, allowed, check_target, cluster, journal::journal},
     sources,
     test_restore::blocking,
 };

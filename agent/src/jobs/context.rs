@@ -1,10 +1,16 @@
 //! What a job has at hand while it runs, and how far it is.
 
 use super::trace::JobTrace;
-use crate::{config::Config, engine::Stats, error::Result, limits::JobLimits, state::State};
-use holdfast_core::{HostLimits, JobId};
+use crate::{
+    config::Config,
+    engine::Stats,
+    error::{AgentError, Result},
+    limits::JobLimits,
+    state::State,
+};
+use holdfast_core::{HasKind as _, HostLimits, JobId, limits};
 use holdfast_net::client::{ClientTls, ConnectOptions, Connection, connect_pool};
-use holdfast_proto::v1::{JobOffer, JobProgress};
+use holdfast_proto::v1::{JobOffer, JobProgress, JobResult};
 use parking_lot::Mutex;
 use std::{
     sync::{
@@ -13,6 +19,7 @@ use std::{
     },
     time::Duration,
 };
+use tracing::Instrument as _;
 
 /// How long a wait goes on before it is seen that the job was cancelled.
 const CANCEL_LOOK: Duration = Duration::from_millis(100);
@@ -163,5 +170,22 @@ impl JobContext {
             bytes_sent: progress.sent,
             limits: Some(self.limits.in_force()),
         }
+    }
+}
+
+/// How often progress is told.
+pub(crate) const PROGRESS_EVERY: Duration = Duration::from_millis(500);
+
+/// The result of a job that failed.
+pub(crate) fn failed(error: &AgentError) -> JobResult {
+    JobResult {
+        state: "failed".into(),
+        error_kind: error.kind().as_str().into(),
+        error: error
+            .to_string()
+            .chars()
+            .take(limits::SLED_VALUE_MAX / 8)
+            .collect(),
+        ..JobResult::default()
     }
 }

@@ -5,11 +5,11 @@
 //! beyond that stands in its own settings, which came sealed and signed from its vault.
 
 use super::{
-    Opened, aim, allowed, check_target, counts, ended, explained, follow, gaps, journal::journal, open,
-    options, privileges_left,
+    Opened, aim, allowed, check_target, counts, ended, follow, gaps, journal::journal, open, options,
+    privileges_left,
 };
 use crate::{
-    error::{AgentError, Result},
+    error::{AgentError, Result, explained},
     jobs::{JobContext, Phase},
 };
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, count_of, limits::LISTED_PROBLEMS_MAX};

@@ -1,8 +1,8 @@
 //! The journal of a source, as the controllers list it to an agent of its vault.
 
-use super::{OneStore, Opened, explained};
+use super::{OneStore, Opened};
 use crate::{
-    error::{AgentError, Result},
+    error::{AgentError, Result, explained},
     jobs::JobContext,
     remote::data_client,
 };

@@ -18,7 +18,10 @@ use async_trait::async_trait;
 use config::CommandConfig;
 use holdfast_core::{ErrorKind, Name, SourceRef};
 use holdfast_proto::v1::CheckFinding;
-use holdfast_restore::command::{CommandError, CommandRestorer, Invocation, Process, Settings};
+use holdfast_restore::{
+    command::{CommandRestorer, Invocation, Process, Settings},
+    error::command::CommandError,
+};
 use output::Output;
 use std::{
     pin::pin,

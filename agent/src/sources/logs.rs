@@ -8,7 +8,7 @@ mod journal_files;
 mod journald;
 mod scan;
 
-pub use journald::JournaldConfig;
+pub use crate::config::journald::JournaldConfig;
 
 use super::{
     Follower,

@@ -70,7 +70,7 @@ pub fn run(
         .envs([
             ("PATH", "/usr/bin:/bin"),
             ("LC_ALL", "C"),
-            ("PGOPTIONS", settings::SESSION),
+            ("PGOPTIONS", scratch_settings::SESSION),
         ])
         .current_dir(works_in)
         .stdout(Stdio::piped())

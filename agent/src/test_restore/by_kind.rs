@@ -6,7 +6,11 @@ use super::{
     scratch::Scratch,
     verdict,
 };
-use crate::{error::Result, jobs::JobContext, restore_job};
+use crate::{
+    error::{self, Result},
+    jobs::JobContext,
+    restore_job,
+};
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_proto::v1::{JobResult, TestReport};
 use holdfast_restore::{
@@ -41,6 +45,6 @@ pub(super) async fn run(
             Ok(verdict::looked_at(TestReport { notes, ..report }, findings))
         }
         Err(error) if error.kind() == ErrorKind::Corrupt => Ok(verdict::failed(report, findings, &error)),
-        Err(error) => Err(restore_job::explained(error)),
+        Err(error) => Err(error::explained(error)),
     }
 }

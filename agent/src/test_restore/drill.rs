@@ -9,9 +9,9 @@ use super::{
     trial::Trial,
 };
 use crate::{
-    error::{AgentError, Result},
+    error::{self, AgentError, Result, explained},
     jobs::{JobContext, Phase},
-    restore_job::{self, OneStore, aim, counts, explained, gaps},
+    restore_job::{self, OneStore, aim, counts, gaps, replay},
     sources,
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, count_of};
@@ -222,7 +222,7 @@ async fn restore_files(
                 ..RunStats::default()
             };
             let report = report.map_err(explained)?;
-            recovery_point = sources::recovery_point(&report);
+            recovery_point = replay::recovery_point(&report);
             return Ok::<_, AgentError>((stats, report.summary));
         }
         let options = RestoreOptions {
@@ -236,9 +236,7 @@ async fn restore_files(
             },
             ..options
         };
-        let report = restore(snapshot, &target, options)
-            .await
-            .map_err(restore_job::lift)?;
+        let report = restore(snapshot, &target, options).await.map_err(error::lift)?;
         if report.problems.count > 0 {
             return Err(Fault::new(ErrorKind::Corrupt, gaps(&report)).into());
         }

@@ -12,9 +12,9 @@ use super::{
     trial::SOCKET,
 };
 use crate::{
-    error::{AgentError, Result},
+    error::{self, AgentError, Result, explained},
     jobs::JobContext,
-    restore_job::{self, Opened, explained},
+    restore_job::{self, Opened, replay},
     sources,
 };
 use holdfast_core::{ErrorKind, HasKind as _};
@@ -68,7 +68,7 @@ pub(super) async fn redis_restorer(
         Some(_) => Some(json!({"if_possible": true})),
     };
     let options = json!({"start": start, "replay": replay}).to_string();
-    sources::replaying_restorer(context, opened, None, &options).await
+    replay::replaying_restorer(context, opened, None, &options).await
 }
 
 /// Loads a dump into a new server, which keeps running. Returns a summary, unless a note explains why it was not loaded.
@@ -104,7 +104,7 @@ pub(super) async fn load_dump(
     };
     notes.extend(remarks);
     let owner = DataDir::open(&scratch.way().join("data"))
-        .map_err(restore_job::lift)?
+        .map_err(error::lift)?
         .owner();
     let network = match blocking(move || Ok(owner.try_without_network())).await? {
         Ok(()) => Network::Isolated,
@@ -117,7 +117,7 @@ pub(super) async fn load_dump(
     };
     let server = Server {
         socket: &scratch.path().join(SOCKET),
-        port: settings::PORT,
+        port: scratch_settings::PORT,
         cancel: &context.cancel,
     };
     notes.extend(isolation::examine(&server, &[dump::SCRATCH_SUPERUSER.into()], network).await?);

@@ -2,9 +2,9 @@
 
 use super::{findings::Findings, scratch::Scratch, strain, verdict};
 use crate::{
-    error::{AgentError, Result},
+    error::{AgentError, Result, lift},
     jobs::JobContext,
-    restore_job::{self, counts, gaps, lift},
+    restore_job::{self, counts, gaps},
 };
 use holdfast_core::count_of;
 use holdfast_fs::open_below;

@@ -75,7 +75,11 @@ pub struct Known {
 impl Server<'_> {
     pub(super) async fn session(&self, role: &str, database: &str) -> Result<Session> {
         let mut settings = self.settings(role, database);
-        settings.options(format!("{} {}", settings::SESSION, settings::WHOLE_TABLES));
+        settings.options(format!(
+            "{} {}",
+            scratch_settings::SESSION,
+            scratch_settings::WHOLE_TABLES
+        ));
         Session::open(&settings, self.cancel).await
     }
 

@@ -10,7 +10,7 @@ use super::{
     settings, stopped, verdict,
 };
 use crate::{
-    error::{AgentError, Result},
+    error::{self, AgentError, Result},
     jobs::{JobContext, Phase},
     postgres,
     restore_job::{self, Opened, counts, gaps, journal::journal},
@@ -97,7 +97,7 @@ impl Trial<'_> {
 
     /// Refuses a place where no server of the cluster's user could run, before anything is written.
     fn check_place(&self) -> Result<()> {
-        if !settings::fits_socket(&self.socket()) {
+        if !scratch_settings::fits_socket(&self.socket()) {
             return Err(AgentError::NotAllowed(format!(
                 "the path {} is too long: the server's socket is created below it, and socket paths are limited \
                  to 107 bytes; set `scratch` in agent.toml to a shorter path",
@@ -201,11 +201,11 @@ impl Trial<'_> {
     ) -> Result<JobResult> {
         self.context.set_phase(Phase::Recover);
         let began = Instant::now();
-        let data = DataDir::open(&self.scratch.way().join(DATA_DIR)).map_err(restore_job::lift)?;
+        let data = DataDir::open(&self.scratch.way().join(DATA_DIR)).map_err(error::lift)?;
         let data = data.shown_as(self.data());
         let run_as = data.owner();
         let extensions = restoring::preloaded_extensions(&self.opened.snapshot, self.backup).await;
-        self.write_settings(&data, &extensions.map_err(restore_job::lift)?)?;
+        self.write_settings(&data, &extensions.map_err(error::lift)?)?;
         made_elsewhere::refuse(&restored.made_elsewhere)?;
         let network = match run_as.try_without_network() {
             Ok(()) if self.checks_data => Network::None,
@@ -267,7 +267,7 @@ impl Trial<'_> {
     async fn isolation(&self, network: Network) -> Result<Option<String>> {
         let server = Server {
             socket: &self.socket(),
-            port: settings::PORT,
+            port: scratch_settings::PORT,
             cancel: &self.context.cancel,
         };
         isolation::examine(&server, &self.roles(), network).await
@@ -286,23 +286,23 @@ impl Trial<'_> {
                 .map_err(AgentError::io("set the owner of", &socket))?;
         }
         let (limits, major) = (self.backup.standby_limits(), self.backup.manifest.version);
-        let text = settings::settings(
+        let text = scratch_settings::settings(
             major,
             self.backup.manifest.wal_segment_size,
             limits,
             &self.socket(),
             &self.path(ACCESS),
         )? + extensions;
-        for (name, text) in [(SETTINGS, text.as_str()), (ACCESS, settings::ACCESS)] {
+        for (name, text) in [(SETTINGS, text.as_str()), (ACCESS, scratch_settings::ACCESS)] {
             let path = way.join(name);
             fs::write(&path, text).map_err(AgentError::io("write", &path))?;
             // The server's user reads them, and nobody but us writes them.
             fs::set_permissions(&path, fs::Permissions::from_mode(0o644))
                 .map_err(AgentError::io("set the mode of", &path))?;
         }
-        let found = data.read(AUTO, PG_SETTINGS_MAX + 1).map_err(restore_job::lift)?;
-        let kept = settings::recovery_only(&found.unwrap_or_default())?;
-        data.write(AUTO, &kept).map_err(restore_job::lift)
+        let found = data.read(AUTO, PG_SETTINGS_MAX + 1).map_err(error::lift)?;
+        let kept = scratch_settings::recovery_only(&found.unwrap_or_default())?;
+        data.write(AUTO, &kept).map_err(error::lift)
     }
 
     async fn start(&self, network: Network) -> Result<Started, RestoreError> {
@@ -311,7 +311,7 @@ impl Trial<'_> {
             major: self.backup.manifest.version,
             options: Some(format!(
                 "-c config_file={}",
-                settings::shell_word(&self.path(SETTINGS).display().to_string())
+                scratch_settings::shell_word(&self.path(SETTINGS).display().to_string())
             )),
             until: Until::Ready,
             network,
@@ -329,7 +329,7 @@ impl Trial<'_> {
         let socket = self.socket();
         let server = Server {
             socket: &socket,
-            port: settings::PORT,
+            port: scratch_settings::PORT,
             cancel: &self.context.cancel,
         };
         let Known {
@@ -400,7 +400,7 @@ impl Trial<'_> {
             };
             let reach = amcheck::Reach {
                 socket: &socket,
-                port: settings::PORT,
+                port: scratch_settings::PORT,
                 role: &role,
                 elsewhere: Arc::new(elsewhere),
             };
@@ -448,7 +448,7 @@ impl Failure {
         match error {
             RestoreError::Interrupted => Self::Other(stopped()),
             error if verdict::is_of_snapshot(&error) => Self::OfSnapshot(error),
-            error => Self::Other(restore_job::lift(error)),
+            error => Self::Other(error::lift(error)),
         }
     }
 }

@@ -1,7 +1,10 @@
 //! What a test restore comes to, and which failures say something of the snapshot.
 
 use super::findings::Findings;
-use crate::{error::AgentError, restore_job};
+use crate::{
+    error::{self, AgentError},
+    restore_job,
+};
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_net::Fault;
 use holdfast_proto::v1::{JobResult, TestReport};
@@ -143,7 +146,7 @@ pub fn is_of_snapshot(error: &RestoreError) -> bool {
 /// What to say when a server was not started for a reason of this machine.
 pub fn not_tried(error: RestoreError) -> AgentError {
     let RestoreError::Postgres(PostgresError::NotRecovered { .. }) = &error else {
-        return restore_job::lift(error);
+        return error::lift(error);
     };
     let text = format!(
         "not tested: this host could not run the server to completion, which does not indicate a problem with \

@@ -2,7 +2,10 @@
 
 use crate::failure::Failure;
 use holdfast_core::{ErrorKind, HasKind};
-use std::io;
+use std::{
+    io::{self, Read, Write as _},
+    os::unix::process::CommandExt as _,
+};
 
 /// Result with [`DumpError`].
 pub type Result<T, E = DumpError> = std::result::Result<T, E>;
@@ -258,6 +261,9 @@ impl From<io::Error> for DumpError {
         Self::new(ErrorKind::of_io(&error), error.to_string())
     }
 }
+
+/// The end of the standard error output that is retained. Warnings can precede the error.
+pub(crate) const STDERR_MAX: usize = 1 << 20;
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,6 @@
 //! The statements that failed in a run of `pg_restore` that continued after errors.
 
-use crate::{DumpError, process::STDERR_MAX};
+use crate::{DumpError, error::STDERR_MAX};
 
 /// Characters that are reported of a statement.
 const STATEMENT_LEN_MAX: usize = 200;

@@ -1,6 +1,6 @@
 //! Runs a client program, stops it on cancellation, and turns its failure into an error.
 
-use crate::{DumpError, Result, failure::Failure};
+use crate::{DumpError, Result, error::STDERR_MAX, failure::Failure};
 use holdfast_core::ErrorKind;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::{
@@ -17,8 +17,6 @@ use std::{
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a program may take to cancel its query before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The end of the standard error output that is retained. Warnings can precede the error.
-pub(crate) const STDERR_MAX: usize = 1 << 20;
 /// The largest output that is held in memory: a catalog query or a table's definition.
 const OUTPUT_MAX: u64 = 64 << 20;
 

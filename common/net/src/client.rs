@@ -11,6 +11,7 @@ pub use addresses::{ADDRESSES_MAX, Addresses, ControllerAddresses, merged};
 pub use generation::{GENERATION_REPLACED, NewestGeneration};
 
 use crate::{
+    address::with_port,
     error::{NetError, Result},
     identity::{CONTROLLER_DNS_NAME, Identity},
     pki::{
@@ -345,30 +346,6 @@ fn generation_of(stream: &TlsStream<ReadAhead<TcpStream>>) -> u32 {
 
 fn leaf_of(stream: &TlsStream<ReadAhead<TcpStream>>) -> Option<&CertificateDer<'static>> {
     stream.get_ref().1.peer_certificates()?.first()
-}
-
-/// Adds the default port to an address without one.
-///
-/// # Errors
-/// `Invalid` when it is not `host` or `host:port`.
-pub fn with_port(address: &str) -> Result<String> {
-    let bad = || {
-        NetError::Invalid(format!(
-            "{address:?} is not a valid address: use HOST or HOST:PORT"
-        ))
-    };
-    if address.is_empty() || address.contains(['/', ' ', '@']) {
-        return Err(bad());
-    }
-    let bare_v6 = address.parse::<std::net::Ipv6Addr>().is_ok();
-    let port = match address.rsplit_once(':') {
-        _ if bare_v6 => return Ok(format!("[{address}]:{DEFAULT_PORT}")),
-        Some((host, port)) if !host.is_empty() && !port.ends_with(']') => port,
-        Some(("", _)) => return Err(bad()),
-        _ => return Ok(format!("{address}:{DEFAULT_PORT}")),
-    };
-    port.parse::<u16>().map_err(|_| bad())?;
-    Ok(address.to_owned())
 }
 
 /// Whether no other host can reach any of these addresses. Host names other than `localhost` are not resolved.

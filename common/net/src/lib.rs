@@ -13,6 +13,7 @@
 )]
 
 mod access;
+mod address;
 pub mod audit;
 pub mod catalog_copy;
 pub mod client;

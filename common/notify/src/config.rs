@@ -1,5 +1,7 @@
 //! `[notify.NAME]` of `controller.toml`: where messages go.
 
+mod url;
+
 use crate::{Severity, error::SendError, http::is_this_machine, secret::Secret, webhook};
 use lettre::message::Mailbox;
 use reqwest::Url;
@@ -138,7 +140,7 @@ impl ChannelConfig {
             Channel::Ping(_) if self.min_severity.is_some() => {
                 Err("min_severity does not apply to a ping channel, which reports only critical alerts; remove it".into())
             }
-            Channel::Ping(address) => address.check("ping", |url| webhook::address(url).map(drop)),
+            Channel::Ping(address) => address.check("ping", |url| url::address(url).map(drop)),
             Channel::Program(command) => match command.first() {
                 Some(program) if Path::new(program).is_absolute() => Ok(()),
                 Some(program) => Err(format!("program: {program} is not an absolute path")),
@@ -303,7 +305,7 @@ impl Webhook {
     fn check(&self) -> Result<(), String> {
         let style = self.style;
         self.address()
-            .check("webhook", |url| webhook::target(style, url).map(drop))?;
+            .check("webhook", |url| url::target(style, url).map(drop))?;
         check_file("webhook.token_file", self.token_file.as_ref())?;
         check_file("webhook.secret_file", self.secret_file.as_ref())?;
         if self.chat.is_some() != (style == Style::Telegram) {

@@ -1,7 +1,7 @@
 //! Addresses that expect a call each day and raise an alarm without it: healthchecks.io, Uptime Kuma, and what works like them.
 
 use crate::{
-    config::Address,
+    config::{Address, url},
     error::{Retry, SendError},
     http::Request,
     message::Message,
@@ -36,7 +36,7 @@ pub(crate) async fn send(address: &Address, message: &Message) -> Result<(), Sen
 }
 
 pub(crate) async fn call(address: &Address, state: Result<(), &str>) -> Result<(), SendError> {
-    let url = webhook::address(address.text().await?.expose())
+    let url = url::address(address.text().await?.expose())
         .map_err(|why| SendError::never(format!("url: {why}")))?;
     let answer = request(url, state).send().await?;
     // healthchecks.io answers 200 in any case where the address is a check's UUID.

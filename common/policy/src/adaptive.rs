@@ -1,8 +1,8 @@
 //! An interval between backups that follows the rate at which a source changes.
 
 use crate::{
+    error::{PolicyError, setting},
     length,
-    policy::{PolicyError, setting},
     schedule::{EVERY_MAX_MS, EVERY_MIN_MS},
 };
 use holdfast_core::{Size, UnixMillis, format_size};

@@ -1,8 +1,8 @@
 //! The document of a group: sources that are backed up in order, as one recovery point.
 
 use crate::{
+    error::{PolicyError, setting},
     length,
-    policy::{PolicyError, setting},
 };
 use holdfast_core::{Name, SourceRef};
 use serde::{Deserialize, Serialize};

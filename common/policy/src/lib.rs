@@ -13,6 +13,7 @@
 
 mod adaptive;
 mod anomaly;
+mod error;
 mod group;
 mod length;
 mod lost;
@@ -33,10 +34,11 @@ mod window;
 
 pub use adaptive::{Adaptive, Bounds, Interval, Sample};
 pub use anomaly::{Anomaly, Assessment, Backup, DENSITY_PERCENT, DataKind, History, Measures, Tally, Unit};
+pub use error::PolicyError;
 pub use group::GroupDocument;
 pub use length::{millis, words};
 pub use lost::{Known, lost_most};
-pub use policy::{Keep, Missed, OnUnavailable, Policy, PolicyError, STANDARD};
+pub use policy::{Keep, OnUnavailable, Policy, STANDARD};
 pub use priority::{Priority, admit};
 pub use restore_step::{ExistingObjects, RecoveryPoint, Replay, RestoreStep};
 pub use retention::{Reason, Rules, Taken, plan};
@@ -44,4 +46,4 @@ pub use schedule::{Due, Schedule, ScheduleError};
 pub use store::StoreDocument;
 pub use strength::{keeps_schedule, retains_as_much};
 pub use surge::Usual;
-pub use timetable::{Progress, Run, Timetable};
+pub use timetable::{Missed, Progress, Run, Timetable};

@@ -2,11 +2,12 @@
 
 use crate::{
     adaptive::Adaptive,
+    error::{PolicyError, setting},
     length,
     priority::Priority,
     retention::Rules,
     schedule::{Schedule, ScheduleError},
-    timetable::Timetable,
+    timetable::{Missed, Timetable},
     window::Window,
 };
 use holdfast_core::{Name, SourceRef};
@@ -108,23 +109,6 @@ impl OnUnavailable {
     }
 }
 
-/// What becomes of runs that could not begin.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Missed {
-    /// One makes up for all of them.
-    #[default]
-    Run,
-    /// The next one is as planned.
-    Skip,
-}
-
-impl Missed {
-    fn is_run(&self) -> bool {
-        *self == Self::Run
-    }
-}
-
 /// Which snapshots stay: all that one of the rules wants.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -165,24 +149,6 @@ pub struct Keep {
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde gives a reference")]
 fn is_zero(number: &u32) -> bool {
     *number == 0
-}
-
-/// What is wrong with a policy, and what helps.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PolicyError {
-    /// Its schedule.
-    #[error("schedule: {0}")]
-    Schedule(#[from] ScheduleError),
-    /// Another setting.
-    #[error("{setting}: {text:?} {why}")]
-    Setting {
-        /// Which one.
-        setting: &'static str,
-        /// As it was written.
-        text: String,
-        /// What it should be.
-        why: &'static str,
-    },
 }
 
 impl Policy {
@@ -449,14 +415,6 @@ fn age(name: &'static str, text: &str) -> Result<u64, PolicyError> {
             text,
             "is not a valid duration, such as 36h, 7d or 26w",
         )),
-    }
-}
-
-pub(crate) fn setting(setting: &'static str, text: &str, why: &'static str) -> PolicyError {
-    PolicyError::Setting {
-        setting,
-        text: text.to_owned(),
-        why,
     }
 }
 

@@ -1,8 +1,8 @@
 //! A further store as people describe it: where it is, and when and how fast it is filled.
 
 use crate::{
+    error::{PolicyError, setting},
     length,
-    policy::{PolicyError, setting},
     window::Window,
 };
 use holdfast_core::{Name, Size, UnixMillis, parse_rate};

@@ -4,12 +4,12 @@
 
 use crate::{
     adaptive::{Bounds, Interval},
-    policy::Missed,
     schedule::Schedule,
     window::Window,
 };
 use holdfast_core::UnixMillis;
 use jiff::tz::TimeZone;
+use serde::{Deserialize, Serialize};
 
 const MINUTE: u64 = 60_000;
 /// Pauses before a failed run is tried again. After the last one the next planned run counts.
@@ -205,6 +205,23 @@ impl Timetable {
         });
         let minutes = self.spread / MINUTE;
         (hash ^ (hash >> 32)).checked_rem(minutes).unwrap_or(0) * MINUTE
+    }
+}
+
+/// What becomes of runs that could not begin.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Missed {
+    /// One makes up for all of them.
+    #[default]
+    Run,
+    /// The next one is as planned.
+    Skip,
+}
+
+impl Missed {
+    fn is_run(&self) -> bool {
+        *self == Self::Run
     }
 }
 

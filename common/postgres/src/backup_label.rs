@@ -7,7 +7,8 @@
 
 use crate::{
     error::{PgError, bounded, malformed},
-    lsn::{Lsn, TimelineId, decimal_u32},
+    lsn::{Lsn, TimelineId},
+    parse::decimal_u32,
     segment::{Segment, SegmentSize},
 };
 use holdfast_core::limits::PG_BACKUP_LABEL_MAX;

@@ -2,6 +2,7 @@
 
 use crate::{
     error::PgError,
+    gaps::ArchivedSegments,
     history::{Leg, TimelineHistory},
     lsn::{Lsn, TimelineId},
     segment::{Segment, SegmentSize},
@@ -313,6 +314,17 @@ fn runs_of(legs: &[Leg], size: SegmentSize, last: Option<u64>) -> Vec<Need> {
             last: end.map(|end| end - 1),
         })
         .collect()
+}
+
+/// What is archived of a source, with the WAL of the backup itself.
+#[derive(Debug, Clone, Copy)]
+pub struct Archive<'a> {
+    /// Whole segments.
+    pub segments: &'a ArchivedSegments,
+    /// Segments of which the beginning is there, up to that position at least.
+    pub partials: &'a BTreeMap<Segment, Lsn>,
+    /// Histories of timelines.
+    pub histories: &'a BTreeMap<TimelineId, TimelineHistory>,
 }
 
 #[cfg(test)]

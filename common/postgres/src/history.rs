@@ -5,7 +5,8 @@
 
 use crate::{
     error::{PgError, bounded, malformed, not_one},
-    lsn::{Lsn, TimelineId, decimal_u32},
+    lsn::{Lsn, TimelineId},
+    parse::decimal_u32,
 };
 use holdfast_core::limits::PG_HISTORY_MAX;
 use std::fmt::Write as _;

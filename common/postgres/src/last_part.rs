@@ -6,11 +6,10 @@
 //! make of such archives.
 
 use crate::{
-    gaps::{Coverage, Need, Run},
+    gaps::{Archive, Coverage, Need, Run},
     history::{Leg, TimelineHistory},
     lsn::{Lsn, TimelineId},
     segment::Segment,
-    wal_plan::Archive,
 };
 use std::collections::BTreeMap;
 

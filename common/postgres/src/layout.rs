@@ -5,7 +5,7 @@
 //! documentation, "Backing Up the Data Directory", and what `pg_basebackup` leaves out (`tests/real_server` compares
 //! the two). Labels renamed to `.old` and signal files, which that keeps, are left out here.
 
-use crate::{PgVersion, lsn::decimal_u32, relation_file::RelationFile};
+use crate::{PgVersion, parse::decimal_u32, relation_file::RelationFile};
 
 /// Below the data directory: kept, but without what is in them.
 const EMPTY_DIRECTORIES: [&[u8]; 8] = [

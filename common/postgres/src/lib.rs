@@ -35,6 +35,7 @@ mod live_timeline;
 mod lsn;
 mod minimal_wal;
 mod page;
+mod parse;
 mod recoverable;
 mod recovery;
 mod relation_file;
@@ -66,7 +67,7 @@ pub use control_file::{
     CONTROL_FILE_LEN, Checkpoint, ControlFile, DbState, RecoveryBounds, StandbyLimits, WalLevel,
 };
 pub use error::PgError;
-pub use gaps::{ArchivedSegments, Coverage, Need, Run, needed_segments};
+pub use gaps::{Archive, ArchivedSegments, Coverage, Need, Run, needed_segments};
 pub use generation::Generation;
 pub use history::{Branch, Leg, Switch, TimelineHistory};
 pub use includes::{ConfigFiles, ConfigSyntax, FlatConfig};
@@ -97,6 +98,6 @@ pub use version::PgVersion;
 pub use wal::{Cluster, WAL_HEADER_LEN, WalHeader};
 pub use wal_check::WalBreak;
 pub use wal_file::WalFile;
-pub use wal_plan::{Archive, BackupRange, WalPlan, plan_wal};
+pub use wal_plan::{BackupRange, WalPlan, plan_wal};
 pub use wal_survey::{Commit, MadeTablespace, WalSurvey};
 pub use wal_target::TargetScan;

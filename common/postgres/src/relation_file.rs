@@ -5,7 +5,7 @@
 //! Past 1 GiB a fork goes on in `.1`, `.2` and so on. Temporary relations begin with `t`, the number of their
 //! session, and `_`. Source: the documentation, "Database File Layout".
 
-use crate::lsn::decimal_u32;
+use crate::parse::decimal_u32;
 
 /// The number of a block that servers use for none: no relation has that many.
 const BLOCK_NONE: u32 = u32::MAX;

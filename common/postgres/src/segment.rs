@@ -6,7 +6,8 @@
 
 use crate::{
     error::{PgError, not_one},
-    lsn::{Lsn, TimelineId, decimal_u64, hex_u32},
+    lsn::{Lsn, TimelineId},
+    parse::{decimal_u64, hex_u32},
 };
 use std::{fmt, iter::FusedIterator};
 

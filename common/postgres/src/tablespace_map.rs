@@ -7,7 +7,7 @@
 
 use crate::{
     error::{PgError, bounded, malformed},
-    lsn::decimal_u32,
+    parse::decimal_u32,
 };
 use holdfast_core::limits::PG_TABLESPACE_MAP_MAX;
 

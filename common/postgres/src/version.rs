@@ -165,7 +165,7 @@ impl PgVersion {
     /// `NotOne` when it is no number, `UnknownVersion` when it is another.
     pub fn from_version_file(bytes: &[u8]) -> Result<Self, PgError> {
         let digits = bytes.strip_suffix(b"\n").unwrap_or(bytes);
-        let major = crate::lsn::decimal_u32(digits).ok_or_else(|| {
+        let major = crate::parse::decimal_u32(digits).ok_or_else(|| {
             let text = String::from_utf8_lossy(bytes.get(..80).unwrap_or(bytes));
             not_one(
                 "a PG_VERSION file",

@@ -6,7 +6,7 @@
 
 use crate::{
     error::PgError,
-    gaps::{ArchivedSegments, Coverage, Need, Run, needed_segments},
+    gaps::{Archive, ArchivedSegments, Coverage, Need, Run, needed_segments},
     history::TimelineHistory,
     last_part::{LastPart, end_in_part},
     lsn::{Lsn, TimelineId},
@@ -24,17 +24,6 @@ pub struct BackupRange {
     pub start: Lsn,
     /// Where its files are consistent.
     pub stop: Lsn,
-}
-
-/// What is archived of a source, with the WAL of the backup itself.
-#[derive(Debug, Clone, Copy)]
-pub struct Archive<'a> {
-    /// Whole segments.
-    pub segments: &'a ArchivedSegments,
-    /// Segments of which the beginning is there, up to that position at least.
-    pub partials: &'a BTreeMap<Segment, Lsn>,
-    /// Histories of timelines.
-    pub histories: &'a BTreeMap<TimelineId, TimelineHistory>,
 }
 
 /// The way to a target.

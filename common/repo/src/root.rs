@@ -1,6 +1,8 @@
 //! Roots: the signed beginning of a snapshot. What controllers need is in the clear; the rest is
 //! sealed; a MAC shows that a holder of the vault's key made it, a signature which agent.
 
+mod owners;
+
 use crate::{
     blob::{Link, Links, NONCE_LEN, TAG_LEN},
     codec::{Reader, put_bytes, put_varint},

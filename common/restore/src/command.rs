@@ -8,6 +8,7 @@ pub use process::Process;
 
 use crate::{
     RestoreError, RestoreOptions, Result,
+    error::command::CommandError,
     place::room_of,
     restorer::{Report, RestoreJob, Restorer},
     target_dir,
@@ -36,26 +37,6 @@ const WORKING_DIR: &str = "work";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {}
-
-/// A command was refused or failed. The message contains no arguments, environment or output.
-#[derive(Debug, thiserror::Error)]
-#[error("{message}")]
-pub struct CommandError {
-    /// The kind of the error.
-    pub kind: ErrorKind,
-    /// What failed and why.
-    pub message: String,
-}
-
-impl CommandError {
-    /// An error of the given kind.
-    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self {
-            kind,
-            message: message.into(),
-        }
-    }
-}
 
 /// The [`Restorer`] for command snapshots.
 ///

@@ -1,5 +1,8 @@
 //! What can go wrong when content is brought back.
 
+mod cause;
+mod command;
+
 use crate::{path::shown, postgres::PostgresError};
 use holdfast_core::{ChunkId, ErrorKind, HasKind, PackId, SnapshotId};
 use holdfast_net::{Fault, NetError};
@@ -107,7 +110,7 @@ pub enum RestoreError {
     },
     /// A command that receives the data was refused or failed.
     #[error(transparent)]
-    Command(#[from] crate::command::CommandError),
+    Command(#[from] crate::error::command::CommandError),
     /// A PostgreSQL backup is not restored.
     #[error(transparent)]
     Postgres(#[from] PostgresError),

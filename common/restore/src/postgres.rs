@@ -58,7 +58,7 @@ mod wal_source;
 pub use apply::{Note, PostgresReport};
 pub use backup::Backup;
 pub use data_dir::DataDir;
-pub use error::PostgresError;
+pub use error::{PostgresError, space_shortfall::Lack};
 pub use manifest::{DamagedBlock, Manifest, Tablespace};
 pub use plan::{Begin, Plan, TablespaceTarget};
 pub use preload::preloaded_extensions;
@@ -69,7 +69,6 @@ pub use saved_config::{ConfigPaths, SavedConfig};
 pub(crate) use scratch::{SUPERUSER as SCRATCH_SUPERUSER, ScratchServer};
 pub(crate) use server::packaged;
 pub use server::{ServerState, Start, Started, Until, programs, start};
-pub use space::Lack;
 pub use standby_gap::{StandbyGap, StandbyPosition, standby_gap};
 pub use timelines::followed;
 

@@ -10,8 +10,9 @@ mod search;
 mod streams;
 mod takeover;
 
+pub use crate::error::cause::Cause;
 pub use gaps::Gaps;
-pub use refused::{Cause, Refused};
+pub use refused::Refused;
 
 use crate::{
     Journal, JournalRoots, RestoreError, Result, Snapshot, StoreSource, StreamTail,

@@ -6,8 +6,9 @@ mod paths;
 mod suspects;
 mod upload;
 
+pub use crate::name::MARKER;
 pub use foreign::is_foreign;
-pub use marker::{MARKER, marker_hint};
+pub use marker::marker_hint;
 pub use suspects::{record_suspect_pack, suspect_packs};
 
 use crate::{Area, Listed, ObjectName, Owner, Space, Store, StoreError, Upload, owner::OWNER};

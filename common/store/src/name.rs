@@ -2,7 +2,7 @@
 
 use crate::StoreError;
 use holdfast_core::{PackId, SnapshotId, VaultId};
-use std::{fmt, str::FromStr};
+use std::{fmt, io::Write as _, str::FromStr};
 
 /// The kinds of object that a store holds; each has a top-level directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -157,6 +157,9 @@ impl fmt::Debug for ObjectName {
         f.write_str(&self.0)
     }
 }
+
+/// Name of the marker file.
+pub const MARKER: &str = "holdfast-store.toml";
 
 #[cfg(test)]
 mod tests {

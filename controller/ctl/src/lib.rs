@@ -17,6 +17,7 @@
 mod cli;
 mod commands;
 mod console;
+mod dispatch;
 pub mod document;
 mod drills;
 mod effects;
@@ -99,7 +100,7 @@ async fn dispatch_traced(cli: cli::Cli) -> error::Result<()> {
     let span = tracing::info_span!("command");
     trace::set_parent(&span, &std::env::var("TRACEPARENT").unwrap_or_default());
     trace::set_name(&span, &cli.name);
-    let outcome = Box::pin(commands::dispatch(cli)).instrument(span.clone()).await;
+    let outcome = Box::pin(dispatch::dispatch(cli)).instrument(span.clone()).await;
     if let Err(fault) = &outcome {
         // The message can contain decrypted file names, so only the kind is exported.
         trace::set_error(&span, fault.kind.as_str(), fault.kind.as_str());

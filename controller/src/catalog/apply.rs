@@ -51,13 +51,13 @@ pub(crate) use roster::check_removal;
 pub(crate) use rotation::CONCURRENT_ROTATION;
 
 use super::{
-    command::{Actor, Command, Proposal, Refusal, Reply},
+    command::{Actor, Command, Proposal, Reply},
     kv::{Read, Txn},
     level,
     model::{GroupChange, ReplicaChange, RosterChange},
     query::Queries,
 };
-use crate::error::{Error, Result};
+use crate::error::{Error, Refusal, Result};
 use holdfast_core::{ErrorKind, UnixMillis};
 
 /// What is said of a token that cannot be used, whatever the reason.

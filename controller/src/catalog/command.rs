@@ -1,12 +1,15 @@
 //! What can be asked of the catalog, and what it answers. Each command is one Raft entry.
 
-use super::access::{AccessChange, User};
-use super::model::{
-    Admin, AdminKey, Agent, Comparison, Deadline, FileCount, FilesSpec, Findings, GroupChange, Job,
-    JobOutcome, JobWork, JournalOutcome, KeyChange, Meta, Peer, PolicyChange, PostgresSpec, Problem,
-    RecoverySpec, ReplicaChange, Replication, RosterChange, RunStats, Scrub, Session, Snapshot, Source,
-    SourceSpec, StreamPosition, Token, TokenRole, Told, WalRange, is_zero,
+use super::{
+    access::{AccessChange, User},
+    model::{
+        Admin, AdminKey, Agent, Comparison, Deadline, FileCount, FilesSpec, Findings, GroupChange, Job,
+        JobOutcome, JobWork, JournalOutcome, KeyChange, Meta, Peer, PolicyChange, PostgresSpec, Problem,
+        RecoverySpec, ReplicaChange, Replication, RosterChange, RunStats, Scrub, Session, Snapshot, Source,
+        SourceSpec, StreamPosition, Token, TokenRole, Told, WalRange, is_zero,
+    },
 };
+use crate::error::Refusal;
 use holdfast_core::{
     ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
     UnixMillis, VaultId,
@@ -472,27 +475,6 @@ pub enum PackOutcome {
     AlreadyThere,
     /// Not registered.
     Refused(Refusal),
-}
-
-/// Why the catalog said no.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error("{text}")]
-pub struct Refusal {
-    /// Coarsely.
-    pub kind: ErrorKind,
-    /// For people: what, why, what next.
-    pub text: String,
-}
-
-impl Refusal {
-    /// A refusal of that kind.
-    #[must_use]
-    pub fn new(kind: ErrorKind, text: impl Into<String>) -> Self {
-        Self {
-            kind,
-            text: text.into(),
-        }
-    }
 }
 
 /// What the catalog answers.

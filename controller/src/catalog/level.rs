@@ -1,12 +1,12 @@
 //! Cluster levels: which commands need which level, and which level is in force.
 
 use super::{
-    command::{Command, NewPage, Refusal},
+    command::{Command, NewPage},
     model::{CLUSTER_LEVEL, RosterChange, Source},
     query::Queries,
     recovery::RecoveryChange,
 };
-use crate::error::Result;
+use crate::error::{Refusal, Result};
 use holdfast_core::{ErrorKind, is_range_entry};
 use holdfast_policy::Policy;
 use holdfast_recovery::RecoveryPlan;

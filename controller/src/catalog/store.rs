@@ -9,10 +9,7 @@ use super::{
     database::open_unlocked,
     kv::{CatalogHash, Read, Row},
 };
-use crate::{
-    error::{Error, Result},
-    raft::types::{LogId, Membership},
-};
+use crate::error::{Error, Result};
 use holdfast_core::limits;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
@@ -457,6 +454,12 @@ fn sled_error(error: sled::Error) -> Error {
         format!("the database failed: {error}; restart the controller to rebuild it"),
     )
 }
+
+/// Position of an entry.
+pub type LogId = openraft::LogId<u64>;
+
+/// Members, and the entry that said so.
+pub type Membership = openraft::StoredMembership<u64, openraft::BasicNode>;
 
 #[cfg(test)]
 mod tests {

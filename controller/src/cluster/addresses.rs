@@ -12,14 +12,13 @@ use crate::{
         Actor, Queries as _,
         model::{Member, Peer, Roster, RosterChange},
     },
-    check::lift,
-    error::{Error, Result},
+    error::{Error, Result, lift},
     raft::Catalog,
     wire::invalid,
 };
 use futures::future::join_all;
 use holdfast_core::{ErrorKind, Name};
-use holdfast_net::client::{connect_peer, with_port};
+use holdfast_net::{address::with_port, client::connect_peer};
 use holdfast_proto::v1::{self, peer_service_client::PeerServiceClient};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 

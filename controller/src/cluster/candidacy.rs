@@ -38,7 +38,7 @@ pub(super) fn may_campaign(own: u64, voters: &[BTreeSet<u64>], reports: &BTreeMa
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::LogId;
+    use crate::catalog::store::LogId;
 
     /// A member whose log and catalog end at `index`, and which reaches that instance at the address of member 1.
     fn member(index: u64, reaches: Option<u64>) -> Report {

@@ -3,8 +3,7 @@
 use super::protocol::CaGrant;
 use crate::{
     certificate::{self, Certificates},
-    check::lift,
-    error::{Error, Result},
+    error::{Error, Result, lift},
 };
 use holdfast_core::{ErrorKind, Name};
 use holdfast_net::{

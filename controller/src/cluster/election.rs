@@ -63,7 +63,7 @@ pub(super) fn delay(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::LogId;
+    use crate::catalog::store::LogId;
 
     fn member(log: u64, can_serve: bool) -> Report {
         Report {

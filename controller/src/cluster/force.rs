@@ -11,10 +11,11 @@ use crate::{
         Actor, Command, Proposal, Queries as _,
         model::{Member, Roster},
         split::{self, GENERATION_MAX, Split, SplitChange},
+        store::LogId,
     },
     error::{Error, Result},
     object,
-    raft::types::{Entry, LogId, TypeConfig, Vote},
+    raft::types::{Entry, TypeConfig, Vote},
 };
 use holdfast_core::ErrorKind;
 use holdfast_proto::v1;

@@ -2,15 +2,15 @@
 
 use super::directory::{Directory, MemberFile, PEER_KEY_FILE};
 use crate::{
-    check::lift,
     config::Config,
-    error::{Error, Result},
+    error::{Error, Result, lift},
     wire::{self, invalid},
 };
 use holdfast_core::{ErrorKind, Name};
 use holdfast_net::{
     Fault, Role,
-    client::{ConnectOptions, connect_join, with_port},
+    address::with_port,
+    client::{ConnectOptions, connect_join},
     durable,
     pki::peer,
     seed::ControllerIdentity,

@@ -1,7 +1,7 @@
 //! The controller's one port. It routes each connection to the peer service, to the local tenure, or to the leader.
 
 use super::{failover_service::Failover, member::LocalMember, peers::POLL_INTERVAL, service};
-use crate::{check::lift, error::Result};
+use crate::error::{Result, lift};
 use holdfast_core::{ErrorKind, limits};
 use holdfast_net::{
     Fault,

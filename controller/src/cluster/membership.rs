@@ -16,13 +16,12 @@ use crate::{
         level::FIRST as FIRST_LEVEL,
         model::{CLUSTER_LEVEL, Peer, Roster, RosterChange},
     },
-    check::lift,
-    error::{Error, Result},
-    plans::local_zone,
+    error::{Error, Result, lift},
+    policies::local_zone,
     raft::{Catalog, node::clear_log},
 };
 use holdfast_core::{Clock as _, ErrorKind, HasKind as _, Name, SystemClock};
-use holdfast_net::client::with_port;
+use holdfast_net::address::with_port;
 use openraft::{BasicNode, ChangeMembers};
 use serde::de::DeserializeOwned;
 use serde_bytes::ByteBuf;

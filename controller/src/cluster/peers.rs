@@ -6,8 +6,7 @@ use super::{
 };
 use crate::{
     catalog::model::Peer,
-    check::lift,
-    error::{Error, Result},
+    error::{Error, Result, lift},
 };
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream::BoxStream};

@@ -2,9 +2,9 @@
 
 use super::{directory::Directory, space::StoreSpace};
 use crate::{
-    catalog::{kv, model::PendingRoot},
+    catalog::{kv, model::PendingRoot, store::LogId},
     error::Result,
-    raft::types::{LogId, TypeConfig, Vote},
+    raft::types::{TypeConfig, Vote},
     stream_tail::{TailState, Version},
 };
 use holdfast_core::{Name, PackId, StoreId, UnixMillis, limits};

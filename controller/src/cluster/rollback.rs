@@ -10,10 +10,11 @@ use super::{
 };
 use crate::{
     blocking::blocking,
+    catalog::store::LogId,
     error::{Error, Result},
     raft::{
         files,
-        types::{LogId, TypeConfig, Vote},
+        types::{TypeConfig, Vote},
     },
 };
 use holdfast_core::ErrorKind;

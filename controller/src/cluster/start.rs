@@ -22,9 +22,9 @@ use crate::{
         Queries as _,
         model::{AdminKey, CLUSTER_LEVEL, Meta},
     },
-    check::{identity, lift},
+    check::identity,
     config::Config,
-    error::{Error, Result},
+    error::{Error, Result, lift},
     index::{ChunkIndex, IndexOptions},
     moved::refuse_if_moved,
     open_store::{create_replacement, is_replacement, open_store},
@@ -33,7 +33,7 @@ use crate::{
 };
 use holdfast_core::{Clock as _, ErrorKind, StoreId, SystemClock};
 use holdfast_net::{
-    client::with_port,
+    address::with_port,
     metrics::Metrics,
     notify,
     pki::{Fingerprint, TlsIdentity, peer, verify::Authorizer},

@@ -5,8 +5,9 @@ use super::{
     protocol::{PushHeader, Request, encode},
 };
 use crate::{
+    catalog::store::LogId,
     error::{Error, Result},
-    raft::types::{LogId, TypeConfig, Vote},
+    raft::types::{TypeConfig, Vote},
 };
 use futures::{StreamExt as _, TryStreamExt as _};
 use holdfast_core::limits;

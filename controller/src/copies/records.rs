@@ -11,8 +11,7 @@ use crate::{
         },
         recovery::{PlanRecord, RecoveryQueries as _},
     },
-    check::lift,
-    error::{Error, Result},
+    error::{Error, Result, lift},
 };
 use holdfast_core::{Name, PackId, SnapshotId, SourceRef, UnixMillis, VaultId, limits::LIST_PAGE};
 use holdfast_net::catalog_copy::{self, pack_mark};

@@ -15,7 +15,7 @@ use crate::{
     error::{Error, Result},
     root_damage,
     sites::Pending,
-    wire::{wire_expired, wire_postgres},
+    wire::{journal::journal_to_wire, wire_expired, wire_postgres},
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, VaultId, limits};
@@ -445,37 +445,5 @@ pub(crate) fn file_to_wire(file: JournalFile) -> pb::JournalFile {
             .iter()
             .map(|other| Bytes::copy_from_slice(&other.content))
             .collect(),
-    }
-}
-
-/// A journal for the wire.
-pub(crate) fn journal_to_wire(journal: &Journal) -> pb::Journal {
-    let Journal {
-        system_id,
-        next_page: _,
-        last_root: _,
-        files,
-        bytes,
-        last_file,
-        last_at,
-        divergent,
-        open_session,
-        tails,
-        more_sessions,
-        pruned: _,
-        refused: _,
-        expired: _,
-        deleted: _,
-    } = journal.clone();
-    pb::Journal {
-        system_id,
-        pages: journal.pages(),
-        files,
-        bytes,
-        last_file,
-        last_at,
-        divergent,
-        is_open: open_session.is_some() || !more_sessions.is_empty(),
-        spooled_at: tails.into_iter().map(|tail| tail.agent.to_string()).collect(),
     }
 }

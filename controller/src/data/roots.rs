@@ -7,6 +7,7 @@ use crate::{
         model::{JournalPage, PendingRoot, Session, Snapshot},
     },
     error::{Error, Result},
+    object::{page_object, read_root, root_object},
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, HasKind, SnapshotId, VaultId, limits};
@@ -14,28 +15,6 @@ use holdfast_net::trace::current_traceparent;
 use holdfast_repo::{Root, RootClear};
 use holdfast_store::{Finished, ObjectName, Store};
 use std::sync::Arc;
-
-/// A snapshot's root object, checked against the catalog.
-pub(crate) async fn root_object(store: &dyn Store, snapshot: &Snapshot) -> Result<Bytes> {
-    read_root(store, &snapshot.vault, snapshot.id, snapshot.root_hash).await
-}
-
-/// A journal page's root object, checked against the catalog.
-pub(crate) async fn page_object(store: &dyn Store, page: &JournalPage) -> Result<Bytes> {
-    read_root(store, &page.vault, page.id, page.root_hash).await
-}
-
-async fn read_root(store: &dyn Store, vault: &VaultId, id: SnapshotId, hash: [u8; 32]) -> Result<Bytes> {
-    let name = ObjectName::root(vault, &id);
-    let bytes = store.get(&name, limits::ROOT_MAX).await?;
-    if Root::hash(&bytes) != hash {
-        return Err(Error::corrupt(
-            name.as_str(),
-            "its hash differs from the one in the catalog; restore it from another site",
-        ));
-    }
-    Ok(bytes)
-}
 
 /// The refusal of a root that its session may not hand in.
 pub(super) fn denied<T>(why: impl std::fmt::Display) -> Result<T> {

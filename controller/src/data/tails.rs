@@ -6,7 +6,7 @@
 use crate::{
     catalog::{CatalogView, Queries, model::Tail},
     error::{Error, Result},
-    fleet::Fleet,
+    fleet::{Fleet, queue_of},
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, count_of};
 use holdfast_proto::v1::{JournalTail, Queue, QueueReport};
@@ -109,21 +109,6 @@ fn judge(has_answered: bool, queue: Option<&Queue>) -> (bool, String) {
             ),
         ),
     }
-}
-
-/// What an agent's report says of a source: by its name alone if it is the agent's own, else by all of its address.
-pub(crate) fn queue_of<'r>(
-    report: Option<&'r QueueReport>,
-    agent: &Name,
-    source: &SourceRef,
-) -> Option<&'r Queue> {
-    let address = source.to_string();
-    let name = if source.agent == *agent {
-        source.source.as_str()
-    } else {
-        &address
-    };
-    report?.queues.iter().find(|queue| queue.source == name)
 }
 
 #[cfg(test)]

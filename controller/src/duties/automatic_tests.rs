@@ -12,7 +12,7 @@ use crate::{
     error::{Error, Result},
     fleet::Fleet,
     health::proof::{automatic_tester, is_test_due, recent_tests},
-    plans::Policies,
+    policies::Policies,
 };
 use holdfast_core::{Clock as _, JobId, Name, SourceRef, SystemClock, UnixMillis};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

@@ -5,7 +5,8 @@ use crate::{
     catalog::{Command, Queries as _, Reply, groups::GroupQueries as _},
     duty::{Duty, Leading, Next},
     error::{Error, Result},
-    plans::{Policies, group_retention},
+    plans::group_retention,
+    policies::Policies,
 };
 use holdfast_core::{ErrorKind, Name, UnixMillis, count_of};
 use std::{collections::HashMap, time::Duration};

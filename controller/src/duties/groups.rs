@@ -9,7 +9,8 @@ use crate::{
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     fleet::Fleet,
-    plans::{Policies, next_group_run, who},
+    plans::{next_group_run, who},
+    policies::Policies,
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
 use std::{collections::HashMap, sync::Arc, time::Duration};

@@ -4,7 +4,8 @@ use crate::{
     catalog::{Command, Queries as _, Reply, apply::GC_BATCH, model::Source, split::Split},
     duty::{Duty, Leading, Next},
     error::{Error, Result},
-    plans::{Compiled, Policies, WalPlan, retention, wal},
+    plans::{WalPlan, retention, wal},
+    policies::{Compiled, Policies},
 };
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, UnixMillis, count_of, limits};
 use std::{collections::HashMap, time::Duration};

@@ -8,7 +8,8 @@ use crate::{
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     fleet::Fleet,
-    plans::{Policies, Wait, outlook, waits_for_window, who},
+    plans::{Wait, outlook, waits_for_window, who},
+    policies::Policies,
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis, limits};
 use holdfast_policy::{Priority, admit};

@@ -7,7 +7,8 @@ use crate::{
     },
     duty::{Duty, Leading, Next},
     error::{Error, Result},
-    plans::{Policies, expired_ranges},
+    plans::expired_ranges,
+    policies::Policies,
 };
 use holdfast_core::{ErrorKind, SourceRef, UnixMillis, count_of, limits};
 use std::{collections::HashMap, time::Duration};

@@ -7,7 +7,7 @@ use crate::{
     duty::{Duty, Leading, Next},
     error::Result,
     health::{Concern, Health, MESSAGES, Protection, Report},
-    plans::Policies,
+    policies::Policies,
 };
 use channel::Channel;
 use holdfast_core::{Name, UnixMillis, count_of};

@@ -9,7 +9,8 @@ use crate::{
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     fleet::Fleet,
-    plans::{Policies, connected_agent},
+    plans::connected_agent,
+    policies::Policies,
 };
 use holdfast_core::{ErrorKind, JobId, limits};
 use std::{sync::Arc, time::Duration};

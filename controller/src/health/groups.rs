@@ -4,7 +4,8 @@ use super::Concern;
 use crate::{
     catalog::{CatalogView, groups::GroupQueries as _},
     error::Result,
-    plans::{Policies, group_outlook},
+    plans::group_outlook,
+    policies::Policies,
 };
 use holdfast_core::UnixMillis;
 

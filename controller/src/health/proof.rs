@@ -8,7 +8,8 @@ use crate::{
     },
     error::Result,
     fleet::Fleet,
-    plans::{Compiled, Policies, connected_agent},
+    plans::connected_agent,
+    policies::{Compiled, Policies},
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
 use std::collections::BTreeMap;

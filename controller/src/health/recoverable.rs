@@ -6,8 +6,8 @@ use crate::{
         CatalogView, Queries as _, keys,
         model::{JournalFile, Snapshot, Source, WalRange},
     },
-    data::tails::queue_of,
     error::Result,
+    fleet::queue_of,
     tail_spans::TailSpans,
 };
 use holdfast_core::{SourceRef, StreamRange, UnixMillis, count_of, limits};

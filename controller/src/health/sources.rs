@@ -11,9 +11,10 @@ use crate::{
         CatalogView, Queries as _,
         model::{JobState, JobWork, Snapshot, Source, Verdict},
     },
-    data::tails::queue_of,
     error::Result,
-    plans::{Outlook, Policies, Wait, newest_restorable, outlook, retired, waits_for_window, who},
+    fleet::queue_of,
+    plans::{Outlook, Wait, newest_restorable, outlook, retired, waits_for_window, who},
+    policies::Policies,
     scope::Scope,
 };
 use holdfast_core::{UnixMillis, count_of, limits};

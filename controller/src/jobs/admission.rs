@@ -6,7 +6,8 @@ use crate::{
         model::{Job, JobState, JobWork},
     },
     error::Result,
-    plans::{Policies, waits_for_window},
+    plans::waits_for_window,
+    policies::Policies,
 };
 use holdfast_core::{JobId, Name, UnixMillis, limits::AGENT_JOBS_MAX};
 use holdfast_policy::admit;

@@ -1,9 +1,10 @@
 //! The timetable of a source whose policy has an adaptive interval. It is derived from the source's snapshots.
 
-use super::{Compiled, newest_restorable};
+use super::newest_restorable;
 use crate::{
     catalog::{Queries, groups::GroupQueries as _, model::Snapshot},
     error::Result,
+    policies::Compiled,
 };
 use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_policy::{Bounds, Interval, Sample, Timetable};

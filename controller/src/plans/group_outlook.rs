@@ -1,6 +1,5 @@
 //! The next run of a group, and whether it has a recent good one.
 
-use super::{Compiled, Policies};
 use crate::{
     catalog::{
         Queries,
@@ -9,6 +8,7 @@ use crate::{
         model::{Group, GroupRun, GroupSpec},
     },
     error::Result,
+    policies::{Compiled, Policies},
 };
 use holdfast_core::UnixMillis;
 use holdfast_policy::{Progress, Run, words};

@@ -1,9 +1,6 @@
 //! The retention plan of a group. The rules select runs, and a run expires only if all its snapshots may.
 
-use super::{
-    Policies,
-    retention::{RetentionPlan, retention_releasing},
-};
+use super::retention::{RetentionPlan, retention_releasing};
 use crate::{
     anomalies,
     catalog::{
@@ -13,6 +10,7 @@ use crate::{
         model::{Group, GroupChange, GroupRunRef, Now, Snapshot},
     },
     error::{Error, Result},
+    policies::Policies,
 };
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis, limits};
 use holdfast_policy::{Taken, plan};

@@ -5,8 +5,7 @@ use crate::{
         apply::policy_of_job,
         model::{Job, Source},
     },
-    data::tails::queue_of,
-    fleet::Fleet,
+    fleet::{Fleet, queue_of},
 };
 use holdfast_core::{Name, UnixMillis, limits};
 use holdfast_proto::v1;

@@ -1,6 +1,6 @@
 //! The next run of a source, and the deadline for its next restorable snapshot.
 
-use super::{Compiled, Policies, adaptive::adapt};
+use super::adaptive::adapt;
 use crate::{
     catalog::{
         Queries,
@@ -9,6 +9,7 @@ use crate::{
         model::{Deadline, Job, JobWork, Snapshot, Source, SourcePlan},
     },
     error::Result,
+    policies::{Compiled, Policies},
     selection,
 };
 use holdfast_core::{SourceRef, UnixMillis};

@@ -1,6 +1,6 @@
 //! The retention plan of a source: what goes, and why each other snapshot stays.
 
-use super::{Compiled, retired::day};
+use super::retired::day;
 use crate::{
     anomalies,
     catalog::{
@@ -10,6 +10,7 @@ use crate::{
         query::PackDamage,
     },
     error::{Error, Result},
+    policies::Compiled,
     selection,
 };
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis, count_of, limits};

@@ -1,9 +1,9 @@
 //! How long the snapshots of a deleted host are kept.
 
-use super::Policies;
 use crate::{
     catalog::{CatalogView, Queries as _},
     error::Result,
+    policies::Policies,
 };
 use holdfast_core::{Name, SourceRef, UnixMillis, limits};
 use holdfast_policy::Rules;

@@ -2,7 +2,7 @@
 //!
 //! Entries expire only from the oldest on, so one position in the catalog tells readers what is gone.
 
-use super::{Compiled, Fate, WalPlan, why_nothing_goes};
+use super::{Fate, WalPlan, why_nothing_goes};
 use crate::{
     anomalies::holds_journal,
     catalog::{
@@ -12,6 +12,7 @@ use crate::{
         ranges::{RangeQueries as _, Span},
     },
     error::{Error, Result},
+    policies::Compiled,
 };
 use holdfast_core::{SnapshotId, StreamPosition, StreamRange, UnixMillis, limits};
 

@@ -2,7 +2,7 @@
 
 mod ranges;
 
-use super::{Compiled, Fate, why_nothing_goes};
+use super::{Fate, why_nothing_goes};
 use crate::{
     anomalies::holds_journal,
     catalog::{
@@ -11,6 +11,7 @@ use crate::{
         model::{JournalFile, Now, Snapshot, SnapshotState, Source, segment_of},
     },
     error::{Error, Result},
+    policies::Compiled,
 };
 use holdfast_core::{SourceRef, limits};
 use holdfast_postgres::Generation;

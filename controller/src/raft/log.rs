@@ -7,10 +7,10 @@
 use super::{
     files,
     frame::{self, Frame},
-    types::{Entry, LogId},
+    types::Entry,
 };
 use crate::{
-    catalog::model::CLUSTER_LEVEL,
+    catalog::{model::CLUSTER_LEVEL, store::LogId},
     error::{Error, Result},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};

@@ -4,7 +4,7 @@ use super::{
     files,
     storage::storage_error,
     time::CatalogTime,
-    types::{Entry, LogId, Membership, SnapshotFile, StorageError, TypeConfig},
+    types::{Entry, SnapshotFile, StorageError, TypeConfig},
 };
 use crate::{
     catalog::{
@@ -12,7 +12,7 @@ use crate::{
         apply::apply,
         dump::{self, DumpHeader, DumpReader},
         kv::{CatalogHash, Txn},
-        store::{Applied, CatalogStore},
+        store::{Applied, CatalogStore, LogId, Membership},
     },
     error::{Error, Result},
 };

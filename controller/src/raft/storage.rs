@@ -3,9 +3,12 @@
 
 use super::{
     log::{self, EntryPlace, Log},
-    types::{Entry, LogId, StorageError, TypeConfig, Vote},
+    types::{Entry, StorageError, TypeConfig, Vote},
 };
-use crate::error::{Error, Result};
+use crate::{
+    catalog::store::LogId,
+    error::{Error, Result},
+};
 use holdfast_core::{ErrorKind, HasKind, message};
 use openraft::{
     ErrorSubject, ErrorVerb, LogState, OptionalSend, RaftLogReader, StorageIOError,

@@ -1,6 +1,9 @@
 //! The types that openraft is used with.
 
-use crate::catalog::{Proposal, Reply};
+use crate::catalog::{
+    Proposal, Reply,
+    store::{LogId, Membership},
+};
 use std::path::PathBuf;
 
 openraft::declare_raft_types!(
@@ -14,10 +17,6 @@ openraft::declare_raft_types!(
         SnapshotData = SnapshotFile,
 );
 
-/// Position of an entry.
-pub type LogId = openraft::LogId<u64>;
-/// Members, and the entry that said so.
-pub type Membership = openraft::StoredMembership<u64, openraft::BasicNode>;
 /// One entry.
 pub type Entry = openraft::Entry<TypeConfig>;
 /// A vote.

@@ -7,7 +7,7 @@ use crate::{
         model::{JobWork, RecoveryPoint},
     },
     error::Result,
-    plans::Policies,
+    policies::Policies,
     recovery_restore::{self, Reach},
     tail_spans::TailSpans,
 };

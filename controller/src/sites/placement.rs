@@ -4,7 +4,7 @@ use super::Sites;
 use crate::{
     catalog::{CatalogView, Queries as _, keys, model::Source},
     error::{Error, Result},
-    plans::Policies,
+    policies::Policies,
     wire::invalid,
 };
 use holdfast_core::{Name, SourceRef, VaultId};

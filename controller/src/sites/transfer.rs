@@ -9,7 +9,7 @@ use crate::{
     catalog::{CatalogView, Queries as _},
     copies::repair_keys,
     error::{Error, Result},
-    plans::default_zone,
+    policies::default_zone,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};

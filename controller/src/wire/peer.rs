@@ -2,7 +2,7 @@
 
 use super::invalid;
 use crate::{catalog::model::Peer, error::Result};
-use holdfast_net::client::with_port;
+use holdfast_net::address::with_port;
 use holdfast_proto::v1;
 
 /// A DNS name and a port.

@@ -8,10 +8,10 @@ use holdfast_agent::engine::{Keep, RecordCache};
 use holdfast_controller::{
     catalog::{
         Actor, Command, Proposal, dump, kv, model,
-        store::{Applied, CatalogStore},
+        store::{Applied, CatalogStore, LogId},
     },
     index::rows::{self, Row},
-    raft::{frame, types::LogId},
+    raft::frame,
 };
 use holdfast_core::{ChunkId, ClusterId, JobId, Name, PackId, SessionId, SnapshotId, StoreId, VaultId};
 use holdfast_fuzz::file_of;
@@ -155,7 +155,13 @@ fn certificates() -> Fallible {
         number: 1,
     };
     let to = SealingKey::generate().recipient();
-    let object = sealed::seal_and_sign(b"keys", &"web".parse()?, &[to.clone()], &SigningKey::from_seed(&[7; 32])?, header)?;
+    let object = sealed::seal_and_sign(
+        b"keys",
+        &"web".parse()?,
+        &[to.clone()],
+        &SigningKey::from_seed(&[7; 32])?,
+        header,
+    )?;
     write("certificate", "sealed", &object[..object.len() - 64])?;
     write("certificate", "age", &sealed::age_seal(b"keys", &[to])?)
 }

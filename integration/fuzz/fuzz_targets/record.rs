@@ -4,8 +4,11 @@
 #![no_main]
 
 use holdfast_controller::{
-    catalog::{Proposal, Reply, kv, model, store::Applied},
-    raft::types::{Entry, LogId, Vote},
+    catalog::{
+        Proposal, Reply, kv, model,
+        store::{Applied, LogId},
+    },
+    raft::types::{Entry, Vote},
 };
 use libfuzzer_sys::fuzz_target;
 use serde::{Serialize, de::DeserializeOwned};

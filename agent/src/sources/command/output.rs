@@ -2,7 +2,7 @@
 
 use super::config::{CommandConfig, LAST_LINE_MAX};
 use holdfast_core::{ErrorKind, Size, format_size};
-use holdfast_restore::command::{CommandError, Process};
+use holdfast_restore::{command::Process, error::command::CommandError};
 use std::io::{self, Read};
 
 pub(super) struct Output<'c> {

@@ -2,9 +2,10 @@
 
 use super::{
     journal_files::JournalFiles,
-    journald::{JournaldConfig, NOT_ALLOWED, STDERR_MAX},
+    journald::{NOT_ALLOWED, STDERR_MAX},
     scan::{Scanner, is_missing},
 };
+use crate::config::journald::JournaldConfig;
 use holdfast_logs::{Encoding, FILES_MAX, JournaldSettings};
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::shown;

@@ -1,6 +1,6 @@
 //! Finds the journal files that `journalctl` merges with the host's own, and the namespaces that it omits.
 
-use super::journald::JournaldConfig;
+use crate::config::journald::JournaldConfig;
 use holdfast_logs::{JournalHeader, JournaldSettings};
 use rustix::fs::{Mode, OFlags};
 use std::{

@@ -1,6 +1,7 @@
 //! Follows the systemd journal through `journalctl`.
 
 use super::{super::writer::blocking, journal_files::JournalFiles};
+use crate::config::journald::JournaldConfig;
 use holdfast_logs::{
     Continuity, Event, GapReason, JournaldSettings, Round, Tracker,
     journald::{self, Entry},
@@ -34,16 +35,6 @@ const RESTART_DELAY: Duration = Duration::from_secs(5);
 const INSPECT_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) const NOT_ALLOWED: &str = "reading the systemd journal is not allowed on this host; set `allow = true` under [journald] in agent.toml";
-
-/// The `[journald]` section of `agent.toml`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct JournaldConfig {
-    /// Whether log sources may read the journal.
-    pub allow: bool,
-    /// A directory of journal files to read instead of the system's journal.
-    pub directory: Option<PathBuf>,
-}
 
 impl JournaldConfig {
     /// A `journalctl` command that exports every entry.

@@ -1,7 +1,10 @@
 //! Where controllers may be: a list that connections share, and that may change while they are open.
 
-use super::{NewestGeneration, with_port};
-use crate::error::{NetError, Result};
+use super::NewestGeneration;
+use crate::{
+    address::with_port,
+    error::{NetError, Result},
+};
 use parking_lot::RwLock;
 use std::sync::Arc;
 

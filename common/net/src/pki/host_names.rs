@@ -1,6 +1,6 @@
 //! The DNS names and IP addresses in a controller's certificate, which standard TLS clients compare with the address they dial.
 
-use crate::{client::with_port, identity::CONTROLLER_DNS_NAME};
+use crate::{address::with_port, identity::CONTROLLER_DNS_NAME};
 use rcgen::SanType;
 use rustls_pki_types::{CertificateDer, DnsName};
 use std::{collections::BTreeSet, net::IpAddr};

@@ -1,7 +1,7 @@
 //! Describes an external command: its arguments, user and environment.
 
-use super::CommandError;
 use crate::{
+    error::command::CommandError,
     postgres::{Network, RunAs},
     scratch_processes::{MARK_VARIABLE, Mark},
 };

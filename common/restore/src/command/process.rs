@@ -1,6 +1,7 @@
 //! A running command in its own process group, with a deadline and cancellation. All methods block.
 
-use super::{CommandError, Invocation};
+use super::Invocation;
+use crate::error::command::CommandError;
 use holdfast_core::ErrorKind;
 use holdfast_net::durable;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, kill_process_group, waitid};

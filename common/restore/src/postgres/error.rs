@@ -1,11 +1,11 @@
 //! Why a PostgreSQL backup is not restored, or what was restored does not run.
 
-use super::{
-    last_words::last_words,
-    space::{self, Lack},
-};
+mod space_shortfall;
+
+use super::{last_words::last_words, space};
 use holdfast_core::{ErrorKind, HasKind};
 use holdfast_postgres::{Lsn, PgError, SystemId, TimelineId, WalBreak};
+use space_shortfall::Lack;
 use std::path::PathBuf;
 
 /// What a server says when its WAL ends before it has seen that its target is behind it.
@@ -205,7 +205,10 @@ pub enum PostgresError {
         segments: String,
     },
     /// It would not fit.
-    #[error("there is not enough free space; nothing was written: {}", space::told(lacks))]
+    #[error(
+        "there is not enough free space; nothing was written: {}",
+        space_shortfall::told(lacks)
+    )]
     NoRoom {
         /// Where.
         lacks: Vec<Lack>,

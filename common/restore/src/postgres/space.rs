@@ -4,7 +4,11 @@
 //! counts as room for what comes in its place; the old WAL does not, since it is kept aside. What an interrupted restore has placed
 //! of WAL does: the next one begins that anew.
 
-use super::{PostgresError, files::failed};
+use super::{
+    PostgresError,
+    error::space_shortfall::{Lack, told},
+    files::failed,
+};
 use crate::{Result, shown};
 use rustix::{
     fs::{self, AtFlags, FileType, Mode, OFlags},
@@ -45,17 +49,6 @@ pub(super) struct Share {
     pub(super) comes: u64,
     /// Bytes there that they take the place of.
     pub(super) replaces: u64,
-}
-
-/// A file system without enough room.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lack {
-    /// What would come to it.
-    pub dirs: Vec<PathBuf>,
-    /// Bytes that are needed.
-    pub needs: u64,
-    /// Bytes that are free.
-    pub free: u64,
 }
 
 /// Where there is not enough; shares of one file system add up.
@@ -157,24 +150,6 @@ fn taken(dir: &OwnedFd, device: u64, depth: usize, replaced: Replaced) -> rustix
         }
     }
     Ok(sum)
-}
-
-/// In words, for people.
-pub(super) fn told(lacks: &[Lack]) -> String {
-    let each = lacks.iter().map(|lack| {
-        let dirs: Vec<String> = lack
-            .dirs
-            .iter()
-            .map(|dir| shown(dir.as_os_str().as_bytes()))
-            .collect();
-        format!(
-            "{} MiB are needed in {}, but only {} MiB are free",
-            lack.needs.div_ceil(1 << 20),
-            dirs.join(" and "),
-            lack.free >> 20
-        )
-    });
-    each.collect::<Vec<_>>().join("; ")
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The marker file: proof that a directory is a certain store and that its disk is mounted.
 
 use super::foreign::is_foreign;
-use crate::{Area, StoreError};
+use crate::{Area, StoreError, name::MARKER};
 use holdfast_core::StoreId;
 use serde::Deserialize;
 use std::{
@@ -11,8 +11,6 @@ use std::{
     path::Path,
 };
 
-/// Name of the marker file.
-pub const MARKER: &str = "holdfast-store.toml";
 /// Directory of unfinished uploads.
 pub(super) const TMP: &str = "tmp";
 /// Locked beside the marker where nobody else could read that if it were locked alone.

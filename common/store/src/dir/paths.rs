@@ -2,10 +2,10 @@
 
 use super::{
     foreign::is_foreign,
-    marker::{LOCK, Lock, MARKER, TMP, sync_dir},
+    marker::{LOCK, Lock, TMP, sync_dir},
     suspects::SUSPECTS,
 };
-use crate::{Area, Listed, ObjectName, StoreError};
+use crate::{Area, Listed, ObjectName, StoreError, name::MARKER};
 use holdfast_core::StoreId;
 use parking_lot::Mutex;
 use std::{

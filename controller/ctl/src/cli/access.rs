@@ -72,3 +72,16 @@ fn lifetime_ms(text: &str) -> Result<u64, String> {
         .filter(|millis| *millis >= 1000)
         .ok_or_else(|| format!("{text:?} is not a valid duration; use a value such as 12h or 90d"))
 }
+
+#[derive(Debug, Args)]
+pub(crate) struct RenewArgs {
+    /// Recovery kit file.
+    #[arg(long)]
+    pub(crate) kit: PathBuf,
+    /// Address of a controller (HOST or HOST:PORT) [default: from the context].
+    #[arg(long)]
+    pub(crate) address: Option<String>,
+    /// Name of the administrator [default: from the context].
+    #[arg(long)]
+    pub(crate) admin: Option<Name>,
+}

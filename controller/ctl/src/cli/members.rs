@@ -80,6 +80,6 @@ pub(crate) struct SetAddressArgs {
 
 fn member_address(text: &str) -> Result<(Name, String), String> {
     let (name, address) = text.split_once('=').ok_or("expected NAME=ADDRESS")?;
-    let address = holdfast_net::client::with_port(address).map_err(|error| error.to_string())?;
+    let address = holdfast_net::address::with_port(address).map_err(|error| error.to_string())?;
     Ok((name.parse::<Name>().map_err(|error| error.to_string())?, address))
 }

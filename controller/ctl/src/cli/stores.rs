@@ -1,6 +1,7 @@
 //! Stores that hold copies.
 
 use super::OutputArgs;
+use crate::{cli::OutputArgs, output};
 use clap::{Args, Subcommand};
 use holdfast_core::Name;
 
@@ -40,4 +41,20 @@ pub(crate) struct ProtectArgs {
     pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct GcArgs {
+    /// Show what would be freed.
+    #[arg(long)]
+    dry_run: bool,
+    /// Permanently remove deleted snapshots, except those deleted within the last day, and data left by failed backups.
+    #[arg(long)]
+    ignore_undo_period: bool,
+    /// Permanently remove snapshots and archived WAL that are in the store but not in the catalog. They can exist after a controller
+    /// was restored from an older state, and `recover` can restore them until they are removed.
+    #[arg(long)]
+    discard_unknown: bool,
+    #[command(flatten)]
+    output: OutputArgs,
 }

@@ -4,6 +4,7 @@
 //! or be lost. Then the context's new certificate is stored, shows the controllers that it works, and ends the older ones.
 
 use crate::{
+    cli::access::RenewArgs,
     cluster::bytes_of,
     context::Context,
     error::{Result, fault, invalid, lift, lift_display},
@@ -14,26 +15,14 @@ use clap::Args;
 use holdfast_core::{ErrorKind, Name, limits, message, unix_millis};
 use holdfast_net::{
     Fault, Identity, Role,
-    client::{ClientTls, ConnectOptions, connect, with_port},
+    address::with_port,
+    client::{ClientTls, ConnectOptions, connect},
     keys::{SealingKey, TlsKey},
     kit::{KIT_ADMIN as KIT, RecoveryKit},
     pki::{TlsIdentity, ends_at},
 };
 use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
 use std::path::PathBuf;
-
-#[derive(Debug, Args)]
-pub(crate) struct RenewArgs {
-    /// Recovery kit file.
-    #[arg(long)]
-    pub(crate) kit: PathBuf,
-    /// Address of a controller (HOST or HOST:PORT) [default: from the context].
-    #[arg(long)]
-    pub(crate) address: Option<String>,
-    /// Name of the administrator [default: from the context].
-    #[arg(long)]
-    pub(crate) admin: Option<Name>,
-}
 
 type Control = ControlServiceClient<holdfast_net::client::Connection>;
 

@@ -3,10 +3,10 @@
 mod file;
 mod live;
 
-use super::connect;
 use crate::{
     cli::{AuditArgs, AuditCommand},
     cluster::{Cluster, pages},
+    dispatch::connect,
     error::{Result, fault, invalid, io},
     output::{self, Format, count_of},
     rows::AuditRow,

@@ -11,7 +11,8 @@ use crate::{
 use futures::future::join_all;
 use holdfast_core::{ErrorKind, Name, message};
 use holdfast_net::{
-    client::{Addresses, ClientTls, ConnectOptions, Connection, GENERATION_REPLACED, connect, with_port},
+    address::with_port,
+    client::{Addresses, ClientTls, ConnectOptions, Connection, GENERATION_REPLACED, connect},
     kit::{KIT_ADMIN, RecoveryKit},
 };
 use holdfast_proto::v1::{self, failover_service_client::FailoverServiceClient};

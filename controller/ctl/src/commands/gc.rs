@@ -1,7 +1,7 @@
 //! `gc`.
 
 use crate::{
-    cli::OutputArgs,
+    cli::{OutputArgs, stores::GcArgs},
     cluster::{Cluster, request_id},
     error::Result,
     output::{self, bytes, time},
@@ -9,22 +9,6 @@ use crate::{
 use clap::Args;
 use holdfast_proto::v1;
 use serde::Serialize;
-
-#[derive(Debug, Args)]
-pub(crate) struct GcArgs {
-    /// Show what would be freed.
-    #[arg(long)]
-    dry_run: bool,
-    /// Permanently remove deleted snapshots, except those deleted within the last day, and data left by failed backups.
-    #[arg(long)]
-    ignore_undo_period: bool,
-    /// Permanently remove snapshots and archived WAL that are in the store but not in the catalog. They can exist after a controller
-    /// was restored from an older state, and `recover` can restore them until they are removed.
-    #[arg(long)]
-    discard_unknown: bool,
-    #[command(flatten)]
-    output: OutputArgs,
-}
 
 #[derive(Serialize)]
 struct Freed {

@@ -12,7 +12,7 @@ use crate::{
 use holdfast_core::{ClusterId, ErrorKind, Name, message};
 use holdfast_net::{
     Identity, Role,
-    client::with_port,
+    address::with_port,
     durable,
     keys::{SealingKey, SigningKey, TlsKey},
     kit::RecoveryKit,

@@ -10,7 +10,7 @@ use crate::{
     error::{Result, fault, invalid, io, lift, lift_display},
 };
 use holdfast_core::{ErrorKind, Name, message};
-use holdfast_net::{client::with_port, retry::Backoff};
+use holdfast_net::{address::with_port, retry::Backoff};
 use std::{
     io::Write as _,
     path::{Path, PathBuf},

@@ -1,9 +1,10 @@
 //! `site list`, `assign`, `prefer`, `min-copies`, `failover` and `failback`. Each prints the resulting site list.
 
-use super::{connect, failback, forced};
+use super::{failback, forced};
 use crate::{
     cli::SiteCommand,
     cluster::{Cluster, retry},
+    dispatch::connect,
     error::{Result, fault},
     output::{self, Format},
     rows::SiteRow,

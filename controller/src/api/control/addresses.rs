@@ -7,7 +7,7 @@ use crate::{
     error::Result,
     wire::invalid,
 };
-use holdfast_net::client::with_port;
+use holdfast_net::address::with_port;
 use holdfast_proto::v1;
 use std::sync::Arc;
 

@@ -8,9 +8,8 @@ use crate::{
         keys,
         recovery::RecoveryQueries as _,
     },
-    check::lift,
     drills::{Target, html, new_run},
-    error::{Error, Result},
+    error::{Error, Result, lift},
     wire::{id, invalid},
 };
 use holdfast_core::{ErrorKind, JobId};

@@ -14,7 +14,8 @@ use crate::{
     },
     error::{Error, Result},
     health::Protection,
-    plans::{GroupRetention, Policies, group_obstacle, group_outlook, group_retention},
+    plans::{GroupRetention, group_obstacle, group_outlook, group_retention},
+    policies::Policies,
     scope::visible_page,
     wire::{invalid, wire_ref},
 };

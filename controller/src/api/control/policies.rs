@@ -13,7 +13,8 @@ use crate::{
     },
     duties::why_waits,
     error::{Error, Result},
-    plans::{Policies, default_zone, outlook, retention},
+    plans::{outlook, retention},
+    policies::{Policies, default_zone},
     scope::visible_page,
     wire::{invalid, wire_ref},
 };

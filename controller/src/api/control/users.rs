@@ -7,8 +7,7 @@ use crate::{
         access::{ADMIN_YEAR_MS, AccessChange, AccessQueries as _, User, UserRole, UserSpec},
         model::Admin,
     },
-    check::lift,
-    error::{Error, Result},
+    error::{Error, Result, lift},
     wire::invalid,
 };
 use bytes::Bytes;

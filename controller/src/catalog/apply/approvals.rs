@@ -2,13 +2,16 @@
 //! once, whatever happens to the leader.
 
 use super::{Context, Outcome, refuse, sensitive};
-use crate::catalog::{
-    access::{AccessQueries as _, Approval, Operation},
-    command::{Actor, Refusal, Reply},
-    keys,
-    kv::Read,
-    model::Admin,
-    query::Queries as _,
+use crate::{
+    catalog::{
+        access::{AccessQueries as _, Approval, Operation},
+        command::{Actor, Reply},
+        keys,
+        kv::Read,
+        model::Admin,
+        query::Queries as _,
+    },
+    error::Refusal,
 };
 use holdfast_core::ErrorKind;
 

@@ -2,11 +2,11 @@
 
 use crate::{
     catalog::{
-        command::{Proposal, Refusal, Reply},
+        command::{Proposal, Reply},
         keys,
         kv::{Read, Txn, encode},
     },
-    error::Result,
+    error::{Refusal, Result},
 };
 use holdfast_core::{ErrorKind, RequestId, UnixMillis, limits};
 use serde::{Deserialize, Serialize};

@@ -3,14 +3,14 @@
 use super::{Context, Outcome, Stop, identity, member_sites, refuse};
 use crate::{
     catalog::{
-        command::{Command, Proposal, Refusal, Reply},
+        command::{Command, Proposal, Reply},
         keys,
         kv::Read,
         model::{Member, Peer, Roster, RosterChange, VOTERS_MAX},
         query::Queries as _,
         split::SplitChange,
     },
-    error::Result,
+    error::{Refusal, Result},
 };
 use holdfast_core::{ErrorKind, Name};
 use holdfast_repo::Root;

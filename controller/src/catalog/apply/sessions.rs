@@ -1,12 +1,15 @@
 //! Sessions: one open per source, fenced by the index that opened it; packs are registered under them.
 
 use super::{Context, Outcome, Stop, clusters, refuse};
-use crate::catalog::{
-    command::{PackOutcome, PackRegistration, Refusal, Reply},
-    keys,
-    kv::Read,
-    model::{JobState, JobWork, Pack, Session, SessionState, Source, VaultUse},
-    query::{PackPlace, Queries},
+use crate::{
+    catalog::{
+        command::{PackOutcome, PackRegistration, Reply},
+        keys,
+        kv::Read,
+        model::{JobState, JobWork, Pack, Session, SessionState, Source, VaultUse},
+        query::{PackPlace, Queries},
+    },
+    error::Refusal,
 };
 use holdfast_core::{ErrorKind, JobId, Name, PackId, SessionId, SnapshotId, SourceRef, VaultId, limits};
 

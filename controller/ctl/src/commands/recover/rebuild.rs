@@ -13,7 +13,7 @@ use crate::{
     output::{bytes, count_of},
 };
 use holdfast_core::{ErrorKind, StoreId, limits, message};
-use holdfast_net::{client::with_port, kit::RecoveryKit};
+use holdfast_net::{address::with_port, kit::RecoveryKit};
 use holdfast_restore::Recovery;
 use holdfast_store::{Area, DirStore, Listed, ObjectKind, Store, record_suspect_pack};
 use std::{

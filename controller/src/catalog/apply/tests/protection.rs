@@ -9,7 +9,8 @@ use crate::{
         Protection::{self, *},
         protection::{Copies, Evidence},
     },
-    plans::{Policies, outlook, retention, waits_for_window},
+    plans::{outlook, retention, waits_for_window},
+    policies::Policies,
 };
 
 const HOUR: u64 = 3_600_000;

@@ -6,7 +6,8 @@ use crate::{
         NewFile, NewPage,
         model::{Journal, JournalMode, Now, Peer, PolicyChange, PostgresSpec, Source, SourceSpec, Streaming},
     },
-    plans::{Policies, expired_ranges, outlook},
+    plans::{expired_ranges, outlook},
+    policies::Policies,
 };
 use holdfast_core::{StreamId, StreamPosition, StreamRange};
 

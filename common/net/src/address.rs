@@ -1,0 +1,31 @@
+//! Controller addresses in the form `HOST` or `HOST:PORT`.
+
+use crate::{
+    client::DEFAULT_PORT,
+    error::{NetError, Result},
+};
+use tokio::io::AsyncWriteExt as _;
+
+/// Adds the default port to an address without one.
+///
+/// # Errors
+/// `Invalid` when it is not `host` or `host:port`.
+pub fn with_port(address: &str) -> Result<String> {
+    let bad = || {
+        NetError::Invalid(format!(
+            "{address:?} is not a valid address: use HOST or HOST:PORT"
+        ))
+    };
+    if address.is_empty() || address.contains(['/', ' ', '@']) {
+        return Err(bad());
+    }
+    let bare_v6 = address.parse::<std::net::Ipv6Addr>().is_ok();
+    let port = match address.rsplit_once(':') {
+        _ if bare_v6 => return Ok(format!("[{address}]:{DEFAULT_PORT}")),
+        Some((host, port)) if !host.is_empty() && !port.ends_with(']') => port,
+        Some(("", _)) => return Err(bad()),
+        _ => return Ok(format!("{address}:{DEFAULT_PORT}")),
+    };
+    port.parse::<u16>().map_err(|_| bad())?;
+    Ok(address.to_owned())
+}

@@ -1,0 +1,60 @@
+//! Parses the text forms of numbers, WAL positions, timeline IDs and system identifiers.
+
+use crate::{
+    error::{PgError, not_one},
+    lsn::{Lsn, SystemId, TimelineId},
+};
+use serde::de::Error as _;
+use std::str::FromStr;
+
+impl FromStr for Lsn {
+    type Err = PgError;
+    fn from_str(text: &str) -> Result<Self, PgError> {
+        let bad = || not_one("a WAL position", text, "use the form 16/B374D848");
+        let (high, low) = text.split_once('/').ok_or_else(bad)?;
+        let half = |digits: &str| hex_u32(digits.as_bytes(), 1).map(u64::from).ok_or_else(bad);
+        Ok(Self((half(high)? << 32) | half(low)?))
+    }
+}
+
+/// A number of at least so many and at most 8 hexadecimal digits, and nothing else: no sign, no space, no `0x`.
+pub(crate) fn hex_u32(digits: &[u8], len_min: usize) -> Option<u32> {
+    if digits.len() < len_min || digits.len() > 8 {
+        return None;
+    }
+    digits.iter().try_fold(0_u32, |sum, digit| {
+        Some((sum << 4) | char::from(*digit).to_digit(16)?)
+    })
+}
+
+/// A number in decimal digits as servers write it: no sign, no space, no leading zero.
+pub(crate) fn decimal_u64(digits: &[u8]) -> Option<u64> {
+    let all_digits = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
+    if !all_digits || (digits.len() > 1 && digits.first() == Some(&b'0')) {
+        return None;
+    }
+    std::str::from_utf8(digits).ok()?.parse().ok()
+}
+
+/// See [`decimal_u64`].
+pub(crate) fn decimal_u32(digits: &[u8]) -> Option<u32> {
+    decimal_u64(digits).and_then(|number| u32::try_from(number).ok())
+}
+
+impl FromStr for SystemId {
+    type Err = PgError;
+    fn from_str(text: &str) -> Result<Self, PgError> {
+        decimal_u64(text.as_bytes())
+            .map(Self)
+            .ok_or_else(|| not_one("a system identifier", text, "use decimal digits"))
+    }
+}
+
+impl FromStr for TimelineId {
+    type Err = PgError;
+    fn from_str(text: &str) -> Result<Self, PgError> {
+        decimal_u32(text.as_bytes())
+            .and_then(Self::new)
+            .ok_or_else(|| not_one("a timeline", text, "use a decimal number of at least 1"))
+    }
+}

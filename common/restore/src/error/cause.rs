@@ -1,0 +1,64 @@
+//! Why an offline restore rejected an object of the store.
+
+use crate::RestoreError;
+use holdfast_core::HasKind as _;
+use holdfast_store::StoreError;
+
+/// Why an object cannot be used. Where there are several, the first is to be mended first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    /// The system does not hand it out; nothing is known of its content.
+    Unreadable,
+    /// The storage service refuses it, for example because it is archived.
+    Inaccessible,
+    /// It is whole, and no admin of this kit made it.
+    OtherKit,
+    /// It ends early, or what it needs is not there.
+    Incomplete,
+    /// It is not what its name says.
+    Damaged,
+}
+
+impl Cause {
+    pub(super) fn of(error: &RestoreError, is_short: bool) -> Self {
+        match error {
+            RestoreError::Store(StoreError::TooLarge { .. }) => Self::Damaged,
+            RestoreError::Store(StoreError::NotFound(_)) => Self::Incomplete,
+            RestoreError::Store(StoreError::Unreadable { .. }) => Self::Inaccessible,
+            RestoreError::Store(_) => Self::Unreadable,
+            _ if is_short => Self::Incomplete,
+            _ => Self::Damaged,
+        }
+    }
+
+    /// What such objects are.
+    #[must_use]
+    pub fn words(self) -> &'static str {
+        match self {
+            Self::Unreadable | Self::Inaccessible => "not readable",
+            Self::OtherKit => "not for this kit",
+            Self::Incomplete => "missing or truncated",
+            Self::Damaged => "forged or damaged",
+        }
+    }
+
+    /// What helps.
+    #[must_use]
+    pub fn hint(self) -> &'static str {
+        match self {
+            Self::Unreadable => {
+                "only a store's owner can read it: run this as root (sudo); if that also fails, check the disk and its mount"
+            }
+            Self::Inaccessible => {
+                "have the provider restore archived objects or correct their permissions, or use another store; snapshots that are listed and not marked incomplete can be restored"
+            }
+            Self::OtherKit => {
+                "use the kit of the cluster that last wrote to this store; if there was no other cluster, someone else added these objects"
+            }
+            Self::Incomplete => {
+                "copy the store again in full, or use another store; snapshots that are not marked incomplete can be restored"
+            }
+            Self::Damaged => "the listed snapshots are authentic; recover the others from another store",
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Calls the command that the parsed command line names.
+
+use crate::{
+    address::Address,
+    cli::{
+        AdminCommand, BackupCommand, Cli, Command, DiffArgs, DrillCommand, JobCommand, JournalCommand,
+        NotifyCommand, PlanCommand, RetentionCommand, SnapshotCommand, TokenCommand,
+    },
+    cluster::Cluster,
+    commands::{
+        address, admin, apply, approve, audit, backup, browse, check, compare, doctor, find, gc, get, group,
+        group_restore, init, job, journal, key, logs, manual, members, notify, plan, recover, restore,
+        retention, setup, site, snapshot, status, store, takeover, token, user, verify,
+    },
+    context::{self, Context},
+    error::{Result, lift_display},
+    selector::Selector,
+};
+use holdfast_core::SourceRef;
+use std::path::PathBuf;
+
+/// Runs a command to its end.
+pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
+    let Cli {
+        config_dir, command, ..
+    } = cli;
+    match command {
+        // Those that must work without a cluster.
+        Command::Init(args) => init::run(context::directory(config_dir)?, &args),
+        Command::Setup(args) => setup::run(context::directory(config_dir)?, &args).await,
+        Command::Admin(AdminCommand::Renew(args)) => {
+            admin::renew(context::directory(config_dir)?, &args).await
+        }
+        Command::Doctor(args) => {
+            doctor::run(
+                context::directory(config_dir)?,
+                args.kit.as_deref(),
+                args.output.output,
+            )
+            .await
+        }
+        Command::Recover(args) if args.rebuild.rebuild => {
+            recover::rebuild::run(context::directory(config_dir)?, &args).await
+        }
+        Command::Recover(args)
+            if args
+                .snapshot
+                .as_ref()
+                .is_some_and(|text| text.parse::<SourceRef>().is_ok()) =>
+        {
+            logs::recover(&args).await
+        }
+        Command::Recover(args) => recover::run(&args).await,
+        Command::Logs(args) if args.from.is_some() => logs::run_from_store(&args).await,
+        Command::Completion { shell } => manual::completion(shell),
+        Command::Man(args) => manual::man(&args),
+
+        Command::Token(TokenCommand::Create(args)) => token::create(&connect(config_dir).await?, &args).await,
+        Command::Apply(args) => apply::apply(&connect(config_dir).await?, &args).await,
+        Command::Diff(DiffArgs {
+            before: Some(before),
+            after: Some(after),
+            text,
+            show_secrets,
+            output,
+            ..
+        }) => {
+            let after: Selector = after.parse()?;
+            let (cluster, before) = locate(config_dir, &before).await?;
+            let after = after.resolve(&cluster).await?;
+            let text = text.then_some(compare::TextOptions { show_secrets });
+            compare::run(&cluster, &before, &after, text, output.output).await
+        }
+        Command::Diff(args) => apply::diff(&connect(config_dir).await?, &args.file, args.output.output).await,
+        Command::User(command) => user::run(&connect(config_dir).await?, command).await,
+        Command::Approve(args) => approve::run(&connect(config_dir).await?, &args).await,
+        Command::Store(command) => store::run(&connect(config_dir).await?, command).await,
+        Command::Cluster(command) => members::run(config_dir, command).await,
+        Command::Site(command) => site::run(config_dir, command).await,
+        Command::Address(command) => address::run(&connect(config_dir).await?, command).await,
+        Command::Delete {
+            kind,
+            name,
+            keep_until,
+            output,
+        } => {
+            apply::delete(
+                &connect(config_dir).await?,
+                kind,
+                &name,
+                keep_until.as_deref(),
+                output.output,
+            )
+            .await
+        }
+        Command::Get(args) => get::get(&connect(config_dir).await?, &args).await,
+        Command::Describe(args) => get::describe(&connect(config_dir).await?, &args).await,
+        Command::Backup(BackupCommand::Create(args)) => {
+            backup::create(&connect(config_dir).await?, &args).await
+        }
+        Command::Backup(BackupCommand::Run {
+            group: Some(name),
+            wait,
+            output,
+            ..
+        }) => group::back_up(&connect(config_dir).await?, &name, wait, output.output).await,
+        Command::Backup(BackupCommand::Run {
+            source,
+            agent,
+            wait,
+            output,
+            group: None,
+        }) => {
+            let source = source.ok_or_else(|| crate::error::invalid("a source or --group is required"))?;
+            let wanted = backup::Wanted { source, agent };
+            backup::run(&connect(config_dir).await?, &wanted, wait, output.output).await
+        }
+        Command::Restore(args) if args.group => group_restore::run(&connect(config_dir).await?, args).await,
+        // What is written wrong is said before anyone is asked.
+        Command::Restore(mut args) => {
+            let (cluster, address) = locate(config_dir, &args.source).await?;
+            if logs::is_log_source(&cluster, &address.source).await {
+                return logs::restore(&cluster, &address, &args).await;
+            }
+            restore::run(&cluster, address, &mut args).await
+        }
+        Command::Ls {
+            source,
+            path,
+            recursive,
+            output,
+        } => {
+            let (cluster, address) = locate(config_dir, &source).await?;
+            browse::ls(&cluster, &address, path.as_deref(), recursive, output.output).await
+        }
+        Command::Logs(args) => logs::run(&connect(config_dir).await?, &args).await,
+        Command::Find(args) => find::run(&connect(config_dir).await?, &args).await,
+        Command::Cat { source, path } => {
+            let (cluster, address) = locate(config_dir, &source).await?;
+            browse::cat(&cluster, &address, &path).await
+        }
+        Command::Verify {
+            source: Some(source),
+            test_restore: true,
+            agent,
+            wait,
+            output,
+            read_data: _,
+        } => {
+            let (cluster, address) = locate(config_dir, &source).await?;
+            verify::test_restore::run(&cluster, &address, agent.as_ref(), wait, output.output).await
+        }
+        Command::Verify {
+            source,
+            read_data,
+            output,
+            ..
+        } => {
+            let source = source.map(|source| source.parse().map_err(lift_display));
+            let source: Option<SourceRef> = source.transpose()?;
+            verify::run(
+                &connect(config_dir).await?,
+                source.as_ref(),
+                read_data,
+                output.output,
+            )
+            .await
+        }
+        Command::Check { source, output } => {
+            check::run(&connect(config_dir).await?, &source, output.output).await
+        }
+        Command::Snapshot(SnapshotCommand::Delete { snapshot, output }) => {
+            snapshot::delete(&connect(config_dir).await?, &snapshot, output.output).await
+        }
+        Command::Snapshot(SnapshotCommand::Undelete { snapshot, output }) => {
+            snapshot::undelete(&connect(config_dir).await?, &snapshot, output.output).await
+        }
+        Command::Snapshot(SnapshotCommand::Hold {
+            snapshot,
+            reason,
+            until,
+            output,
+        }) => {
+            let until = until.as_deref().map(snapshot::end_of_hold).transpose()?;
+            let hold = snapshot::Hold { reason, until };
+            snapshot::hold(&connect(config_dir).await?, &snapshot, &hold, output.output).await
+        }
+        Command::Snapshot(SnapshotCommand::Protect(args)) => {
+            store::protect(&connect(config_dir).await?, &args).await
+        }
+        Command::Snapshot(SnapshotCommand::Release { snapshot, output }) => {
+            let none = snapshot::Hold::default();
+            snapshot::hold(&connect(config_dir).await?, &snapshot, &none, output.output).await
+        }
+        Command::Retention(RetentionCommand::Plan { source, output }) => {
+            retention::plan(&connect(config_dir).await?, &source, output.output).await
+        }
+        Command::Retention(RetentionCommand::Resume { output }) => {
+            retention::resume(&connect(config_dir).await?, output.output).await
+        }
+        Command::Retention(RetentionCommand::Accept { source, output }) => {
+            retention::accept(&connect(config_dir).await?, &source, output.output).await
+        }
+        Command::Journal(JournalCommand::Reset {
+            source,
+            no_backup,
+            output,
+        }) => journal::reset(&connect(config_dir).await?, source, !no_backup, output.output).await,
+        Command::Journal(JournalCommand::GiveUp {
+            source,
+            agent,
+            output,
+        }) => journal::give_up(&connect(config_dir).await?, &source, &agent, output.output).await,
+        Command::Status(args) => {
+            status::run(&connect(config_dir).await?, args.check, args.output.output).await
+        }
+        Command::Console(args) => crate::console::run(connect(config_dir).await?, args.listen).await,
+        Command::Notify(NotifyCommand::Test { channel, output }) => {
+            notify::test(&connect(config_dir).await?, channel.as_ref(), output.output).await
+        }
+        Command::Plan(PlanCommand::Drill(DrillCommand::VerifyReport { file, ca, output })) => {
+            plan::drill::verify(config_dir, &file, ca.as_deref(), output.output)
+        }
+        Command::Plan(command) => plan::run(&connect(config_dir).await?, command).await,
+        Command::Takeover(args) => takeover::run(&connect(config_dir).await?, &args).await,
+        Command::Key(command) => key::run(&connect(config_dir).await?, command).await,
+        Command::Gc(args) => gc::run(&connect(config_dir).await?, &args).await,
+        Command::Job(JobCommand::Cancel { job, output }) => {
+            job::cancel(&connect(config_dir).await?, &job, output.output).await
+        }
+        Command::Job(JobCommand::Watch { job, output }) => {
+            job::watch(&connect(config_dir).await?, &job, output.output).await
+        }
+        Command::Audit(args) => audit::run(config_dir, args).await,
+    }
+}
+
+/// Connects and resolves a snapshot argument. Syntax errors are reported without connecting.
+async fn locate(config_dir: Option<PathBuf>, text: &str) -> Result<(Cluster, Address)> {
+    let selector: Selector = text.parse()?;
+    let cluster = connect(config_dir).await?;
+    let address = selector.resolve(&cluster).await?;
+    Ok((cluster, address))
+}
+
+async fn connect(config_dir: Option<PathBuf>) -> Result<Cluster> {
+    let context = Context::load(context::directory(config_dir)?)?;
+    Cluster::connect(context, crate::report::notices()).await
+}

@@ -1,0 +1,40 @@
+//! Converts the state of a journal to its wire message.
+
+use crate::{
+    catalog::{Queries, model::Journal, ranges::RangeQueries as _},
+    data::tails,
+};
+use holdfast_proto::v1 as pb;
+use tracing::Instrument as _;
+
+/// A journal for the wire.
+pub(crate) fn journal_to_wire(journal: &Journal) -> pb::Journal {
+    let Journal {
+        system_id,
+        next_page: _,
+        last_root: _,
+        files,
+        bytes,
+        last_file,
+        last_at,
+        divergent,
+        open_session,
+        tails,
+        more_sessions,
+        pruned: _,
+        refused: _,
+        expired: _,
+        deleted: _,
+    } = journal.clone();
+    pb::Journal {
+        system_id,
+        pages: journal.pages(),
+        files,
+        bytes,
+        last_file,
+        last_at,
+        divergent,
+        is_open: open_session.is_some() || !more_sessions.is_empty(),
+        spooled_at: tails.into_iter().map(|tail| tail.agent.to_string()).collect(),
+    }
+}
