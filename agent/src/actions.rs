@@ -2,7 +2,6 @@
 
 mod check;
 mod command;
-pub mod config;
 mod ledger;
 mod monitor;
 mod obstacles;
@@ -16,8 +15,9 @@ pub(crate) use ledger::record_start;
 pub(crate) use monitor::Standbys;
 
 use crate::{
+    config::actions,
     error::{AgentError, Result},
-    jobs::{JobContext, Phase},
+    job_context::{JobContext, Phase},
     sources,
 };
 use holdfast_proto::v1::{ActionWork, JobResult, action_work::Action};
@@ -40,11 +40,11 @@ pub(crate) async fn run(context: &JobContext, work: &ActionWork) -> Result<JobRe
             check::run(context, name, drill, timeout).await?
         }
         Some(Action::BuildStandby(build)) => {
-            let section = config::standby(config, &build.name, drill)?;
+            let section = actions::standby(config, &build.name, drill)?;
             return standby::build(context, section, build).await;
         }
         Some(Action::Promote(promote)) => {
-            let section = config::standby(config, &promote.name, drill)?;
+            let section = actions::standby(config, &promote.name, drill)?;
             return promote::run(context, section, promote.force, timeout).await;
         }
         Some(Action::Preflight(preflight)) => {

@@ -6,9 +6,10 @@ use crate::{
     daemon,
     error::{AgentError, Result},
     install_unit::{STATE_DIR, Units},
+    jobs,
     join::{Join, join, remove_token},
-    restore_service::{self, RestoreService},
-    wal,
+    restore::service::{self, RestoreService},
+    sources::postgres::wal,
 };
 use clap::{Parser, Subcommand};
 use holdfast_core::{HasKind as _, message, report};
@@ -239,7 +240,7 @@ fn not_allowed(request: &Join) -> Vec<String> {
     let wanted = request
         .allow
         .iter()
-        .filter(|path| crate::files::check_allowed(path, &allowed).is_err());
+        .filter(|path| crate::selection::check_allowed(path, &allowed).is_err());
     wanted
         .map(|path| format!("{:?}", path.display().to_string()))
         .collect()
@@ -335,6 +336,6 @@ async fn run(command: Command) -> Result<()> {
             )
             .await
         }
-        Command::ServeRestore { config } => restore_service::serve(&config).await,
+        Command::ServeRestore { config } => jobs::restore_process(&config).await,
     }
 }

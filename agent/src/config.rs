@@ -1,13 +1,20 @@
 //! `agent.toml`: where state is, and what this host allows, whatever a controller asks.
 
+pub mod actions;
+pub(crate) mod commands;
+mod git;
 mod journald;
+mod postgres;
 
 use crate::{
-    actions::config::{ActionConfig, CheckConfig, StandbyConfig},
+    config::{
+        actions::{ActionConfig, CheckConfig, StandbyConfig},
+        commands::{CommandConfig, HooksConfig},
+        postgres::ClusterConfig,
+    },
     engine::Levels,
     error::{AgentError, Result},
-    postgres::ClusterConfig,
-    sources::{CommandConfig, HooksConfig, JournaldConfig},
+    sources::JournaldConfig,
 };
 use holdfast_core::{Name, limits::SEGMENT_CHUNKS_MAX};
 use holdfast_net::{address::with_port, settings, telemetry::TelemetryConfig};
@@ -54,7 +61,7 @@ pub struct Config {
     pub test_restores: Option<TestRestores>,
     /// Remote Git repositories that may be backed up, by name.
     #[serde(default)]
-    pub git: BTreeMap<Name, crate::git::RemoteConfig>,
+    pub git: BTreeMap<Name, crate::config::git::RemoteConfig>,
     /// PostgreSQL clusters that may be backed up, by name; none unless named.
     #[serde(default)]
     pub postgres: BTreeMap<Name, ClusterConfig>,

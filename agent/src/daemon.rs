@@ -8,11 +8,13 @@ use crate::{
     error::{AgentError, Result},
     jobs::{Jobs, OUTBOX_LEN},
     on_change,
-    postgres::Staging,
-    restore_service::RestoreService,
+    restore::service::RestoreService,
+    sources::postgres::{
+        Staging,
+        wal::{self, Archives},
+    },
     state::State,
     supervisor::Supervisor,
-    wal::{self, Archives},
 };
 use holdfast_core::{
     ErrorKind,

@@ -1,54 +1,35 @@
 //! The backup engine of an agent: worker threads that walk, read, chunk, hash, compress, seal and
 //! pack, with bounded memory; the network is behind [`Remote`].
 
-mod access_times;
-mod attributes;
 mod buffers;
-mod build;
-mod classify;
-mod cutter;
-mod density;
-mod directory;
-mod generated;
-mod holes;
-mod large_file;
-mod leased;
-mod left_out;
-mod linked_files;
-mod listing;
-mod mapped;
-mod old_entries;
-mod old_file;
-mod packer;
-mod piece;
+mod content;
+mod inspect;
 mod queue;
-mod reader;
 mod record_cache;
-mod section;
-mod settled;
-mod staged;
 mod stats;
-mod store_chunk;
-mod stream;
+mod walk;
 mod worker;
 
-pub(crate) use attributes::xattrs_above;
-pub use generated::TreeWriter;
+pub use content::stream::{StreamProducer, StreamWriter};
+pub(crate) use inspect::attributes::xattrs_above;
 pub use record_cache::{Keep, RecordCache};
 pub use stats::{Progress, Stats};
-pub use stream::{StreamProducer, StreamWriter};
+pub use walk::generated::TreeWriter;
 
 use crate::{
     error::{AgentError, Result},
-    files::{MissingRoot, Selection},
     limits::JobLimits,
     remote::Remote,
+    selection::{MissingRoot, Selection},
 };
-use access_times::AccessTimes;
-use attributes::{LongHeld, RootRoom};
 use buffers::Buffers;
-use density::Density;
-use directory::{Directory, Finished};
+use content::{
+    density::Density,
+    linked_files::LinkedFiles,
+    packer::{self, Packer},
+    store_chunk::{Seen, Sink},
+    stream::PendingStream,
+};
 use holdfast_core::{
     ChunkId,
     limits::{LISTED_LEFT_OUT_MAX, LISTED_PROBLEMS_MAX, PROBLEM_TEXT_MAX, UPLOADS_IN_FLIGHT},
@@ -56,11 +37,11 @@ use holdfast_core::{
 use holdfast_policy::Measures;
 use holdfast_proto::v1::{FileCount, Problem, WalRange};
 use holdfast_repo::{Chunker, DirBuilder, Entry, EntryKind, RootTree, VaultKeys};
-use left_out::MountsLeftOut;
-use linked_files::LinkedFiles;
-use listing::{NAMES_HELD_MAX, NamesHeld};
-use mapped::Flushed;
-use packer::Packer;
+use inspect::{
+    access_times::AccessTimes,
+    attributes::{LongHeld, RootRoom},
+    mapped::Flushed,
+};
 use parking_lot::Mutex;
 use queue::{Queue, Task};
 use std::{
@@ -72,8 +53,11 @@ use std::{
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
-use store_chunk::{Seen, Sink};
-use stream::PendingStream;
+use walk::{
+    directory::{Directory, Finished},
+    left_out::MountsLeftOut,
+    listing::{NAMES_HELD_MAX, NamesHeld},
+};
 
 /// What one run needs.
 pub struct Settings {

@@ -1,24 +1,25 @@
 //! Jobs on this agent: offered, accepted, started by the cluster's decision, reported to the end.
 
-mod context;
+pub mod backup;
+mod restore_process;
 mod slots;
-mod trace;
-
-pub use context::{JobContext, Phase};
-pub(crate) use context::{PROGRESS_EVERY, failed};
 
 use crate::{
     actions,
-    backup::{self, Work},
     config::Config,
     error::{AgentError, Result},
+    job_context::{JobContext, PROGRESS_EVERY, Phase, failed},
+    jobs::backup::Work,
     limits::JobLimits,
     on_change::Watches,
-    restore_job::{self, cluster},
-    restore_service::RestoreService,
-    source_restore, sources,
+    restore::{
+        by_kind,
+        job::{self, cluster},
+        service::RestoreService,
+        test_restore,
+    },
+    sources,
     state::State,
-    test_restore,
 };
 use holdfast_core::{ErrorKind, HasKind as _, JobId, SourceRef, limits};
 use holdfast_net::{client::ClientTls, host_limits, metrics::Metrics};
@@ -502,7 +503,7 @@ pub(crate) async fn execute(
         },
         Some(job_offer::Work::Restore(spec) | job_offer::Work::RestoreWithOptions(spec)) => {
             match source_of(offer) {
-                Ok(source) => restore_job::run(context, &source, spec).await,
+                Ok(source) => job::run(context, &source, spec).await,
                 Err(error) => Err(error),
             }
         }
@@ -511,7 +512,7 @@ pub(crate) async fn execute(
             Err(error) => Err(error),
         },
         Some(job_offer::Work::SourceRestore(spec)) => match source_of(offer) {
-            Ok(source) => source_restore::run(context, &source, spec).await,
+            Ok(source) => by_kind::run(context, &source, spec).await,
             Err(error) => Err(error),
         },
         Some(job_offer::Work::DrillRestore(work)) => match source_of(offer) {

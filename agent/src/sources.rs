@@ -9,22 +9,21 @@ mod interface;
 mod kubernetes;
 mod logs;
 pub(crate) mod measures;
-mod postgres;
+pub mod postgres;
 mod postgres_dump;
 mod redis;
 mod writer;
 
-pub(crate) use command::config::check_environment;
-pub use command::config::{CommandConfig, HooksConfig, Interval};
 pub use interface::{Capture, Follower, SourceKind};
 pub use logs::JournaldConfig;
 pub use writer::SnapshotWriter;
 
 use crate::{
+    config::commands::{CommandConfig, HooksConfig, Interval, check_environment},
     error::{AgentError, Result},
-    jobs::JobContext,
-    restore_job::{
-        self, Opened,
+    job_context::JobContext,
+    restore::{
+        job::{self, Opened},
         replay::{recovery_point, replay_options, replaying_restorer},
     },
 };
@@ -35,6 +34,7 @@ use holdfast_restore::{
     Snapshot,
     restorer::{Report, Restorer},
 };
+use postgres::kind;
 use serde::de::DeserializeOwned;
 
 /// A source's kind and settings, as a controller sends them.
@@ -78,7 +78,7 @@ impl Work {
 pub(crate) fn open(work: Work) -> Result<Box<dyn SourceKind>> {
     Ok(match work {
         Work::Files(spec) => Box::new(files::Files(spec)),
-        Work::Postgres(spec) => Box::new(postgres::Postgres(spec)),
+        Work::Postgres(spec) => Box::new(kind::Postgres(spec)),
         Work::Other(spec) => match spec.kind.as_str() {
             holdfast_restore::git::KIND => Box::new(git::Git(parse(&spec.settings)?)),
             holdfast_restore::command::KIND => Box::new(command::Command::new(parse(&spec.settings)?)),

@@ -1,10 +1,10 @@
 //! Repeats the check of a `[check.NAME]` section until it passes. Errors contain no text from the response.
 
-use super::config::{self, CheckConfig, Target};
 use crate::{
+    config::actions::{self, CheckConfig, Target},
     error::{AgentError, Result},
-    jobs::JobContext,
-    test_restore::{blocking, drill_dir},
+    job_context::JobContext,
+    restore::test_restore::{blocking, drill::directory},
 };
 use holdfast_core::{ErrorKind, count_of};
 use holdfast_net::{Fault, durable};
@@ -87,10 +87,10 @@ fn resolve<'c>(
     name: &str,
     drill: Option<&str>,
 ) -> Result<(&'c CheckConfig, Target)> {
-    let section = config::check(&context.config, name, drill)?;
+    let section = actions::check(&context.config, name, drill)?;
     // Without `scratch`, only a check that refers to the directory fails.
-    let place = drill.and_then(|plan| config::drill_place(&context.config, plan).ok());
-    let dir = place.map(|(scratch, plan)| drill_dir::path(&scratch, &plan));
+    let place = drill.and_then(|plan| actions::drill_place(&context.config, plan).ok());
+    let dir = place.map(|(scratch, plan)| directory::path(&scratch, &plan));
     let target = section.target(dir.as_deref().and_then(std::path::Path::to_str));
     Ok((
         section,

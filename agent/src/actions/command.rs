@@ -1,11 +1,16 @@
 //! Runs the command of an `[action.NAME]` section.
 
-use super::config::{self, ActionConfig};
 use crate::{
+    config::{
+        actions::{self, ActionConfig},
+        commands::Interval,
+    },
     error::{AgentError, Result},
-    jobs::JobContext,
-    sources::Interval,
-    test_restore::{blocking, drill_access, drill_dir},
+    job_context::JobContext,
+    restore::test_restore::{
+        blocking,
+        drill::{access, directory},
+    },
 };
 use holdfast_net::durable;
 use holdfast_restore::{
@@ -34,11 +39,11 @@ pub(super) async fn run(
     drill: Option<&str>,
     timeout: Option<Duration>,
 ) -> Result<String> {
-    let section = config::action(&context.config, name, drill)?;
+    let section = actions::action(&context.config, name, drill)?;
     let mut invocation = invocation(context, name, section, timeout);
     let summary = format!("{} succeeded", invocation.label);
     let drill = drill
-        .map(|plan| config::drill_place(&context.config, plan))
+        .map(|plan| actions::drill_place(&context.config, plan))
         .transpose()?;
     let (log, cancel) = (log_path(context, name), Arc::clone(&context.cancel));
     let has_access = section.drill_access;
@@ -46,9 +51,9 @@ pub(super) async fn run(
         invocation.check()?;
         let mut hint = "";
         if let Some((scratch, plan)) = drill {
-            let dir = drill_dir::create(&scratch, &plan)?;
+            let dir = directory::create(&scratch, &plan)?;
             match invocation.user()? {
-                Some(user) if has_access => drill_access::grant(&scratch, &plan, user.uid)?,
+                Some(user) if has_access => access::grant(&scratch, &plan, user.uid)?,
                 Some(_) => hint = NO_ACCESS_HINT,
                 None => {}
             }

@@ -2,8 +2,8 @@
 
 use crate::{
     error::{AgentError, Result},
-    jobs::JobContext,
-    test_restore::blocking,
+    job_context::JobContext,
+    restore::test_restore::blocking,
 };
 use holdfast_core::JobId;
 use holdfast_net::durable;

@@ -1,11 +1,10 @@
 //! Polls the standbys of `agent.toml`, so that the controller can show their lag.
 
 use super::{
-    config::StandbyConfig,
     promote::is_old_primary_running,
     replica::{Replica, is_built},
 };
-use crate::config::Config;
+use crate::config::{Config, actions::StandbyConfig};
 use holdfast_core::Name;
 use holdfast_proto::v1::StandbyStatus;
 use std::{sync::Arc, time::Duration};

@@ -1,11 +1,12 @@
 //! Finds the reasons, apart from the old primary, why a standby should not be promoted.
 
-use super::{config::StandbyConfig, replica::Replica};
+use super::replica::Replica;
 use crate::{
+    config::actions::StandbyConfig,
     error::{AgentError, Result, explained},
-    jobs::JobContext,
-    postgres::will_confirm,
-    restore_job::journal,
+    job_context::JobContext,
+    restore::job::journal,
+    sources::postgres::will_confirm,
 };
 use holdfast_core::ErrorKind;
 use holdfast_net::Fault;

@@ -3,16 +3,19 @@
 //! A restore is checked by a dry run of the job that the step would start, so the rules of restores are not repeated here.
 
 use super::{
-    check, command, config,
+    check, command,
     projection::{Overlap, Projection},
     promote, standby,
 };
 use crate::{
+    config::actions,
     error::{AgentError, Result, explained},
-    jobs::JobContext,
-    restore_job::{self, Opened, allowed, check_target, cluster},
-    source_restore,
-    test_restore::{blocking, drill::describe_missing},
+    job_context::JobContext,
+    restore::{
+        by_kind,
+        job::{self, Opened, allowed, check_target, cluster},
+        test_restore::{blocking, drill::describe_missing},
+    },
 };
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId};
 use holdfast_net::Fault;
@@ -124,16 +127,16 @@ impl Preflight<'_> {
         let (context, drill) = (self.context, work.drill.as_deref());
         match &work.action {
             Some(Action::Command(name)) => {
-                let section = config::action(&context.config, name, drill)?;
+                let section = actions::action(&context.config, name, drill)?;
                 drill
-                    .map(|plan| config::drill_place(&context.config, plan))
+                    .map(|plan| actions::drill_place(&context.config, plan))
                     .transpose()?;
                 Ok(command::invocation(context, name, section, None).check()?)
             }
             Some(Action::Check(name)) => check::preflight(context, name, drill),
             Some(Action::BuildStandby(build)) => self.standby(build, drill, bytes).await,
             Some(Action::Promote(promote)) => {
-                let section = config::standby(&context.config, &promote.name, drill)?;
+                let section = actions::standby(&context.config, &promote.name, drill)?;
                 if self.built.contains(&promote.name) {
                     return Ok(());
                 }
@@ -163,14 +166,14 @@ impl Preflight<'_> {
         if !spec.in_place {
             self.compare(dir).await?;
         }
-        let mut outcome = completed(restore_job::execute(context, source, &dry).await);
+        let mut outcome = completed(job::execute(context, source, &dry).await);
         if self.is_obstacle(&outcome) {
             dry.target = absent(dir);
             dry.options.get_or_insert_default().no_space_check = true;
-            outcome = completed(restore_job::execute(context, source, &dry).await);
+            outcome = completed(job::execute(context, source, &dry).await);
         }
         let findings = outcome?.findings.into_iter();
-        let extra = findings.filter(|finding| finding.what == restore_job::EXTRA_PATHS);
+        let extra = findings.filter(|finding| finding.what == job::EXTRA_PATHS);
         self.warnings
             .extend(extra.map(|finding| format!("{}; {}", finding.why, finding.fix)));
         self.projection.add_files(&snapshot, spec);
@@ -187,10 +190,10 @@ impl Preflight<'_> {
             ..spec.clone()
         };
         self.compare(dir).await?;
-        let mut outcome = source_restore::execute(context, source, &dry).await;
+        let mut outcome = by_kind::execute(context, source, &dry).await;
         if self.is_obstacle(&outcome) {
             (dry.target, dry.no_space_check) = (absent(dir), true);
-            outcome = source_restore::execute(context, source, &dry).await;
+            outcome = by_kind::execute(context, source, &dry).await;
         }
         outcome?;
         self.projection.add(dir);
@@ -205,7 +208,7 @@ impl Preflight<'_> {
             dry_run: true,
             ..spec.clone()
         };
-        match source_restore::execute(context, &snapshot.root().clear.source, &dry).await {
+        match by_kind::execute(context, &snapshot.root().clear.source, &dry).await {
             Ok(result) => {
                 // A list of the changes is ordinary output.
                 let notes = result.findings.into_iter();
@@ -257,7 +260,7 @@ impl Preflight<'_> {
 
     async fn standby(&mut self, build: &BuildStandbyAction, drill: Option<&str>, bytes: u64) -> Result<()> {
         self.built.insert(build.name.clone());
-        let section = config::standby(&self.context.config, &build.name, drill)?;
+        let section = actions::standby(&self.context.config, &build.name, drill)?;
         let (opened, backup) = standby::open(self.context, section, &build.snapshot).await?;
         server_programs(&backup).await?;
         let exists = standby::exists_already(section).await;
@@ -350,7 +353,7 @@ impl Preflight<'_> {
     /// Fails if the agent cannot read the snapshot or lacks its keys.
     async fn open(&self, snapshot: &[u8]) -> Result<Opened> {
         let id = SnapshotId::try_from(snapshot).map_err(|error| AgentError::Invalid(error.to_string()))?;
-        restore_job::open(self.context, id).await
+        job::open(self.context, id).await
     }
 }
 

@@ -1,11 +1,12 @@
 //! Promotes a standby, unless its old primary may still accept writes or it has other [`Obstacles`].
 
-use super::{config::StandbyConfig, obstacles::Obstacles, replica::Replica};
+use super::{obstacles::Obstacles, replica::Replica};
 use crate::{
+    config::actions::StandbyConfig,
     error::{AgentError, Result, explained},
-    jobs::{JobContext, Phase},
+    job_context::{JobContext, Phase},
+    restore::test_restore::blocking,
     sources,
-    test_restore::blocking,
 };
 use holdfast_core::ErrorKind;
 use holdfast_net::Fault;

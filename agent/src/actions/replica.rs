@@ -1,9 +1,9 @@
 //! Queries the server of a `[standby.NAME]` section for its replication state.
 
-use super::config::StandbyConfig;
 use crate::{
+    config::actions::StandbyConfig,
     error::{AgentError, Result},
-    postgres::{Session, column},
+    sources::postgres::{Session, column},
 };
 use holdfast_core::{ErrorKind, UnixMillis};
 use holdfast_postgres::{Lsn, SegmentSize};

@@ -1,15 +1,15 @@
 //! Builds a streaming PostgreSQL standby from a backup and the archived WAL.
 
-use super::{
-    config::StandbyConfig,
-    replica::{Replica, is_built},
-};
+use super::replica::{Replica, is_built};
 use crate::{
+    config::actions::StandbyConfig,
     error::{AgentError, Result, explained},
-    jobs::{JobContext, Phase},
-    restore_job::{self, Opened, allowed, check_target, cluster, journal::journal},
+    job_context::{JobContext, Phase},
+    restore::{
+        job::{self, Opened, allowed, check_target, cluster, journal::journal},
+        test_restore::blocking,
+    },
     sources,
-    test_restore::blocking,
 };
 use holdfast_core::{ErrorKind, SnapshotId};
 use holdfast_net::Fault;
@@ -49,7 +49,7 @@ pub(super) async fn build(
             let message = format!("the standby was not started: {missing}");
             return Err(Fault::new(ErrorKind::Corrupt, message).into());
         }
-        result.stats = Some(restore_job::counts(&restored.report));
+        result.stats = Some(job::counts(&restored.report));
         start(context, section, backup.manifest.version).await?;
         format!("the standby in {dir} streams from its primary")
     };
@@ -90,7 +90,7 @@ pub(super) async fn open(
 ) -> Result<(Opened, Backup)> {
     check_target(&section.data_dir, &allowed(context))?;
     let id = SnapshotId::try_from(snapshot).map_err(|error| AgentError::Invalid(error.to_string()))?;
-    let opened = restore_job::open(context, id).await?;
+    let opened = job::open(context, id).await?;
     let source = &opened.snapshot.root().clear.source;
     if *source != section.source {
         return Err(AgentError::NotAllowed(format!(

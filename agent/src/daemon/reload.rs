@@ -3,8 +3,8 @@
 use crate::{
     config::Config,
     jobs::Jobs,
+    sources::postgres::wal::{Archives, Socket},
     state::State,
-    wal::{Archives, Socket},
 };
 use std::{path::PathBuf, sync::Arc};
 use tokio::signal::unix::Signal;

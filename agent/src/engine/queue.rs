@@ -2,11 +2,9 @@
 //! and little is open at once, and before it the pieces of large files that are in memory already.
 
 use super::{
-    directory::Directory,
-    leased::{Leased, LeasedFiles},
-    piece::Piece,
-    section::Section,
-    stream::StreamProducer,
+    content::{piece::Piece, stream::StreamProducer},
+    inspect::leased::{Leased, LeasedFiles},
+    walk::{directory::Directory, section::Section},
 };
 use holdfast_core::limits::CHUNK_BYTES_QUEUED;
 use parking_lot::{Condvar, Mutex};

@@ -2,19 +2,24 @@
 
 use super::{
     Shared,
-    attributes::{Found, Handle},
-    classify::entry_read,
-    density::Method,
-    directory::Directory,
+    content::{
+        density::Method,
+        reader::{REREADS, is_changed, read_large},
+        store_chunk::Sink,
+        stream::StreamWriter,
+    },
+    inspect::{
+        attributes::{Found, Handle},
+        settled::Look,
+    },
     queue::Task,
-    reader::{REREADS, is_changed, read_large},
-    section::Section,
-    settled::Look,
     stats::add,
-    store_chunk::Sink,
-    stream::StreamWriter,
+    walk::{classify::entry_read, directory::Directory, section::Section},
 };
-use crate::{error::Result, files::Rules, postgres::Checked};
+use crate::{
+    error::Result,
+    selection::{Rules, postgres::pages::Checked},
+};
 use holdfast_core::limits;
 use holdfast_repo::{ChunkRef, Content, Entry, EntryKind};
 use rustix::fs::{FileType, Mode, OFlags, Stat};

@@ -3,7 +3,7 @@
 use crate::{
     config::Config,
     error::{AgentError, Result},
-    files::Selection,
+    selection::Selection,
 };
 use holdfast_proto::v1::FilesSpec;
 use holdfast_restore::ExcludeRules;

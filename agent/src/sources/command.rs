@@ -2,7 +2,6 @@
 //!
 //! A job supplies only the name of a section. It cannot add arguments or variables.
 
-pub(crate) mod config;
 mod output;
 
 use super::{
@@ -10,12 +9,12 @@ use super::{
     writer::SnapshotWriter,
 };
 use crate::{
+    config::commands::CommandConfig,
     engine::Outcome,
     error::{AgentError, Result},
-    jobs::JobContext,
+    job_context::JobContext,
 };
 use async_trait::async_trait;
-use config::CommandConfig;
 use holdfast_core::{ErrorKind, Name, SourceRef};
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::{

@@ -10,8 +10,8 @@ use super::{
 use crate::{
     engine::{self, Outcome},
     error::Result,
-    files::Selection,
-    jobs::JobContext,
+    job_context::JobContext,
+    selection::Selection,
 };
 use async_trait::async_trait;
 use holdfast_core::SourceRef;

@@ -11,11 +11,10 @@ use super::{
     writer::{SnapshotWriter, blocking},
 };
 use crate::{
-    config::Config,
+    config::{Config, git::RemoteConfig},
     engine::Outcome,
     error::{AgentError, Result},
-    git::RemoteConfig,
-    jobs::JobContext,
+    job_context::JobContext,
 };
 use async_trait::async_trait;
 use discover::Inventory;

@@ -3,17 +3,14 @@
 //! A marker file exists from before the pre-hook until after the post-hook. If the agent is killed in between,
 //! or the post-hook is, it runs the post-hook at its next start.
 
-use super::{
-    command::{
-        config::{HooksConfig, STATE_SUBDIR},
-        finding,
-    },
-    writer::blocking,
-};
+use super::{command::finding, writer::blocking};
 use crate::{
-    config::Config,
+    config::{
+        Config,
+        commands::{HooksConfig, STATE_SUBDIR},
+    },
     error::{AgentError, Result},
-    jobs::JobContext,
+    job_context::JobContext,
     lease::Outage,
     state::{State, source_called},
 };

@@ -1,7 +1,7 @@
 //! The traits that a source kind implements. Sessions, leases and commits are handled for it.
 
 use super::writer::SnapshotWriter;
-use crate::{engine::Outcome, error::Result, follow::FollowerContext, jobs::JobContext};
+use crate::{engine::Outcome, error::Result, follow::FollowerContext, job_context::JobContext};
 use async_trait::async_trait;
 use holdfast_core::SourceRef;
 use holdfast_proto::v1::{CheckFinding, StreamPosition};

@@ -8,7 +8,7 @@ use crate::{
     config::Config,
     engine::{self, Outcome, StreamWriter, TreeWriter},
     error::{AgentError, Result},
-    jobs::JobContext,
+    job_context::JobContext,
 };
 use async_trait::async_trait;
 use holdfast_core::{Name, SourceRef, limits::LISTED_PROBLEMS_MAX};

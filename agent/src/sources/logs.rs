@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     error::{AgentError, Result},
-    jobs::JobContext,
+    job_context::JobContext,
 };
 use async_trait::async_trait;
 use holdfast_core::SourceRef;

@@ -1,143 +1,37 @@
-//! The source kind `postgres`: an adapter for [`crate::postgres`].
+//! Physical backups of PostgreSQL clusters: files of a running server, and the WAL that makes them one point in time.
+//!
+//! One session with the server stays open from start to stop and until the snapshot is committed: whatever ends it, a crash
+//! of this process included, takes the server out of backup mode and gives its WAL free. [`backup()`] tells the order of
+//! things. What is known of PostgreSQL's formats is in `holdfast_postgres`; here is what asks servers and reads files.
 
+mod backup;
+mod check;
+mod kind;
 mod left_behind;
+mod login;
+mod probe;
+pub(crate) mod rows;
+mod server;
+mod session;
+mod stream;
+pub mod wal;
 
-use super::{
-    interface::{Capture, Follower, SourceKind},
-    writer::{Pass, SnapshotWriter},
-};
 use crate::{
-    engine::Outcome,
-    error::Result,
-    files::Selection,
-    follow::FollowerContext,
-    jobs::{JobContext, Phase},
-    postgres::{self, Held, Looked, Order, Part, Passes, Taken, WalFollower},
+    config::postgres::{ClusterConfig, archiving_section, cluster_of, not_a_member, section_of},
+    selection::postgres::{
+        ClusterRules, RelationPages,
+        pages::{Checked, DamagedPage, PageWatch},
+    },
 };
-use async_trait::async_trait;
-use holdfast_core::SourceRef;
-use holdfast_proto::v1::{CheckFinding, PostgresSpec};
-use std::sync::Arc;
 
-pub(super) struct Postgres(pub PostgresSpec);
-
-#[async_trait]
-impl SourceKind for Postgres {
-    async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
-        let order = order(context, source, &self.0)?;
-        let server = postgres::look(&order).await?;
-        Ok(Box::new(PostgresCapture {
-            order,
-            server,
-            held: None,
-        }))
-    }
-
-    async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
-        let spec = &self.0;
-        let order = order(context, source, spec)?;
-        let (config, own) = (&context.config, &context.state.membership.name);
-        // What the server's commands name: of another agent's source its section here.
-        let section = postgres::section_of(config, own, source).filter(|_| source.agent != *own);
-        let (pushed_as, name) = section
-            .map_or((source.source.as_str(), spec.cluster.as_str()), |(name, _)| {
-                (name.as_str(), name.as_str())
-            });
-        let asked = postgres::Asked {
-            source: pushed_as,
-            name,
-            cluster: postgres::cluster_of(config, own, source, &spec.cluster)?,
-            config,
-            full_name: source,
-            streaming: &spec.streaming,
-        };
-        let found = postgres::check(&order, asked).await?;
-        let findings = found.into_iter().map(|finding| {
-            let postgres::Finding { what, why, fix } = finding;
-            CheckFinding { what, why, fix }
-        });
-        Ok(findings.collect())
-    }
-
-    fn follower(&self) -> Option<Box<dyn Follower>> {
-        Some(Box::new(WalFollower::of(&self.0)?))
-    }
-}
-
-#[async_trait]
-impl Follower for WalFollower {
-    async fn run(&self, context: &FollowerContext) -> Result<()> {
-        self.follow(context).await
-    }
-
-    async fn clean_up(&self, context: &FollowerContext) -> Result<()> {
-        self.remove(context).await
-    }
-}
-
-fn order(context: &JobContext, source: &SourceRef, spec: &PostgresSpec) -> Result<Order> {
-    let own = &context.state.membership.name;
-    let cluster = postgres::cluster_of(&context.config, own, source, &spec.cluster)?;
-    let servers = &context.state.servers;
-    servers.update(source, |record| record.section = spec.cluster.parse().ok());
-    servers.refresh.notify_one();
-    Ok(Order {
-        settings: cluster.settings_with_password()?,
-        allow: context.config.allow.clone(),
-        state_dir: context.state.dir().to_owned(),
-        run: format!("{}_{}", hex::encode(context.job.as_bytes()), context.attempt),
-        label: format!("holdfast {source}"),
-        fast_checkpoint: spec.fast_checkpoint,
-        cancel: Arc::clone(&context.cancel),
-        stats: Arc::clone(&context.stats),
-    })
-}
-
-struct PostgresCapture {
-    order: Order,
-    server: Looked,
-    /// The server session and staged files, retained until the commit.
-    held: Option<Held>,
-}
-
-#[async_trait]
-impl Capture for PostgresCapture {
-    fn instance_id(&self) -> Option<u64> {
-        Some(self.server.system_id.0)
-    }
-
-    async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
-        // A repeated read starts a new backup and reuses the staging directory.
-        drop(self.held.take());
-        if let Some(at) = self.server.alone_at {
-            left_behind::refuse(&writer.connections[0], writer.source, at, writer.session.now).await?;
-        }
-        if !self.order.fast_checkpoint {
-            writer.context.set_phase(Phase::Checkpoint);
-        }
-        let rows = postgres::rows::estimate(&self.order).await;
-        let Taken { mut outcome, held } = postgres::take(&self.order, writer).await?;
-        outcome.measures.items = rows.map(|rows| rows.live);
-        // After a crash or a failover, a table that was never analysed appears to be empty.
-        outcome.measures.items_may_reset =
-            rows.is_some_and(|rows| rows.deleted <= rows.live.saturating_mul(2));
-        self.held = Some(held);
-        Ok(outcome)
-    }
-
-    fn notes(&self) -> Vec<String> {
-        let note = self.server.alone_at.map(|_| postgres::NOT_RECEIVING.to_owned());
-        note.into_iter().collect()
-    }
-}
-
-impl Passes for SnapshotWriter<'_> {
-    async fn pass(&self, selection: Selection, part: Part) -> Result<Outcome> {
-        self.context.set_phase(Phase::Walk);
-        let pass = match part {
-            Part::Data => Pass::First,
-            Part::End => Pass::Additional,
-        };
-        self.run(pass, Arc::new(selection), None).await
-    }
-}
+pub(crate) use backup::standby::NOT_RECEIVING;
+pub use backup::{
+    Held, Looked, Order, Part, Passes, Taken, look,
+    manifest::{Manifest, ManifestTablespace},
+    staging::Staging,
+    take,
+};
+pub use check::{Asked, check, finding::Finding};
+pub(crate) use probe::Probe;
+pub(crate) use session::{Session, column};
+pub(crate) use stream::{WalFollower, will_confirm};

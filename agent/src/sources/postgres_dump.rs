@@ -10,7 +10,7 @@ use crate::{
     config::Config,
     engine::{self, Outcome, StreamWriter},
     error::{AgentError, Result},
-    jobs::JobContext,
+    job_context::JobContext,
 };
 use async_trait::async_trait;
 use holdfast_core::{Name, SourceRef};

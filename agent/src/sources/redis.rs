@@ -18,7 +18,7 @@ use crate::{
     config::Config,
     engine::Outcome,
     error::{AgentError, Result},
-    jobs::JobContext,
+    job_context::JobContext,
 };
 use async_trait::async_trait;
 use capture::Backup;

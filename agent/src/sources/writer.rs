@@ -3,9 +3,9 @@
 use crate::{
     engine::{self, Caches, Outcome, Settings, StreamProducer, StreamWriter, Width},
     error::{AgentError, Result},
-    files::Selection,
-    jobs::JobContext,
+    job_context::JobContext,
     remote::GrpcRemote,
+    selection::Selection,
 };
 use holdfast_core::{ChunkId, SourceRef};
 use holdfast_net::client::Connection;

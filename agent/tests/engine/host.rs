@@ -4,8 +4,8 @@ use bytes::Bytes;
 use holdfast_agent::{
     Result,
     engine::{self, Caches, Levels, Outcome, Settings, Stats, Width},
-    files::Selection,
     remote::Remote,
+    selection::Selection,
 };
 use holdfast_core::{ChunkId, PackId, VaultId, limits::SEGMENT_CHUNKS_MAX};
 use holdfast_proto::v1::FilesSpec;

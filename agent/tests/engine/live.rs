@@ -4,9 +4,8 @@ use crate::host::{Host, Memory, noise, spec};
 use bytes::Bytes;
 use holdfast_agent::{
     Result, engine,
-    files::{Excludes, Root, Rules, Selection},
-    postgres::ClusterRules,
     remote::Remote,
+    selection::{Excludes, Root, Rules, Selection, postgres::ClusterRules},
 };
 use holdfast_core::{ChunkId, PackId};
 use holdfast_postgres::{PgVersion, Place};

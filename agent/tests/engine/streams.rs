@@ -4,7 +4,7 @@ use crate::host::{Host, noise};
 use holdfast_agent::{
     Result,
     engine::{self, Stats, StreamProducer},
-    files::Selection,
+    selection::Selection,
 };
 use holdfast_repo::EntryKind;
 use std::{

@@ -1,7 +1,7 @@
 //! Trees go in whole, and again only as far as they changed.
 
 use crate::host::{Host, make_tree, noise, real_tree, spec};
-use holdfast_agent::{engine, files::Selection};
+use holdfast_agent::{engine, selection::Selection};
 use holdfast_core::{ChunkId, ErrorKind, HasKind as _};
 use holdfast_proto::v1::FilesSpec;
 use holdfast_repo::{EntryKind, LeftOut};

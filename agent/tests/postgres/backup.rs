@@ -6,10 +6,11 @@ use crate::{
 };
 use holdfast_agent::{
     Result,
+    config::postgres::ClusterConfig,
     engine::{self, Caches, Outcome, Stats},
-    files::Selection,
-    postgres::{ClusterConfig, Order, Part, Passes, Taken, take},
     remote::Remote,
+    selection::Selection,
+    sources::postgres::{Order, Part, Passes, Taken, backup},
 };
 use holdfast_repo::RootTree;
 use std::{

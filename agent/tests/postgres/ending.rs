@@ -7,8 +7,8 @@ use crate::{
 use holdfast_agent::{
     AgentError, Result,
     engine::Outcome,
-    files::Selection,
-    postgres::{Part, Passes, take},
+    selection::Selection,
+    sources::postgres::{Part, Passes, backup},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use std::time::{Duration, Instant};

@@ -1,7 +1,10 @@
 //! What is refused says why, and what helps.
 
 use crate::{backup::Backups, server::Server};
-use holdfast_agent::{AgentError, config::Config, postgres::cluster_of};
+use holdfast_agent::{
+    AgentError,
+    config::{Config, postgres::cluster_of},
+};
 use holdfast_core::{ErrorKind, HasKind as _};
 use std::fs;
 

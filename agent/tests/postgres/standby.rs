@@ -8,8 +8,8 @@ use crate::{
 use holdfast_agent::{
     AgentError, Result,
     engine::Outcome,
-    files::Selection,
-    postgres::{Part, Passes, look, take},
+    selection::Selection,
+    sources::postgres::{Part, Passes, backup, look},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use std::{fs, path::Path, sync::atomic::Ordering, time::Duration};
@@ -29,7 +29,7 @@ fn catch_up(primary: &Server, standby: &Server) {
     });
 }
 
-fn failure(result: Result<holdfast_agent::postgres::Taken>) -> AgentError {
+fn failure(result: Result<holdfast_agent::sources::postgres::Taken>) -> AgentError {
     match result {
         Ok(_) => panic!("it was taken"),
         Err(error) => error,

@@ -1,6 +1,6 @@
 //! Reads the output of a backup command, and reports end of file only if the output is complete.
 
-use super::config::{CommandConfig, LAST_LINE_MAX};
+use crate::config::commands::{CommandConfig, LAST_LINE_MAX};
 use holdfast_core::{ErrorKind, Size, format_size};
 use holdfast_restore::{command::Process, error::command::CommandError};
 use std::io::{self, Read};

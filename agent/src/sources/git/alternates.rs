@@ -1,6 +1,6 @@
 //! Resolves the object directories that a repository borrows from.
 
-use crate::{files::open_allowed, git::read_small};
+use crate::selection::{git::read_small, open_allowed};
 use holdfast_restore::git::manifest::ALTERNATES_DIR;
 use std::{
     os::{fd::OwnedFd, unix::fs::MetadataExt as _},

@@ -7,8 +7,11 @@ use super::{
 use crate::{
     engine::{self, Outcome, StreamProducer},
     error::{AgentError, Result},
-    files::{ROOTS_MAX, Root, Rules, Selection, open_allowed},
-    git::{GitRules, ReadResult},
+    selection::{
+        ROOTS_MAX, Root, Rules, Selection,
+        git::{GitRules, ReadResult},
+        open_allowed,
+    },
     sources::writer::{Pass, SnapshotWriter, blocking},
 };
 use holdfast_proto::v1::FileCount;

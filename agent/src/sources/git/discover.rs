@@ -3,8 +3,10 @@
 use super::alternates;
 use crate::{
     error::{AgentError, Result},
-    files::{is_pseudo, open_allowed},
-    git::{ALTERNATES_FILE, GitRules, read_small},
+    selection::{
+        git::{ALTERNATES_FILE, GitRules, read_small},
+        is_pseudo, open_allowed,
+    },
 };
 use holdfast_core::escape;
 use holdfast_fs::open_below;

@@ -7,9 +7,9 @@ use super::{
     integrity,
 };
 use crate::{
+    config::git::RemoteConfig,
     error::{AgentError, Result},
-    git::RemoteConfig,
-    jobs::JobContext,
+    job_context::JobContext,
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef};
 use holdfast_net::durable;

@@ -3,7 +3,7 @@
 use crate::{
     config::Config,
     error::{AgentError, Result},
-    files::{is_pseudo, open_allowed},
+    selection::{is_pseudo, open_allowed},
 };
 use holdfast_core::{now, unix_millis};
 use holdfast_logs::{File, FileKey, Listing, Role, Settings, Stamp, names::log_name, names::split_encoding};

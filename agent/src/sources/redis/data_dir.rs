@@ -2,7 +2,7 @@
 
 use crate::{
     error::{AgentError, Result},
-    files::check_allowed,
+    selection::check_allowed,
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_fs::{open_file, place_of};

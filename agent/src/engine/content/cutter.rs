@@ -1,0 +1,143 @@
+//! Cuts a large file or a stream into pieces and distributes them to the workers.
+
+use super::{
+    density::Probe,
+    large_file::{Draft, LargeFile},
+    old_file::OldFile,
+    piece::Piece,
+    store_chunk::Sink,
+};
+use crate::{
+    engine::{Shared, stats::add},
+    error::Result,
+};
+use holdfast_core::limits::CHUNK_MAX;
+use holdfast_repo::{Segment, Strategy};
+use std::sync::{Arc, atomic::Ordering};
+
+/// Bytes of a window: two largest chunks, so that a cut always sees enough and what is left over
+/// needs to be moved but once for as much that is read.
+const WINDOW: usize = 2 * CHUNK_MAX;
+/// Bytes of chunks that travel to another worker together, at least.
+const PIECE: usize = 1 << 20;
+/// How far around its expected place moved content is searched for.
+const SEARCH_AROUND: u64 = 1 << 20;
+
+/// One pass over a file or stream.
+pub(super) struct Cutter<'c> {
+    pub shared: &'c Shared,
+    pub sink: &'c mut Sink,
+    pub file: &'c Arc<LargeFile>,
+    pub strategy: Strategy,
+    /// Whether signatures are kept for deltas against the next version.
+    pub is_signed: bool,
+    pub old: OldFile,
+    pub probe: Probe,
+    /// The number of the next piece.
+    pub number: u32,
+    /// The offset of the next piece.
+    pub at: u64,
+}
+
+impl Cutter<'_> {
+    /// Passes over a hole up to there.
+    pub fn hole(&mut self, to: u64) -> Result<()> {
+        if to <= self.at {
+            return Ok(());
+        }
+        let hole = Draft::Done(Segment::Hole(to - self.at));
+        self.file.add(self.shared, self.sink, self.number, vec![hole])?;
+        self.number += 1;
+        self.at = to;
+        Ok(())
+    }
+
+    /// Reads and cuts up to `end`. Returns whether the input ended.
+    ///
+    /// `fill(at, bytes, wanted)` extends `bytes`, which starts at offset `at`, and returns the same.
+    pub fn read_content_defined(
+        &mut self,
+        end: u64,
+        window: &mut Vec<u8>,
+        mut fill: impl FnMut(u64, &mut Vec<u8>, usize) -> Result<bool>,
+    ) -> Result<bool> {
+        window.clear();
+        let (mut file_ended, mut ended) = (false, false);
+        loop {
+            self.shared.check_cancelled()?;
+            if !ended {
+                // Only as much as there is: most files are smaller than a window.
+                let left = usize::try_from(end - self.at).unwrap_or(WINDOW).min(WINDOW);
+                file_ended = fill(self.at, window, left)?;
+                ended = file_ended || self.at + window.len() as u64 >= end;
+            }
+            if window.is_empty() {
+                return Ok(file_ended);
+            }
+            let mut used = 0;
+            while used < window.len() && (ended || window.len() - used >= CHUNK_MAX) {
+                let (lens, len) = cut_piece(self.shared, &window[used..], ended);
+                let mut bytes = self.shared.buffers.take(len);
+                bytes.extend_from_slice(&window[used..used + len]);
+                used += len;
+                self.hand_out(bytes, lens)?;
+            }
+            window.copy_within(used.., 0);
+            window.truncate(window.len() - used);
+            if ended && window.is_empty() {
+                return Ok(file_ended);
+            }
+        }
+    }
+
+    /// Gives a piece to whoever has time, or stores it here.
+    pub fn hand_out(&mut self, bytes: Vec<u8>, lens: Vec<u32>) -> Result<()> {
+        let (start, len) = (self.at, bytes.len() as u64);
+        let (from, to) = match self.strategy {
+            Strategy::Fixed => (start, start + len),
+            Strategy::ContentDefined => {
+                let shift = self.file.shift.load(Ordering::Relaxed);
+                let expected = start.saturating_add_signed(shift.saturating_neg());
+                (
+                    expected.saturating_sub(SEARCH_AROUND),
+                    expected.saturating_add(len + SEARCH_AROUND),
+                )
+            }
+        };
+        let old = self.old.overlapping(self.shared, self.sink, from, to)?;
+        add(&self.shared.stats.bytes_read, len);
+        self.probe.feed(start, &bytes);
+        self.file.begin_piece();
+        let piece = Piece {
+            file: Arc::clone(self.file),
+            number: self.number,
+            offset: start,
+            bytes,
+            lens,
+            strategy: self.strategy,
+            old,
+            is_signed: self.is_signed,
+        };
+        self.number += 1;
+        self.at += len;
+        match self.shared.queue.offer_piece(piece) {
+            Some(piece) => piece.store(self.shared, self.sink),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Cuts chunks off the front of the window until they fill a piece or more bytes are needed.
+fn cut_piece(shared: &Shared, window: &[u8], ended: bool) -> (Vec<u32>, usize) {
+    let (mut lens, mut used) = (Vec::new(), 0);
+    while used < window.len() && used < PIECE {
+        let rest = &window[used..];
+        if !ended && rest.len() < CHUNK_MAX {
+            break;
+        }
+        let len = shared.chunker.cut(rest);
+        lens.push(len as u32);
+        used += len;
+    }
+    (lens, used)
+}

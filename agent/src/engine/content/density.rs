@@ -1,0 +1,243 @@
+//! Measures how much of a backup's data looks encrypted. Controllers compare the result with earlier backups.
+//!
+//! A file is judged by its first bytes, because photos and archives are incompressible too, and only their headers
+//! distinguish them from ciphertext. Databases and streams have no such headers, so samples of them are compressed.
+
+use crate::selection::Rules;
+use holdfast_policy::{DENSITY_PERCENT, Measures, Tally};
+use holdfast_postgres::RelationFile;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The part of a file that is examined.
+const HEAD_LEN: usize = 1024;
+/// Fewer bytes than this cannot be distinguished from random ones.
+const HEAD_MIN: usize = 64;
+/// One sample is compressed for each stride, which limits the cost to 3% of the data.
+const SAMPLE_LEN: usize = 8 << 10;
+const SAMPLE_STRIDE: usize = 256 << 10;
+/// The shorter stride at the start of an input, so that a small one also has enough samples.
+const FIRST_STRIDE: usize = 32 << 10;
+/// PostgreSQL gives lower numbers to the relations that `initdb` creates.
+const FIRST_USER_RELATION: u32 = 16384;
+
+/// The signatures of compressed formats.
+#[rustfmt::skip]
+const SIGNATURES: &[&[u8]] = &[
+    // Archives and compressors
+    b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh", b"\x04\x22\x4d\x18", b"LZIP", b"\x89LZO", b"\x5d\0\0",
+    b"PK\x03\x04", b"7z\xbc\xaf", b"Rar!", b"MSCF", b"!<arch>", b"\xed\xab\xee\xdb", b"hsqs", b"\xff\x06\0\0sNaPpY",
+    // Images, sound, video and fonts
+    b"\xff\xd8\xff", b"\x89PNG", b"GIF8", b"RIFF", b"II*\0", b"MM\0*", b"\xff\x0a", b"OggS", b"fLaC", b"ID3",
+    b"\xff\xfb", b"\xff\xf3", b"\xff\xf1", b"\x1a\x45\xdf\xa3", b"FLV\x01", b"\0\0\x01\xba", b"wOFF", b"wOF2",
+    // Documents and data
+    b"%PDF", b"PAR1", b"ORC", b"Obj\x01", b"PGDMP", b"REDIS", b"VALKEY",
+    // Git: loose objects, packs and their indexes
+    b"\x78\x01", b"\x78\x5e", b"\x78\x9c", b"\x78\xda", b"PACK", b"\xfftOc", b"RIDX", b"BITM", b"DIRC",
+];
+
+/// How an input is examined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Method {
+    /// It is not user data.
+    Skip,
+    /// By its first bytes.
+    Head,
+    /// By compressing samples.
+    Samples,
+}
+
+impl Method {
+    pub fn of_file(rules: &Rules, name: &[u8]) -> Self {
+        match rules {
+            Rules::Cluster(_) => match RelationFile::parse(name) {
+                Some(file) if file.relation >= FIRST_USER_RELATION => Self::Samples,
+                _ => Self::Skip,
+            },
+            Rules::Ignore(_) | Rules::Only(_) | Rules::Git(_) => Self::Head,
+        }
+    }
+}
+
+/// The examination of one input.
+pub(super) struct Probe {
+    method: Method,
+    is_random: bool,
+    is_compressed: bool,
+    dense: [u64; 4],
+}
+
+impl Probe {
+    pub fn new(method: Method) -> Self {
+        Self {
+            method,
+            is_random: false,
+            is_compressed: false,
+            dense: [0; 4],
+        }
+    }
+
+    /// Examines the bytes at an offset of the input.
+    pub fn feed(&mut self, offset: u64, bytes: &[u8]) {
+        match self.method {
+            Method::Head if offset == 0 => self.is_random = is_random(bytes) && !has_signature(bytes),
+            Method::Samples => {
+                // Dumps and RDB files have a signature too, but their values can be encrypted.
+                self.is_compressed |= offset == 0 && has_signature(bytes) && !is_database(bytes);
+                if !self.is_compressed {
+                    self.sample(if offset == 0 { FIRST_STRIDE } else { SAMPLE_STRIDE }, bytes);
+                }
+            }
+            Method::Head | Method::Skip => {}
+        }
+    }
+
+    fn sample(&mut self, stride: usize, bytes: &[u8]) {
+        for part in bytes.chunks(stride) {
+            // The start of a part is often a header.
+            let sample = &part[part.len().saturating_sub(SAMPLE_LEN)..];
+            let compressed = zstd::bulk::compress(sample, 1).map_or(0, |compressed| compressed.len());
+            let percent = (compressed * 100 / sample.len()) as u64;
+            for (dense, threshold) in self.dense.iter_mut().zip(DENSITY_PERCENT) {
+                *dense += if percent >= threshold {
+                    part.len() as u64
+                } else {
+                    0
+                };
+            }
+        }
+    }
+}
+
+/// The totals of a run.
+#[derive(Default)]
+pub(super) struct Density {
+    bytes: Counters,
+    files: Counters,
+}
+
+#[derive(Default)]
+struct Counters {
+    total: AtomicU64,
+    kept: AtomicU64,
+    dense: [AtomicU64; 4],
+}
+
+impl Density {
+    /// Counts an input, whether it is read or kept from the previous snapshot.
+    pub fn count(&self, method: Method, size: u64, is_kept: bool) {
+        if method != Method::Skip {
+            self.bytes.count(size, is_kept);
+        }
+        if method == Method::Head {
+            self.files.count(1, is_kept);
+        }
+    }
+
+    /// Adds the result for an input that was read to its end.
+    pub fn add(&self, probe: &Probe, size: u64) {
+        if probe.is_random {
+            self.bytes.add_dense([size; 4]);
+            self.files.add_dense([1; 4]);
+        } else if probe.method == Method::Samples {
+            self.bytes.add_dense(probe.dense);
+        }
+    }
+
+    /// Examines and adds an input that is in memory.
+    pub fn examine(&self, method: Method, bytes: &[u8]) {
+        let mut probe = Probe::new(method);
+        probe.feed(0, bytes);
+        self.add(&probe, bytes.len() as u64);
+    }
+
+    pub fn into_measures(self) -> Measures {
+        Measures {
+            bytes: self.bytes.into_tally(),
+            files: self.files.into_tally(),
+            ..Measures::default()
+        }
+    }
+}
+
+impl Counters {
+    fn count(&self, amount: u64, is_kept: bool) {
+        self.total.fetch_add(amount, Ordering::Relaxed);
+        if is_kept {
+            self.kept.fetch_add(amount, Ordering::Relaxed);
+        }
+    }
+
+    fn add_dense(&self, amounts: [u64; 4]) {
+        for (counter, amount) in self.dense.iter().zip(amounts) {
+            counter.fetch_add(amount, Ordering::Relaxed);
+        }
+    }
+
+    fn into_tally(self) -> Tally {
+        Tally {
+            total: self.total.into_inner(),
+            kept: self.kept.into_inner(),
+            dense: self.dense.map(AtomicU64::into_inner),
+        }
+    }
+}
+
+fn has_signature(bytes: &[u8]) -> bool {
+    bytes.get(4..8) == Some(b"ftyp") || SIGNATURES.iter().any(|signature| bytes.starts_with(signature))
+}
+
+fn is_database(bytes: &[u8]) -> bool {
+    bytes.starts_with(b"PGDMP") || bytes.starts_with(b"REDIS") || bytes.starts_with(b"VALKEY")
+}
+
+/// Two random bytes are equal once in 256 times, and two bytes of text about once in 15.
+fn is_random(bytes: &[u8]) -> bool {
+    let head = &bytes[..bytes.len().min(HEAD_LEN)];
+    let (mut counts, mut equal_pairs) = ([0_u16; 256], 0);
+    for byte in head {
+        let count = &mut counts[usize::from(*byte)];
+        equal_pairs += usize::from(*count);
+        *count += 1;
+    }
+    head.len() >= HEAD_MIN && equal_pairs * 128 <= head.len() * (head.len() - 1) / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn random(len: usize) -> Vec<u8> {
+        let mut bytes = vec![0; len];
+        blake3::Hasher::new().finalize_xof().fill(&mut bytes);
+        bytes
+    }
+
+    /// The number of thresholds that most of the input reaches.
+    fn class(method: Method, bytes: &[u8]) -> usize {
+        let density = Density::default();
+        density.examine(method, bytes);
+        let dense = density.into_measures().bytes.dense;
+        dense
+            .iter()
+            .filter(|dense| **dense * 2 > bytes.len() as u64)
+            .count()
+    }
+
+    #[test]
+    fn ciphertext_is_dense_and_known_formats_are_not() {
+        let text = b"GET /index.html 200\n".repeat(5000);
+        let prefixed = |prefix: &[u8]| [prefix, &random(100_000)].concat();
+        for method in [Method::Head, Method::Samples] {
+            assert_eq!(class(method, b""), 0);
+            assert_eq!(class(method, &text), 0);
+            assert_eq!(class(method, &random(300)), 4);
+            assert_eq!(class(method, &prefixed(b"Salted__")), 4);
+            for signature in [&b"\xff\xd8\xff\xe0"[..], b"\x1f\x8b\x08", b"\0\0\0\x18ftypheic"] {
+                assert_eq!(class(method, &prefixed(signature)), 0);
+            }
+        }
+        assert_eq!(class(Method::Samples, &prefixed(b"REDIS0010")), 4);
+        assert_eq!(class(Method::Samples, hex::encode(random(100_000)).as_bytes()), 2);
+        assert_eq!(class(Method::Skip, &random(100_000)), 0);
+    }
+}

@@ -1,0 +1,84 @@
+//! A directory whose entries are read in stages: each stage is listed only after the previous one is stored.
+
+use super::{
+    directory::{Directory, Slot},
+    listing::read_names,
+};
+use crate::{
+    engine::{Shared, content::store_chunk::Sink},
+    error::Result,
+    selection::git::{StagedRead, Step},
+};
+use holdfast_core::Names;
+use holdfast_repo::Entry;
+use std::sync::Arc;
+
+/// The progress of such a directory.
+pub(super) struct Staged {
+    pub read: StagedRead,
+    /// The entries of the finished stages.
+    pub entries: Vec<Entry>,
+    /// The stage that is being read is the last.
+    pub is_last: bool,
+}
+
+impl Staged {
+    pub fn new(read: StagedRead) -> Self {
+        Self {
+            read,
+            entries: Vec::new(),
+            is_last: false,
+        }
+    }
+
+    /// All entries, in the order of their names.
+    pub fn take_slots(&mut self) -> Vec<Slot> {
+        self.entries.sort_by(|a, b| a.name.cmp(&b.name));
+        self.entries.drain(..).map(Some).collect()
+    }
+}
+
+/// Starts the next stage. After the last one, an empty section finishes the directory.
+pub(super) fn next_stage(
+    shared: &Shared,
+    sink: &mut Sink,
+    directory: &Arc<Directory>,
+    mut staged: Staged,
+) -> Result<()> {
+    let mut names = Names::default();
+    let dir = directory.open(shared).and_then(|dir| {
+        loop {
+            match staged.read.advance(&dir) {
+                Step::Read => break,
+                Step::Done => return Ok(None),
+                Step::Restart(pause) => {
+                    staged
+                        .entries
+                        .drain(..)
+                        .for_each(|entry| shared.long_held.release(&entry));
+                    std::thread::park_timeout(pause);
+                }
+            }
+        }
+        read_names(shared, directory, &dir, None, &mut names)?;
+        Ok(Some(dir))
+    });
+    let dir = dir.unwrap_or_else(|error| {
+        staged.read.fail(&format!("cannot list it: {error}"));
+        None
+    });
+    if names.is_cut() {
+        staged.read.fail("its Git directory has too many entries");
+    }
+    let mut selected = Names::default();
+    selected.begin(usize::MAX);
+    for (name, tag) in (0..names.len()).filter_map(|at| names.get(at)) {
+        if dir.is_some() && staged.read.includes(name) {
+            selected.push(name, tag);
+        }
+    }
+    selected.finish();
+    staged.is_last = dir.is_none();
+    *directory.staged.lock() = Some(Box::new(staged));
+    directory.section(shared, sink, 0, dir.as_ref(), &selected, 0..selected.len())
+}

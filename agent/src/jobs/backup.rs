@@ -1,0 +1,421 @@
+//! One backup run: session, engine, root, commit.
+
+pub use crate::sources::Work;
+
+use crate::{
+    engine::Outcome,
+    error::{AgentError, Result},
+    job_context::{JobContext, Phase},
+    lease::{self, Outage},
+    remote::data_client,
+    sources::{self, Capture, SnapshotWriter, SourceKind, above, hooks::Hooks, measures},
+};
+use holdfast_core::{ChunkId, ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, limits};
+use holdfast_net::{Fault, client::Connection, retry::Backoff};
+use holdfast_proto::v1::{
+    CheckWork, CloseSessionRequest, CommitRequest, JobResult, OpenSessionRequest, OpenSessionResponse,
+    RunStats, StreamPosition,
+};
+use holdfast_repo::{Links, RepoError, Root, RootClear, RootSealed};
+use holdfast_restore::error::command::CommandError;
+use std::{
+    collections::HashSet,
+    sync::{Arc, atomic::Ordering},
+    time::{Duration, Instant},
+};
+
+/// A session of an earlier, lost attempt may stand in the way until its lease ends.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2 * limits::LEASE_TTL.as_secs());
+/// Longest pause between attempts to open a session or to commit: people wait for it.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// How long the post-hook waits for a cancelled backup to end. It exceeds the time that a command gets to terminate.
+const CANCEL_GRACE: Duration = Duration::from_secs(4);
+
+/// What a run left behind.
+#[derive(Debug)]
+pub struct Done {
+    /// The new snapshot.
+    pub snapshot: SnapshotId,
+    /// Counters.
+    pub stats: RunStats,
+    /// Something could not be read.
+    pub partial: bool,
+    /// Limitations of the snapshot that the operator should know.
+    pub notes: Vec<String>,
+    /// Problems that need attention although the snapshot was committed.
+    pub warnings: Vec<String>,
+}
+
+/// Backs a source up.
+///
+/// # Errors
+/// When it is not allowed here, the controllers refuse, the lease is lost or the run is cancelled.
+pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result<Done> {
+    let labels = Labels {
+        kind: work.recorded_kind(),
+        selection: measures::selection(&work),
+    };
+    let implementation = sources::open(work)?;
+    let outage = Outage::default();
+    let backup = run_capture(context, source, labels, implementation.as_ref(), &outage);
+    let Some(hooks) = Hooks::of(&context.config, &context.state, source) else {
+        return backup.await;
+    };
+    context.trace.phase("pre-hook");
+    let pre = hooks.run_pre(&context.cancel).await;
+    let mut backup = Box::pin(async {
+        pre?;
+        backup.await.map_err(AgentError::or_interruption)
+    });
+    let (finished, exceeded) = tokio::select! {
+        biased;
+        done = &mut backup => (Some(done), None),
+        exceeded = hooks.wait_for_limit(context, &outage) => {
+            context.cancel.store(true, Ordering::Relaxed);
+            (tokio::time::timeout(CANCEL_GRACE, &mut backup).await.ok(), exceeded)
+        }
+    };
+    let error = finished.as_ref().and_then(|done| done.as_ref().err());
+    let kind = exceeded.as_ref().or(error).map(AgentError::kind);
+    let done = finished.as_ref().and_then(|done| done.as_ref().ok());
+    let result = match (done, kind) {
+        (Some(done), _) if done.partial => "partial",
+        (Some(_), _) => "succeeded",
+        (None, Some(ErrorKind::Timeout)) => "failed",
+        (None, _) if context.is_cancelled() || kind == Some(ErrorKind::Interrupted) => "interrupted",
+        (None, _) => "failed",
+    };
+    let snapshot = done.map(|done| done.snapshot);
+    context.trace.phase("post-hook");
+    // A backup that hangs, for example on a network mount, must not delay the post-hook.
+    let done = async {
+        match finished {
+            Some(done) => done,
+            None => backup.await,
+        }
+    };
+    let (done, post) = tokio::join!(done, hooks.run_post(result, snapshot, &context.cancel));
+    match (done.map_err(|error| exceeded.unwrap_or(error)), post) {
+        (done, Ok(())) => done,
+        (Ok(mut done), Err(post)) => {
+            done.warnings.push(post.to_string());
+            Ok(done)
+        }
+        // A post-hook that cannot be started has already failed the backup with this message.
+        (Err(error), Err(post)) if error.to_string() == post.to_string() => Err(error),
+        (Err(error), Err(post)) => {
+            Err(CommandError::new(error.kind(), format!("{error}; in addition, {post}")).into())
+        }
+    }
+}
+
+async fn run_capture(
+    context: &JobContext,
+    source: &SourceRef,
+    labels: Labels,
+    implementation: &dyn SourceKind,
+    outage: &Outage,
+) -> Result<Done> {
+    context.trace.phase("prepare");
+    let mut capture = implementation.prepare(context, source).await?;
+    let done = run_session(context, source, labels, capture.as_mut(), outage).await;
+    capture.finish(done.is_ok()).await;
+    done
+}
+
+async fn run_session(
+    context: &JobContext,
+    source: &SourceRef,
+    labels: Labels,
+    capture: &mut dyn Capture,
+    outage: &Outage,
+) -> Result<Done> {
+    let connections = context.connect_data().await?;
+    let system_id = capture.instance_id().unwrap_or(0);
+    let opened = open_session(context, &connections[0], source, system_id, outage).await?;
+    outage.record(false);
+    // A lease that is lost stops the run at once.
+    let renewal = lease::renew(
+        Arc::clone(&context.state),
+        context.tls.clone(),
+        opened.session.clone().unwrap_or_default(),
+        Duration::from_millis(opened.lease_ttl_ms),
+        Arc::clone(&context.cancel),
+        outage.clone(),
+    );
+    let run = Run {
+        context,
+        source,
+        connections,
+        opened,
+        labels,
+    };
+    let done = run.execute(capture).await;
+    renewal.abort();
+    if let Err(error) = &done {
+        run.close(&error.to_string()).await;
+    }
+    done
+}
+
+/// Looks whether a source can be backed up as it should be.
+///
+/// # Errors
+/// When that cannot be found out, or no backup could be taken at all.
+pub async fn check(context: &JobContext, source: &SourceRef, work: &CheckWork) -> Result<JobResult> {
+    let CheckWork { postgres, spec } = work.clone();
+    let mut findings = sources::open(Work::from_wire(None, postgres, spec)?)?
+        .check(context, source)
+        .await?;
+    if let Some(hooks) = Hooks::of(&context.config, &context.state, source) {
+        findings.extend(hooks.check());
+    }
+    Ok(JobResult {
+        state: "succeeded".into(),
+        findings,
+        ..JobResult::default()
+    })
+}
+
+async fn open_session(
+    context: &JobContext,
+    connection: &Connection,
+    source: &SourceRef,
+    system_id: u64,
+    outage: &Outage,
+) -> Result<OpenSessionResponse> {
+    let request = OpenSessionRequest {
+        source: Some(holdfast_proto::v1::SourceRef {
+            agent: source.agent.to_string(),
+            source: source.source.to_string(),
+        }),
+        job: context.job.as_bytes().to_vec().into(),
+        attempt: context.attempt,
+        system_id,
+    };
+    let mut backoff = Backoff::within(OPEN_TIMEOUT).at_most(RETRY_PAUSE);
+    loop {
+        let fault = match data_client(connection.clone())
+            .open_session(request.clone())
+            .await
+        {
+            Ok(answer) => return Ok(answer.into_inner()),
+            Err(status) => Fault::from(status),
+        };
+        outage.record(fault.kind.is_transient());
+        let may_pass = fault.kind == ErrorKind::Conflict || fault.kind.is_transient();
+        if !may_pass || context.is_cancelled() || !backoff.pause().await {
+            return Err(fault.into());
+        }
+        tracing::debug!(%fault, "waiting to open a session");
+    }
+}
+
+/// What a commit records about the settings of the source.
+struct Labels {
+    /// The source kind to record in the root.
+    kind: Option<Name>,
+    /// See [`measures::selection`].
+    selection: u64,
+}
+
+struct Run<'a> {
+    context: &'a JobContext,
+    source: &'a SourceRef,
+    connections: Vec<Connection>,
+    opened: OpenSessionResponse,
+    labels: Labels,
+}
+
+impl Run<'_> {
+    async fn execute(&self, capture: &mut dyn Capture) -> Result<Done> {
+        let parent = self.parent()?;
+        let stats = Arc::clone(&self.context.stats);
+        let started = Instant::now();
+        let mut missing = HashSet::new();
+        for _ in 0..=limits::COMMIT_RETRIES {
+            self.context.set_phase(Phase::Walk);
+            // Of a database all begins anew: what is read once its backup has ended is of another moment.
+            let writer = SnapshotWriter {
+                context: self.context,
+                source: self.source,
+                connections: &self.connections,
+                session: &self.opened,
+                parent: parent.as_ref().map(|(root, _)| root),
+                missing: &missing,
+            };
+            let outcome = &capture.read(&writer).await?;
+            // The post-hook may already have run, so the last reads may be inconsistent with the others.
+            if self.context.is_cancelled() {
+                return Err(AgentError::Interrupted(
+                    "the job was cancelled or its lease expired".into(),
+                ));
+            }
+            self.context.set_phase(Phase::Commit);
+            tracing::debug!(target: "holdfast::phase", phase = "commit", source = %self.source);
+            let partial = stats.unreadable.load(Ordering::Relaxed) > 0;
+            let root = self.root(parent.as_ref(), outcome, partial, started)?;
+            let position = capture.position();
+            match self.commit(root, outcome, partial, position).await? {
+                Ok(snapshot) => {
+                    self.context
+                        .state
+                        .remember_head(self.source, self.opened.sequence);
+                    return Ok(Done {
+                        snapshot,
+                        stats: stats.snapshot(),
+                        partial,
+                        notes: capture.notes(),
+                        warnings: capture.warnings(),
+                    });
+                }
+                Err(ids) => {
+                    tracing::warn!(
+                        count = ids.len(),
+                        "the controllers lack chunks; reading their files again"
+                    );
+                    missing.extend(ids);
+                }
+            }
+            let sent = stats.snapshot();
+            stats.reset();
+            stats.bytes_stored.store(sent.bytes_stored, Ordering::Relaxed);
+            stats.packs.store(sent.packs, Ordering::Relaxed);
+        }
+        Err(AgentError::Remote(Fault::new(
+            ErrorKind::Internal,
+            format!(
+                "the controllers still lack chunks after {} passes",
+                limits::COMMIT_RETRIES + 1
+            ),
+        )))
+    }
+
+    /// The parent's root, if there is one and it is ours. It is a hint for speed and the link of a
+    /// chain: one that does not open is an error, since the chain would break unseen.
+    fn parent(&self) -> Result<Option<(Root, [u8; 32])>> {
+        let seen = self.context.state.head(self.source);
+        if self.opened.sequence <= seen {
+            tracing::error!(
+                seen,
+                offered = self.opened.sequence,
+                "ALARM: the controllers show an older head of {} than this agent has seen; snapshots may have been rolled back",
+                self.source
+            );
+        }
+        if self.opened.parent_root.is_empty() {
+            return Ok(None);
+        }
+        let root = Root::open(&self.opened.parent_root, &self.context.state.keys)?;
+        if root.clear.source != *self.source {
+            return Err(AgentError::Invalid(
+                "the parent snapshot is of another source".into(),
+            ));
+        }
+        Ok(Some((root, Root::hash(&self.opened.parent_root))))
+    }
+
+    fn root(
+        &self,
+        parent: Option<&(Root, [u8; 32])>,
+        outcome: &Outcome,
+        partial: bool,
+        started: Instant,
+    ) -> Result<Vec<u8>> {
+        let keys = &self.context.state.keys;
+        let snapshot = SnapshotId::try_from(&self.opened.snapshot[..])
+            .map_err(|error| AgentError::Internal(error.to_string()))?;
+        let elapsed = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let clear = RootClear {
+            vault: keys.vault(),
+            snapshot,
+            source: self.source.clone(),
+            sequence: self.opened.sequence,
+            previous: parent.map(|(_, hash)| *hash).unwrap_or_default(),
+            started_at: self.opened.now,
+            finished_at: self.opened.now.saturating_add(elapsed),
+            partial,
+            is_journal: false,
+            signer: [0; 32],
+            epoch: 0,
+            links: Links::default(),
+        };
+        let mut sealed = RootSealed {
+            hostname: rustix::system::uname().nodename().to_bytes().to_vec(),
+            trees: outcome.trees.clone(),
+            ..RootSealed::default()
+        };
+        if let (Some(kind), Some(first)) = (&self.labels.kind, sealed.trees.first_mut()) {
+            first.entry.tree_attributes().source_kind = Some(kind.clone());
+        }
+        above::name_owners(&mut sealed, &outcome.uids, &outcome.gids);
+        let mut root = Root { clear, sealed };
+        let signer = &self.context.state.signing;
+        match root.encode(keys, signer) {
+            Err(RepoError::TooLarge { .. }) if self.labels.kind.is_none() => {
+                tracing::warn!("the source has too many roots to record their parent directories");
+                root.sealed.shorten();
+                Ok(root.encode(keys, signer)?)
+            }
+            encoded => Ok(encoded?),
+        }
+    }
+
+    /// The snapshot, or the chunks that must be sent again.
+    async fn commit(
+        &self,
+        root: Vec<u8>,
+        outcome: &Outcome,
+        partial: bool,
+        position: Option<StreamPosition>,
+    ) -> Result<std::result::Result<SnapshotId, Vec<ChunkId>>> {
+        let request = CommitRequest {
+            session: self.opened.session.clone(),
+            root: root.into(),
+            stats: Some(self.context.stats.snapshot()),
+            problems: outcome.problems.clone(),
+            file_counts: outcome.file_counts.clone(),
+            left_out: outcome.mounts_left_out.clone(),
+            unused_excludes: outcome.unused_excludes.clone(),
+            partial,
+            wal: outcome.wal.clone(),
+            position,
+            measures: Some(measures::to_wire(&outcome.measures, self.labels.selection)),
+        };
+        let mut backoff = Backoff::within(limits::INTERRUPTION_MAX).at_most(RETRY_PAUSE);
+        let answer = loop {
+            let fault = match data_client(self.connections[0].clone())
+                .commit(request.clone())
+                .await
+            {
+                Ok(answer) => break answer.into_inner(),
+                Err(status) => Fault::from(status),
+            };
+            if self.context.is_cancelled() || !backoff.retry_after(&fault).await {
+                return Err(fault.into());
+            }
+        };
+        if answer.snapshot.is_empty() {
+            let (ids, _) = answer.missing.as_chunks::<32>();
+            return Ok(Err(ids.iter().copied().map(ChunkId).collect()));
+        }
+        let id =
+            SnapshotId::try_from(&answer.snapshot[..]).map_err(|e| AgentError::Internal(e.to_string()))?;
+        Ok(Ok(id))
+    }
+
+    /// Tells the controllers that the run is over, so that the next need not wait for the lease.
+    async fn close(&self, reason: &str) {
+        let reason = reason.chars().take(200).collect();
+        let request = CloseSessionRequest {
+            session: self.opened.session.clone(),
+            reason,
+        };
+        if let Err(status) = data_client(self.connections[0].clone())
+            .close_session(request)
+            .await
+        {
+            tracing::debug!(error = %Fault::from(status), "the session could not be closed; its lease will end");
+        }
+    }
+}

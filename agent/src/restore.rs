@@ -1,0 +1,7 @@
+//! Restores onto this host: restore jobs, test restores and drills, and the service that runs them in a separate process.
+
+mod by_kind;
+pub mod job;
+mod replay;
+pub mod service;
+pub mod test_restore;

@@ -1,0 +1,97 @@
+//! The restore job for source kinds that have their own restorer.
+
+use crate::{
+    error::{self, AgentError, Result},
+    job_context::{JobContext, Phase},
+    restore::{
+        job, replay,
+        test_restore::{Scratch, blocking},
+    },
+    sources,
+};
+use holdfast_core::{SnapshotId, SourceRef};
+use holdfast_proto::v1::{JobResult, RunStats, SourceRestoreSpec};
+use holdfast_restore::{Progress, RestoreOptions, restorer};
+use std::{path::PathBuf, sync::Arc};
+
+/// Restores to a directory in `restore_targets`, or through `scratch` into a configured server.
+pub(crate) async fn run(
+    context: &JobContext,
+    source: &SourceRef,
+    spec: &SourceRestoreSpec,
+) -> Result<JobResult> {
+    context.set_phase(Phase::Restore);
+    execute(context, source, spec).await
+}
+
+/// [`run`] as a part of any job. The check of a plan calls it with `dry_run`.
+pub(crate) async fn execute(
+    context: &JobContext,
+    source: &SourceRef,
+    spec: &SourceRestoreSpec,
+) -> Result<JobResult> {
+    let server = Some(spec.target.as_str()).filter(|target| !target.starts_with('/'));
+    let allowed = server.is_none().then(|| job::allowed(context));
+    if let Some(allowed) = &allowed {
+        job::check_target(spec.target.as_ref(), allowed)?;
+    }
+    let id =
+        SnapshotId::try_from(&spec.snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let opened = job::open(context, id).await?;
+    let snapshot = &opened.snapshot;
+    if snapshot.root().clear.source != *source {
+        return Err(AgentError::Invalid(
+            "the snapshot belongs to another source".into(),
+        ));
+    }
+    let restorer = replay::replaying_restorer(context, &opened, server, &spec.options)
+        .await?
+        .ok_or_else(|| AgentError::Invalid("this type of restore does not apply to the snapshot".into()))?;
+    let scratch = match server {
+        Some(_) => Some(make_scratch(context).await?),
+        None => None,
+    };
+    let dir = scratch
+        .as_ref()
+        .map_or_else(|| PathBuf::from(&spec.target), Scratch::way);
+    let progress = Arc::new(Progress::default());
+    let options = RestoreOptions {
+        in_place: spec.in_place,
+        no_space_check: spec.no_space_check,
+        allowed,
+        ..job::options(context, &progress, spec.dry_run)
+    };
+    let report = tokio::select! {
+        report = restorer::restore(restorer, snapshot, dir, options) => report,
+        never = job::follow(context, &progress) => match never {},
+    };
+    if let Some(scratch) = scratch
+        && let Err(error) = blocking(move || scratch.remove()).await
+    {
+        tracing::error!(%error, "cannot remove the scratch directory; the agent retries at its next start");
+    }
+    let report = report.map_err(error::explained)?;
+    let recovery_point = replay::recovery_point(&report);
+    Ok(JobResult {
+        state: "succeeded".into(),
+        snapshot: spec.snapshot.clone(),
+        stats: Some(RunStats {
+            files: progress.files().0,
+            bytes: progress.bytes().0,
+            ..RunStats::default()
+        }),
+        findings: sources::findings("result", vec![report.summary])
+            .chain(recovery_point)
+            .chain(sources::findings("note", report.notes))
+            .collect(),
+        ..JobResult::default()
+    })
+}
+
+async fn make_scratch(context: &JobContext) -> Result<Scratch> {
+    let root = context.config.scratch.clone().ok_or_else(|| {
+        AgentError::NotAllowed("a restore into a running server needs temporary space; set `scratch` in agent.toml and reload the agent".into())
+    })?;
+    let job = context.job;
+    blocking(move || Scratch::make(&root, job)).await
+}

@@ -1,0 +1,458 @@
+//! A restore onto this host, into a directory that `agent.toml` names as a target.
+
+pub(crate) mod cluster;
+pub(crate) mod journal;
+pub(crate) mod recovery_target;
+
+use crate::{
+    error::{AgentError, Result, explained, lift},
+    job_context::{JobContext, Phase},
+    limits::JobLimits,
+};
+use async_trait::async_trait;
+use holdfast_core::{ChunkId, ErrorKind, HasKind as _, PackId, SnapshotId, SourceRef, count_of};
+use holdfast_net::{Fault, client::Connection};
+use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec, RunStats};
+use holdfast_restore::{
+    AllowedTargets, BlobSource, Fetched, GrpcSource, Layout, OwnerInDoubt, Owners, Progress, RestoreError,
+    RestoreOptions, RestoreReport, Snapshot, extra_paths, plan::IfExists, restore, shown,
+};
+use std::{
+    path::{Component, Path},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+/// The label of the finding about paths that the target has and the snapshot lacks.
+pub(crate) const EXTRA_PATHS: &str = "extra";
+/// Entries that are named of those that came back without what gives rights.
+const PRIVILEGES_NAMED: usize = 10;
+/// Paths of each kind that the plan names where they need a look: controllers see them.
+const PLAN_NAMED: usize = 5;
+/// How often the job's counters follow the restore's.
+const PROGRESS_EVERY: Duration = Duration::from_millis(250);
+/// How long a wait for the limit goes on before it is seen that the job was cancelled.
+const CANCEL_LOOK: Duration = Duration::from_millis(100);
+
+/// Carries a restore out.
+///
+/// # Errors
+/// `NotAllowed` outside the allowed targets; otherwise what the restore said.
+pub async fn run(context: &JobContext, source: &SourceRef, spec: &RestoreSpec) -> Result<JobResult> {
+    context.set_phase(Phase::Restore);
+    execute(context, source, spec).await
+}
+
+/// [`run`] as a part of any job. The check of a plan calls it with `dry_run`.
+pub(crate) async fn execute(
+    context: &JobContext,
+    source: &SourceRef,
+    spec: &RestoreSpec,
+) -> Result<JobResult> {
+    let RestoreSpec {
+        snapshot,
+        target,
+        paths,
+        in_place,
+        numeric_owner,
+        options: asked,
+    } = spec;
+    let asked = asked.clone().unwrap_or_default();
+    let (target, allowed) = (Path::new(target), allowed(context));
+    check_target(target, &allowed)?;
+    let id = SnapshotId::try_from(&snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let opened = open(context, id).await?.snapshot;
+    if opened.root().clear.source != *source {
+        return Err(AgentError::Invalid(
+            "the snapshot belongs to another source".into(),
+        ));
+    }
+    let progress = Arc::new(Progress::default());
+    let options = RestoreOptions {
+        paths: paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
+        in_place: *in_place,
+        owners: if *numeric_owner {
+            Owners::ByNumber
+        } else {
+            Owners::ByName
+        },
+        allowed: Some(allowed),
+        unprivileged: !(is_own(context, &opened) || context.config.restore_foreign_privileges),
+        if_exists: IfExists::of(asked.keep_newer, asked.only_missing),
+        overwrite: asked.overwrite,
+        no_space_check: asked.no_space_check,
+        layout: if asked.strip_prefix.is_empty() {
+            Layout::Paths
+        } else {
+            Layout::Below(asked.strip_prefix.into_bytes())
+        },
+        ..options(context, &progress, asked.dry_run)
+    };
+    let extra = describe_extra_paths(&opened, target, &options).await;
+    let report = tokio::select! {
+        report = restore(&opened, target, options) => report.map_err(explained)?,
+        never = follow(context, &progress) => match never {},
+    };
+    Ok(JobResult {
+        snapshot: snapshot.clone(),
+        stats: Some(counts(&report)),
+        findings: privileges_left(&report)
+            .into_iter()
+            .chain(extra)
+            .chain(planned(&report))
+            .chain(report.owners_in_doubt.iter().map(in_doubt))
+            .collect(),
+        ..ended(match report.problems.count {
+            0 => None,
+            _ => Some(gaps(&report)),
+        })
+    })
+}
+
+/// The warning about paths that an in-place restore leaves in its target although the snapshot lacks them, such as files
+/// of an earlier recovery that production has deleted since.
+async fn describe_extra_paths(
+    snapshot: &Snapshot,
+    target: &Path,
+    options: &RestoreOptions,
+) -> Option<CheckFinding> {
+    if !options.in_place {
+        return None;
+    }
+    let why = match extra_paths(snapshot, target, options.clone()).await {
+        Ok(extra) if extra.count == 0 => return None,
+        Ok(mut extra) => {
+            extra.listed.truncate(PLAN_NAMED);
+            let more = if extra.count > extra.listed.len() as u64 {
+                " and more"
+            } else {
+                ""
+            };
+            let (count, named) = (count_of(extra.count, "path"), extra.listed.join(", "));
+            format!("the target keeps {count} not in the snapshot: {named}{more}")
+        }
+        Err(error) => {
+            format!("the target could not be searched for paths that are not in the snapshot: {error}")
+        }
+    };
+    Some(CheckFinding {
+        what: EXTRA_PATHS.into(),
+        why,
+        fix: "delete any that are outdated, or restore into an empty directory".into(),
+    })
+}
+
+/// Whether this host made a snapshot: what gave rights there gave them here. Controllers take a source's snapshots from its agent alone,
+/// which has another key each time that it joins; but those of a PostgreSQL cluster from members too.
+pub(crate) fn is_own(context: &JobContext, snapshot: &Snapshot) -> bool {
+    let (clear, state) = (&snapshot.root().clear, &context.state);
+    let mut clusters = context.config.postgres.iter();
+    let may_have_members = clusters.any(|(name, cluster)| match &cluster.source {
+        Some(source) => *source == clear.source,
+        None => *name == clear.source.source,
+    });
+    clear.source.agent == state.membership.name
+        && (clear.signer == state.signing.public() || !may_have_members)
+}
+
+/// What gives rights and was left out, by name as far as there is room.
+pub(crate) fn privileges_left(report: &RestoreReport) -> Option<CheckFinding> {
+    let left = &report.privileges_left;
+    let named = left.listed.iter().take(PRIVILEGES_NAMED);
+    let mut named: Vec<String> = named
+        .map(|entry| format!("{} ({})", shown(&entry.path), entry.reason))
+        .collect();
+    let more = left.count.saturating_sub(named.len() as u64);
+    if more > 0 {
+        named.push(format!("and {more} more"));
+    }
+    (left.count > 0).then(|| CheckFinding {
+        what: "privileges".into(),
+        why: format!(
+            "privileges are not restored from another host's snapshot; affected: {}",
+            named.join(", ")
+        ),
+        fix:
+            "to restore them, set restore_foreign_privileges = true in agent.toml on that host, and restore \
+             again with --in-place"
+                .into(),
+    })
+}
+
+/// The plan, a finding for each kind of thing that happens, and what the target refused.
+fn planned(report: &RestoreReport) -> impl Iterator<Item = CheckFinding> {
+    let lines = report.plan.iter().flat_map(|plan| plan.sections(PLAN_NAMED, 0));
+    let lines = lines.map(|(head, paths)| {
+        if paths.is_empty() {
+            head
+        } else {
+            format!("{head}: {}", paths.join(", "))
+        }
+    });
+    let modes = (report.modes_left > 0).then(|| {
+        format!(
+            "the target refused to set the mode or time of {}",
+            count_of(report.modes_left, "path")
+        )
+    });
+    lines.chain(modes).map(|why| CheckFinding {
+        what: "plan".into(),
+        why,
+        fix: String::new(),
+    })
+}
+
+/// An owner whom this host does not know as the snapshot does.
+fn in_doubt(owner: &OwnerInDoubt) -> CheckFinding {
+    CheckFinding {
+        what: "owner".into(),
+        why: owner.to_string(),
+        fix: "if that is wrong, create the account and restore again with --in-place".into(),
+    }
+}
+
+/// The result of a restore that came to its end, with what is missing of it.
+fn ended(missing: Option<String>) -> JobResult {
+    match missing {
+        None => JobResult {
+            state: "succeeded".into(),
+            ..JobResult::default()
+        },
+        Some(missing) => JobResult {
+            state: "partial".into(),
+            error_kind: ErrorKind::Partial.as_str().into(),
+            error: missing,
+            ..JobResult::default()
+        },
+    }
+}
+
+/// What could not be restored, in words.
+pub(crate) fn gaps(report: &RestoreReport) -> String {
+    let first = report
+        .problems
+        .listed
+        .first()
+        .map_or_else(String::new, |problem| {
+            format!("; the first is {}: {}", shown(&problem.path), problem.reason)
+        });
+    let hint = report
+        .problems
+        .hint()
+        .map_or_else(String::new, |hint| format!("; {hint}"));
+    let paths = match report.problems.count {
+        1 => "path",
+        _ => "paths",
+    };
+    format!(
+        "{} {paths} could not be restored{first}{hint}",
+        report.problems.count
+    )
+}
+
+/// Counts of what was.
+pub(crate) fn counts(report: &RestoreReport) -> RunStats {
+    RunStats {
+        files: report.files,
+        dirs: report.dirs,
+        symlinks: report.symlinks,
+        others: report.others,
+        bytes: report.bytes,
+        unreadable: report.problems.count,
+        ..RunStats::default()
+    }
+}
+
+/// A snapshot, opened with this agent's keys, and the connections that it is read through.
+pub(crate) struct Opened {
+    pub(crate) snapshot: Snapshot,
+    pub(crate) connections: Vec<Connection>,
+    /// The only store from which the snapshot and its WAL are read.
+    pub(crate) store: Option<OneStore>,
+}
+
+/// A secondary store, which holds the WAL that was archived before a time.
+pub(crate) struct OneStore {
+    pub(crate) name: String,
+    pub(crate) before: u64,
+}
+
+/// Opens a snapshot for a job: read as fast as the job's limits say, until it is cancelled.
+pub(crate) async fn open(context: &JobContext, id: SnapshotId) -> Result<Opened> {
+    open_from(context, id, None).await
+}
+
+/// As [`open`], optionally from one store only.
+pub(crate) async fn open_from(
+    context: &JobContext,
+    id: SnapshotId,
+    store: Option<OneStore>,
+) -> Result<Opened> {
+    let name = store.as_ref().map_or("", |store| store.name.as_str());
+    let connections = context.connect_data().await?;
+    let (root, _) = GrpcSource::root_from(connections[0].clone(), id, name)
+        .await
+        .map_err(lift)?;
+    let source = GrpcSource::new(connections.clone(), context.state.membership.vault).map_err(lift)?;
+    let source = Paced {
+        source: source.only_from(name),
+        limits: Arc::clone(&context.limits),
+        cancel: Arc::clone(&context.cancel),
+    };
+    let snapshot = Snapshot::open(&root, Arc::new(source), Arc::clone(&context.state.keys)).map_err(lift)?;
+    if snapshot.root().clear.snapshot != id {
+        return Err(AgentError::Invalid(
+            "the controllers returned the root of a different snapshot".into(),
+        ));
+    }
+    Ok(Opened {
+        snapshot,
+        connections,
+        store,
+    })
+}
+
+/// What restores of jobs have in common.
+pub(crate) fn options(context: &JobContext, progress: &Arc<Progress>, dry_run: bool) -> RestoreOptions {
+    RestoreOptions {
+        // Nothing of a cluster has any.
+        unprivileged: true,
+        dry_run,
+        progress: Arc::clone(progress),
+        cancel: Arc::clone(&context.cancel),
+        ..RestoreOptions::default()
+    }
+}
+
+/// Blobs as fast as the limit says, until the job is cancelled. They are paid for when they have come: what is under
+/// way is bounded anyway.
+struct Paced {
+    source: GrpcSource,
+    limits: Arc<JobLimits>,
+    cancel: Arc<AtomicBool>,
+}
+
+impl Paced {
+    async fn pay(&self, fetched: impl Iterator<Item = &Fetched>) {
+        let bytes = fetched.map(|(blob, _)| blob.len()).sum();
+        self.limits.send.paid(bytes).await;
+    }
+
+    async fn unless_cancelled<T>(
+        &self,
+        work: impl Future<Output = Result<T, RestoreError>>,
+    ) -> Result<T, RestoreError> {
+        let cancelled = async {
+            while !self.cancel.load(Ordering::Relaxed) {
+                tokio::time::sleep(CANCEL_LOOK).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            done = work => done,
+            () = cancelled => Err(RestoreError::Interrupted),
+        }
+    }
+}
+
+#[async_trait]
+impl BlobSource for Paced {
+    async fn missing(&self, ids: &[ChunkId]) -> Result<Vec<ChunkId>, RestoreError> {
+        self.unless_cancelled(self.source.missing(ids)).await
+    }
+
+    async fn fetch(&self, ids: &[ChunkId]) -> Result<Vec<Option<Fetched>>, RestoreError> {
+        let fetching = async {
+            let blobs = self.source.fetch(ids).await?;
+            self.pay(blobs.iter().flatten()).await;
+            Ok(blobs)
+        };
+        self.unless_cancelled(fetching).await
+    }
+
+    async fn fetch_within(
+        &self,
+        ids: &[ChunkId],
+        bytes: usize,
+    ) -> Result<Vec<Option<Fetched>>, RestoreError> {
+        let fetching = async {
+            let blobs = self.source.fetch_within(ids, bytes).await?;
+            self.pay(blobs.iter().flatten()).await;
+            Ok(blobs)
+        };
+        self.unless_cancelled(fetching).await
+    }
+
+    async fn fetch_avoiding(&self, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>, RestoreError> {
+        let fetching = async {
+            let blob = self.source.fetch_avoiding(id, bad).await?;
+            self.pay(blob.iter()).await;
+            Ok(blob)
+        };
+        self.unless_cancelled(fetching).await
+    }
+}
+
+/// Copies the restore's progress into the job's counters, until dropped.
+pub(crate) async fn follow(context: &JobContext, progress: &Progress) -> std::convert::Infallible {
+    loop {
+        tokio::time::sleep(PROGRESS_EVERY).await;
+        let (bytes, total) = progress.bytes();
+        context.stats.files.store(progress.files().0, Ordering::Relaxed);
+        context.stats.bytes.store(bytes, Ordering::Relaxed);
+        context.bytes_total.store(total, Ordering::Relaxed);
+    }
+}
+
+/// Where restores may write to on this host.
+pub(crate) fn allowed(context: &JobContext) -> AllowedTargets {
+    AllowedTargets::new(&context.config.restore_targets)
+}
+
+/// Refuses a target that lies in none of the allowed directories once all links on the way to it are followed, before anything is
+/// asked of controllers. When it is opened it is asked again where it is.
+pub(crate) fn check_target(target: &Path, allowed: &AllowedTargets) -> Result<()> {
+    let plain = target.is_absolute() && !target.components().any(|part| part == Component::ParentDir);
+    if !plain {
+        return Err(AgentError::Invalid(format!(
+            "target {}: use an absolute path without '..'",
+            target.display()
+        )));
+    }
+    match allowed.find(target).map_err(AgentError::io("resolve", target))? {
+        Some(_) => Ok(()),
+        None => Err(explained(RestoreError::NotAllowed {
+            place: target.display().to_string(),
+        })),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::PathBuf;
+
+    #[test]
+    fn restores_go_only_where_the_configuration_allows() {
+        let dir = tempfile::tempdir().unwrap();
+        let (inside, outside) = (dir.path().join("in"), dir.path().join("out"));
+        std::fs::create_dir_all(&inside).unwrap();
+        std::fs::create_dir_all(&outside).unwrap();
+        std::os::unix::fs::symlink(&outside, inside.join("link")).unwrap();
+        let allowed = AllowedTargets::new(std::slice::from_ref(&inside));
+        assert!(check_target(&inside, &allowed).is_ok());
+        assert!(check_target(&inside.join("new/deeper"), &allowed).is_ok());
+        for bad in [
+            outside.clone(),
+            inside.join("link/x"),
+            inside.join("../out"),
+            PathBuf::from("in/x"),
+        ] {
+            assert!(check_target(&bad, &allowed).is_err(), "{bad:?}");
+        }
+        assert!(check_target(&inside, &AllowedTargets::default()).is_err());
+    }
+}

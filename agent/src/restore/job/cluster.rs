@@ -1,0 +1,251 @@
+//! A whole PostgreSQL backup, brought back onto this host as a data directory, and started where that is asked for.
+//!
+//! A controller that was captured may ask as well. So what can be asked for are places that `agent.toml` allows, and a recovery in
+//! fixed words ([`super::recovery_target`]): no options for the server, no commands, no other server to follow. What a started server does
+//! beyond that stands in its own settings, which came sealed and signed from its vault.
+
+use super::{
+    Opened, allowed, check_target, counts, ended, follow, gaps, journal::journal, open, options,
+    privileges_left, recovery_target,
+};
+use crate::{
+    error::{AgentError, Result, explained},
+    job_context::{JobContext, Phase},
+};
+use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, count_of, limits::LISTED_PROBLEMS_MAX};
+use holdfast_net::Fault;
+use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
+use holdfast_restore::{
+    Progress, RestoreError,
+    postgres::{self, Backup, Network, PostgresReport, RecoverTo, Request, Start, Started, Until},
+    shown,
+};
+use std::{
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+};
+
+/// Carries it out.
+///
+/// # Errors
+/// `NotAllowed` outside the allowed targets; otherwise what the restore said.
+pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestoreSpec) -> Result<JobResult> {
+    context.set_phase(Phase::Restore);
+    let target = PathBuf::from(&spec.target);
+    check_target(&target, &allowed(context))?;
+    let id =
+        SnapshotId::try_from(&spec.snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let opened = open(context, id).await?;
+    if opened.snapshot.root().clear.source != *source {
+        return Err(AgentError::Invalid(
+            "the snapshot belongs to another source".into(),
+        ));
+    }
+    let backup = Backup::find(&opened.snapshot).await.map_err(explained)?;
+    let backup =
+        backup.ok_or_else(|| AgentError::Invalid(format!("snapshot {id} is not a PostgreSQL backup")))?;
+    let request = request(context, source, spec, target, &opened).await?;
+    let until = request.recover_to.as_ref().map_or(Until::Ready, RecoverTo::until);
+    let restored = restore(context, &opened, &backup, request).await?;
+    let mut report = bounded(restored.told(&backup));
+    let mut result = ended(missing(&restored, &backup));
+    if restored.complete && spec.start {
+        match start(context, restored.plan.dir.clone(), backup.manifest.version, until).await {
+            Ok(started) => report.server = Some(started.into()),
+            // What was restored stays, and is told of.
+            Err(error) => {
+                let error = match error {
+                    RestoreError::Interrupted => AgentError::Interrupted(
+                        "all files are restored; the server was started and continues recovery in the background".into(),
+                    ),
+                    error => explained(error),
+                };
+                result = JobResult {
+                    state: "failed".into(),
+                    error_kind: error.kind().as_str().into(),
+                    error: error.to_string(),
+                    ..JobResult::default()
+                };
+            }
+        }
+    }
+    let notes = restored.notes.iter().map(|note| CheckFinding {
+        what: "cluster".into(),
+        why: shown(note.text.as_bytes()),
+        fix: shown(note.next.as_bytes()),
+    });
+    Ok(JobResult {
+        snapshot: spec.snapshot.clone(),
+        stats: Some(counts(&restored.report)),
+        cluster: Some(report),
+        findings: privileges_left(&restored.report)
+            .into_iter()
+            .chain(notes)
+            .collect(),
+        ..result
+    })
+}
+
+/// Runs a restore up to its first write, and fails if it would.
+pub(crate) async fn dry_run(
+    context: &JobContext,
+    opened: &Opened,
+    backup: &Backup,
+    request: Request,
+) -> Result<()> {
+    check_target(&request.dir, &allowed(context))?;
+    let options = options(context, &Arc::default(), true);
+    let planned = postgres::restore(&opened.snapshot, backup, request, options).await;
+    match missing(&planned.map_err(explained)?, backup) {
+        Some(missing) => Err(Fault::new(ErrorKind::Partial, missing).into()),
+        None => Ok(()),
+    }
+}
+
+pub(crate) async fn request(
+    context: &JobContext,
+    source: &SourceRef,
+    spec: &ClusterRestoreSpec,
+    target: PathBuf,
+    opened: &Opened,
+) -> Result<Request> {
+    let ClusterRestoreSpec {
+        snapshot: _,
+        target: _,
+        in_place,
+        tablespaces,
+        recovery,
+        exclusive,
+        action,
+        accept_loss,
+        no_space_check,
+        start: _,
+    } = spec;
+    let recover_to = match recovery {
+        Some(to) => Some(RecoverTo {
+            recovery: recovery_target::recovery(to, recovery_target::action(action)?, !exclusive)?,
+            journal: journal(source, opened, &context.state.keys).await?,
+        }),
+        None => None,
+    };
+    Ok(Request {
+        dir: target,
+        tablespaces: tablespaces.iter().map(Into::into).collect(),
+        in_place: *in_place,
+        recover_to,
+        guards_tablespaces: true,
+        accept_loss: *accept_loss,
+        checks_space: !no_space_check,
+        allowed: Some(allowed(context)),
+    })
+}
+
+pub(crate) async fn restore(
+    context: &JobContext,
+    opened: &Opened,
+    backup: &Backup,
+    request: Request,
+) -> Result<PostgresReport> {
+    let progress = Arc::new(Progress::default());
+    let options = options(context, &progress, false);
+    let restoring = postgres::restore(&opened.snapshot, backup, request, options);
+    tokio::select! {
+        restored = restoring => restored.map_err(explained),
+        never = follow(context, &progress) => match never {},
+    }
+}
+
+async fn start(
+    context: &JobContext,
+    dir: PathBuf,
+    major: u32,
+    until: Until,
+) -> Result<Started, RestoreError> {
+    context.set_phase(Phase::Recover);
+    let start = Start {
+        dir,
+        major,
+        options: None,
+        until,
+        network: Network::Shared,
+        for_others: true,
+    };
+    let cancel = Arc::clone(&context.cancel);
+    let starting =
+        tokio::task::spawn_blocking(move || postgres::start(&start, |_| !cancel.load(Ordering::Relaxed)));
+    starting.await.map_err(|_| RestoreError::Worker)?
+}
+
+/// What is not as it was in the cluster, in words.
+pub(crate) fn missing(restored: &PostgresReport, backup: &Backup) -> Option<String> {
+    if restored.report.problems.count > 0 {
+        return Some(gaps(&restored.report));
+    }
+    let damaged = backup.manifest.damaged_count;
+    (damaged > 0).then(|| {
+        format!(
+            "{damaged} already had invalid checksums in the cluster when it was backed up",
+            damaged = count_of(damaged, "block")
+        )
+    })
+}
+
+/// The report without the ends of long lists: it is kept in the catalog.
+fn bounded(mut report: ClusterReport) -> ClusterReport {
+    report.damaged.truncate(LISTED_PROBLEMS_MAX);
+    if let Some(recovery) = &mut report.recovery {
+        for segments in [&mut recovery.taken_over, &mut recovery.left_aside] {
+            let more = segments.len().saturating_sub(LISTED_PROBLEMS_MAX - 1);
+            if more > 1 {
+                segments.truncate(LISTED_PROBLEMS_MAX - 1);
+                segments.push(format!("and {more} more ranges"));
+            }
+        }
+    }
+    report
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_proto::v1::{ClusterRecovery, DamagedBlock};
+    use holdfast_restore::postgres::PostgresError;
+
+    #[test]
+    fn long_lists_say_what_was_left_out() {
+        let report = |runs: usize| {
+            let recovery = ClusterRecovery {
+                left_aside: vec!["run".into(); runs],
+                ..ClusterRecovery::default()
+            };
+            let bounded = bounded(ClusterReport {
+                damaged: vec![DamagedBlock::default(); 1000],
+                recovery: Some(recovery),
+                ..ClusterReport::default()
+            });
+            assert_eq!(bounded.damaged.len(), LISTED_PROBLEMS_MAX);
+            bounded.recovery.unwrap().left_aside
+        };
+        assert_eq!(report(LISTED_PROBLEMS_MAX), vec!["run"; LISTED_PROBLEMS_MAX]);
+        let long = report(LISTED_PROBLEMS_MAX + 5);
+        assert_eq!(long.len(), LISTED_PROBLEMS_MAX);
+        assert_eq!(long.last().unwrap(), "and 6 more ranges");
+    }
+
+    #[test]
+    fn errors_say_what_to_do_next() {
+        let error = explained(
+            PostgresError::NotEmpty {
+                dir: "/srv/pg".into(),
+            }
+            .into(),
+        );
+        assert_eq!(error.kind(), ErrorKind::Conflict);
+        assert!(error.to_string().contains("--in-place"), "{error}");
+        assert!(
+            explained(RestoreError::Interrupted)
+                .to_string()
+                .contains("--in-place")
+        );
+    }
+}

@@ -1,0 +1,144 @@
+//! The journal of a source, as the controllers list it to an agent of its vault.
+
+use super::{OneStore, Opened};
+use crate::{
+    error::{AgentError, Result, explained},
+    job_context::JobContext,
+    remote::data_client,
+};
+use async_trait::async_trait;
+use holdfast_core::{SnapshotId, SourceRef};
+use holdfast_net::{client::Connection, retry::across_failover};
+use holdfast_postgres::Generation;
+use holdfast_proto::v1::{self, BrowseJournalRequest};
+use holdfast_repo::{Root, VaultKeys};
+use holdfast_restore::{
+    ChunkReader, ExpiredRanges, GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, StreamTail,
+    open_root, read_tail,
+};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// Most files of a journal: 32 TiB of WAL in segments of the usual size, and what this process can hold.
+const FILES_MAX: usize = 2_000_000;
+
+/// All of it, for a recovery that begins with an opened snapshot.
+///
+/// # Errors
+/// When no controller answers, or there is more than an agent can hold.
+pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>) -> Result<Journal> {
+    let Opened {
+        snapshot,
+        connections,
+        store,
+    } = opened;
+    let generation = Generation::of_snapshot(snapshot.root().clear.sequence);
+    let reader = snapshot.reader().clone();
+    list(
+        source,
+        Some(generation),
+        connections,
+        store.as_ref(),
+        reader,
+        keys,
+    )
+    .await
+}
+
+/// The journal to which the source archives now.
+pub(crate) async fn current(context: &JobContext, source: &SourceRef) -> Result<Journal> {
+    let (connections, keys) = (context.connect_data().await?, &context.state.keys);
+    let blobs = GrpcSource::new(connections.clone(), context.state.membership.vault).map_err(explained)?;
+    let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(keys));
+    list(source, None, &connections, None, reader, keys).await
+}
+
+async fn list(
+    source: &SourceRef,
+    generation: Option<Generation>,
+    connections: &[Connection],
+    store: Option<&OneStore>,
+    reader: ChunkReader,
+    keys: &Arc<VaultKeys>,
+) -> Result<Journal> {
+    let connection = connections
+        .first()
+        .ok_or_else(|| AgentError::Internal("not connected".into()))?;
+    // The tail is read first, because its frames may move into a page during the listing. A secondary store has none.
+    let tail = match store {
+        None => read_tail(connection.clone(), source, generation)
+            .await
+            .map_err(explained)?,
+        Some(_) => StreamTail::default(),
+    };
+    let (mut files, mut expired) = (BTreeMap::new(), None);
+    let mut after = String::new();
+    loop {
+        let request = BrowseJournalRequest {
+            source: Some(v1::SourceRef {
+                agent: source.agent.to_string(),
+                source: source.source.to_string(),
+            }),
+            after: after.clone(),
+            generation: generation.map(|generation| generation.0),
+        };
+        let page = across_failover(|| async {
+            data_client(connection.clone())
+                .browse_journal(request.clone())
+                .await
+        })
+        .await?;
+        expired = ExpiredRanges::from_wire(page.expired).or(expired);
+        let Some(last) = page.files.last().map(|file| file.name.clone()) else {
+            break;
+        };
+        if last <= after {
+            return Err(AgentError::Internal(
+                "the controllers returned the journal listing out of order".into(),
+            ));
+        }
+        for file in page.files {
+            if store.is_some_and(|store| file.kept_at >= store.before) {
+                continue;
+            }
+            let id = SnapshotId::try_from(&file.page[..])
+                .map_err(|error| AgentError::Invalid(error.to_string()))?;
+            let known = JournalFile {
+                len: file.len,
+                page: id,
+                kept_at: file.kept_at,
+            };
+            files.insert(file.name, known);
+        }
+        if files.len() > FILES_MAX {
+            return Err(AgentError::Invalid(format!(
+                "the journal of {source} has more than {FILES_MAX} files"
+            )));
+        }
+        if !page.more {
+            break;
+        }
+        after = last;
+    }
+    let roots = Pages {
+        connection: connection.clone(),
+        keys: Arc::clone(keys),
+        store: store.map_or_else(String::new, |store| store.name.clone()),
+    };
+    Ok(Journal::new(source.clone(), files, Arc::new(roots), reader).with_tail(Arc::new(tail), expired))
+}
+
+/// Pages from the controllers.
+struct Pages {
+    connection: Connection,
+    keys: Arc<VaultKeys>,
+    /// Empty: any store.
+    store: String,
+}
+
+#[async_trait]
+impl JournalRoots for Pages {
+    async fn root(&self, page: SnapshotId) -> std::result::Result<Root, RestoreError> {
+        let (root, _) = GrpcSource::root_from(self.connection.clone(), page, &self.store).await?;
+        open_root(&root, &self.keys)
+    }
+}

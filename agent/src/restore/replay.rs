@@ -1,0 +1,55 @@
+//! Restores that replay a source's stream after its snapshot.
+
+use crate::{
+    error::{self, Result},
+    job_context::JobContext,
+    restore::job::{self, Opened},
+    sources::{findings, parse, redis, restorer},
+};
+use holdfast_core::{ErrorKind, HasKind as _, Name};
+use holdfast_policy::RecoveryPoint;
+use holdfast_proto::v1::CheckFinding;
+use holdfast_restore::{
+    Snapshot,
+    restorer::{Report, Restorer},
+};
+
+/// The options with which test restores replay everything that is stored after a snapshot.
+pub(crate) async fn replay_options(snapshot: &Snapshot) -> Result<&'static str> {
+    let position = holdfast_restore::redis::position_of(snapshot).await;
+    Ok(match position {
+        Ok(Some(_)) => r#"{"replay": {"if_possible": true}}"#,
+        Err(error) if error.kind() != ErrorKind::Corrupt => return Err(error::explained(error)),
+        // The restorer reports a corrupt manifest.
+        _ => "{}",
+    })
+}
+
+/// Like [`restorer`], and also opens the source's journal if the options replay it.
+pub(crate) async fn replaying_restorer(
+    context: &JobContext,
+    opened: &Opened,
+    server: Option<&str>,
+    options: &str,
+) -> Result<Option<Box<dyn Restorer>>> {
+    let root = opened.snapshot.root();
+    if root.sealed.source_kind().map(Name::as_str) != Some(holdfast_redis::KIND) {
+        return restorer(context, &opened.snapshot, server, options);
+    }
+    let mut restorer = redis::restorer(&context.config, server, parse(options)?)?;
+    if restorer.options.replay.is_some() {
+        let journal = job::journal::journal(&root.clear.source, opened, &context.state.keys).await?;
+        restorer.streams = Some(journal.streams());
+    }
+    Ok(Some(Box::new(restorer)))
+}
+
+/// The finding from which a recovery plan learns how far a restore has replayed a stream.
+pub(crate) fn recovery_point(report: &Report) -> Option<CheckFinding> {
+    let time = report.counts.get(holdfast_restore::redis::RECOVERED_UNTIL)?;
+    findings(
+        RecoveryPoint::FINDING,
+        vec![holdfast_restore::redis::exact_time(*time)],
+    )
+    .next()
+}

@@ -1,0 +1,149 @@
+//! A test restore: a cluster brought back into a scratch directory, a server started on it, everything looked at, and all of it
+//! removed again. Snapshots of files are restored there and compared (`files`).
+//!
+//! The server is as alone as this machine allows: it listens at no address, in a network namespace of its own, with settings
+//! of our own; it archives nowhere, subscribes to nothing, loads no library by itself. `scratch` makes sure that nothing
+//! stays, whatever happens to this process.
+
+mod amcheck;
+mod by_kind;
+mod collations;
+pub(crate) mod drill;
+mod files;
+mod findings;
+mod queries;
+mod scratch;
+mod strain;
+mod trial;
+mod verdict;
+mod wal_tablespaces;
+
+pub(crate) use scratch::Scratch;
+
+use crate::{
+    error::{self, AgentError, Result},
+    job_context::{JobContext, Phase},
+    restore::{
+        job::{self, recovery_target},
+        replay,
+    },
+    sources,
+};
+use drill::directory;
+use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef};
+use holdfast_postgres::TargetAction;
+use holdfast_proto::v1::{JobResult, TestRestoreWork};
+use holdfast_restore::postgres::{Backup, scratch_settings as settings};
+use trial::Trial;
+
+/// Carries a test restore out. One at a time on an agent. An automatic test that would strain the host ends as cancelled.
+///
+/// # Errors
+/// When nothing can be said of the snapshot: it was not tried to the end for a reason of this machine, or somebody stopped it.
+pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWork) -> Result<JobResult> {
+    match run_test(context, source, work).await {
+        Err(error) if work.is_automatic && error.kind() == ErrorKind::NoSpace => Ok(JobResult {
+            state: "cancelled".into(),
+            ..crate::job_context::failed(&error)
+        }),
+        result => result,
+    }
+}
+
+async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWork) -> Result<JobResult> {
+    let TestRestoreWork {
+        snapshot,
+        recovery,
+        is_automatic,
+    } = work;
+    let Some(root) = context.config.scratch.clone() else {
+        return Err(AgentError::NotAllowed(
+            "this agent has no directory for test restores; add this line to agent.toml, before its first section, and reload \
+             the agent:\nscratch = \"/var/lib/holdfast-scratch\""
+                .into(),
+        ));
+    };
+    context.set_phase(Phase::Restore);
+    let recovery = recovery
+        .as_ref()
+        .map(|to| recovery_target::recovery(to, TargetAction::Promote, true))
+        .transpose()?;
+    let id = SnapshotId::try_from(&snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let _turn = tokio::select! {
+        turn = context.scratch_turn.lock() => turn,
+        () = context.cancelled() => return Err(stopped()),
+    };
+    let opened = job::open(context, id).await?;
+    if opened.snapshot.root().clear.source != *source {
+        return Err(AgentError::Invalid(
+            "the snapshot belongs to another source".into(),
+        ));
+    }
+    if *is_automatic {
+        strain::check_memory(&opened.snapshot)?;
+    }
+    let backup = Backup::find(&opened.snapshot).await.map_err(error::lift)?;
+    let options = replay::replay_options(&opened.snapshot).await?;
+    let restorer = replay::replaying_restorer(context, &opened, None, options).await?;
+    let mut scratch = blocking({
+        let (root, job) = (root.clone(), context.job);
+        move || Scratch::make(&root, job)
+    })
+    .await?;
+    scratch.is_automatic = *is_automatic;
+    let test = async {
+        match (restorer, &backup) {
+            (Some(restorer), _) => by_kind::run(context, restorer, &opened.snapshot, &scratch).await,
+            (None, Some(backup)) => {
+                let trial = Trial {
+                    context,
+                    source,
+                    opened: &opened,
+                    backup,
+                    scratch: &scratch,
+                    checks_data: true,
+                };
+                trial.run(recovery).await
+            }
+            (None, None) => files::run(context, &opened.snapshot, &scratch).await,
+        }
+    };
+    let outcome = strain::supervise(&scratch, &context.cancel, test).await;
+    context.set_phase(Phase::Clean);
+    tracing::debug!(target: "holdfast::phase", phase = "test-clean");
+    let removed = blocking(move || scratch.remove()).await;
+    let stays = removed.err().map(|error| {
+        tracing::error!(%error, "cannot remove a test restore directory; will retry at the next start");
+        format!("its scratch directory could not be removed; the agent retries at its next start: {error}")
+    });
+    let mut result = outcome?;
+    if let (Some(stays), Some(report)) = (stays, &mut result.test) {
+        report.notes.push(stays);
+    }
+    Ok(JobResult {
+        snapshot: snapshot.clone(),
+        ..result
+    })
+}
+
+/// Removes what earlier processes left of test restores and drills. Blocks.
+///
+/// # Errors
+/// If the scratch directory cannot be listed.
+pub fn clear(root: &std::path::Path) -> Result<()> {
+    directory::clear(root);
+    scratch::clear(root)
+}
+
+/// On a thread that may wait.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| AgentError::Internal(format!("a test restore thread failed: {error}")))?
+}
+
+fn stopped() -> AgentError {
+    AgentError::Interrupted("the job was cancelled".into())
+}

@@ -1,0 +1,50 @@
+//! A test restore by the restorer of the snapshot's source kind.
+
+use super::{
+    files::{check_space, millis_since},
+    findings::Findings,
+    scratch::Scratch,
+    verdict,
+};
+use crate::{
+    error::{self, Result},
+    job_context::JobContext,
+    restore::job,
+};
+use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_proto::v1::{JobResult, TestReport};
+use holdfast_restore::{
+    Progress, Snapshot,
+    restorer::{self, Restorer},
+};
+use std::{sync::Arc, time::Instant};
+
+/// Only corrupt data fails the snapshot. Other errors concern this host and yield no verdict.
+pub(super) async fn run(
+    context: &JobContext,
+    restorer: Box<dyn Restorer>,
+    snapshot: &Snapshot,
+    scratch: &Scratch,
+) -> Result<JobResult> {
+    check_space(snapshot, scratch)?;
+    let (progress, started) = (Arc::new(Progress::default()), Instant::now());
+    let options = job::options(context, &progress, false);
+    let outcome = tokio::select! {
+        outcome = restorer::test(restorer, snapshot, scratch.way(), options) => outcome,
+        never = job::follow(context, &progress) => match never {},
+    };
+    let mut findings = Findings::default();
+    let report = TestReport {
+        bytes: progress.bytes().0,
+        restore_ms: millis_since(started),
+        ..TestReport::default()
+    };
+    match outcome {
+        Ok(restorer::Report { summary, notes, .. }) => {
+            findings.checked("load", 0, summary);
+            Ok(verdict::looked_at(TestReport { notes, ..report }, findings))
+        }
+        Err(error) if error.kind() == ErrorKind::Corrupt => Ok(verdict::failed(report, findings, &error)),
+        Err(error) => Err(error::explained(error)),
+    }
+}

@@ -1,0 +1,272 @@
+//! The restore of a recovery drill. It writes only below the drill's scratch directory, and leaves the result there for
+//! the drill's checks. A PostgreSQL server does not archive WAL, and is isolated as `isolation` describes.
+
+pub(crate) mod access;
+pub(crate) mod directory;
+mod isolation;
+mod servers;
+
+use super::{
+    blocking,
+    files::{check_space, make_target},
+    scratch::Scratch,
+    stopped,
+    trial::Trial,
+};
+use crate::{
+    error::{self, AgentError, Result, explained},
+    job_context::{JobContext, Phase},
+    restore::{
+        job::{self, OneStore, counts, gaps, recovery_target},
+        replay,
+    },
+    sources,
+};
+use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, count_of};
+use holdfast_net::{Fault, drill_report::CANNOT_START};
+use holdfast_postgres::TargetAction;
+use holdfast_proto::v1::{DrillRestoreWork, JobResult, RunStats};
+use holdfast_restore::{
+    AllowedTargets, Layout, Owners, Progress, RestoreOptions,
+    postgres::{self, Backup, MissingFile, Tablespace},
+    restore, restorer,
+};
+use std::sync::Arc;
+
+/// Restores a snapshot. A restore that does not succeed removes its own directory.
+pub(crate) async fn run(
+    context: &JobContext,
+    source: &SourceRef,
+    work: &DrillRestoreWork,
+) -> Result<JobResult> {
+    if work
+        .directory
+        .split('+')
+        .any(|part| part.parse::<Name>().is_err())
+    {
+        return Err(AgentError::Invalid(format!(
+            "{:?} is not a valid directory name for a drill",
+            work.directory
+        )));
+    }
+    context.set_phase(Phase::Restore);
+    let root = context.config.scratch.clone().ok_or_else(|| {
+        AgentError::NotAllowed(
+            "a drill needs temporary space; set `scratch` in agent.toml and reload the agent".into(),
+        )
+    })?;
+    let (plan, name, job) = (plan_name(&work.plan)?, work.directory.clone(), context.job);
+    let scratch = blocking(move || Scratch::make_named(&directory::create(&root, &plan)?, name, job)).await?;
+    let restoring = restore_into(context, source, work, &scratch);
+    let mut result = super::strain::supervise(&scratch, &context.cancel, restoring).await;
+    let is_exhausted = result
+        .as_ref()
+        .is_err_and(|error| error.kind() == ErrorKind::NoSpace);
+    let is_cancelled = context.is_cancelled() && !is_exhausted;
+    if is_cancelled {
+        result = Err(stopped());
+    }
+    if !result.as_ref().is_ok_and(|result| result.state == "succeeded") {
+        let removed = blocking(move || {
+            let drill_dir = scratch.path().parent().map(ToOwned::to_owned);
+            scratch.remove()?;
+            // The drill's cleanup does not wait for a cancelled job, which may have created the directory again.
+            if let Some(drill_dir) = drill_dir.filter(|_| is_cancelled) {
+                let _ = std::fs::remove_dir(drill_dir);
+            }
+            Ok(())
+        });
+        if let Err(error) = removed.await {
+            tracing::warn!(%error, "cannot remove a failed restore; the drill's cleanup will retry");
+        }
+    }
+    Ok(JobResult {
+        snapshot: work.snapshot.clone(),
+        ..result?
+    })
+}
+
+/// Stops the processes of a plan's drill and removes its data.
+pub(crate) async fn clean_up(context: &JobContext, plan: &str) -> Result<JobResult> {
+    context.set_phase(Phase::Clean);
+    let plan = plan_name(plan)?;
+    if let Some(root) = context.config.scratch.clone() {
+        blocking(move || directory::remove(&root, &plan)).await?;
+    }
+    Ok(JobResult {
+        state: "succeeded".into(),
+        findings: sources::findings("result", vec!["removed the scratch data".into()]).collect(),
+        ..JobResult::default()
+    })
+}
+
+fn plan_name(text: &str) -> Result<Name> {
+    text.parse::<Name>()
+        .map_err(|error| AgentError::Invalid(error.to_string()))
+}
+
+async fn restore_into(
+    context: &JobContext,
+    source: &SourceRef,
+    work: &DrillRestoreWork,
+    scratch: &Scratch,
+) -> Result<JobResult> {
+    let id =
+        SnapshotId::try_from(&work.snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let store = (!work.store.is_empty()).then(|| OneStore {
+        name: work.store.clone(),
+        before: work.stored_before,
+    });
+    let opened = tokio::select! {
+        opened = job::open_from(context, id, store) => opened?,
+        () = context.cancelled() => return Err(stopped()),
+    };
+    if opened.snapshot.root().clear.source != *source {
+        return Err(AgentError::Invalid(
+            "the snapshot belongs to another source".into(),
+        ));
+    }
+    let Some(backup) = Backup::find(&opened.snapshot).await.map_err(explained)? else {
+        return restore_files(context, &opened, work, scratch).await;
+    };
+    let recovery = work.recovery.as_ref();
+    let recovery = recovery.map(|to| recovery_target::recovery(to, TargetAction::Promote, true));
+    let trial = Trial {
+        context,
+        source,
+        opened: &opened,
+        backup: &backup,
+        scratch,
+        checks_data: false,
+    };
+    let mut result = trial.run(recovery.transpose()?).await?;
+    // The server runs, but has damaged pages or stopped at a gap in the WAL.
+    if let Some(finding) = result.findings.first().filter(|_| result.state == "succeeded") {
+        let text = format!("{}: {}", finding.what, finding.why);
+        return Err(Fault::new(ErrorKind::Corrupt, text).into());
+    }
+    let reached = result.test.as_ref().and_then(|test| test.recovered.as_ref());
+    let summary = reached.map(|reached| format!("PostgreSQL recovered to {}", reached.lsn));
+    result
+        .findings
+        .extend(sources::findings("result", Vec::from_iter(summary)));
+    if result.state == "succeeded" {
+        let missing = postgres::missing_files(&opened.snapshot, &backup).await;
+        let obstacle = describe_missing(&missing.map_err(explained)?);
+        let mut notes = result
+            .test
+            .as_ref()
+            .map(|test| test.notes.clone())
+            .unwrap_or_default();
+        notes.extend(overrides(&backup));
+        result
+            .findings
+            .extend(sources::findings(CANNOT_START, Vec::from_iter(obstacle)));
+        result.findings.extend(sources::findings("note", notes));
+    }
+    Ok(result)
+}
+
+/// Why PostgreSQL would not start, and what to do; `None` if no file is missing.
+pub(crate) fn describe_missing(files: &[MissingFile]) -> Option<String> {
+    let names: Vec<String> = files.iter().map(ToString::to_string).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "PostgreSQL would not start with the backed-up settings, because its user cannot access {} on this host; \
+             install or create what is missing",
+            names.join(", ")
+        )
+    })
+}
+
+/// How the drill's server differs from that of a real recovery.
+fn overrides(backup: &Backup) -> Vec<String> {
+    let mut notes = vec![
+        "the drill replaced the backed-up settings and pg_hba.conf, so TLS, authentication, preloaded libraries, \
+         memory settings, archiving and replication were not tested"
+            .to_owned(),
+    ];
+    if backup.manifest.tablespaces.iter().any(Tablespace::is_outside) {
+        notes.push(
+            "tablespaces were restored into scratch space, so their real paths were not tested; `plan check` examines them"
+                .into(),
+        );
+    }
+    notes
+}
+
+async fn restore_files(
+    context: &JobContext,
+    opened: &job::Opened,
+    work: &DrillRestoreWork,
+    scratch: &Scratch,
+) -> Result<JobResult> {
+    let snapshot = &opened.snapshot;
+    if work.paths.is_empty() {
+        check_space(snapshot, scratch)?;
+    }
+    let target = make_target(scratch)?;
+    let progress = Arc::new(Progress::default());
+    let options = RestoreOptions {
+        allowed: Some(AllowedTargets::new(&[scratch.place()?])),
+        ..job::options(context, &progress, false)
+    };
+    let (kind, mut notes) = (snapshot.root().sealed.source_kind().map(Name::as_str), Vec::new());
+    // The restorers of the other kinds need a server or a command, so their files are restored.
+    let restorer = match kind {
+        Some(holdfast_redis::KIND) => {
+            servers::redis_restorer(context, opened, work, scratch, &mut notes).await?
+        }
+        Some(holdfast_restore::git::KIND) => sources::restorer(context, snapshot, None, "{}")?,
+        _ => None,
+    };
+    let mut recovery_point = None;
+    let restoring = async {
+        if let Some(restorer) = restorer {
+            let report = restorer::restore(restorer, snapshot, target, options).await;
+            let stats = RunStats {
+                files: progress.files().0,
+                bytes: progress.bytes().0,
+                ..RunStats::default()
+            };
+            let report = report.map_err(explained)?;
+            recovery_point = replay::recovery_point(&report);
+            return Ok::<_, AgentError>((stats, report.summary));
+        }
+        let options = RestoreOptions {
+            paths: work.paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
+            owners: Owners::ByName,
+            unprivileged: !(job::is_own(context, snapshot) || context.config.restore_foreign_privileges),
+            layout: match work.strip_prefix.as_str() {
+                "" => Layout::Paths,
+                prefix => Layout::Below(prefix.as_bytes().to_vec()),
+            },
+            ..options
+        };
+        let report = restore(snapshot, &target, options).await.map_err(error::lift)?;
+        if report.problems.count > 0 {
+            return Err(Fault::new(ErrorKind::Corrupt, gaps(&report)).into());
+        }
+        Ok((
+            counts(&report),
+            format!("restored {}", count_of(report.files, "file")),
+        ))
+    };
+    let (stats, mut summary) = tokio::select! {
+        restored = restoring => restored?,
+        never = job::follow(context, &progress) => match never {},
+    };
+    if kind == Some(holdfast_dump::KIND) && work.paths.is_empty() {
+        let loaded = servers::load_dump(context, snapshot, work, scratch, &mut notes).await?;
+        summary = loaded.unwrap_or(summary);
+    }
+    let mut findings: Vec<_> = sources::findings("result", vec![summary]).collect();
+    findings.extend(recovery_point);
+    findings.extend(sources::findings("note", notes));
+    Ok(JobResult {
+        state: "succeeded".into(),
+        stats: Some(stats),
+        findings,
+        ..JobResult::default()
+    })
+}

@@ -1,0 +1,151 @@
+//! Lets one account reach the files and servers of a drill, through access control lists.
+//!
+//! Only the private directories and the sockets are opened. The restored files keep their own owners and modes, so the account
+//! can do what it could after a real recovery. Servers own some of these directories, so no symbolic link is followed.
+
+use super::directory;
+use crate::{
+    error::{AgentError, Result},
+    restore::test_restore::{
+        files::{PRIVATE, TARGET},
+        trial::SOCKET,
+    },
+};
+use holdfast_core::Name;
+use rustix::{
+    fs::{self, FileType, Mode, OFlags, XattrFlags},
+    io::Errno,
+};
+use std::{
+    collections::BTreeMap,
+    io,
+    os::fd::{AsRawFd as _, OwnedFd},
+    path::Path,
+};
+
+/// The attribute, its version and the tags of its entries; see `linux/posix_acl.h`.
+const ACL: &str = "system.posix_acl_access";
+const VERSION: u32 = 2;
+const OWNER: u16 = 1;
+const USER: u16 = 2;
+const GROUP_OWNER: u16 = 4;
+const MASK: u16 = 16;
+const OTHERS: u16 = 32;
+const NO_ID: u32 = u32::MAX;
+/// The longest list that is read: 511 entries.
+const ACL_MAX: usize = 4096;
+const SEARCH: u16 = 1;
+const READ_SEARCH: u16 = 5;
+const READ_WRITE: u16 = 6;
+/// The sockets of PostgreSQL and Redis.
+const SOCKETS: [&str; 2] = [".s.PGSQL.5432", "redis.sock"];
+
+/// Gives a user access to everything that the drill has restored so far. Blocks.
+pub(crate) fn grant(root: &Path, plan: &Name, uid: u32) -> Result<()> {
+    let Some(held) = directory::open(root, plan)? else {
+        return Ok(());
+    };
+    let granted = subdirectories(&held.dir, "")
+        .and_then(|steps| steps.iter().try_for_each(|step| grant_step(step, uid)));
+    granted.map_err(|error| {
+        AgentError::NotAllowed(format!(
+            "cannot give user {uid} access to {}: {error}; `drill_access` requires `scratch` on a file system with POSIX \
+             access control lists",
+            directory::path(root, plan).display()
+        ))
+    })
+}
+
+fn grant_step(step: &OwnedFd, uid: u32) -> io::Result<()> {
+    if let Some(sockets) = open(step, SOCKET, FileType::Directory) {
+        grant_sockets(&sockets, uid)?;
+    }
+    let Some(private) = open(step, PRIVATE, FileType::Directory) else {
+        return Ok(());
+    };
+    allow(&private, uid, SEARCH)?;
+    let Some(target) = open(&private, TARGET, FileType::Directory) else {
+        return Ok(());
+    };
+    // This link exists if a Redis server runs in the target.
+    if open(step, SOCKET, FileType::Symlink).is_some() {
+        for shard in subdirectories(&target, "shard-")? {
+            grant_sockets(&shard, uid)?;
+        }
+        grant_sockets(&target, uid)
+    } else if holdfast_fs::is_ours(&fs::fstat(&target)?) {
+        allow(&target, uid, READ_SEARCH)
+    } else {
+        Ok(())
+    }
+}
+
+fn grant_sockets(dir: &OwnedFd, uid: u32) -> io::Result<()> {
+    allow(dir, uid, SEARCH)?;
+    for socket in SOCKETS
+        .iter()
+        .filter_map(|name| open(dir, name, FileType::Socket))
+    {
+        // A hard link could lead to the socket of another service.
+        if fs::fstat(&socket)?.st_nlink == 1 {
+            allow(&socket, uid, READ_WRITE)?;
+        }
+    }
+    Ok(())
+}
+
+fn subdirectories(dir: &OwnedFd, prefix: &str) -> io::Result<Vec<OwnedFd>> {
+    let names =
+        std::fs::read_dir(path_of(dir))?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let names = names.filter(|name| name.starts_with(prefix));
+    Ok(names
+        .filter_map(|name| open(dir, &name, FileType::Directory))
+        .collect())
+}
+
+/// `None` unless the entry has that type.
+fn open(dir: &OwnedFd, name: &str, kind: FileType) -> Option<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let entry = fs::openat(dir, name, flags, Mode::empty()).ok()?;
+    (FileType::from_raw_mode(fs::fstat(&entry).ok()?.st_mode) == kind).then_some(entry)
+}
+
+fn path_of(file: &OwnedFd) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
+}
+
+fn allow(file: &OwnedFd, uid: u32, rights: u16) -> io::Result<()> {
+    let (path, mut old) = (path_of(file), [0; ACL_MAX]);
+    let len = match fs::getxattr(&path, ACL, &mut old[..]) {
+        Err(Errno::NODATA) => 0,
+        len => len?,
+    };
+    let new = with_user(&old[..len], fs::fstat(file)?.st_mode, uid, rights);
+    Ok(fs::setxattr(&path, ACL, &new, XattrFlags::empty())?)
+}
+
+/// The list of a file with this list and mode, after a user has been given more rights.
+fn with_user(old: &[u8], mode: u32, uid: u32, rights: u16) -> Vec<u8> {
+    let bits = |shift: u32| u16::try_from((mode >> shift) & 7).unwrap_or_default();
+    let mut entries: BTreeMap<(u16, u32), u16> = [(OWNER, 6), (GROUP_OWNER, 3), (MASK, 3), (OTHERS, 0)]
+        .map(|(tag, shift)| ((tag, NO_ID), bits(shift)))
+        .into();
+    for entry in old.get(4..).unwrap_or_default().chunks(8) {
+        if let &[tag, _, granted, _, a, b, c, d] = entry {
+            entries.insert((tag.into(), u32::from_le_bytes([a, b, c, d])), granted.into());
+        }
+    }
+    for key in [(USER, uid), (MASK, NO_ID)] {
+        *entries.entry(key).or_default() |= rights;
+    }
+    let mut new = VERSION.to_le_bytes().to_vec();
+    for ((tag, id), granted) in entries {
+        new.extend(
+            tag.to_le_bytes()
+                .into_iter()
+                .chain(granted.to_le_bytes())
+                .chain(id.to_le_bytes()),
+        );
+    }
+    new
+}

@@ -1,0 +1,146 @@
+//! The directory `drill-PLAN` below the agent's scratch directory, which all jobs of a plan's drill share.
+//!
+//! It is used or removed only if it belongs to this process's user and is either empty or has the marker file.
+
+use crate::{
+    error::{AgentError, Result},
+    restore::test_restore::{
+        files,
+        scratch::{AS_DIR, Held, MARK, make_in, open_or_make},
+    },
+};
+use holdfast_core::Name;
+use holdfast_fs::place_of;
+use holdfast_restore::scratch_processes;
+use rustix::{
+    fs::{AtFlags, Mode, OFlags, openat, statat},
+    io::Errno,
+};
+use std::{
+    fs,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+};
+
+const PREFIX: &str = "drill-";
+
+/// The directory's path. It may not exist yet.
+pub(crate) fn path(root: &Path, plan: &Name) -> PathBuf {
+    root.join(format!("{PREFIX}{plan}"))
+}
+
+/// Creates the directory if it is missing. Blocks.
+pub(crate) fn create(root: &Path, plan: &Name) -> Result<PathBuf> {
+    let name = format!("{PREFIX}{plan}");
+    let path = root.join(&name);
+    let above = open_or_make(root)
+        .or_else(|_| open_or_make(root)) // A parallel step may have created it at the same time.
+        .map_err(AgentError::io("create", root))?;
+    match make_in(&above, name.as_ref()) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => {
+            return Err(AgentError::io("create", &path)(error));
+        }
+        _ => {}
+    }
+    let held = open(root, plan)?.ok_or_else(|| {
+        AgentError::NotAllowed(format!(
+            "{} was not created by a drill; move it away, or set `scratch` in agent.toml to another directory",
+            path.display()
+        ))
+    })?;
+    let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mark = openat(&held.dir, MARK, flags, Mode::RUSR | Mode::WUSR)
+        .map_err(AgentError::io("create a file in", &path))?;
+    for file in [&mark, &held.dir, &held.above] {
+        rustix::fs::fsync(file).map_err(AgentError::io("sync", &path))?;
+    }
+    Ok(path)
+}
+
+/// Stops every process that works in the directory or descends from a command of the drill, and removes the
+/// directory, if it exists. Blocks.
+pub(super) fn remove(root: &Path, plan: &Name) -> Result<()> {
+    let Some(held) = open(root, plan)? else {
+        return Ok(());
+    };
+    let path = root.join(&held.name);
+    let place = place_of(&held.dir).map_err(AgentError::io("resolve", &path))?;
+    scratch_processes::stop_all(&place).map_err(AgentError::io("stop the processes in", &path))?;
+    if held.remove_once(&path).is_ok() {
+        return Ok(());
+    }
+    // Restored files may be immutable.
+    for entry in fs::read_dir(held.way()).into_iter().flatten().flatten() {
+        if let Ok(step) = openat(
+            &held.dir,
+            entry.file_name(),
+            AS_DIR | OFlags::NOFOLLOW,
+            Mode::empty(),
+        ) {
+            files::unlock(&step);
+        }
+    }
+    match held.remove(&path) {
+        // A cancelled restore removes the directory too.
+        Err(_) if open(root, plan)?.is_none() => Ok(()),
+        removed => removed,
+    }
+}
+
+/// Removes the directories of drills that an earlier process of the agent took part in. Blocks.
+pub(super) fn clear(root: &Path) {
+    let names = fs::read_dir(root).into_iter().flatten().flatten();
+    let plans: Vec<Name> = names
+        .filter_map(|entry| entry.file_name().to_str()?.strip_prefix(PREFIX)?.parse().ok())
+        .collect();
+    for plan in plans {
+        if let Err(error) = remove(root, &plan) {
+            tracing::warn!(%error, "cannot remove the scratch data of a drill; will retry at the next start");
+        }
+    }
+}
+
+/// None if the directory is missing or is not a drill's.
+pub(super) fn open(root: &Path, plan: &Name) -> Result<Option<Held>> {
+    let name = format!("{PREFIX}{plan}");
+    let opened = rustix::fs::open(root, AS_DIR, Mode::empty()).and_then(|above| {
+        let dir = openat(&above, name.as_str(), AS_DIR | OFlags::NOFOLLOW, Mode::empty())?;
+        Ok((above, dir))
+    });
+    let (above, dir) = match opened {
+        Ok(opened) => opened,
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
+        Err(errno) => return Err(AgentError::io("open", &root.join(name))(errno)),
+    };
+    let held = Held {
+        above,
+        name: name.into(),
+        dir,
+    };
+    let is_owned =
+        rustix::fs::fstat(&held.dir).is_ok_and(|about| about.st_uid == rustix::process::geteuid().as_raw());
+    // In this order, because a parallel step creates the marker before anything else.
+    let is_empty = fs::read_dir(held.way()).is_ok_and(|mut entries| entries.next().is_none());
+    let is_marked = statat(&held.dir, MARK, AtFlags::SYMLINK_NOFOLLOW).is_ok();
+    Ok((is_owned && (is_empty || is_marked)).then_some(held))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_directories_of_drills_are_used_and_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, name) = (dir.path(), |text: &str| text.parse::<Name>().unwrap());
+        let own = create(root, &name("shop")).unwrap();
+        fs::write(own.join("file"), "x").unwrap();
+        assert_eq!(create(root, &name("shop")).unwrap(), own);
+        fs::create_dir_all(root.join("drill-bits/kept")).unwrap();
+        std::os::unix::fs::symlink(root.join("drill-bits/kept"), root.join("drill-link")).unwrap();
+        assert!(create(root, &name("bits")).is_err() && create(root, &name("link")).is_err());
+        clear(root);
+        assert!(!own.exists() && root.join("drill-link").exists());
+        remove(root, &name("shop")).unwrap();
+    }
+}

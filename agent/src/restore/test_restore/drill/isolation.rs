@@ -1,0 +1,69 @@
+//! Decides whether a drill's server is isolated well enough for the drill's commands and checks.
+//!
+//! A network namespace does not separate Unix sockets. `Network::Isolated` closes them to libpq, but not to other clients.
+
+use crate::{
+    error::{AgentError, Result},
+    restore::test_restore::queries::Server,
+    sources::postgres::column,
+};
+use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_restore::postgres::Network;
+use std::collections::BTreeSet;
+
+/// What lets SQL statements connect to other servers.
+const CONNECTORS: &str = "SELECT fdwname::text FROM pg_foreign_data_wrapper w \
+    WHERE EXISTS (SELECT FROM pg_foreign_server s WHERE s.srvfdw = w.oid) \
+    UNION SELECT extname::text FROM pg_extension WHERE extname = 'dblink' \
+    UNION SELECT lanname::text FROM pg_language WHERE lanispl AND NOT lanpltrusted LIMIT 16";
+/// The connectors that use libpq.
+const LIBPQ_CONNECTORS: [&str; 2] = ["dblink", "postgres_fdw"];
+
+/// Returns a note if the cluster has connectors, or if that is unknown.
+///
+/// # Errors
+/// `NotAllowed` if such a server shares the host's network.
+pub(super) async fn examine(
+    server: &Server<'_>,
+    roles: &[String],
+    network: Network,
+) -> Result<Option<String>> {
+    let (found, is_blocked) = match connectors(server, roles).await {
+        Ok(names) if names.is_empty() => return Ok(None),
+        Ok(names) => (
+            format!("the cluster uses {}", Vec::from_iter(names.clone()).join(", ")),
+            names.iter().all(|name| LIBPQ_CONNECTORS.contains(&name.as_str())),
+        ),
+        Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
+        Err(error) => (
+            format!("the cluster's foreign servers cannot be listed ({error})"),
+            false,
+        ),
+    };
+    if network == Network::Shared {
+        return Err(AgentError::NotAllowed(format!(
+            "{found}, and its server could reach production because this agent cannot create a network namespace; \
+             install util-linux and grant the agent CAP_SYS_ADMIN, or drill on another agent"
+        )));
+    }
+    Ok(Some(if is_blocked {
+        format!("{found}; its connections to other PostgreSQL servers were blocked and not tested")
+    } else {
+        format!("{found}; clients other than libpq could reach services on this host through Unix sockets")
+    }))
+}
+
+async fn connectors(server: &Server<'_>, roles: &[String]) -> Result<BTreeSet<String>> {
+    let role = server.known(roles).await?.role;
+    let mut names = BTreeSet::new();
+    for (database, is_open) in server.databases(&role).await? {
+        if is_open {
+            let session = server.session(&role, &database).await?;
+            let rows = session.rows("list the foreign servers", CONNECTORS).await?;
+            for row in &rows {
+                names.insert(column::<String>(row, 0)?);
+            }
+        }
+    }
+    Ok(names)
+}

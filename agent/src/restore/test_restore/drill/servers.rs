@@ -1,0 +1,129 @@
+//! The servers that a drill starts for Redis snapshots and PostgreSQL dumps. Like a restored cluster, each has its socket in `s/`.
+//!
+//! A host that cannot run one does not fail the drill: the real target may be another host, which the plan's check examines.
+
+use super::isolation;
+use crate::{
+    error::{self, AgentError, Result, explained},
+    job_context::JobContext,
+    restore::{
+        job::{self, Opened},
+        replay,
+        test_restore::{
+            blocking,
+            files::{PRIVATE, TARGET},
+            queries::Server,
+            scratch::Scratch,
+            settings,
+            trial::SOCKET,
+        },
+    },
+    sources,
+};
+use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_net::drill_report::NOT_TESTED;
+use holdfast_proto::v1::DrillRestoreWork;
+use holdfast_restore::{
+    Progress, Snapshot, dump,
+    postgres::{DataDir, Network},
+    restorer::{Report, Restorer},
+};
+use serde_json::json;
+use std::{path::Path, sync::Arc};
+
+/// The restorer of a Redis snapshot. It starts a server unless a note explains why not.
+pub(super) async fn redis_restorer(
+    context: &JobContext,
+    opened: &Opened,
+    work: &DrillRestoreWork,
+    scratch: &Scratch,
+    notes: &mut Vec<String>,
+) -> Result<Option<Box<dyn Restorer>>> {
+    let programs = sources::check_redis_programs(context, &opened.snapshot, true).await;
+    let start =
+        match programs.and_then(|()| crate::restore::test_restore::strain::check_memory(&opened.snapshot)) {
+            Ok(()) => true,
+            Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NoSpace) => {
+                notes.push(format!(
+                    "Redis was not started, so loading was {NOT_TESTED}: {error}"
+                ));
+                false
+            }
+            Err(error) => return Err(error),
+        };
+    if start {
+        std::os::unix::fs::symlink(Path::new(PRIVATE).join(TARGET), scratch.way().join(SOCKET))
+            .map_err(AgentError::io("create a link in", scratch.path()))?;
+    }
+    let replay = match &work.recovery {
+        None => None,
+        Some(to) if to.target == "time" => {
+            let invalid = |error| AgentError::Invalid(format!("invalid target time {:?}: {error}", to.value));
+            let until = to
+                .value
+                .parse::<jiff::Timestamp>()
+                .map_err(invalid)?
+                .as_millisecond();
+            // The snapshot was selected by the controller's clock, and records the time of its host.
+            let until = until.unsigned_abs().max(opened.snapshot.root().clear.finished_at);
+            // The stream of an older backup may have expired. The report shows the state that was reached.
+            Some(json!({"if_possible": true, "until": until, "accept_loss": true}))
+        }
+        Some(_) => Some(json!({"if_possible": true})),
+    };
+    let options = json!({"start": start, "replay": replay}).to_string();
+    replay::replaying_restorer(context, opened, None, &options).await
+}
+
+/// Loads a dump into a new server, which keeps running. Returns a summary, unless a note explains why it was not loaded.
+pub(super) async fn load_dump(
+    context: &JobContext,
+    snapshot: &Snapshot,
+    work: &DrillRestoreWork,
+    scratch: &Scratch,
+    notes: &mut Vec<String>,
+) -> Result<Option<String>> {
+    let options = if work.options.is_empty() {
+        "{}"
+    } else {
+        &work.options
+    };
+    let restorer = sources::dump_restorer(context, &snapshot.root().clear.source, options)?;
+    let progress = Arc::new(Progress::default());
+    let options = job::options(context, &progress, false);
+    let loaded = tokio::select! {
+        loaded = dump::serve(restorer, snapshot, scratch.way(), options) => loaded,
+        never = job::follow(context, &progress) => match never {},
+    };
+    let Report {
+        summary,
+        notes: remarks,
+        ..
+    } = match loaded {
+        Err(error) if error.kind() == ErrorKind::Unsupported => {
+            notes.push(format!("loading the dump was {NOT_TESTED}: {error}"));
+            return Ok(None);
+        }
+        loaded => loaded.map_err(explained)?,
+    };
+    notes.extend(remarks);
+    let owner = DataDir::open(&scratch.way().join("data"))
+        .map_err(error::lift)?
+        .owner();
+    let network = match blocking(move || Ok(owner.try_without_network())).await? {
+        Ok(()) => Network::Isolated,
+        Err(why) => {
+            notes.push(format!(
+                "the server ran without network isolation (it did not listen on any address): {why}"
+            ));
+            Network::Shared
+        }
+    };
+    let server = Server {
+        socket: &scratch.path().join(SOCKET),
+        port: scratch_settings::PORT,
+        cancel: &context.cancel,
+    };
+    notes.extend(isolation::examine(&server, &[dump::SCRATCH_SUPERUSER.into()], network).await?);
+    Ok(Some(summary))
+}

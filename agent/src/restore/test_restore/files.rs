@@ -1,0 +1,158 @@
+//! A test restore of files: all of a snapshot is written into the scratch directory, read back and compared.
+
+use super::{findings::Findings, scratch::Scratch, strain, verdict};
+use crate::{
+    error::{AgentError, Result, lift},
+    job_context::JobContext,
+    restore::job::{self, counts, gaps},
+};
+use holdfast_core::count_of;
+use holdfast_fs::open_below;
+use holdfast_proto::v1::{JobResult, TestReport};
+use holdfast_restore::{
+    AllowedTargets, Owners, Problems, Progress, RestoreOptions, Snapshot, join_path, read_back, restore,
+    shown,
+};
+use rustix::fs::{self, AtFlags, FileType, IFlags, Mode, OFlags};
+use std::{
+    fs::{DirBuilder, File},
+    os::{fd::OwnedFd, unix::fs::DirBuilderExt as _},
+    path::PathBuf,
+    sync::Arc,
+    time::Instant,
+};
+
+/// In the scratch directory. Nobody else enters it, so that no owner of a restored file reaches that.
+pub(super) const PRIVATE: &str = "files";
+/// In there: the target, which may get the mode of a saved `/`.
+pub(super) const TARGET: &str = "root";
+/// Room that stays free: the host has other work than this test.
+const SPARE_BYTES: u64 = 256 << 20;
+/// Space that the last block of a file may waste.
+const BLOCK_BYTES: u64 = 4096;
+
+/// Restores and compares; the caller removes what is left.
+///
+/// # Errors
+/// When nothing can be said of the snapshot.
+pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scratch) -> Result<JobResult> {
+    check_space(snapshot, scratch)?;
+    let target = make_target(scratch)?;
+    let progress = Arc::new(Progress::default());
+    let options = RestoreOptions {
+        owners: Owners::ByNumber,
+        allowed: Some(AllowedTargets::new(&[scratch.place()?])),
+        ..job::options(context, &progress, false)
+    };
+    let (mut report, mut findings, began) = (TestReport::default(), Findings::default(), Instant::now());
+    let restored = tokio::select! {
+        restored = restore(snapshot, &target, options) => restored,
+        never = job::follow(context, &progress) => match never {},
+    };
+    let restored = match restored {
+        Err(error) if verdict::is_of_snapshot(&error) => {
+            return Ok(verdict::failed(report, findings, &error));
+        }
+        restored => restored.map_err(lift)?,
+    };
+    (report.bytes, report.restore_ms) = (restored.bytes, millis_since(began));
+    let result = if restored.problems.count > 0 {
+        verdict::incomplete(report, findings, &gaps(&restored))
+    } else {
+        let began = Instant::now();
+        let dir = File::open(&target).map_err(AgentError::io("open a directory in", scratch.path()))?;
+        let differences = read_back(snapshot, dir, Arc::clone(&context.cancel))
+            .await
+            .map_err(lift)?;
+        report.check_ms = millis_since(began);
+        add(&mut findings, differences);
+        findings.checked(
+            "compare",
+            0,
+            format!(
+                "read back {}, {} and {}",
+                count_of(restored.files, "file"),
+                count_of(restored.dirs, "directory"),
+                count_of(restored.symlinks, "link")
+            ),
+        );
+        if snapshot.root().clear.partial {
+            report
+                .notes
+                .push("the snapshot is partial: it lacks the paths that the backup could not read".into());
+        }
+        verdict::looked_at(report, findings)
+    };
+    Ok(JobResult {
+        stats: Some(counts(&restored)),
+        ..result
+    })
+}
+
+/// Creates the private directory and returns the path of the restore's target in it.
+pub(super) fn make_target(scratch: &Scratch) -> Result<PathBuf> {
+    let private = scratch.way().join(PRIVATE);
+    DirBuilder::new()
+        .mode(0o700)
+        .create(&private)
+        .map_err(AgentError::io("create a directory in", scratch.path()))?;
+    Ok(private.join(TARGET))
+}
+
+fn add(findings: &mut Findings, differences: Problems) {
+    findings.add_unlisted(differences.count - differences.listed.len() as u64);
+    for difference in differences.listed {
+        findings.add(
+            shown(&difference.path),
+            difference.reason,
+            "check the disk and the file system of `scratch` in agent.toml",
+        );
+    }
+}
+
+pub(super) fn millis_since(began: Instant) -> u64 {
+    u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
+pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> {
+    let need = strain::restored_bytes(snapshot, BLOCK_BYTES).saturating_add(SPARE_BYTES);
+    strain::check_space(need, scratch)
+}
+
+/// Takes from the restored files in a scratch directory what keeps them from being removed: the flags immutable and append-only, and
+/// modes of directories. What stays locked shows in the removal.
+pub(super) fn unlock(scratch: &OwnedFd) {
+    let mut dirs = vec![PRIVATE.as_bytes().to_vec()];
+    while let Some(path) = dirs.pop() {
+        let Ok(dir) = open_below(scratch, &path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()) else {
+            continue;
+        };
+        clear_flags(&dir);
+        let _ = fs::fchmod(&dir, Mode::RWXU);
+        for entry in fs::Dir::read_from(&dir).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_bytes();
+            let stat = fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW);
+            match stat.map(|stat| FileType::from_raw_mode(stat.st_mode)) {
+                Ok(FileType::Directory) if name != b"." && name != b".." => {
+                    let _ = fs::chmodat(&dir, name, Mode::RWXU, AtFlags::empty());
+                    dirs.push(join_path(&path, name));
+                }
+                Ok(FileType::RegularFile) => {
+                    if let Ok(file) = open_below(&dir, name, OFlags::RDONLY, Mode::empty()) {
+                        clear_flags(&file);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+fn clear_flags(file: &OwnedFd) {
+    let locks = IFlags::IMMUTABLE | IFlags::APPEND;
+    if let Ok(flags) = fs::ioctl_getflags(file)
+        && flags.intersects(locks)
+    {
+        let _ = fs::ioctl_setflags(file, flags - locks);
+    }
+}

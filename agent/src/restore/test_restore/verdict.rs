@@ -1,0 +1,284 @@
+//! What a test restore comes to, and which failures say something of the snapshot.
+
+use super::findings::Findings;
+use crate::{
+    error::{self, AgentError},
+    restore::job,
+};
+use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_net::Fault;
+use holdfast_proto::v1::{JobResult, TestReport};
+use holdfast_restore::{RestoreError, postgres::PostgresError};
+
+/// Most of a failed test's error that is kept, in characters: how it begins, and how it ends, which is where a server's log says why.
+const ERROR_HEAD: usize = 200;
+const ERROR_TAIL: usize = 700;
+
+/// What a server says in a line that ends it when this machine is the reason: it lacks room, memory, processes or files, or has a
+/// bad disk.
+const OF_THIS_MACHINE: [&str; 13] = [
+    "No space left on device",
+    "Disk quota exceeded",
+    "Read-only file system",
+    "Input/output error",
+    "Cannot allocate memory",
+    "Resource temporarily unavailable",
+    "Too many open files",
+    "out of memory",
+    "could not create shared memory segment",
+    "could not map anonymous shared memory",
+    // WAL of an extension, whose library a scratch server does not load.
+    "resource manager with ID",
+    LOCALE_MISSING,
+    // By the kernel, as a rule, when memory is short.
+    "was terminated by signal 9",
+];
+/// What a server says of a database whose locale is not installed.
+const LOCALE_MISSING: &str = "locale is incompatible with operating system";
+/// How lines begin that can end a server, behind their time. Others may quote what is in WAL.
+const GRAVE: [&str; 3] = ["FATAL:  ", "PANIC:  ", "ERROR:  "];
+
+/// There is no verdict where nothing was found because no table could be read, or a database not be entered on this machine.
+pub fn check_tried(report: &TestReport, findings: &Findings) -> Result<(), AgentError> {
+    let unread = findings
+        .checks
+        .iter()
+        .find(|check| check.name == "rows" && check.state == "not-run");
+    let unread = unread.filter(|check| report.tables == 0 || check.detail.contains(LOCALE_MISSING));
+    match unread {
+        Some(check) if findings.count == 0 => {
+            let text = format!(
+                "not tested: the server recovered, but its data could not be read on this host; fix the host, or \
+                 choose another with --agent: {}",
+                shortened(&check.detail)
+            );
+            Err(Fault::new(ErrorKind::Unsupported, text).into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The server recovered and was looked at.
+pub fn looked_at(report: TestReport, findings: Findings) -> JobResult {
+    let verdict = if findings.count == 0 { "ok" } else { "findings" };
+    ended(report, findings, verdict, String::new())
+}
+
+/// The cluster could not be brought back, or its server did not recover: the snapshot failed its test.
+pub fn failed(report: TestReport, findings: Findings, why: &RestoreError) -> JobResult {
+    incomplete(report, findings, &told(why))
+}
+
+/// The same when files are missing.
+pub fn incomplete(report: TestReport, mut findings: Findings, why: &str) -> JobResult {
+    findings.count += 1;
+    ended(report, findings, "failed", shortened(why))
+}
+
+/// Why a server did not recover. Its log goes with the scratch directory, and is not for controllers: its end goes to this agent's log.
+fn told(error: &RestoreError) -> String {
+    match error {
+        RestoreError::Postgres(error @ PostgresError::NotRecovered { said, .. }) => {
+            tracing::warn!(
+                server_log = said,
+                "the test restore server exited before recovery finished"
+            );
+            format!(
+                "{}; the agent's log on that host contains the end of the server log",
+                error.without_log()
+            )
+        }
+        error => error.to_string(),
+    }
+}
+
+fn shortened(text: &str) -> String {
+    let chars: Vec<char> = text.chars().collect();
+    if chars.len() <= ERROR_HEAD + ERROR_TAIL {
+        return text.to_owned();
+    }
+    let head: String = chars[..ERROR_HEAD].iter().collect();
+    let tail: String = chars[chars.len() - ERROR_TAIL..].iter().collect();
+    format!("{head} … {tail}")
+}
+
+fn ended(report: TestReport, findings: Findings, verdict: &str, error: String) -> JobResult {
+    let is_failed = verdict == "failed";
+    JobResult {
+        state: if is_failed { "failed" } else { "succeeded" }.into(),
+        error_kind: if is_failed {
+            ErrorKind::Corrupt.as_str().into()
+        } else {
+            String::new()
+        },
+        error,
+        test: Some(TestReport {
+            verdict: verdict.into(),
+            findings: findings.count,
+            checks: findings.checks,
+            ..report
+        }),
+        findings: findings.listed,
+        ..JobResult::default()
+    }
+}
+
+/// Whether a failure is the snapshot's own, or the journal's. All others are of this machine, of the way to the controllers, or of
+/// what was asked for: nothing is said of the snapshot then.
+pub fn is_of_snapshot(error: &RestoreError) -> bool {
+    match error {
+        RestoreError::Missing { .. } | RestoreError::Damaged { .. } | RestoreError::BadTree(_) => true,
+        RestoreError::At { source, .. } => is_of_snapshot(source),
+        RestoreError::Postgres(PostgresError::NotRecovered { said, .. }) => !is_of_this_machine(said),
+        RestoreError::Postgres(error) => matches!(
+            error,
+            PostgresError::Bad(_)
+                | PostgresError::File { .. }
+                | PostgresError::WalMissing { .. }
+                | PostgresError::EndedEarly { .. }
+                | PostgresError::BrokenWal(_)
+                | PostgresError::SharedTimeline(_)
+        ),
+        _ => false,
+    }
+}
+
+/// What to say when a server was not started for a reason of this machine.
+pub fn not_tried(error: RestoreError) -> AgentError {
+    let RestoreError::Postgres(PostgresError::NotRecovered { .. }) = &error else {
+        return error::lift(error);
+    };
+    let text = format!(
+        "not tested: this host could not run the server to completion, which does not indicate a problem with \
+         the snapshot; fix the host, or choose another with --agent: {}",
+        told(&error)
+    );
+    AgentError::Remote(Fault::new(error.kind(), text))
+}
+
+/// Whether a server that ended did so for want of something here, as the end of its log says.
+fn is_of_this_machine(said: &str) -> bool {
+    said.lines().any(|line| {
+        let ends_it = GRAVE.iter().any(|word| line.contains(word)) || line.contains("was terminated by");
+        ends_it && OF_THIS_MACHINE.iter().any(|why| line.contains(why))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_could_not_be_read_here_gets_no_verdict() {
+        for (tables, why, found, is_tried) in [
+            (0, "cannot query the server", 0, false),
+            (
+                3,
+                "shop: database locale is incompatible with operating system",
+                0,
+                false,
+            ),
+            (3, "one table needs $libdir/postgis", 0, true),
+            (0, "cannot query the server", 1, true),
+        ] {
+            let mut findings = Findings::default();
+            findings.not_run("rows", why);
+            findings.add_unlisted(found);
+            let report = TestReport {
+                tables,
+                ..TestReport::default()
+            };
+            assert_eq!(check_tried(&report, &findings).is_ok(), is_tried, "{why}");
+        }
+        assert!(is_of_this_machine(
+            "FATAL:  resource manager with ID 128 not registered"
+        ));
+    }
+
+    #[test]
+    fn only_failures_of_the_snapshot_are_its_verdict() {
+        let gap = PostgresError::WalMissing {
+            missing: "000000010000000000000003".into(),
+            reaches: None,
+        };
+        assert!(is_of_snapshot(&gap.into()));
+        assert!(is_of_snapshot(&RestoreError::BadTree("x")));
+        assert!(!is_of_snapshot(&PostgresError::NoPrograms { major: 15 }.into()));
+        assert!(!is_of_snapshot(&RestoreError::Interrupted));
+        let full = RestoreError::Io {
+            doing: "write",
+            what: "x".into(),
+            source: std::io::ErrorKind::StorageFull.into(),
+        };
+        assert!(!is_of_snapshot(&full));
+    }
+
+    #[test]
+    fn a_server_that_lacks_something_here_says_nothing_of_the_snapshot() {
+        let ended = |said: &str| -> RestoreError {
+            let dir = "/scratch/data".into();
+            let said = format!(
+                "2026-12-17 22:00:00.000 UTC {said}\n2026-12-17 22:00:00.100 UTC LOG:  shutting down"
+            );
+            let log = "/scratch/data/log".into();
+            PostgresError::NotRecovered { dir, log, said }.into()
+        };
+        for said in [
+            "FATAL:  could not write to file \"pg_wal/xlogtemp.42\": No space left on device",
+            "PANIC:  could not write to file \"pg_wal/xlogtemp.42\": No space left on device",
+            "FATAL:  could not map anonymous shared memory: Cannot allocate memory",
+            "FATAL:  could not create shared memory segment: Invalid argument",
+            "FATAL:  out of memory\nDETAIL:  Failed on request of size 100.",
+            "LOG:  startup process (PID 42) was terminated by signal 9: Killed",
+        ] {
+            assert!(!is_of_snapshot(&ended(said)), "{said}");
+            let told = not_tried(ended(said)).to_string();
+            assert!(
+                told.contains("does not indicate a problem with the snapshot"),
+                "{told}"
+            );
+            assert!(!told.contains("xlogtemp"), "{told}");
+        }
+        for said in [
+            "PANIC:  could not locate a valid checkpoint record",
+            "LOG:  startup process (PID 42) was terminated by signal 6: Aborted",
+            // The end of all WAL, and no more.
+            "LOG:  out of memory while trying to decode a record of length 1048576000",
+        ] {
+            assert!(is_of_snapshot(&ended(said)), "{said}");
+        }
+    }
+
+    #[test]
+    fn long_errors_keep_their_end() {
+        assert_eq!(shortened("short"), "short");
+        let long = format!("{}the end", "ü".repeat(3000));
+        let kept = shortened(&long);
+        assert!(kept.ends_with("the end") && kept.chars().count() < 1000, "{kept}");
+    }
+
+    #[test]
+    fn a_verdict_follows_from_what_was_found() {
+        let verdict = |result: &JobResult| result.test.as_ref().unwrap().verdict.clone();
+        let fine = looked_at(TestReport::default(), Findings::default());
+        assert_eq!(
+            (fine.state.as_str(), verdict(&fine).as_str()),
+            ("succeeded", "ok")
+        );
+        let mut findings = Findings::default();
+        findings.add("index", "why", "fix");
+        let found = looked_at(TestReport::default(), findings);
+        assert_eq!(
+            (found.state.as_str(), verdict(&found).as_str()),
+            ("succeeded", "findings")
+        );
+        assert_eq!(found.findings.len(), 1);
+        let why = RestoreError::BadTree("x");
+        let failed = failed(TestReport::default(), Findings::default(), &why);
+        assert_eq!(
+            (failed.state.as_str(), verdict(&failed).as_str()),
+            ("failed", "failed")
+        );
+        assert_eq!(failed.test.unwrap().findings, 1);
+    }
+}

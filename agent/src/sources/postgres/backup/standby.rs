@@ -1,0 +1,197 @@
+//! What is different about a backup of a standby.
+//!
+//! The server writes no record where such a backup ends. Recovery takes `pg_control` at its word instead: the files are
+//! consistent where it says that replay must come at least. A standby raises that position before it writes a page that is
+//! newer, so `pg_control` must be read after all pages. WAL is switched by primaries only: the segment of the end comes as it
+//! is in `pg_wal`, whole up to there and followed by whatever was there before. Where the
+//! backup begins needs no waiting: a standby begins it at a checkpoint that it has replayed. Sources: the documentation, "Making a
+//! Base Backup Using the Low Level API", and what servers do with such backups (`agent/tests/postgres/standby.rs`).
+
+use crate::{
+    error::{AgentError, Result},
+    sources::postgres::session::{Session, column},
+};
+use holdfast_core::ErrorKind;
+use holdfast_postgres::{ControlFile, DbState, Lsn, Segment, SegmentSize, TimelineId};
+use std::time::Duration;
+
+/// How often a standby is asked whether it still is one: what is read after its promotion is read in vain.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+const ACTION: &str = "back up the standby";
+/// A standby that gets no WAL and has seen nothing of its cluster for so long is doubtful: few clusters are idle as long.
+const SILENT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// What `check` and backups report about a standby without a WAL receiver.
+pub(crate) const NOT_RECEIVING: &str =
+    "the server is a standby that receives no WAL from a primary, so it may lack recent commits";
+
+/// Whether another server sends WAL, and what is replayed.
+const POSITION: &str = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver), pg_last_wal_replay_lsn()::text, \
+    greatest(timeline_id, min_recovery_end_timeline), current_setting('wal_segment_size') \
+    FROM pg_control_checkpoint(), pg_control_recovery()";
+/// The last that was seen of the cluster: a transaction, or a checkpoint where none ended since the standby's start.
+const LAST_SEEN: &str = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver), \
+    extract(epoch FROM clock_timestamp() - seen)::int8, to_char(seen AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI') \
+    FROM (SELECT greatest(pg_last_xact_replay_timestamp(), checkpoint_time) AS seen FROM pg_control_checkpoint()) AS last";
+
+/// Refuses a server that was a standby when the backup began, and is none any more.
+pub(super) async fn check(session: &Session) -> Result<()> {
+    let row = session.row(ACTION, "SELECT pg_is_in_recovery()", &[]).await?;
+    if column(&row, 0)? { Ok(()) } else { Err(promoted()) }
+}
+
+/// The segment that a standby replays, if no other server sends it WAL: it may live on an archive, or have lost its primary.
+pub(super) async fn alone_at(session: &Session) -> Result<Option<Segment>> {
+    let row = session.row(ACTION, POSITION, &[]).await?;
+    let (Some(lsn), false) = (column::<Option<&str>>(&row, 1)?, column(&row, 0)?) else {
+        return Ok(None);
+    };
+    let timeline = u32::try_from(column::<i32>(&row, 2)?)
+        .ok()
+        .and_then(TimelineId::new);
+    let size = SegmentSize::from_setting(column(&row, 3)?)?;
+    let lsn: Lsn = lsn.parse()?;
+    Ok(timeline.map(|timeline| size.segment_at(timeline, lsn)))
+}
+
+/// What to say of a standby that may have been left behind. The archive shows for sure whether it was, where there is one.
+pub(super) async fn doubt(session: &Session) -> Result<Option<String>> {
+    let row = session.row(ACTION, LAST_SEEN, &[]).await?;
+    Ok(doubt_of(column(&row, 0)?, column(&row, 1)?, column(&row, 2)?))
+}
+
+/// `age` of what was seen last, in seconds: below zero where the clocks of two servers differ.
+fn doubt_of(is_fed: bool, age: i64, seen: &str) -> Option<String> {
+    let is_silent = u64::try_from(age).is_ok_and(|age| age > SILENT_MAX.as_secs());
+    (is_silent && !is_fed).then(|| {
+        format!(
+            "the standby is not replicating, and its latest data is from {seen} UTC: the backup is out of date \
+             unless nothing was written since. Check the standby's log to see why it receives no WAL"
+        )
+    })
+}
+
+/// Returns when it is none any more, or cannot be asked.
+pub(super) async fn ended(session: &Session) -> AgentError {
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        if let Err(error) = check(session).await {
+            return error;
+        }
+    }
+}
+
+/// Where the backup ends, by the `pg_control` that was read last of all files.
+pub(super) fn end_of(control: &ControlFile, timeline: TimelineId, start: Lsn) -> Result<Lsn> {
+    let bounds = &control.recovery;
+    if control.state != DbState::InArchiveRecovery {
+        return Err(promoted());
+    }
+    if bounds.min_timeline != Some(timeline) || control.checkpoint.timeline != timeline {
+        return Err(changed(format!(
+            "it switched from timeline {timeline} to a new timeline during the backup; run the backup again \
+             after a checkpoint on the new timeline"
+        )));
+    }
+    if bounds.min_lsn <= start || !bounds.backup_start.is_zero() {
+        return Err(changed(format!(
+            "its pg_control shows that it has not replayed WAL beyond the backup start at {start}; run the \
+             backup again when it has"
+        )));
+    }
+    Ok(bounds.min_lsn)
+}
+
+/// What to say when a segment of its WAL is gone.
+pub(super) fn wal_gone(name: &str) -> String {
+    format!(
+        "WAL segment {name}, which the backup needs, has been removed. If the server was promoted during the \
+         backup, run the backup again. Otherwise, raise max_slot_wal_keep_size on the server (or set it to -1), \
+         and ensure that nothing else removes files from pg_wal"
+    )
+}
+
+fn promoted() -> AgentError {
+    changed(
+        "it was promoted during the backup, so the files span two timelines and were discarded; run the backup \
+         again to use the new timeline"
+            .into(),
+    )
+}
+
+fn changed(message: String) -> AgentError {
+    AgentError::Server {
+        action: ACTION,
+        message,
+        kind: ErrorKind::Conflict,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::HasKind as _;
+
+    const START: Lsn = Lsn(0x300_0028);
+
+    fn timeline(number: u32) -> TimelineId {
+        TimelineId::new(number).unwrap()
+    }
+
+    /// As a standby has it that has come to 0/4000000.
+    fn control() -> ControlFile {
+        let mut bytes =
+            include_bytes!("../../../../../common/postgres/tests/golden/pg_control-15.bin").to_vec();
+        // As servers write it; what follows the content is zeros.
+        bytes.resize(holdfast_postgres::CONTROL_FILE_LEN, 0);
+        let mut control = ControlFile::decode(&bytes).unwrap();
+        control.state = DbState::InArchiveRecovery;
+        control.checkpoint.timeline = TimelineId::FIRST;
+        control.recovery.min_lsn = Lsn(0x400_0000);
+        control.recovery.min_timeline = Some(TimelineId::FIRST);
+        control.recovery.backup_start = Lsn::ZERO;
+        control
+    }
+
+    #[test]
+    fn a_standby_that_hears_of_nothing_for_long_is_in_doubt() {
+        let week = 7 * 24 * 60 * 60;
+        let doubt = doubt_of(false, week, "2026-12-10 03:00").unwrap();
+        assert!(doubt.contains("from 2026-12-10 03:00 UTC"), "{doubt}");
+        // Its primary is idle; it was cut off just now; clocks differ.
+        for (is_fed, age) in [(true, week), (false, 60), (false, -5)] {
+            assert_eq!(doubt_of(is_fed, age, ""), None);
+        }
+    }
+
+    #[test]
+    fn a_backup_ends_where_replay_must_come_to() {
+        let end = end_of(&control(), TimelineId::FIRST, START).unwrap();
+        assert_eq!(end, Lsn(0x400_0000));
+    }
+
+    #[test]
+    fn what_is_not_one_stretch_of_one_timeline_is_no_backup() {
+        type Change = fn(&mut ControlFile);
+        let changes: [(Change, &str); 5] = [
+            (|control| control.state = DbState::InProduction, "promoted"),
+            (
+                |control| control.recovery.min_timeline = Some(timeline(2)),
+                "to a new timeline",
+            ),
+            (
+                |control| control.checkpoint.timeline = timeline(2),
+                "to a new timeline",
+            ),
+            (|control| control.recovery.min_lsn = START, "not replayed"),
+            (|control| control.recovery.backup_start = START, "not replayed"),
+        ];
+        for (change, why) in changes {
+            let mut control = control();
+            change(&mut control);
+            let error = end_of(&control, TimelineId::FIRST, START).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Conflict);
+            assert!(error.to_string().contains(why), "{error}");
+        }
+    }
+}

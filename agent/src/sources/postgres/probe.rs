@@ -1,0 +1,50 @@
+//! One short question to a source's server: which cluster it is, and whether it archives.
+
+use super::{Session, column};
+use crate::{config::postgres::ClusterConfig, error::Result};
+use holdfast_postgres::SystemId;
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+/// Longest wait for the answer.
+const TIMEOUT: Duration = Duration::from_secs(3);
+const QUERY: &str = "SELECT system_identifier, pg_is_in_recovery(), current_setting('archive_mode'), last_archived_wal, \
+    current_setting('data_directory') FROM pg_control_system(), pg_stat_archiver";
+
+/// What a server answered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Probe {
+    pub system_id: SystemId,
+    pub is_standby: bool,
+    /// It runs its `archive_command` in the role that it has now.
+    pub is_archiving: bool,
+    /// The last file for which that succeeded.
+    pub last_archived: Option<String>,
+    pub data_directory: PathBuf,
+}
+
+impl Probe {
+    /// Asks the server of a section; none when it does not answer.
+    pub async fn of(section: &ClusterConfig) -> Option<Self> {
+        let answer = tokio::time::timeout(TIMEOUT, Self::ask(section)).await.ok()?;
+        answer
+            .inspect_err(|error| tracing::debug!(%error, "cannot query the server's archiving state"))
+            .ok()
+    }
+
+    async fn ask(section: &ClusterConfig) -> Result<Self> {
+        let mut settings = section.settings_with_password()?;
+        settings.application_name("holdfast monitor");
+        let session = Session::open(&settings, &Arc::default()).await?;
+        let row = session
+            .last_row("query the PostgreSQL server's archiving state", QUERY)
+            .await?;
+        let (is_standby, mode): (bool, &str) = (column(&row, 1)?, column(&row, 2)?);
+        Ok(Self {
+            system_id: SystemId(column::<i64>(&row, 0)?.cast_unsigned()),
+            is_standby,
+            is_archiving: mode == "always" || (mode == "on" && !is_standby),
+            last_archived: column(&row, 3)?,
+            data_directory: column::<&str>(&row, 4)?.into(),
+        })
+    }
+}

@@ -1,0 +1,446 @@
+//! WAL streaming: follows a source's primary through a physical replication slot.
+//!
+//! This file watches the server and manages the slot. `stream/transfer.rs` decides which WAL to request, and
+//! `stream/receiver.rs` stores it. Every run resumes from the journal.
+
+mod concerns;
+mod connection;
+mod fork;
+mod receiver;
+mod segment_file;
+mod slot;
+mod transfer;
+
+use super::{check::finding::Finding, server::locate_data, session::Session};
+use crate::{
+    config::postgres::cluster_of,
+    error::{AgentError, Result},
+    follow::{FollowerContext, FollowerState},
+    job_context::JobContext,
+    journal::{Resume, StreamWriter, WriterOptions},
+    selection::check_allowed,
+};
+use concerns::{Concerns, advice, concerns, finding, is_filling_disk, leftovers, summary};
+use connection::{Replication, unavailable};
+use fork::Fork;
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_net::durable;
+use holdfast_postgres::{Lsn, ServerIdentity, StandbyNames};
+use holdfast_proto::v1::PostgresSpec;
+use parking_lot::Mutex;
+use slot::{AUXILIARY_NAME, ServerView, Slot, drop_slot, slot_name};
+use std::{convert::Infallible, path::Path, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
+use tokio_postgres::Config;
+use transfer::{Transfer, superseded};
+
+/// How often the server's settings and the slot are checked while streaming synchronously.
+const SYNCHRONOUS_POLL: Duration = Duration::from_secs(5);
+/// The same while streaming asynchronously.
+const POLL: Duration = Duration::from_secs(15);
+/// How often a standby or a restored copy is checked for becoming the primary.
+const STANDBY_POLL: Duration = Duration::from_secs(3);
+/// How often a server that is down is tried. Synchronous commits wait for the agent as soon as it starts.
+const DOWN_POLL: Duration = Duration::from_secs(1);
+/// How long one run waits for a server that is down.
+const DOWN_MAX: Duration = Duration::from_secs(60);
+/// Exists while the server may have the slot. Once it has, the file names the cluster and the timeline.
+const MARKER: &str = "slot";
+const MARKER_MAX: usize = 64;
+
+/// Streams the WAL of one source.
+pub(crate) struct WalFollower {
+    /// The section of `agent.toml`.
+    cluster: String,
+    is_synchronous: bool,
+    memory: Mutex<Memory>,
+}
+
+/// What lasts from one run to the next.
+#[derive(Default)]
+struct Memory {
+    /// The last report, so that it does not disappear between runs.
+    warnings: Vec<String>,
+    problems: Vec<String>,
+    retained: u64,
+    fork: Option<Fork>,
+    /// The journal does not accept this server, so a slot would only fill its disk.
+    is_refused: bool,
+}
+
+/// Published while a synchronous follower runs: how it reaches its server.
+struct SynchronousFollower(Config);
+
+/// One run of the follower.
+struct Run<'a> {
+    follower: &'a WalFollower,
+    context: &'a FollowerContext,
+    settings: Config,
+    slot: String,
+}
+
+impl WalFollower {
+    /// The follower of a source, unless it is not streamed.
+    pub fn of(spec: &PostgresSpec) -> Option<Self> {
+        (!spec.streaming.is_empty()).then(|| Self {
+            cluster: spec.cluster.clone(),
+            is_synchronous: spec.streaming == "sync",
+            memory: Mutex::default(),
+        })
+    }
+
+    /// Streams until the follower is stopped or something fails.
+    pub async fn follow(&self, context: &FollowerContext) -> Result<()> {
+        let run = self.prepare(context)?;
+        self.memory.lock().fork = Fork::load(&context.dir);
+        run.publish();
+        if self.is_synchronous {
+            context.publish(Arc::new(SynchronousFollower(run.settings.clone())));
+        }
+        let work = async {
+            let view = run.wait_for_primary().await?;
+            let result = tokio::select! {
+                never = run.monitor() => match never {},
+                result = run.stream(&view) => result,
+            };
+            if result.is_err()
+                && is_filling_disk(&view)
+                && let Err(error) = run.release_stuck_slot(view.slot).await
+            {
+                tracing::warn!(source = %context.source, %error, "cannot release the replication slot");
+            }
+            result
+        };
+        tokio::select! {
+            () = context.stop.cancelled() => Ok(()),
+            result = work => result,
+        }
+    }
+
+    /// Drops the slot. It fails for as long as commits would wait for the agent, so that this is reported.
+    pub async fn remove(&self, context: &FollowerContext) -> Result<()> {
+        let run = match self.prepare(context) {
+            Err(_) if !context.dir.join(MARKER).exists() => return Ok(()),
+            Err(error @ AgentError::NotAllowed(_)) => {
+                let slot = slot_name(&context.source);
+                tracing::warn!(%error, slot, "cannot drop the replication slot; drop it manually if the server still exists");
+                return Ok(());
+            }
+            run => run?,
+        };
+        drop_slot(&run.settings, &run.slot).await?;
+        let view = ServerView::by_any_connection(&run.settings, &run.slot).await?;
+        match leftovers(&view, &run.slot).first() {
+            Some(left) => Err(AgentError::Invalid(summary(left))),
+            None => Ok(()),
+        }
+    }
+
+    fn prepare<'a>(&'a self, context: &'a FollowerContext) -> Result<Run<'a>> {
+        let own = &context.state.membership.name;
+        let section = cluster_of(&context.config, own, &context.source, &self.cluster)?;
+        Ok(Run {
+            follower: self,
+            context,
+            settings: section.settings_with_password()?,
+            slot: slot_name(&context.source),
+        })
+    }
+}
+
+impl Run<'_> {
+    /// Only a primary is streamed. A former primary loses its slot, which would retain WAL forever.
+    async fn wait_for_primary(&self) -> Result<ServerView> {
+        let mut seen = Instant::now();
+        loop {
+            match ServerView::by_any_connection(&self.settings, &self.slot).await {
+                Ok(view) if view.is_standby => {
+                    if view.slot != Slot::Missing {
+                        self.drop_slot().await?;
+                    }
+                    self.note(Concerns::default(), 0);
+                    self.context
+                        .report(|report| report.state = FollowerState::Standby);
+                    seen = Instant::now();
+                    sleep(STANDBY_POLL).await;
+                }
+                // Streaming a trial restore would make its timeline the journal's, and supersede the original.
+                Ok(view) if view.is_restored => {
+                    self.assess(&view);
+                    self.context.report(|report| report.state = FollowerState::Failed);
+                    seen = Instant::now();
+                    sleep(STANDBY_POLL).await;
+                }
+                Ok(view) => {
+                    self.assess(&view);
+                    self.context
+                        .report(|report| report.state = FollowerState::Starting);
+                    return Ok(view);
+                }
+                Err(error) if error.kind().is_transient() && seen.elapsed() < DOWN_MAX => {
+                    self.context.report(|report| {
+                        report.state = FollowerState::Failed;
+                        report.problems = vec![error.to_string()];
+                    });
+                    sleep(DOWN_POLL).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Drops a slot that is about to fill the disk, unless the failed run has advanced it. The next run creates a new one.
+    async fn release_stuck_slot(&self, before: Slot) -> Result<()> {
+        let view = ServerView::by_any_connection(&self.settings, &self.slot).await?;
+        if view.slot != before || !is_filling_disk(&view) {
+            return Ok(());
+        }
+        tracing::error!(
+            source = %self.context.source, retained = view.retained, free = view.free,
+            "dropping the replication slot before it fills the server's disk; WAL that was not stored may be lost"
+        );
+        self.drop_slot().await
+    }
+
+    /// Reports on the slot and the settings. It does not depend on the controllers.
+    async fn monitor(&self) -> Infallible {
+        let is_synchronous = self.follower.is_synchronous;
+        loop {
+            sleep(if is_synchronous { SYNCHRONOUS_POLL } else { POLL }).await;
+            match ServerView::of(&self.settings, &self.slot).await {
+                Ok(view) => self.assess(&view),
+                Err(error) => {
+                    self.publish();
+                    self.context.report(|report| {
+                        if is_synchronous {
+                            report
+                                .problems
+                                .push(format!("cannot verify that commits wait for the agent: {error}"));
+                        } else {
+                            report
+                                .warnings
+                                .push(format!("cannot check the replication slot: {error}"));
+                        }
+                    });
+                }
+            }
+        }
+    }
+
+    fn assess(&self, view: &ServerView) {
+        self.note(
+            concerns(view, &self.slot, self.follower.is_synchronous),
+            view.retained,
+        );
+    }
+
+    fn note(&self, found: Concerns, retained: u64) {
+        {
+            let mut memory = self.follower.memory.lock();
+            // Sizes change with every poll, so only new findings are logged.
+            if found.warnings.len() > memory.warnings.len() || found.problems.len() > memory.problems.len() {
+                for finding in found.problems.iter().chain(&found.warnings) {
+                    tracing::warn!(source = %self.context.source, "{}", summary(finding));
+                }
+            }
+            memory.warnings = found.warnings.iter().map(summary).collect();
+            memory.problems = found.problems.iter().map(summary).collect();
+            memory.retained = retained;
+        }
+        self.publish();
+    }
+
+    fn publish(&self) {
+        let (memory, now) = (self.follower.memory.lock(), self.context.now());
+        let fork = memory.fork.as_ref().and_then(|fork| fork.warning(now));
+        self.context.report(|report| {
+            report.warnings = fork.into_iter().chain(memory.warnings.iter().cloned()).collect();
+            report.problems.clone_from(&memory.problems);
+            report.retained_bytes = memory.retained;
+        });
+    }
+
+    async fn stream(&self, view: &ServerView) -> Result<()> {
+        let data = locate_data(&view.data_directory)?;
+        check_allowed(&data, &self.context.config.allow)?;
+        let mut connection = Replication::connect(&self.settings, &self.slot).await?;
+        let identity = connection.identify().await?;
+        let history = connection.history(identity.timeline).await?;
+        // The slot comes first, so that it retains WAL while the controllers are unreachable.
+        let was_refused = self.follower.memory.lock().is_refused;
+        let reserved = if was_refused {
+            None
+        } else {
+            Some(self.reserve(&mut connection, view.slot, &identity).await?)
+        };
+        let (writer, resume) = self.open(&identity, view.slot).await?;
+        self.follower.memory.lock().is_refused = false;
+        let slot_start = match reserved {
+            Some(start) => start,
+            None => self.reserve(&mut connection, view.slot, &identity).await?,
+        };
+        let transfer = Transfer {
+            context: self.context,
+            settings: &self.settings,
+            slot: &self.slot,
+            slot_start,
+            writer,
+            resume,
+            identity,
+            history,
+            size: view.segment_size,
+            wal_dir: data.join("pg_wal"),
+        };
+        // Saved first: once the new timeline is in the journal, the fork can no longer be detected.
+        if let Some(text) = transfer.abandoned() {
+            tracing::warn!(source = %self.context.source, "{text}");
+            let fork = Fork {
+                at: self.context.now(),
+                text,
+            };
+            fork.save(&self.context.dir)?;
+            self.follower.memory.lock().fork = Some(fork);
+            self.publish();
+        }
+        transfer.run(connection).await
+    }
+
+    /// Opens the journal. A promoted server takes it over from a former primary that is still connected.
+    async fn open(&self, identity: &ServerIdentity, slot: Slot) -> Result<(StreamWriter, Option<Resume>)> {
+        let timeline = u64::from(identity.timeline.get());
+        let stored = self.context.journal_end().await?.map(|end| end.stream.0);
+        if stored > Some(timeline) {
+            self.follower.memory.lock().is_refused = true;
+            self.drop_slot().await?;
+            return Err(superseded(&self.context.source, identity.timeline));
+        }
+        let options = WriterOptions {
+            system_id: identity.system_id.0,
+            is_synchronous: self.follower.is_synchronous,
+            is_wal: true,
+            take_over: stored.is_some_and(|stored| stored < timeline),
+        };
+        match self.context.open_writer(options).await {
+            // The journal belongs to another cluster or another primary. An older slot may still be needed.
+            Err(error) if error.kind() == ErrorKind::Conflict => {
+                self.follower.memory.lock().is_refused = true;
+                if !matches!(slot, Slot::Retains(_)) {
+                    self.drop_slot().await?;
+                }
+                Err(error)
+            }
+            opened => opened,
+        }
+    }
+
+    /// Creates the slot unless a valid one exists, and returns the position from which it retains WAL.
+    async fn reserve(
+        &self,
+        connection: &mut Replication,
+        mut slot: Slot,
+        identity: &ServerIdentity,
+    ) -> Result<Lsn> {
+        let current = format!("{} {}", identity.system_id, identity.timeline);
+        let marker = durable::read(&self.context.dir.join(MARKER), MARKER_MAX);
+        let mut is_marked = marker.is_ok_and(|marker| marker == current.as_bytes());
+        if !matches!(slot, Slot::Retains(_)) {
+            if slot == Slot::Missing && is_marked {
+                // Without a slot, the server may have run with `wal_level = minimal`, which no recovery can pass.
+                tracing::warn!(source = %self.context.source, "the replication slot was dropped; requesting a backup");
+                self.context.request_backup();
+            }
+            self.mark("")?;
+            if slot == Slot::Invalid {
+                connection.drop_slot(&self.slot).await?;
+            }
+            is_marked = false;
+            connection.create_slot(&self.slot).await?;
+            tracing::info!(source = %self.context.source, slot = self.slot, "created the replication slot");
+            slot = ServerView::by_any_connection(&self.settings, &self.slot)
+                .await?
+                .slot;
+        }
+        let Slot::Retains(start) = slot else {
+            return Err(unavailable("the new replication slot was dropped or invalidated"));
+        };
+        if !is_marked {
+            self.mark(&current)?;
+        }
+        Ok(start)
+    }
+
+    async fn drop_slot(&self) -> Result<()> {
+        self.mark("")?;
+        drop_slot(&self.settings, &self.slot).await
+    }
+
+    fn mark(&self, text: &str) -> Result<()> {
+        let path = self.context.dir.join(MARKER);
+        Ok(durable::write(&path, text.as_bytes(), durable::PRIVATE_FILE)?)
+    }
+}
+
+/// Whether this agent alone can confirm the commits of the standby in `data_dir` after its promotion. `setting` is the
+/// standby's `synchronous_standby_names`.
+pub(crate) async fn will_confirm(
+    context: &JobContext,
+    source: &SourceRef,
+    data_dir: &Path,
+    setting: &str,
+) -> bool {
+    let (slot, names) = (slot_name(source), StandbyNames::parse(setting));
+    // Without its count, a list requires one confirmation.
+    let list = setting.split_once('(').map_or(setting, |(_, list)| list);
+    if !names.matches(&slot) || names != StandbyNames::parse(list) {
+        return false;
+    }
+    let Some(follower) = context.state.followers.get::<SynchronousFollower>(source) else {
+        return false;
+    };
+    let followed = async {
+        let mut connection = Replication::connect(&follower.0, AUXILIARY_NAME).await?;
+        let shown = connection.show("data_directory").await;
+        connection.close().await;
+        let data = locate_data(Path::new(&shown?))?;
+        check_allowed(&data, &context.config.allow).map(|()| data)
+    };
+    followed
+        .await
+        .is_ok_and(|data| data_dir.canonicalize().is_ok_and(|own| own == data))
+}
+
+/// What `check` finds about streaming. `streaming` is the source's setting.
+pub(super) async fn check(
+    session: &Session,
+    settings: &Config,
+    source: &SourceRef,
+    streaming: &str,
+) -> Result<Vec<Finding>> {
+    let slot = slot_name(source);
+    let view = ServerView::in_session(session, &slot).await?;
+    if streaming.is_empty() {
+        return Ok(leftovers(&view, &slot));
+    }
+    let Concerns {
+        warnings,
+        mut problems,
+    } = concerns(&view, &slot, streaming == "sync");
+    problems.extend(warnings);
+    problems.extend(advice(&view));
+    match Replication::connect(settings, AUXILIARY_NAME).await {
+        Ok(mut connection) => connection.close().await,
+        Err(error) => {
+            let role = settings.get_user().unwrap_or_default();
+            let fix = if error.kind() == ErrorKind::Denied {
+                format!(
+                    "copy the line of pg_hba.conf that admits {role}, with `replication` as the database, and run:\n\
+                     SELECT pg_reload_conf();"
+                )
+            } else {
+                "if no WAL sender is free, raise max_wal_senders and restart the server".to_owned()
+            };
+            problems.push(finding("replication connection", error.to_string(), fix));
+        }
+    }
+    Ok(problems)
+}

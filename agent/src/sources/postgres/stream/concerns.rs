@@ -1,0 +1,312 @@
+//! What `status` and `check` report about a streamed server, each with its fix. Pure.
+
+use super::slot::{ServerView, Slot};
+use crate::sources::postgres::check::finding::Finding;
+use holdfast_core::{count_of, format_size};
+use holdfast_postgres::RESTORED_SETTING;
+
+/// A slot that keeps up retains less than this many segments.
+const NORMAL_SEGMENTS: u64 = 2;
+/// A warning appears when the retained WAL exceeds the free space divided by this.
+const FREE_SHARE: u64 = 4;
+/// The agent gives up the slot when it retains this many times the free space.
+const RELEASE_FACTOR: u64 = 9;
+/// A smaller slot is never given up: with the default `max_wal_size`, that would free nothing.
+const RELEASE_MIN: u64 = 1 << 30;
+/// The suggested slot limit in MiB when the free space is unknown.
+const DEFAULT_LIMIT_MIB: u64 = 10 << 10;
+const NAMES: &str = "synchronous_standby_names";
+
+/// Findings by severity.
+#[derive(Debug, Default)]
+pub(super) struct Concerns {
+    pub warnings: Vec<Finding>,
+    pub problems: Vec<Finding>,
+}
+
+/// What needs attention while a source is streamed.
+pub(super) fn concerns(view: &ServerView, slot: &str, is_synchronous: bool) -> Concerns {
+    let mut found = Concerns::default();
+    if view.is_restored {
+        found.problems.push(finding(
+            RESTORED_SETTING,
+            "the server is a restored copy, so it is not streamed",
+            format!("if it replaces the original, run:\nALTER SYSTEM RESET {RESTORED_SETTING};\nSELECT pg_reload_conf();"),
+        ));
+    }
+    retention(view, slot, &mut found);
+    if is_synchronous {
+        synchronous(view, slot, &mut found);
+    } else if view.standby_names.matches(slot) {
+        let why = "it matches the agent, which streams asynchronously: commits wait for its delayed confirmation, and \
+                   it can take the place of a standby, also for synchronous_commit = remote_apply";
+        let fix = format!(
+            "list only the standbys, by name, without * or {slot}; or set `streaming: sync` in the source"
+        );
+        found.problems.push(finding(NAMES, why, fix));
+    }
+    found
+}
+
+/// Whether the slot is about to fill the server's disk.
+pub(super) fn is_filling_disk(view: &ServerView) -> bool {
+    view.retained > RELEASE_MIN
+        && view
+            .free
+            .is_some_and(|free| view.retained / RELEASE_FACTOR > free)
+}
+
+/// Settings that only `check` mentions.
+pub(super) fn advice(view: &ServerView) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let room = view.free.map(|free| free.saturating_add(view.retained));
+    let why = match (view.slot_limit, room) {
+        (None, _) => Some("it is unlimited".to_owned()),
+        (Some(limit), Some(room)) if limit > room => {
+            Some(format!("it exceeds the {} available for WAL", format_size(room)))
+        }
+        _ => None,
+    };
+    if let Some(why) = why {
+        let half = room.map_or(DEFAULT_LIMIT_MIB, |room| (room >> 21).clamp(1, i32::MAX as u64));
+        found.push(finding(
+            "max_slot_wal_keep_size",
+            format!(
+                "{why}: if streaming stops, the slot retains WAL until the disk is full and the server stops"
+            ),
+            set("max_slot_wal_keep_size", &format!("{half}MB")),
+        ));
+    }
+    if view.has_idle_archiver {
+        found.push(finding(
+            "archive_mode",
+            "it is on without an archive_command, so the server never removes WAL",
+            "ALTER SYSTEM SET archive_mode = off; then restart the server",
+        ));
+    }
+    found
+}
+
+/// What streaming has left behind on a server that is no longer streamed.
+pub(super) fn leftovers(view: &ServerView, slot: &str) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if view.slot != Slot::Missing {
+        found.push(finding(
+            &format!("slot {slot}"),
+            "the source is not streamed, so the slot retains WAL indefinitely",
+            format!("SELECT pg_drop_replication_slot('{slot}');"),
+        ));
+    }
+    if view.standby_names.lists(slot) {
+        found.push(finding(
+            NAMES,
+            format!("it lists {slot}, but the source is not streamed, so commits can wait indefinitely"),
+            format!(
+                "remove {slot} from it; if it lists no standby, run:\n{}",
+                set(NAMES, "")
+            ),
+        ));
+    }
+    found
+}
+
+/// A finding on one line.
+pub(super) fn summary(finding: &Finding) -> String {
+    let Finding { what, why, fix } = finding;
+    format!("{what}: {why}. Fix: {}", fix.replace('\n', " "))
+}
+
+fn retention(view: &ServerView, slot: &str, found: &mut Concerns) {
+    let retained = view.retained;
+    if retained <= NORMAL_SEGMENTS * u64::from(view.segment_size.bytes()) {
+        return;
+    }
+    let (what, size) = (format!("slot {slot}"), format_size(retained));
+    if let Some(free) = view.free.filter(|free| retained > free / FREE_SHARE) {
+        let list = if retained > free {
+            &mut found.problems
+        } else {
+            &mut found.warnings
+        };
+        list.push(finding(
+            &what,
+            format!(
+                "it retains {size} of WAL, and {} are free; the server stops when its disk is full",
+                format_size(free)
+            ),
+            "get streaming running again, free disk space, or lower max_slot_wal_keep_size",
+        ));
+    }
+    if let Some(limit) = view.slot_limit.filter(|limit| retained > limit / 2) {
+        found.warnings.push(finding(
+            &what,
+            format!(
+                "it retains {size} of WAL; beyond max_slot_wal_keep_size ({}), the server removes WAL that was not streamed",
+                format_size(limit)
+            ),
+            "get streaming running again, or raise max_slot_wal_keep_size",
+        ));
+    }
+}
+
+fn synchronous(view: &ServerView, slot: &str, found: &mut Concerns) {
+    let names = &view.standby_names;
+    let state = view.sync_state.as_deref();
+    let fix = set(NAMES, &names.with_first(slot));
+    if !names.matches(slot) {
+        let why = format!("it does not list {slot}, so commits do not wait for the agent and can be lost");
+        found.problems.push(finding(NAMES, why, fix));
+    } else if !names.requires(slot) {
+        let fix = format!(
+            "list only {slot} and the standbys that every commit must wait for, and require all of them"
+        );
+        if state == Some("sync") {
+            let why = "another connection takes the agent's place whenever the agent disconnects; commits can then be lost";
+            found.warnings.push(finding(NAMES, why, fix));
+        } else {
+            let why = "another connection can confirm commits in the agent's place, so they can be lost";
+            found.problems.push(finding(NAMES, why, fix));
+        }
+    } else if state == Some("potential") {
+        found.problems.push(finding(
+            "sync_state",
+            format!("commits wait for another connection named {slot} instead of the agent, and can be lost"),
+            "stop or rename that connection; see pg_stat_replication",
+        ));
+    }
+    if matches!(view.synchronous_commit.as_str(), "off" | "local") {
+        found.problems.push(finding(
+            "synchronous_commit",
+            format!(
+                "it is {}, so commits do not wait for the agent and can be lost",
+                view.synchronous_commit
+            ),
+            set("synchronous_commit", "on"),
+        ));
+    }
+    if view.unsynchronised > 0 {
+        found.problems.push(finding(
+            "synchronous_commit",
+            format!(
+                "it is off or local in {}; those commits do not wait for the agent and can be lost",
+                count_of(view.unsynchronised, "role or database setting")
+            ),
+            "list them with \\drds in psql, then use ALTER ROLE or ALTER DATABASE with RESET synchronous_commit",
+        ));
+    }
+}
+
+fn set(name: &str, value: &str) -> String {
+    let value = value.replace('\'', "''");
+    format!("ALTER SYSTEM SET {name} = '{value}';\nSELECT pg_reload_conf();")
+}
+
+pub(super) fn finding(what: &str, why: impl Into<String>, fix: impl Into<String>) -> Finding {
+    Finding {
+        what: what.to_owned(),
+        why: why.into(),
+        fix: fix.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_postgres::{Lsn, SegmentSize, StandbyNames};
+
+    const GIB: u64 = 1 << 30;
+
+    fn healthy() -> ServerView {
+        ServerView {
+            is_standby: false,
+            data_directory: "/srv/pg".into(),
+            segment_size: SegmentSize::MIN,
+            slot: Slot::Retains(Lsn(1)),
+            retained: 100,
+            slot_limit: Some(50 * GIB),
+            free: Some(100 * GIB),
+            standby_names: StandbyNames::parse("agent"),
+            synchronous_commit: "on".into(),
+            unsynchronised: 0,
+            sync_state: Some("sync".into()),
+            has_idle_archiver: false,
+            is_restored: false,
+        }
+    }
+
+    #[test]
+    fn each_risk_has_its_severity() {
+        type Change = fn(&mut ServerView);
+        let cases: [(Change, usize, usize); 13] = [
+            (|_| {}, 0, 0),
+            (|view| view.sync_state = None, 0, 0),
+            (|view| view.free = Some(0), 0, 0),
+            (|view| view.retained = 20 * GIB, 0, 0),
+            (|view| (view.retained, view.free) = (GIB, Some(3 * GIB)), 1, 0),
+            (|view| (view.retained, view.free) = (2 * GIB, Some(GIB)), 0, 1),
+            (
+                |view| (view.retained, view.slot_limit) = (2 * GIB, Some(3 * GIB)),
+                1,
+                0,
+            ),
+            (|view| view.standby_names = StandbyNames::default(), 0, 1),
+            (|view| view.standby_names = StandbyNames::parse("*"), 1, 0),
+            (
+                |view| {
+                    view.standby_names = StandbyNames::parse("ANY 1 (agent, b)");
+                    view.sync_state = Some("quorum".into());
+                },
+                0,
+                1,
+            ),
+            (|view| view.sync_state = Some("potential".into()), 0, 1),
+            (|view| view.synchronous_commit = "local".into(), 0, 1),
+            (|view| view.unsynchronised = 2, 0, 1),
+        ];
+        for (change, warnings, problems) in cases {
+            let mut view = healthy();
+            change(&mut view);
+            let found = concerns(&view, "agent", true);
+            assert_eq!(
+                (found.warnings.len(), found.problems.len()),
+                (warnings, problems),
+                "{view:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_large_slot_on_a_nearly_full_disk_is_released() {
+        for (retained, free, is_released) in [
+            (10 * GIB, Some(GIB), true),
+            (8 * GIB, Some(GIB), false),
+            (10 * GIB, None, false),
+            (GIB, Some(0), false),
+        ] {
+            let view = ServerView {
+                retained,
+                free,
+                ..healthy()
+            };
+            assert_eq!(is_filling_disk(&view), is_released, "{view:?}");
+        }
+    }
+
+    #[test]
+    fn an_asynchronous_agent_must_not_be_waited_for() {
+        assert_eq!(concerns(&healthy(), "agent", false).problems.len(), 1);
+        assert!(concerns(&healthy(), "other", false).problems.is_empty());
+    }
+
+    #[test]
+    fn the_slot_limit_must_fit_the_disk() {
+        assert!(advice(&healthy()).is_empty());
+        for slot_limit in [None, Some(200 * GIB)] {
+            let view = ServerView {
+                slot_limit,
+                ..healthy()
+            };
+            assert!(advice(&view)[0].fix.contains("'51200MB'"));
+        }
+    }
+}

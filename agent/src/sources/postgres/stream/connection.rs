@@ -1,0 +1,297 @@
+//! A physical replication connection: login, commands, and the messages of a running stream.
+
+use crate::{
+    error::{AgentError, Result},
+    sources::postgres::session::{DEFAULT_PORT, kind_of},
+};
+use bytes::{Bytes, BytesMut};
+use holdfast_core::{Clock as _, ErrorKind, HasKind as _, SystemClock};
+use holdfast_net::Fault;
+use holdfast_postgres::{
+    Authentication, Leg, Lsn, ServerIdentity, ServerMessage, TimelineHistory, TimelineId, standby_status,
+};
+use postgres_protocol::{
+    authentication::{
+        md5_hash,
+        sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256},
+    },
+    message::frontend,
+};
+use std::{io, time::Duration};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::{TcpStream, UnixStream},
+};
+use tokio_postgres::{Config, config::Host, error::SqlState};
+
+/// The longest wait for the login, a command's result, or a write.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Free buffer space before a read: a server sends 128 KiB of WAL at a time.
+const READ_LEN: usize = 256 << 10;
+
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Socket for T {}
+
+type Row = Vec<Option<Vec<u8>>>;
+
+/// A connection to a WAL sender.
+pub(super) struct Replication {
+    socket: Box<dyn Socket>,
+    input: BytesMut,
+}
+
+impl Replication {
+    /// Connects and logs in. `name` is what `synchronous_standby_names` matches.
+    pub async fn connect(settings: &Config, name: &str) -> Result<Self> {
+        in_time(async {
+            let mut this = Self {
+                socket: socket(settings).await.map_err(lost)?,
+                input: BytesMut::new(),
+            };
+            this.log_in(settings, name).await?;
+            Ok(this)
+        })
+        .await
+    }
+
+    async fn log_in(&mut self, settings: &Config, name: &str) -> Result<()> {
+        let user = settings.get_user().unwrap_or_default();
+        let mut parameters = vec![
+            ("user", user),
+            ("replication", "true"),
+            ("application_name", name),
+            // `transaction_read_only` then shows whether the server is in recovery.
+            ("default_transaction_read_only", "off"),
+        ];
+        parameters.extend(settings.get_options().map(|options| ("options", options)));
+        let password = || {
+            let missing = || denied("the server requires a password: set password_file in agent.toml");
+            settings.get_password().ok_or_else(missing)
+        };
+        let mut out = BytesMut::new();
+        frontend::startup_message(parameters, &mut out).map_err(lost)?;
+        let mut scram: Option<ScramSha256> = None;
+        loop {
+            self.send(&out.split()).await?;
+            let message = self.receive().await?;
+            let step = match ServerMessage::parse(&message)? {
+                ServerMessage::Authentication(step) => step,
+                ServerMessage::Error { code, text } => return Err(refusal(&code, text)),
+                ServerMessage::Ready => return Ok(()),
+                _ => continue,
+            };
+            let written = match (step, scram.take()) {
+                (Authentication::Ok, None) => Ok(()),
+                (Authentication::Password, None) => frontend::password_message(password()?, &mut out),
+                (Authentication::Md5(salt), None) => {
+                    let hash = md5_hash(user.as_bytes(), password()?, salt);
+                    frontend::password_message(hash.as_bytes(), &mut out)
+                }
+                (Authentication::Scram, None) => {
+                    let exchange = scram.insert(ScramSha256::new(password()?, ChannelBinding::unsupported()));
+                    frontend::sasl_initial_response(SCRAM_SHA_256, exchange.message(), &mut out)
+                }
+                (Authentication::ScramContinue(challenge), Some(mut exchange)) => {
+                    exchange.update(challenge).map_err(lost)?;
+                    frontend::sasl_response(scram.insert(exchange).message(), &mut out)
+                }
+                (Authentication::ScramFinal(signature), Some(mut exchange)) => exchange.finish(signature),
+                _ => {
+                    return Err(denied(
+                        "the server requested an unsupported authentication method",
+                    ));
+                }
+            };
+            written.map_err(lost)?;
+        }
+    }
+
+    /// Runs `IDENTIFY_SYSTEM`.
+    pub async fn identify(&mut self) -> Result<ServerIdentity> {
+        let row = self.command("IDENTIFY_SYSTEM").await?;
+        Ok(ServerIdentity::from_row(&row)?)
+    }
+
+    /// The content of a timeline's history file; `NotFound` if the server has none.
+    pub async fn history_file(&mut self, timeline: TimelineId) -> Result<Vec<u8>> {
+        let row = self.command(&format!("TIMELINE_HISTORY {timeline}")).await?;
+        let content = row.into_iter().nth(1).flatten();
+        content.ok_or_else(|| unavailable("the server returned no timeline history"))
+    }
+
+    /// The history of one of the server's timelines.
+    pub async fn history(&mut self, timeline: TimelineId) -> Result<TimelineHistory> {
+        if timeline == TimelineId::FIRST {
+            return Ok(TimelineHistory::root(timeline));
+        }
+        match self.history_file(timeline).await {
+            Ok(content) => Ok(TimelineHistory::parse(timeline, &content)?),
+            // The server itself then assumes that the timeline has no ancestors.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(TimelineHistory::root(timeline)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Creates a slot that retains WAL from the last checkpoint on.
+    pub async fn create_slot(&mut self, slot: &str) -> Result<()> {
+        let command = format!("CREATE_REPLICATION_SLOT {slot} PHYSICAL RESERVE_WAL");
+        self.command(&command).await.map(drop)
+    }
+
+    /// Drops a slot if it exists, and returns whether it did. This fails while a connection uses the slot.
+    pub async fn drop_slot(&mut self, slot: &str) -> Result<bool> {
+        let command = format!("DROP_REPLICATION_SLOT {slot}");
+        let row = self.command_unless(&command, Some(&SqlState::UNDEFINED_OBJECT));
+        Ok(row.await?.is_some())
+    }
+
+    /// Runs `READ_REPLICATION_SLOT`, which needs PostgreSQL 15. Returns whether the slot exists, and its `restart_lsn`.
+    pub async fn read_slot(&mut self, slot: &str) -> Result<(bool, Option<Lsn>)> {
+        let row = self.command(&format!("READ_REPLICATION_SLOT {slot}")).await?;
+        let start = text(&row, 1).map(|start| start.parse()).transpose()?;
+        Ok((text(&row, 0).is_some(), start))
+    }
+
+    /// The value of a setting; empty if the server does not know it.
+    pub async fn show(&mut self, name: &str) -> Result<String> {
+        let command = format!("SHOW {name}");
+        let row = self.command_unless(&command, Some(&SqlState::UNDEFINED_OBJECT));
+        Ok(row.await?.and_then(|row| text(&row, 0)).unwrap_or_default())
+    }
+
+    /// Requests WAL. The server's answer, including a refusal, arrives through [`Self::receive`].
+    pub async fn start(&mut self, slot: &str, leg: Leg) -> Result<()> {
+        let Leg { timeline, from, .. } = leg;
+        let command = format!("START_REPLICATION SLOT {slot} PHYSICAL {from} TIMELINE {timeline}");
+        self.query(&command).await
+    }
+
+    /// Tells the server that the WAL before `durable` is stored.
+    pub async fn confirm(&mut self, durable: Lsn, wants_reply: bool) -> Result<()> {
+        let status = standby_status(durable, SystemClock.wall(), wants_reply);
+        in_time(self.send(&status)).await
+    }
+
+    /// Ends the connection without an error in the server's log.
+    pub async fn close(&mut self) {
+        let mut out = BytesMut::new();
+        frontend::terminate(&mut out);
+        // A server that does not read notices the closed socket instead.
+        let _ = tokio::time::timeout(Duration::ZERO, self.send(&out)).await;
+        self.socket = Box::new(tokio::io::empty());
+    }
+
+    /// The next complete message. Cancel-safe.
+    pub async fn receive(&mut self) -> Result<Bytes> {
+        loop {
+            if let Some(len) = ServerMessage::complete_len(&self.input)? {
+                return Ok(self.input.split_to(len).freeze());
+            }
+            if self.input.capacity() - self.input.len() < READ_LEN / 2 {
+                self.input.reserve(READ_LEN);
+            }
+            if self.socket.read_buf(&mut self.input).await.map_err(lost)? == 0 {
+                return Err(unavailable("the server closed the connection"));
+            }
+        }
+    }
+
+    /// Runs a command, and returns its only row.
+    async fn command(&mut self, command: &str) -> Result<Row> {
+        Ok(self.command_unless(command, None).await?.unwrap_or_default())
+    }
+
+    /// As [`Self::command`], but the `expected` error gives `None`.
+    async fn command_unless(&mut self, command: &str, expected: Option<&SqlState>) -> Result<Option<Row>> {
+        in_time(async {
+            self.query(command).await?;
+            let mut result = Ok(Some(Row::new()));
+            loop {
+                let message = match self.receive().await {
+                    Ok(message) => message,
+                    // A fatal error closes the connection, and explains why.
+                    Err(error) => return result.and(Err(error)),
+                };
+                match ServerMessage::parse(&message)? {
+                    ServerMessage::Row(row) => {
+                        result = Ok(Some(
+                            row.into_iter().map(|value| value.map(<[u8]>::to_vec)).collect(),
+                        ));
+                    }
+                    ServerMessage::Error { code, .. } if expected == Some(&SqlState::from_code(&code)) => {
+                        result = Ok(None);
+                    }
+                    ServerMessage::Error { code, text } => result = Err(refusal(&code, text)),
+                    ServerMessage::Ready => return result,
+                    _ => {}
+                }
+            }
+        })
+        .await
+    }
+
+    async fn query(&mut self, command: &str) -> Result<()> {
+        let mut out = BytesMut::new();
+        frontend::query(command, &mut out).map_err(lost)?;
+        in_time(self.send(&out)).await
+    }
+
+    async fn send(&mut self, bytes: &[u8]) -> Result<()> {
+        self.socket.write_all(bytes).await.map_err(lost)
+    }
+}
+
+fn text(row: &Row, index: usize) -> Option<String> {
+    Some(String::from_utf8_lossy(row.get(index)?.as_ref()?).into_owned())
+}
+
+/// The settings name one server on this host; the agent does not use TLS for it.
+async fn socket(settings: &Config) -> io::Result<Box<dyn Socket>> {
+    let port = settings.get_ports().first().copied().unwrap_or(DEFAULT_PORT);
+    let socket = match (settings.get_hostaddrs().first(), settings.get_hosts().first()) {
+        (Some(address), _) => TcpStream::connect((*address, port)).await?,
+        (None, Some(Host::Tcp(name))) => TcpStream::connect((name.as_str(), port)).await?,
+        (None, Some(Host::Unix(dir))) => {
+            let socket = UnixStream::connect(dir.join(format!(".s.PGSQL.{port}"))).await?;
+            return Ok(Box::new(socket));
+        }
+        (None, None) => return Err(io::Error::other("`connection` in agent.toml names no host")),
+    };
+    socket.set_nodelay(true)?;
+    Ok(Box::new(socket))
+}
+
+async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = tokio::time::timeout(TIMEOUT, work).await;
+    result.unwrap_or_else(|_| Err(failure(ErrorKind::Timeout, "the server did not respond in time")))
+}
+
+/// An error that the server reported. A missing WAL file is `NotFound`.
+pub(super) fn refusal(code: &str, text: String) -> AgentError {
+    let (code, text) = (SqlState::from_code(code), format!("replication failed: {text}"));
+    let is_missing = code == SqlState::UNDEFINED_FILE;
+    failure(
+        if is_missing {
+            ErrorKind::NotFound
+        } else {
+            kind_of(&code)
+        },
+        text,
+    )
+}
+
+pub(super) fn failure(kind: ErrorKind, message: impl Into<String>) -> AgentError {
+    Fault::new(kind, message).into()
+}
+
+pub(super) fn unavailable(message: impl Into<String>) -> AgentError {
+    failure(ErrorKind::Unavailable, message)
+}
+
+fn denied(message: &str) -> AgentError {
+    failure(ErrorKind::Denied, message)
+}
+
+fn lost(error: io::Error) -> AgentError {
+    unavailable(format!("the replication connection failed: {error}"))
+}

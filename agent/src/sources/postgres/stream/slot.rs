@@ -1,0 +1,304 @@
+//! The replication slot of a source, and the server's state as far as it concerns streaming.
+//!
+//! Commits that wait for the agent can occupy every SQL connection, and they keep their locks. Whatever streaming depends on
+//! therefore also works over a replication connection, which has its own limit.
+
+use super::connection::{Replication, unavailable};
+use crate::{
+    error::{AgentError, Result},
+    journal::blocking,
+    sources::postgres::session::{Session, column},
+};
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_postgres::{Lsn, RESTORED_SETTING, SegmentSize, StandbyNames};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+use tokio_postgres::{Config, Row};
+
+/// PostgreSQL's limit for slot and application names.
+const NAME_MAX: usize = 63;
+/// Hexadecimal digits that keep the names of different sources apart.
+const HASH_LEN: usize = 8;
+/// The longest wait for a query, including the login.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The same if a replication connection can be used instead.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The first version with `READ_REPLICATION_SLOT`, as in `server_version_num`.
+const READ_SLOT_SINCE: u32 = 150_000;
+/// A slot's state file starts with this number, and has `restart_lsn` at this offset.
+const STATE_MAGIC: u32 = 0x0105_1CA1;
+const STATE_RESTART_LSN: usize = 96;
+/// Not matched by the agent's entry in `synchronous_standby_names`.
+pub(super) const AUXILIARY_NAME: &str = "holdfast";
+const ACTION: &str = "query the PostgreSQL server's replication state";
+
+/// The name of the source's slot, and the `application_name` of its connection. It is the same on every member, and safe to
+/// use in SQL.
+pub(super) fn slot_name(source: &SourceRef) -> String {
+    let text = format!("holdfast/{source}");
+    let mut name = text.replace(|char: char| !char.is_ascii_alphanumeric(), "_");
+    if name.len() > NAME_MAX || name.replace('_', "/") != text {
+        name.truncate(NAME_MAX - HASH_LEN - 1);
+        name.push('_');
+        name.push_str(&blake3::hash(text.as_bytes()).to_hex()[..HASH_LEN]);
+    }
+    name
+}
+
+/// The state of the slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Slot {
+    Missing,
+    /// The server has removed WAL that it needed.
+    Invalid,
+    /// It retains the WAL from this position on.
+    Retains(Lsn),
+}
+
+/// What a server reports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ServerView {
+    pub is_standby: bool,
+    pub data_directory: PathBuf,
+    pub segment_size: SegmentSize,
+    pub slot: Slot,
+    /// Bytes of WAL that the slot retains.
+    pub retained: u64,
+    /// `max_slot_wal_keep_size` in bytes, if it is set.
+    pub slot_limit: Option<u64>,
+    /// Free bytes on the file system of `pg_wal`, if the agent can see it.
+    pub free: Option<u64>,
+    pub standby_names: StandbyNames,
+    pub synchronous_commit: String,
+    /// Roles and databases whose `synchronous_commit` does not wait for standbys.
+    pub unsynchronised: u64,
+    /// Of the slot's connection. It is visible only with `pg_read_all_stats`.
+    pub sync_state: Option<String>,
+    /// `archive_mode` is on, but there is neither a command nor a library.
+    pub has_idle_archiver: bool,
+    /// It was restored, and nobody has returned it to production.
+    pub is_restored: bool,
+}
+
+impl ServerView {
+    /// Queries the server in a short session, because an open one would block a smart shutdown.
+    pub async fn of(settings: &Config, slot: &str) -> Result<Self> {
+        Self::from_row(&query_once(settings, ACTION, &Self::query(slot), TIMEOUT).await?).await
+    }
+
+    /// As [`Self::of`], but over a replication connection if SQL fails or is slow. Fields that only SQL shows are then empty.
+    pub async fn by_any_connection(settings: &Config, slot: &str) -> Result<Self> {
+        let sql_error = match query_once(settings, ACTION, &Self::query(slot), SHORT_TIMEOUT).await {
+            Ok(row) => return Self::from_row(&row).await,
+            Err(error) => error,
+        };
+        let mut connection = match Replication::connect(settings, AUXILIARY_NAME).await {
+            Ok(connection) => connection,
+            Err(_) if sql_error.kind() == ErrorKind::Timeout => return Self::of(settings, slot).await,
+            // It has the advice about logins and poolers.
+            Err(_) if !sql_error.kind().is_transient() => return Err(sql_error),
+            Err(error) if error.kind().is_transient() => return Err(sql_error),
+            Err(error) => return Err(error),
+        };
+        let view = Self::from_replication(&mut connection, slot).await;
+        connection.close().await;
+        view
+    }
+
+    async fn from_replication(connection: &mut Replication, slot: &str) -> Result<Self> {
+        let data_directory = PathBuf::from(connection.show("data_directory").await?);
+        let version = connection.show("server_version_num").await?;
+        let slot = if version
+            .parse()
+            .is_ok_and(|version: u32| version >= READ_SLOT_SINCE)
+        {
+            match connection.read_slot(slot).await? {
+                (false, _) => Slot::Missing,
+                (true, start) => start.map_or(Slot::Invalid, Slot::Retains),
+            }
+        } else {
+            let path = data_directory.join("pg_replslot").join(slot).join("state");
+            blocking(move || saved_slot(&path)).await?
+        };
+        let end = connection.identify().await?.position;
+        Ok(Self {
+            is_standby: connection.show("transaction_read_only").await? == "on",
+            segment_size: SegmentSize::from_setting(&connection.show("wal_segment_size").await?)?,
+            slot,
+            retained: match slot {
+                Slot::Retains(start) => end.bytes_since(start).unwrap_or(0),
+                _ => 0,
+            },
+            slot_limit: None,
+            free: free_space(&data_directory).await,
+            standby_names: StandbyNames::parse(&connection.show("synchronous_standby_names").await?),
+            synchronous_commit: connection.show("synchronous_commit").await?,
+            unsynchronised: 0,
+            sync_state: None,
+            has_idle_archiver: false,
+            is_restored: connection.show(RESTORED_SETTING).await? == "on",
+            data_directory,
+        })
+    }
+
+    /// Queries the server in an existing session.
+    pub async fn in_session(session: &Session, slot: &str) -> Result<Self> {
+        Self::from_row(&session.row(ACTION, &Self::query(slot), &[]).await?).await
+    }
+
+    fn query(slot: &str) -> String {
+        format!(
+            "SELECT pg_is_in_recovery(), current_setting('data_directory'), current_setting('wal_segment_size'), \
+             s.slot_name IS NOT NULL, CASE WHEN s.wal_status <> 'lost' THEN s.restart_lsn::text END, \
+             (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END \
+             - s.restart_lsn)::int8, pg_size_bytes(current_setting('max_slot_wal_keep_size')), \
+             current_setting('synchronous_standby_names'), current_setting('synchronous_commit'), \
+             (SELECT count(*) FROM pg_db_role_setting, unnest(setconfig) AS setting \
+             WHERE setting ~* '^synchronous_commit=(off|local|false|no|0)$'), r.sync_state, \
+             current_setting('archive_mode') <> 'off' AND current_setting('archive_command') = '' \
+             AND coalesce(current_setting('archive_library', true), '') = '', \
+             coalesce(current_setting('{RESTORED_SETTING}', true), '') = 'on' \
+             FROM (SELECT) AS server LEFT JOIN pg_replication_slots s ON s.slot_name = '{slot}' \
+             LEFT JOIN pg_stat_replication r ON r.pid = s.active_pid"
+        )
+    }
+
+    async fn from_row(row: &Row) -> Result<Self> {
+        let count = |index| {
+            let number: Option<i64> = column(row, index)?;
+            Ok::<_, AgentError>(number.and_then(|number| u64::try_from(number).ok()))
+        };
+        let data_directory = PathBuf::from(column::<&str>(row, 1)?);
+        let free = free_space(&data_directory).await;
+        Ok(Self {
+            is_standby: column(row, 0)?,
+            data_directory,
+            segment_size: SegmentSize::from_setting(column(row, 2)?)?,
+            slot: match (column::<bool>(row, 3)?, column::<Option<&str>>(row, 4)?) {
+                (false, _) => Slot::Missing,
+                (true, None) => Slot::Invalid,
+                (true, Some(start)) => Slot::Retains(start.parse()?),
+            },
+            retained: count(5)?.unwrap_or(0),
+            slot_limit: count(6)?,
+            free,
+            standby_names: StandbyNames::parse(column(row, 7)?),
+            synchronous_commit: column(row, 8)?,
+            unsynchronised: count(9)?.unwrap_or(0),
+            sync_state: column(row, 10)?,
+            has_idle_archiver: column(row, 11)?,
+            is_restored: column(row, 12)?,
+        })
+    }
+}
+
+async fn free_space(data_directory: &Path) -> Option<u64> {
+    let wal = data_directory.join("pg_wal");
+    let space = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&wal).ok());
+    let space = space.await.ok().flatten()?;
+    Some(space.f_bavail.saturating_mul(space.f_frsize))
+}
+
+/// The slot as of its creation or the last checkpoint, which is when the server removes WAL. Blocks.
+fn saved_slot(path: &Path) -> Result<Slot> {
+    let mut head = [0; STATE_RESTART_LSN + 8];
+    match std::fs::File::open(path).and_then(|mut file| io::Read::read_exact(&mut file, &mut head)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Slot::Missing),
+        read => read.map_err(AgentError::io("read", path))?,
+    }
+    match head.last_chunk().map(|bytes| Lsn(u64::from_ne_bytes(*bytes))) {
+        Some(start) if head.starts_with(&STATE_MAGIC.to_ne_bytes()) => Ok(if start.is_zero() {
+            Slot::Invalid
+        } else {
+            Slot::Retains(start)
+        }),
+        _ => Err(unavailable(format!(
+            "{} is not the state of a replication slot",
+            path.display()
+        ))),
+    }
+}
+
+/// Drops the slot if it exists. This fails while a connection uses it.
+pub(super) async fn drop_slot(settings: &Config, slot: &str) -> Result<()> {
+    let sql = format!(
+        "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots WHERE slot_name = '{slot}'"
+    );
+    let was_dropped = if let Ok(mut connection) = Replication::connect(settings, AUXILIARY_NAME).await {
+        let dropped = connection.drop_slot(slot).await;
+        connection.close().await;
+        dropped?
+    } else {
+        let row = query_once(settings, "drop the replication slot", &sql, TIMEOUT).await?;
+        column::<i64>(&row, 0)? > 0
+    };
+    if was_dropped {
+        tracing::info!(slot, "dropped the replication slot");
+    }
+    Ok(())
+}
+
+async fn query_once(settings: &Config, action: &'static str, sql: &str, limit: Duration) -> Result<Row> {
+    let query = async {
+        let session = Session::open(settings, &Arc::default()).await?;
+        session.last_row(action, sql).await
+    };
+    tokio::time::timeout(limit, query).await.unwrap_or_else(|_| {
+        Err(AgentError::Server {
+            action,
+            message: "the server did not respond in time".into(),
+            kind: ErrorKind::Timeout,
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn a_slot_is_read_from_its_state_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state");
+        assert_eq!(saved_slot(&path).unwrap(), Slot::Missing);
+        let mut state = [0; 200];
+        std::fs::write(&path, state).unwrap();
+        assert!(saved_slot(&path).is_err());
+        state[..4].copy_from_slice(&STATE_MAGIC.to_ne_bytes());
+        for (start, slot) in [(0_u64, Slot::Invalid), (77, Slot::Retains(Lsn(77)))] {
+            state[96..104].copy_from_slice(&start.to_ne_bytes());
+            std::fs::write(&path, state).unwrap();
+            assert_eq!(saved_slot(&path).unwrap(), slot);
+        }
+    }
+
+    #[test]
+    fn different_sources_have_different_valid_slot_names() {
+        let name = |source: &str| slot_name(&source.parse().unwrap());
+        assert_eq!(name("db1/main"), "holdfast_db1_main");
+        let long = "x".repeat(63);
+        let long = [format!("{long}/a"), format!("{long}/b")];
+        let sources = [
+            "a/b_c",
+            "a_b/c",
+            "a-b/c",
+            "a.b/c",
+            long[0].as_str(),
+            long[1].as_str(),
+        ];
+        let names: BTreeSet<String> = sources.map(name).into();
+        assert_eq!(names.len(), sources.len());
+        for name in names {
+            assert!(name.len() <= NAME_MAX, "{name}");
+            assert!(
+                name.bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+            );
+        }
+    }
+}

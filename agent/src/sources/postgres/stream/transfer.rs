@@ -1,0 +1,308 @@
+//! Decides which WAL to request: from the journal's end, along the server's timelines, and past WAL that the server has removed.
+
+use super::{
+    connection::{Replication, failure, unavailable},
+    receiver::{Ended, Overlap, Progress, Receiver, diverged},
+    segment_file::SegmentFile,
+};
+use crate::{
+    error::{AgentError, Result},
+    follow::{FollowerContext, Gap},
+    journal::{Resume, StreamWriter, wire, within},
+    remote::data_client,
+    sources::postgres::wal::is_spooled,
+};
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::JOURNAL_NAMES_ASKED};
+use holdfast_net::{
+    Fault,
+    client::{ConnectOptions, connect},
+    durable,
+};
+use holdfast_postgres::{
+    Lsn, Segment, SegmentSize, ServerIdentity, StreamStart, TimelineHistory, TimelineId, WalFile,
+    streamed_leg,
+};
+use holdfast_proto::v1::FindJournalRequest;
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
+use tokio::time::Instant;
+use tokio_postgres::Config;
+
+/// How often a slot that is in use is tried, and the pause between attempts.
+const BUSY_TRIES: usize = 20;
+const BUSY_PAUSE: Duration = Duration::from_millis(250);
+/// The longest wait for the controllers to list files.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// An open journal, and a primary with a valid slot.
+pub(super) struct Transfer<'a> {
+    pub context: &'a FollowerContext,
+    pub settings: &'a Config,
+    pub slot: &'a str,
+    /// The slot retains the WAL from here on.
+    pub slot_start: Lsn,
+    pub writer: StreamWriter,
+    pub resume: Option<Resume>,
+    pub identity: ServerIdentity,
+    pub history: TimelineHistory,
+    pub size: SegmentSize,
+    pub wal_dir: PathBuf,
+}
+
+impl Transfer<'_> {
+    /// Streams until something fails.
+    pub async fn run(&self, mut connection: Replication) -> Result<()> {
+        let (mut from, overlap) = self.start()?;
+        self.check_unfinished(&mut connection).await?;
+        let mut progress = Progress {
+            overlap,
+            confirmed: Lsn::ZERO,
+            slot_start: self.slot_start,
+            server_end: self.identity.position,
+            complete_at: self.resume.as_ref().map(|resume| resume.time),
+        };
+        let (mut timeline, mut busy) = (TimelineId::FIRST, 0);
+        loop {
+            let leg = streamed_leg(&self.history, from, self.size);
+            if leg.timeline != timeline {
+                timeline = leg.timeline;
+                self.archive_histories(&mut connection, timeline).await?;
+            }
+            tracing::info!(source = %self.context.source, %timeline, %from, "streaming WAL");
+            connection.start(self.slot, leg).await?;
+            let receiver = Receiver {
+                context: self.context,
+                writer: &self.writer,
+                durable: self.writer.durable(),
+                progress: &mut progress,
+                connection,
+                leg,
+                file: SegmentFile::create(self.context.dir.join("segment"), self.segment_at(from))?,
+                wal_dir: &self.wal_dir,
+                replied: Instant::now(),
+            };
+            match receiver.run().await? {
+                Ended::At(next) => (from, busy) = (next, 0),
+                Ended::Removed(at) => {
+                    from = self.skip(self.segment_at(at)).await?;
+                    progress.overlap = None;
+                }
+                Ended::SlotBusy if busy < BUSY_TRIES => {
+                    busy += 1;
+                    tokio::time::sleep(BUSY_PAUSE).await;
+                }
+                Ended::SlotBusy => {
+                    let why = format!(
+                        "another connection uses the slot {}; see pg_replication_slots",
+                        self.slot
+                    );
+                    return Err(failure(ErrorKind::Conflict, why));
+                }
+            }
+            connection = self.reconnect(progress.server_end).await?;
+        }
+    }
+
+    /// A warning if the journal ends with WAL that the server's timeline does not include.
+    pub fn abandoned(&self) -> Option<String> {
+        let position = self.resume.as_ref()?.position;
+        let old = TimelineId::new(u32::try_from(position.stream.0).ok()?)?;
+        let (end, new) = (Lsn(position.offset), self.identity.timeline);
+        let start = StreamStart::find((old, end), &self.history, self.identity.position, self.size);
+        if !matches!(start, StreamStart::Forks(_)) {
+            return None;
+        }
+        let mut branches = self.history.branches().iter();
+        let fork = branches.rfind(|branch| branch.timeline <= old)?.left_at;
+        Some(format!(
+            "the server's timeline {new} forked at {fork}, but timeline {old} was stored up to {end}. Any commits in \
+             between are missing from the server. To recover them before retention deletes them, restore a copy with \
+             --timeline {old}"
+        ))
+    }
+
+    /// The first segment to request, and the part of it that the journal already has.
+    fn start(&self) -> Result<(Lsn, Option<Overlap>)> {
+        let (source, server) = (&self.context.source, self.identity);
+        let Some(resume) = &self.resume else {
+            return Ok((self.segment_at(self.slot_start).start(), None));
+        };
+        let timeline = u32::try_from(resume.position.stream.0)
+            .ok()
+            .and_then(TimelineId::new);
+        let timeline =
+            timeline.ok_or_else(|| failure(ErrorKind::Corrupt, "the journal's stream is not a timeline"))?;
+        let end = Lsn(resume.position.offset);
+        let is_boundary = self.size.offset_at(end) == 0;
+        match StreamStart::find((timeline, end), &self.history, server.position, self.size) {
+            // The slot confirms that this server sent the finished segment, which it may have removed since.
+            StreamStart::Continues(_) if is_boundary && self.slot_start == end => Ok((end, None)),
+            StreamStart::Continues(from) => {
+                // A finished segment is compared when it is archived. On a new timeline, the segment is a new file.
+                let overlaps = !is_boundary && self.segment_at(from).timeline() == timeline;
+                let digest = resume.cursor.as_slice().try_into().ok();
+                Ok((from, overlaps.then_some(Overlap { end, digest })))
+            }
+            StreamStart::Forks(from) => Ok((from, None)),
+            StreamStart::RolledBack => {
+                let what = format!(
+                    "the server's WAL ends at {}, but the journal reaches {end}",
+                    server.position
+                );
+                Err(diverged(source, &what))
+            }
+            StreamStart::Superseded => Err(superseded(source, server.timeline)),
+        }
+    }
+
+    /// Refuses a server that is still writing a segment which the journal has in full.
+    async fn check_unfinished(&self, connection: &mut Replication) -> Result<()> {
+        let current = self.segment_at(self.identity.position);
+        let is_archived = !archived(self.context, &[WalFile::Segment(current)])
+            .await?
+            .is_empty();
+        // The server may have finished and pushed it in the meantime.
+        if is_archived && current.holds(connection.identify().await?.position) {
+            let what = format!("the server is still writing {current}, but the journal reaches beyond it");
+            return Err(diverged(&self.context.source, &what));
+        }
+        Ok(())
+    }
+
+    /// Where to continue when the server has removed a segment. If the archive lacks it too, the gap is reported.
+    async fn skip(&self, removed: Segment) -> Result<Lsn> {
+        let at = removed.start();
+        // A server that was restored may have no segments of earlier timelines, whatever the slot says.
+        let retained = Some(self.segment_at(self.slot_start).start()).filter(|start| *start > at);
+        let Some(retained) = retained.or(streamed_leg(&self.history, at, self.size).to) else {
+            return Err(unavailable(format!(
+                "the server has no segment {removed}, although the slot retains it"
+            )));
+        };
+        let Some(resume) = &self.resume else {
+            return Ok(retained);
+        };
+        if removed.end() == Some(Lsn(resume.position.offset))
+            && resume.position.stream.0 == u64::from(removed.timeline().get())
+        {
+            return Ok(Lsn(resume.position.offset));
+        }
+        // In this order, because a file moves from the spool to the journal.
+        let is_spooled = is_spooled(
+            &self.context.state,
+            &self.context.source,
+            WalFile::Segment(removed),
+        );
+        let missing = self.first_missing(at, retained).await?;
+        if missing > at {
+            return Ok(missing);
+        }
+        if is_spooled {
+            return Err(unavailable(format!("waiting for the spool to upload {removed}")));
+        }
+        self.context.request_backup();
+        self.context.report_gap(Gap {
+            from: resume.time,
+            to: self.context.now(),
+            reason: format!(
+                "the server removed WAL segment {removed} before it was stored; streaming resumed at {}",
+                self.segment_at(retained)
+            ),
+        });
+        Ok(retained)
+    }
+
+    /// The start of the first segment in `from..to` that is not archived, or `to`.
+    async fn first_missing(&self, from: Lsn, to: Lsn) -> Result<Lsn> {
+        let mut segments = self.size.segments_between(TimelineId::FIRST, from, to);
+        loop {
+            let batch = segments.by_ref().take(JOURNAL_NAMES_ASKED);
+            let batch: Vec<Segment> = batch.map(|segment| self.segment_at(segment.start())).collect();
+            if batch.is_empty() {
+                return Ok(to);
+            }
+            let names: Vec<WalFile> = batch.iter().copied().map(WalFile::Segment).collect();
+            let found = archived(self.context, &names).await?;
+            if let Some(missing) = batch.iter().find(|segment| !found.contains(&segment.to_string())) {
+                return Ok(missing.start());
+            }
+        }
+    }
+
+    /// Archives the histories of a timeline and its ancestors, without which no recovery can follow it. The timeline's own is
+    /// always submitted, so that another timeline of the same number is detected.
+    async fn archive_histories(&self, connection: &mut Replication, timeline: TimelineId) -> Result<()> {
+        let ancestors = self.history.branches().iter().rev().map(|branch| branch.timeline);
+        let mut timelines: Vec<TimelineId> = ancestors
+            .filter(|ancestor| *ancestor != TimelineId::FIRST && *ancestor < timeline)
+            .take(JOURNAL_NAMES_ASKED)
+            .collect();
+        let names: Vec<WalFile> = timelines.iter().copied().map(WalFile::History).collect();
+        let found = archived(self.context, &names).await?;
+        timelines.retain(|ancestor| !found.contains(&WalFile::History(*ancestor).to_string()));
+        timelines.insert(0, timeline);
+        let path = self.context.dir.join("history");
+        while let Some(timeline) = timelines.pop() {
+            match connection.history_file(timeline).await {
+                Ok(content) => {
+                    durable::write(&path, &content, durable::PRIVATE_FILE)?;
+                    self.writer.archive(WalFile::History(timeline), &path).await?;
+                }
+                Err(error) if error.kind() == ErrorKind::NotFound => tracing::warn!(
+                    source = %self.context.source, %timeline,
+                    "the server has no history file for this timeline; push it if a copy exists"
+                ),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    async fn reconnect(&self, server_end: Lsn) -> Result<Replication> {
+        let mut connection = Replication::connect(self.settings, self.slot).await?;
+        let (now, before) = (connection.identify().await?, self.identity);
+        if (now.system_id, now.timeline) != (before.system_id, before.timeline) || now.position < server_end {
+            return Err(unavailable("the server changed between two connections"));
+        }
+        Ok(connection)
+    }
+
+    /// The server's file with this position.
+    fn segment_at(&self, at: Lsn) -> Segment {
+        let start = self.size.segment_at(TimelineId::FIRST, at).start();
+        let timeline = streamed_leg(&self.history, start, self.size).timeline;
+        self.size.segment_at(timeline, at)
+    }
+}
+
+/// The names of those files that the journal has.
+async fn archived(context: &FollowerContext, files: &[WalFile]) -> Result<BTreeSet<String>> {
+    if files.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let request = FindJournalRequest {
+        source: Some(wire(&context.source)),
+        names: files.iter().map(WalFile::to_string).collect(),
+        ..FindJournalRequest::default()
+    };
+    let lookup = async {
+        let connection = connect(&context.state.addresses, &context.tls, &ConnectOptions::default()).await?;
+        let found = data_client(connection)
+            .find_journal(request)
+            .await
+            .map_err(Fault::from)?;
+        Ok::<_, AgentError>(found.into_inner().files)
+    };
+    let found = within(LOOKUP_TIMEOUT, lookup).await?;
+    Ok(found.into_iter().map(|file| file.name).collect())
+}
+
+/// The error for a former primary.
+pub(super) fn superseded(source: &SourceRef, timeline: TimelineId) -> AgentError {
+    failure(
+        ErrorKind::Conflict,
+        format!(
+            "the server is a primary on timeline {timeline}, but the journal continues on a later one. Stop it if it is a \
+             former primary; if it is the correct server, run `holdfastctl journal reset {source}`"
+        ),
+    )
+}

@@ -1,0 +1,193 @@
+//! Compares a finished segment with the WAL that was streamed under its name, before it is archived.
+//!
+//! A finished segment replaces those bytes: readers prefer it, and the controllers trim its frames. They have no keys, so only the
+//! agent can compare. The follower needs none of this, because it archives the bytes that it streamed.
+
+use super::{Archive, blocking};
+use crate::{
+    error::{AgentError, Result},
+    journal::{Session, within},
+    sources::postgres::wal::{
+        cluster_files::ClusterFiles,
+        spooled::is_damage,
+        streamed::{Streams, lift},
+        timeline_end,
+    },
+};
+use holdfast_core::{ErrorKind, StreamId, StreamPosition};
+use holdfast_postgres::{Lsn, Segment};
+use holdfast_repo::stream::Batch;
+use holdfast_restore::StreamReader;
+use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// A stream with a newer record than this still has a writer. Followers send a heartbeat every second.
+const LIVE_MS: u64 = 5000;
+/// The longest wait to learn whether the journal has a stream.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What to do with a segment whose name is not in the journal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// It contains every streamed byte.
+    Store,
+    /// Its timeline ended in it, and the stream has all of its WAL and more. It is acknowledged without being stored.
+    Redundant,
+    /// A follower may still add bytes that cannot be compared yet, and will archive the segment itself.
+    Wait,
+    /// It must not be stored.
+    Differs,
+}
+
+impl Archive {
+    /// Whether the journal can contain streamed WAL. Without a follower, the controllers are asked once per start of the agent.
+    pub(super) async fn may_be_streamed(&self, open: &Session) -> Result<bool> {
+        if self.journal.is_followed() {
+            return Ok(true);
+        }
+        let ask = || async { within(LOOKUP_TIMEOUT, self.streams(open).exist()).await };
+        self.was_streamed.get_or_try_init(ask).await.copied()
+    }
+
+    /// Whether this agent's follower has yet to pass the segment. Its frames may be in flight, however old the stream looks.
+    pub(super) fn is_being_streamed(&self, segment: Segment) -> bool {
+        let position = self.journal.writer_position();
+        position.is_some_and(|at| at.stream == stream_of(segment) && Some(Lsn(at.offset)) < segment.end())
+    }
+
+    /// Compares `own`, a copy of the segment, with the stream. `files` are those of its server, if they can still be read.
+    pub(super) async fn check_stream(
+        &self,
+        open: &Session,
+        files: Option<Arc<ClusterFiles>>,
+        segment: Segment,
+        own: File,
+    ) -> Result<Verdict> {
+        let journal = self.streams(open).journal(segment.timeline()).await?;
+        let (own, now) = (Arc::new(own), self.state.clock.now());
+        let Some(differs_at) = first_difference(&journal.streams(), segment, &own).await? else {
+            let end = journal.streamed_wal().end(segment.timeline());
+            let is_live =
+                end.is_some_and(|(end, time)| Some(end) < segment.end() && now.abs_diff(time) < LIVE_MS);
+            return Ok(if is_live { Verdict::Wait } else { Verdict::Store });
+        };
+        let left_at = blocking(move || {
+            let Some(files) = files else { return Ok(None) };
+            timeline_end::find(&own, segment, &files.left_in(segment)?)
+                .map_err(AgentError::io("read", segment.to_string().as_ref()))
+        });
+        if left_at.await?.is_some_and(|left_at| left_at <= differs_at) {
+            tracing::info!(source = %self.source, file = %segment, "the timeline ended in this segment, and its stream has more WAL");
+            return Ok(Verdict::Redundant);
+        }
+        tracing::warn!(source = %self.source, file = %segment, %differs_at, "refusing a segment that differs from the streamed WAL");
+        *self.refused.lock() = Some((Instant::now(), self.differs(segment)));
+        Ok(Verdict::Differs)
+    }
+
+    /// Whether a segment that the server pushes must be stored.
+    ///
+    /// # Errors
+    /// `Conflict` if it differs from the stream, and `Unavailable` while a follower may still write it.
+    pub(super) async fn adds_to_stream(
+        &self,
+        open: &Session,
+        files: &Arc<ClusterFiles>,
+        segment: Segment,
+        own: &File,
+    ) -> Result<bool> {
+        let verdict = if self.is_being_streamed(segment) {
+            Verdict::Wait
+        } else {
+            let own = own.try_clone();
+            let own = own.map_err(AgentError::io("open", segment.to_string().as_ref()))?;
+            self.check_stream(open, Some(Arc::clone(files)), segment, own)
+                .await?
+        };
+        let (kind, message) = match verdict {
+            Verdict::Store => return Ok(true),
+            Verdict::Redundant => return Ok(false),
+            Verdict::Wait => (
+                ErrorKind::Unavailable,
+                format!("{segment} is still being streamed"),
+            ),
+            Verdict::Differs => (ErrorKind::Conflict, self.differs(segment)),
+        };
+        Err(AgentError::Server {
+            action: "archive WAL",
+            message,
+            kind,
+        })
+    }
+
+    fn differs(&self, segment: Segment) -> String {
+        format!(
+            "{segment} was refused because it differs from the streamed WAL, which is retained; the server was rolled \
+             back or is a copy. If this is the correct server, stop any others and run `holdfastctl journal reset {}`",
+            self.source
+        )
+    }
+
+    fn streams(&self, open: &Session) -> Streams<'_> {
+        Streams {
+            state: &self.state,
+            connections: open.connections.clone(),
+            source: &self.source,
+        }
+    }
+}
+
+fn stream_of(segment: Segment) -> StreamId {
+    StreamId(segment.timeline().get().into())
+}
+
+/// The first position at which a copy of a segment differs from the stream.
+async fn first_difference(streams: &StreamReader, segment: Segment, own: &Arc<File>) -> Result<Option<Lsn>> {
+    let (stream, end) = (stream_of(segment), segment.end().map_or(u64::MAX, |end| end.0));
+    for span in streams.spans() {
+        let (offset, until) = (span.start.max(segment.start().0), span.end.min(end));
+        if span.stream != stream || offset >= until {
+            continue;
+        }
+        let mut records = streams
+            .read(StreamPosition { stream, offset })
+            .until_offset(until);
+        loop {
+            let batch = match records.next().await.map_err(lift) {
+                Ok(Some(batch)) => batch,
+                Ok(None) => break,
+                // No restore can pass the damage, and the finished segment repairs it.
+                Err(error) if is_damage(&error) => {
+                    tracing::warn!(%error, file = %segment, "cannot compare all of a segment with the streamed WAL");
+                    break;
+                }
+                Err(error) => return Err(error),
+            };
+            let own = Arc::clone(own);
+            let found = blocking(move || {
+                difference_in(&batch, segment, &own)
+                    .map_err(AgentError::io("read", segment.to_string().as_ref()))
+            });
+            if let Some(found) = found.await? {
+                return Ok(Some(found));
+            }
+        }
+    }
+    Ok(None)
+}
+
+fn difference_in(batch: &Batch, segment: Segment, own: &File) -> io::Result<Option<Lsn>> {
+    let mut bytes = Vec::new();
+    for record in batch.records() {
+        bytes.resize(record.bytes.len(), 0);
+        own.read_exact_at(&mut bytes, record.offset - segment.start().0)?;
+        if bytes != record.bytes {
+            let equal = bytes
+                .iter()
+                .zip(record.bytes)
+                .take_while(|(one, other)| one == other);
+            return Ok(Some(Lsn(record.offset + equal.count() as u64)));
+        }
+    }
+    Ok(None)
+}

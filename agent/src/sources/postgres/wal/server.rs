@@ -1,0 +1,442 @@
+//! The agent's end of the socket: who may ask is asked of the kernel, one request a connection.
+
+use super::{
+    archives::Archives,
+    caller,
+    cluster_files::ClusterFiles,
+    fetched::{Fetcher, Found, Wanted},
+    protocol::{Answer, Request, TEXT_MAX, hung_up, pass_over, receive, send},
+    request_slots::Places,
+    tmpfiles::Blank,
+};
+use crate::{
+    config::{
+        Config,
+        postgres::{archiving_section, not_a_member, section_of},
+    },
+    error::{AgentError, Result},
+    state::State,
+};
+use holdfast_core::{ErrorKind, HasKind as _, Name, NameError, SourceRef};
+use holdfast_net::client::ClientTls;
+use std::{
+    fs::{self, File},
+    os::{
+        fd::AsFd as _,
+        unix::fs::{FileTypeExt as _, PermissionsExt as _},
+    },
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    net::{UnixListener, UnixStream},
+    sync::Semaphore,
+    task::JoinHandle,
+};
+use tokio_util::sync::CancellationToken;
+
+/// Requests of one user that are answered side by side. Servers archive one file at a time, and clients that get no answer ask
+/// again.
+const REQUESTS_MAX: usize = 64;
+/// Refusals that are told side by side to users whom no section names.
+const REFUSED_MAX: usize = 8;
+/// Longest that one of these may take.
+const REFUSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Characters of a source's name, as a client gave it, that are logged.
+const NAME_LOGGED: usize = 130;
+/// Longest wait for what a client asks.
+const ASK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest that a file is tried to be fetched for one request. Who wants to wait longer asks again.
+const PATIENCE_MAX: Duration = Duration::from_secs(600);
+/// Longest that a push may take before the server is told to try again.
+const PUSH_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often sessions are looked at that nothing is appended to.
+const IDLE_CHECK: Duration = Duration::from_secs(10);
+/// Longest wait for the socket to be closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The socket's service.
+struct Service {
+    state: Arc<State>,
+    archives: Archives,
+    fetcher: Fetcher,
+}
+
+/// Listens at `socket` until told to stop.
+///
+/// # Errors
+/// When the socket cannot be made, or another agent listens there.
+pub fn serve(
+    socket: &Path,
+    state: Arc<State>,
+    config: Arc<Config>,
+    tls: ClientTls,
+    archives: Archives,
+    stop: CancellationToken,
+) -> Result<JoinHandle<()>> {
+    let listener = listen(socket)?;
+    archives.configure(config);
+    Ok(Service::new(state, tls, archives)?.spawn(listener, socket, stop))
+}
+
+/// The socket of a running agent, which a reload can open, move or close.
+pub(crate) struct Socket {
+    state: Arc<State>,
+    tls: ClientTls,
+    archives: Archives,
+    stop: CancellationToken,
+    /// Shared by successive sockets, so that requests in progress keep their files.
+    service: Option<Arc<Service>>,
+    listening: Option<(PathBuf, CancellationToken, JoinHandle<()>)>,
+}
+
+impl Socket {
+    /// Does not listen yet.
+    pub fn new(state: Arc<State>, tls: ClientTls, archives: Archives, stop: CancellationToken) -> Self {
+        Self {
+            state,
+            tls,
+            archives,
+            stop,
+            service: None,
+            listening: None,
+        }
+    }
+
+    /// Where it listens.
+    pub fn path(&self) -> Option<PathBuf> {
+        self.listening.as_ref().map(|(path, ..)| path.clone())
+    }
+
+    /// Listens at `path` from now on. After an error, it listens at the previous path.
+    pub async fn move_to(&mut self, path: Option<&Path>) -> Result<()> {
+        let previous = self.path();
+        if previous.as_deref() == path {
+            return Ok(());
+        }
+        // Closed first, because both paths may lead to the same file.
+        self.close().await;
+        let opened = path.map_or(Ok(()), |path| self.open(path));
+        if let (Err(_), Some(previous)) = (&opened, previous) {
+            self.open(&previous)?;
+        }
+        opened
+    }
+
+    /// Stops listening, and removes the socket.
+    pub async fn close(&mut self) {
+        if let Some((_, stop, task)) = self.listening.take() {
+            stop.cancel();
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, task).await;
+        }
+    }
+
+    fn open(&mut self, path: &Path) -> Result<()> {
+        let listener = listen(path)?;
+        let service = match self.service.clone() {
+            Some(service) => service,
+            None => Service::new(Arc::clone(&self.state), self.tls.clone(), self.archives.clone())?,
+        };
+        self.service = Some(Arc::clone(&service));
+        let stop = self.stop.child_token();
+        self.listening = Some((path.to_owned(), stop.clone(), service.spawn(listener, path, stop)));
+        Ok(())
+    }
+}
+
+fn listen(socket: &Path) -> Result<UnixListener> {
+    if let Some(dir) = socket.parent() {
+        holdfast_core::make_shared_dir(dir, 0o755).map_err(AgentError::io("create", dir))?;
+    }
+    if fs::symlink_metadata(socket).is_ok_and(|about| about.file_type().is_socket()) {
+        if std::os::unix::net::UnixStream::connect(socket).is_ok() {
+            return Err(AgentError::Invalid(format!(
+                "another process is listening at {}; stop it, or set another `socket` in agent.toml",
+                socket.display()
+            )));
+        }
+        fs::remove_file(socket).map_err(AgentError::io("remove", socket))?;
+    }
+    let listener = UnixListener::bind(socket).map_err(AgentError::io("listen at", socket))?;
+    // Everybody may connect; who may ask for what is decided by the kernel's word on who that is.
+    fs::set_permissions(socket, fs::Permissions::from_mode(0o666))
+        .map_err(AgentError::io("set the permissions of", socket))?;
+    Ok(listener)
+}
+
+impl Service {
+    fn new(state: Arc<State>, tls: ClientTls, archives: Archives) -> Result<Arc<Self>> {
+        let fetcher = Fetcher::new(Arc::clone(&state), tls)?;
+        Ok(Arc::new(Self {
+            state,
+            archives,
+            fetcher,
+        }))
+    }
+
+    fn spawn(
+        self: Arc<Self>,
+        listener: UnixListener,
+        socket: &Path,
+        stop: CancellationToken,
+    ) -> JoinHandle<()> {
+        let socket = socket.to_owned();
+        tracing::info!(socket = %socket.display(), "listening for WAL requests");
+        tokio::spawn(async move {
+            self.run(listener, stop).await;
+            let _ = fs::remove_file(&socket);
+        })
+    }
+
+    async fn run(self: Arc<Self>, listener: UnixListener, stop: CancellationToken) {
+        let places = Places::new(REQUESTS_MAX);
+        let others = Arc::new(Semaphore::new(REFUSED_MAX));
+        let mut idle = tokio::time::interval(IDLE_CHECK);
+        loop {
+            let connection = tokio::select! {
+                () = stop.cancelled() => break,
+                _ = idle.tick() => {
+                    self.fetcher.forget_what_nobody_wants();
+                    self.archives.journals().close_idle();
+                    continue;
+                }
+                accepted = listener.accept() => match accepted {
+                    Ok((connection, _)) => connection,
+                    Err(error) => {
+                        tracing::warn!(%error, "a connection to the agent's socket failed");
+                        continue;
+                    }
+                },
+            };
+            let caller = match connection.peer_cred() {
+                Ok(caller) => caller.uid(),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot identify the client on the agent's socket");
+                    continue;
+                }
+            };
+            if !self.is_named(caller) {
+                // In places of their own, so that they keep nobody waiting; and if these are taken, without an answer.
+                if let Ok(place) = Arc::clone(&others).try_acquire_owned() {
+                    tokio::spawn(async move {
+                        let _ = tokio::time::timeout(REFUSE_TIMEOUT, refuse(connection, caller)).await;
+                        drop(place);
+                    });
+                }
+                continue;
+            }
+            let Some(place) = places.take(caller) else {
+                tracing::debug!(caller, "a user has too many open requests on the agent's socket");
+                continue;
+            };
+            let this = Arc::clone(&self);
+            tokio::spawn(async move {
+                if let Err(error) = this.answer(connection, caller).await {
+                    tracing::debug!(%error, "cannot respond to a client on the agent's socket");
+                }
+                drop(place);
+            });
+        }
+    }
+
+    async fn answer(&self, connection: UnixStream, caller: u32) -> Result<()> {
+        let mut handles = Vec::new();
+        let asked = tokio::time::timeout(ASK_TIMEOUT, receive(&connection, &mut handles)).await;
+        let blanks = if handles.is_empty() {
+            Vec::new()
+        } else {
+            // A file system of the caller's may keep us waiting, also when a file is only closed.
+            tokio::task::spawn_blocking(move || Blank::all(handles, caller))
+                .await
+                .map_err(|error| AgentError::Internal(error.to_string()))?
+        };
+        let request = asked.map_err(|_| failure(ErrorKind::Timeout, "timed out waiting for a request"))??;
+        let (answer, file) = tokio::select! {
+            answered = self.work(caller, request, blanks) => answered?,
+            () = hung_up(&connection) => return Err(failure(ErrorKind::Interrupted, "the client disconnected")),
+        };
+        let handle = file.as_ref().map(|file| file.as_fd());
+        send(&connection, &answer, handle.as_slice()).await
+    }
+
+    /// What a client is answered, and the file that goes with it.
+    ///
+    /// # Errors
+    /// When it had better ask again.
+    async fn work(
+        &self,
+        caller: u32,
+        request: Request,
+        blanks: Vec<Blank>,
+    ) -> Result<(Answer, Option<Arc<File>>)> {
+        match request {
+            Request::Push { source, data, path } => {
+                let kept =
+                    match tokio::time::timeout(PUSH_TIMEOUT, self.push(caller, &source, data, path)).await {
+                        Ok(kept) => kept,
+                        Err(_) => Err(failure(
+                            ErrorKind::Timeout,
+                            "the controllers did not accept it in time; the server will retry",
+                        )),
+                    };
+                let answer = match kept {
+                    Ok(()) => Answer::Kept,
+                    Err(error) => failed(&source, &error),
+                };
+                Ok((answer, None))
+            }
+            Request::Fetch {
+                source,
+                name,
+                patience_ms,
+                accept_loss,
+            } => {
+                let asked = Duration::from_millis(patience_ms);
+                let wanted = Wanted {
+                    name: &name,
+                    caller,
+                    patience: asked.min(PATIENCE_MAX),
+                    accept_loss,
+                    blanks,
+                };
+                match self.fetch(&source, wanted).await {
+                    Ok(Found::Absent) => Ok((Answer::Absent, None)),
+                    Ok(Found::File { file, len }) => Ok((Answer::File { len }, Some(file))),
+                    Ok(Found::Unfinished { file, len, filled }) => {
+                        Ok((Answer::Unfinished { len, filled }, Some(file)))
+                    }
+                    Err(error) if error.kind().is_transient() && asked > PATIENCE_MAX => Err(error),
+                    Err(error) => Ok((failed(&source, &error), None)),
+                }
+            }
+        }
+    }
+
+    async fn push(&self, caller: u32, source: &str, data: PathBuf, path: PathBuf) -> Result<()> {
+        let source = self.source(source)?;
+        let own = &self.state.membership.name;
+        self.archives.learn_section(&source).await;
+        let config = self.archives.config();
+        let section = archiving_section(&config, &self.state, &source).ok_or_else(|| {
+            if source.agent != *own {
+                return not_a_member(&source);
+            }
+            AgentError::NotAllowed(format!(
+                "no PostgreSQL cluster {0} is allowed on this host; add these lines to agent.toml, with its data directory in \
+                 `allow`, and reload the agent:\n[postgres.{0}]",
+                source.source
+            ))
+        })?;
+        let (name, section) = section;
+        caller::check(caller, section, name.as_str())?;
+        let allow = config.allow.clone();
+        let opened = tokio::task::spawn_blocking(move || {
+            let files = ClusterFiles::open(&data, caller, &allow)?;
+            let name = files.name_of(&data, &path)?;
+            Ok::<_, AgentError>((Arc::new(files), name))
+        });
+        let (files, name) = opened
+            .await
+            .map_err(|error| AgentError::Internal(error.to_string()))??;
+        let archive = self.archives.archive(&source)?;
+        archive.admit(section, &files).await?;
+        archive.keep(files, name).await?;
+        // It is watched from now on.
+        self.state.servers.update(&source, |_| {});
+        tracing::debug!(%source, file = %name, "WAL archived");
+        Ok(())
+    }
+
+    async fn fetch(&self, source: &str, wanted: Wanted<'_>) -> Result<Found> {
+        let source = self.source(source)?;
+        let (name, caller) = (wanted.name, wanted.caller);
+        let own = &self.state.membership.name;
+        let config = self.archives.config();
+        // What `agent.toml` says of a source holds, whichever section the controllers name.
+        match archiving_section(&config, &self.state, &source)
+            .filter(|_| section_of(&config, own, &source).is_none())
+        {
+            Some((name, section)) => caller::check(caller, section, name.as_str())?,
+            None => caller::check_fetch(caller, &config, own, &source)?,
+        }
+        // In this order: what is in the spool no more, the controllers hold.
+        let spooled = match self.archives.existing(&source) {
+            Some(archive) => archive.fetch_spooled(name).await,
+            None => Ok(None),
+        };
+        let damage = match spooled {
+            Ok(Some(file)) => {
+                let len = file
+                    .metadata()
+                    .map_err(AgentError::io("inspect", Path::new(name)))?
+                    .len();
+                return Ok(Found::File {
+                    file: Arc::new(file),
+                    len,
+                });
+            }
+            Ok(None) => None,
+            Err(error) => Some(error),
+        };
+        match (self.fetcher.fetch(&source, wanted).await?, damage) {
+            (Found::Absent, Some(damage)) => Err(damage),
+            (found, _) => Ok(found),
+        }
+    }
+
+    /// `NAME` is what the section of that name says, or else a source of this agent; `AGENT/NAME` is of any in its vault.
+    fn source(&self, text: &str) -> Result<SourceRef> {
+        let invalid = |error: NameError| AgentError::Invalid(format!("source {text:?}: {error}"));
+        if text.contains('/') {
+            return text.parse().map_err(invalid);
+        }
+        let name: Name = text.parse().map_err(invalid)?;
+        let config = self.archives.config();
+        let section = config.postgres.get(&name);
+        let said = section.and_then(|section| section.source.clone());
+        Ok(said.unwrap_or_else(|| SourceRef {
+            agent: self.state.membership.name.clone(),
+            source: name,
+        }))
+    }
+
+    /// Whether some section names this user.
+    fn is_named(&self, caller: u32) -> bool {
+        let config = self.archives.config();
+        let mut sections = config.postgres.iter();
+        caller == 0 || sections.any(|(name, section)| caller::check(caller, section, name.as_str()).is_ok())
+    }
+}
+
+fn failure(kind: ErrorKind, why: &str) -> AgentError {
+    AgentError::Server {
+        action: "serve WAL",
+        message: why.into(),
+        kind,
+    }
+}
+
+/// Tells a user whom no section names.
+async fn refuse(mut connection: UnixStream, caller: u32) -> Result<()> {
+    pass_over(&mut connection).await?;
+    tracing::debug!(
+        caller,
+        "refused a WAL request from a user not listed in agent.toml"
+    );
+    let why = format!(
+        "UID {caller} may not push or fetch WAL on this host; if the server runs as that user, specify it in \
+         agent.toml and reload the agent:\n\
+         [postgres.NAME]\n\
+         user = \"NAME\""
+    );
+    send(&connection, &Answer::Failed { why }, &[]).await
+}
+
+fn failed(source: &str, error: &AgentError) -> Answer {
+    let source: String = source.chars().take(NAME_LOGGED).collect();
+    tracing::warn!(source, %error, kind = error.kind().as_str(), "WAL request failed");
+    Answer::Failed {
+        why: error.to_string().chars().take(TEXT_MAX).collect(),
+    }
+}
