@@ -7,4 +7,4 @@ mod rules;
 pub(crate) mod standard;
 
 // The released paths of these modules.
-pub use crate::{fleet, maintenance, wire};
+pub use crate::{fleet, storage::maintenance, wire};

@@ -5,34 +5,35 @@
 //! reads its own vault only.
 
 mod access;
-pub mod closure;
 mod commit;
 mod comparison;
 mod fetch;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub(crate) mod journal;
-pub mod links;
 mod one_store;
 mod roots;
 mod segment_order;
+pub mod session;
 mod streams;
 pub(crate) mod tails;
 mod wire;
 
-pub(crate) use crate::object::{page_object, root_object};
+pub(crate) use crate::storage::objects::{page_object, root_object};
 pub(crate) use streams::Streams;
 
 use crate::{
     catalog::{Actor, Command, Queries, Reply},
+    data::session::Leases,
     error::{Error, Result},
     fleet::Fleet,
     index::ChunkIndex,
-    ingest::{Announced, Ingest},
     raft::Catalog,
-    root_damage,
-    session::Leases,
-    sites::{Pending, Sites},
+    storage::{
+        ingest::{Announced, Ingest},
+        replicas::{Pending, Sites},
+        root_damage,
+    },
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt, future::BoxFuture};

@@ -1,5 +1,6 @@
 //! The duties of the leader.
 
+mod alerts;
 mod automatic_tests;
 mod base_backups;
 mod collect;
@@ -10,10 +11,10 @@ mod root_scrub;
 mod schedules;
 mod scrub;
 mod stream_retention;
-mod tell;
 mod test_restores;
 mod tick;
 
+pub use alerts::{Channels, Tell};
 pub use automatic_tests::AutomaticTests;
 pub use base_backups::BaseBackups;
 pub use collect::Collect;
@@ -25,6 +26,5 @@ pub use schedules::Schedules;
 pub(crate) use schedules::why_waits;
 pub use scrub::Scrub;
 pub use stream_retention::StreamRetention;
-pub use tell::{Channels, Tell};
 pub use test_restores::TestRestores;
 pub use tick::{Tick, log_clock_steps};

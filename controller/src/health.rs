@@ -32,19 +32,16 @@ use crate::{
         CatalogView, Queries as _,
         model::{Job, JobState},
     },
-    certificate::Certificates,
-    cluster::LocalMember,
-    drills::standings,
+    cluster::{LocalMember, mirror::tail_spans::TailSpans},
     duty::Board,
     error::Result,
     fleet::Fleet,
-    maintenance::Maintenance,
     policies::Policies,
     raft::Catalog,
-    recovery::readiness::Surroundings,
+    recovery::{drills::standings, readiness::Surroundings},
     scope::Scope,
-    sites::Sites,
-    tail_spans::TailSpans,
+    startup::certificate::Certificates,
+    storage::{maintenance::Maintenance, replicas::Sites},
 };
 use holdfast_core::{SourceRef, UnixMillis, limits};
 use holdfast_notify::Severity;

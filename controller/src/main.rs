@@ -3,11 +3,10 @@
 use clap::{Parser, Subcommand};
 use holdfast_controller::{
     Error, Result,
-    check::check as would_start,
-    cluster::join::{Join, join},
+    cluster::membership::join::{Join, join},
     config::Config,
-    open_store::replace_store,
     serve,
+    startup::{check::check as would_start, open_store::replace_store},
 };
 use holdfast_core::{HasKind as _, message, report};
 use std::{path::PathBuf, process::ExitCode};

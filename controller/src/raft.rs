@@ -4,7 +4,6 @@
 //! they are acknowledged, snapshots are files of one applied index, `apply` is a pure function.
 
 pub mod catalog;
-pub mod files;
 pub mod frame;
 pub mod log;
 pub mod machine;

@@ -2,6 +2,7 @@
 
 mod checks;
 mod drill_jobs;
+mod drills;
 mod engine;
 pub(crate) mod launch;
 mod notify;
@@ -11,6 +12,7 @@ mod outlook;
 pub(crate) mod readiness;
 pub(crate) mod recovered;
 pub(crate) mod repetition;
+pub mod restore;
 mod settle;
 
 pub use checks::PlanChecks;

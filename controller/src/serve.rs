@@ -8,31 +8,33 @@ use crate::{
         standard,
     },
     catalog::split::Split,
-    check::check_identity,
-    cluster::{self, Failover, LocalMember, Services},
+    cluster::{self, Failover, LocalMember, Services, mirror::tail_spans::TailSpans},
     config::Config,
-    copies::Copies,
-    data::{Data, DataParts, Streams},
-    drills::Drills,
+    data::{
+        Data, DataParts, Streams,
+        session::{Leases, expire_leases},
+    },
     duties::{
         AutomaticTests, BaseBackups, Channels, Collect, GroupExpiry, Groups, Retention, RootScrub, Schedules,
         Scrub, StreamRetention, Tell, TestRestores, Tick, log_clock_steps,
     },
     duty::{Board, Duty, carry_out},
     error::{Error, Result, lift},
-    gauges,
-    gc::Gc,
     health::{Health, SpanCache},
     index::sync,
-    ingest::Ingest,
     jobs::{Hub, dispatch, lose_jobs_without_agent},
+    metrics,
     raft::{Catalog, reserve},
-    recovery::{PlanChecks, advance_runs_with_tails},
-    session::{Leases, expire_leases},
-    sites::Sites,
-    tail_spans::TailSpans,
-    upkeep::Upkeep,
-    verify::{PresenceChecks, Verify},
+    recovery::{PlanChecks, advance_runs_with_tails, drills::Drills},
+    startup::check::check_identity,
+    storage::{
+        catalog_backup::Copies,
+        gc::Gc,
+        ingest::Ingest,
+        replicas::Sites,
+        store_maintenance::Upkeep,
+        verify::{PresenceChecks, Verify},
+    },
 };
 use holdfast_core::{SystemClock, limits};
 use holdfast_net::{metrics::Metrics, notify, server::ServerHandle, shutdown, telemetry};
@@ -233,7 +235,7 @@ async fn assemble(
         Box::new(Drills::new(checks)),
         Box::new(Tell::new(health.clone(), Arc::clone(&channels), reports)),
     ];
-    let gauges = gauges::show(metrics.clone(), health.clone(), stop.clone());
+    let gauges = metrics::show(metrics.clone(), health.clone(), stop.clone());
     let control = Control::new(health, Arc::clone(&channels), node);
     let agents = Agents {
         member: Arc::clone(member),

@@ -1,49 +1,22 @@
 //! One file per command; each reads as what the command does.
 
-mod address;
-mod admin;
+mod access;
 mod apply;
-pub(crate) mod approve;
-mod audit;
 mod backup;
 pub(crate) mod browse;
-mod certificates;
-mod check;
-mod compare;
+mod cluster;
 mod doctor;
-mod failback;
-mod find;
-mod forced;
-mod former_tails;
-mod gather;
-mod gc;
 pub(crate) mod get;
-mod group;
-mod group_restore;
 mod init;
-pub(crate) mod job;
-mod journal;
-mod key;
 mod logs;
 mod manual;
-mod member_addresses;
-mod members;
 mod notify;
 mod plan;
 mod recover;
 pub(crate) mod restore;
-mod retention;
-mod run_notes;
 mod setup;
-mod site;
-mod snapshot;
-mod standbys;
 pub(crate) mod status;
-mod store;
-mod takeover;
-mod token;
-mod user;
-mod verify;
+mod stores;
 
 pub(crate) use crate::cli::{access::RenewArgs, stores::GcArgs};
 

@@ -8,9 +8,15 @@ use crate::{
     },
     cluster::Cluster,
     commands::{
-        address, admin, apply, approve, audit, backup, browse, check, compare, doctor, find, gc, get, group,
-        group_restore, init, job, journal, key, logs, manual, members, notify, plan, recover, restore,
-        retention, setup, site, snapshot, status, store, takeover, token, user, verify,
+        access::{admin, approve, audit, key, token, user},
+        apply,
+        backup::{self, check, group, job, journal, retention, snapshot},
+        browse::{self, compare, find},
+        cluster::{address, members, site},
+        doctor, get, init, logs, manual, notify, plan, recover,
+        restore::{self, group},
+        setup, status,
+        stores::{self, gc, takeover, verify},
     },
     context::{self, Context},
     error::{Result, lift_display},
@@ -74,7 +80,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Diff(args) => apply::diff(&connect(config_dir).await?, &args.file, args.output.output).await,
         Command::User(command) => user::run(&connect(config_dir).await?, command).await,
         Command::Approve(args) => approve::run(&connect(config_dir).await?, &args).await,
-        Command::Store(command) => store::run(&connect(config_dir).await?, command).await,
+        Command::Store(command) => stores::run(&connect(config_dir).await?, command).await,
         Command::Cluster(command) => members::run(config_dir, command).await,
         Command::Site(command) => site::run(config_dir, command).await,
         Command::Address(command) => address::run(&connect(config_dir).await?, command).await,
@@ -115,7 +121,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             let wanted = backup::Wanted { source, agent };
             backup::run(&connect(config_dir).await?, &wanted, wait, output.output).await
         }
-        Command::Restore(args) if args.group => group_restore::run(&connect(config_dir).await?, args).await,
+        Command::Restore(args) if args.group => group::run(&connect(config_dir).await?, args).await,
         // What is written wrong is said before anyone is asked.
         Command::Restore(mut args) => {
             let (cluster, address) = locate(config_dir, &args.source).await?;
@@ -186,7 +192,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             snapshot::hold(&connect(config_dir).await?, &snapshot, &hold, output.output).await
         }
         Command::Snapshot(SnapshotCommand::Protect(args)) => {
-            store::protect(&connect(config_dir).await?, &args).await
+            stores::protect(&connect(config_dir).await?, &args).await
         }
         Command::Snapshot(SnapshotCommand::Release { snapshot, output }) => {
             let none = snapshot::Hold::default();

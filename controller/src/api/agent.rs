@@ -10,12 +10,12 @@ use crate::{
         Actor, Command, Queries as _, Reply,
         model::{Job, JobOutcome, JobState, TokenRole},
     },
-    certificate::Certificates,
     cluster::LocalMember,
     error::{Error, Result},
     fleet::{DOUBLE_HINT, Fleet as _},
     jobs::{Hub, Registration},
     raft::Catalog,
+    startup::certificate::Certificates,
     wire::{limits_in_force, peer, wire_limits_in_force, wire_peer},
 };
 use futures::{StreamExt as _, stream::BoxStream};

@@ -3,52 +3,26 @@
 //! No clock, no randomness, no order of a hash map: every node that applies the same entries has
 //! the same records and the same catalog hash. A refused command changes nothing but the audit trail.
 
-mod admins;
-mod anomalies;
-mod approvals;
-mod audit;
+mod access;
 pub(crate) mod clock;
-mod cluster_restores;
-mod clusters;
-mod damage;
 mod deleted_agents;
-mod drills;
-mod gc;
-mod group_runs;
-mod group_turns;
 mod groups;
-mod history;
 mod identity;
 mod jobs;
 mod journal;
-mod journal_reset;
-mod member_sites;
+mod members;
 mod policies;
-mod prune;
 mod recovery;
-mod replicas;
 mod requests;
-mod roster;
-mod rotation;
-mod sensitive;
 mod sessions;
-mod shortfalls;
 mod snapshots;
 mod sources;
-mod split;
-mod streams;
-mod tails;
-mod taken_back;
-mod takeover;
-mod test_restores;
-mod tokens;
-mod users;
+mod storage;
 
-pub(crate) use gc::GC_BATCH;
 pub(crate) use groups::inherits_policy;
+pub(crate) use members::roster::check_removal;
 pub(crate) use policies::{TOLD_MAX, of_job as policy_of_job};
-pub(crate) use roster::check_removal;
-pub(crate) use rotation::CONCURRENT_ROTATION;
+pub(crate) use storage::{gc::GC_BATCH, rotation::CONCURRENT_ROTATION};
 
 use super::{
     command::{Actor, Command, Proposal, Reply},
@@ -58,7 +32,14 @@ use super::{
     query::Queries,
 };
 use crate::error::{Error, Refusal, Result};
+use access::{admins, approvals, audit, tokens, users};
 use holdfast_core::{ErrorKind, UnixMillis};
+use jobs::history;
+use journal::{prune, reset, spool_records};
+use members::{roster, split};
+use recovery::drills;
+use snapshots::shortfalls;
+use storage::{damage, gc, reimport, replicas, rotation, takeover};
 
 /// What is said of a token that cannot be used, whatever the reason.
 pub const TOKEN_NOT_VALID: &str =
@@ -402,19 +383,19 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             mark,
             is_open,
         } => {
-            let mark = tails::Mark {
+            let mark = spool_records::Mark {
                 agent,
                 incarnation: *incarnation,
                 mark: *mark,
             };
             if *is_open {
-                tails::open(cx, source, *system_id, mark)
+                spool_records::open(cx, source, *system_id, mark)
             } else {
-                tails::close(cx, source, mark)
+                spool_records::close(cx, source, mark)
             }
         }
-        Command::ResetJournal { source } => journal_reset::reset(cx, source),
-        Command::GiveUpTails { source, agent, marks } => tails::give_up(cx, source, agent, marks),
+        Command::ResetJournal { source } => reset::reset(cx, source),
+        Command::GiveUpTails { source, agent, marks } => spool_records::give_up(cx, source, agent, marks),
         Command::TakeOverSource {
             agent,
             is_retired,
@@ -428,11 +409,11 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             at,
             page,
         } => takeover::page(cx, source, *vault, *at, page),
-        Command::TakeBackPacks { packs } => taken_back::packs(cx, packs),
+        Command::TakeBackPacks { packs } => reimport::packs(cx, packs),
         Command::TakeBackSnapshot {
             as_of_index,
             snapshot,
-        } => taken_back::snapshot(cx, *as_of_index, snapshot),
+        } => reimport::snapshot(cx, *as_of_index, snapshot),
         Command::DeleteSnapshot { snapshot, undo_ms } => snapshots::delete(cx, *snapshot, *undo_ms),
         Command::UndeleteSnapshot { snapshot } => snapshots::undelete(cx, *snapshot),
         Command::GcBegin => gc::begin(cx),

@@ -9,7 +9,7 @@ mod drill;
 mod group;
 mod journal;
 mod packs;
-mod plans;
+mod policies;
 mod replica;
 mod restore;
 mod roster;
@@ -37,7 +37,7 @@ pub use journal::{
     segment_of,
 };
 pub use packs::{ClockLeap, GcRun, Pack, Store};
-pub use plans::{PolicyChange, PolicyRecord, Retirement, Room, Scrub, SourcePlan, Told};
+pub use policies::{PolicyChange, PolicyRecord, Retirement, Room, Scrub, SourcePlan, Told};
 pub use replica::{Degraded, ReplicaChange, ReplicaRecord, Watermark};
 pub use restore::{RestoreOptions, RestoreSpec};
 pub use roster::{

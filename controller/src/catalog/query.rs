@@ -1,5 +1,8 @@
 //! Typed questions to the catalog, the same for `apply`, services and tools.
 
+pub mod groups;
+pub mod ranges;
+
 use super::{
     keys,
     kv::{Read, decode},

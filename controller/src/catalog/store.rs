@@ -128,7 +128,7 @@ impl CatalogStore {
                 if aside.exists() {
                     std::fs::remove_dir_all(&aside).map_err(|e| Error::io("remove", &aside, e))?;
                 }
-                crate::raft::files::rename_durably(dir, &aside)?;
+                crate::catalog::durable::rename_durably(dir, &aside)?;
                 Self::open(dir)
             }
             other => other,

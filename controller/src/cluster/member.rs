@@ -1,19 +1,24 @@
 //! This process as a member of its cluster: the parts and the state that outlive tenures.
 
 use super::{
-    candidacy,
-    credentials::Credentials,
-    directory::{Directory, MemberFile},
-    election::is_quorum,
-    healing::HealingStore,
-    leftovers::UNKNOWN_ROOTS,
-    local_copy::LocalCopy,
-    peers::{POLL_INTERVAL, Peers},
-    protocol::Report,
-    rollback::FORKED,
-    skew::is_skewed,
-    space::{StoreSpace, should_yield},
-    stream_mirror::StreamMirror,
+    leadership::{
+        candidacy,
+        election::is_quorum,
+        rollback::FORKED,
+        skew::is_skewed,
+        space::{StoreSpace, should_yield},
+    },
+    membership::{
+        credentials::Credentials,
+        directory::{Directory, MemberFile},
+    },
+    mirror::{
+        healing::HealingStore, leftovers::UNKNOWN_ROOTS, local_copy::LocalCopy, stream_mirror::StreamMirror,
+    },
+    network::{
+        peers::{POLL_INTERVAL, Peers},
+        protocol::Report,
+    },
     tolerance::ToleranceSample,
 };
 use crate::{
@@ -22,12 +27,12 @@ use crate::{
         model::{CLUSTER_LEVEL, Roster},
         split,
     },
-    certificate::Certificates,
     config::Config,
     error::{Error, Result},
     index::ChunkIndex,
-    ingest::reserve_of,
     raft::{Catalog, machine::Machine, storage::LogStore},
+    startup::certificate::Certificates,
+    storage::ingest::reserve_of,
     stream_tail::TailSummary,
 };
 use holdfast_core::{Clock as _, Name, SourceRef, SystemClock, UnixMillis, unix_millis};

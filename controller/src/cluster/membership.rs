@@ -1,12 +1,20 @@
 //! Membership changes on the active member. The roster is the desired state; Raft's membership is aligned with it, so a
 //! change that a failover interrupts is completed by the next leader.
 
+mod addresses;
+mod credentials;
+mod directory;
+pub mod join;
+mod upgrade;
+mod witness;
+
 use super::{
-    directory::PEER_KEY_FILE,
+    leadership::skew,
     member::LocalMember,
-    peers::{POLL_INTERVAL, STALL_TIMEOUT},
-    protocol::{CaGrant, Report, Request},
-    skew,
+    network::{
+        peers::{POLL_INTERVAL, STALL_TIMEOUT},
+        protocol::{CaGrant, Report, Request},
+    },
 };
 use crate::{
     blocking::blocking,
@@ -20,6 +28,7 @@ use crate::{
     policies::local_zone,
     raft::{Catalog, node::clear_log},
 };
+use directory::PEER_KEY_FILE;
 use holdfast_core::{Clock as _, ErrorKind, HasKind as _, Name, SystemClock};
 use holdfast_net::address::with_port;
 use openraft::{BasicNode, ChangeMembers};

@@ -1,7 +1,14 @@
 //! The active member's side of mirroring: sends new packs and roots to the other members, and reports who holds them.
 
-use super::{
-    local_copy::LocalCopy,
+mod catch_up;
+mod healing;
+mod leftovers;
+mod local_copy;
+mod stream_copy;
+mod stream_mirror;
+pub mod tail_spans;
+
+use super::network::{
     peers::{POLL_INTERVAL, STALL_TIMEOUT},
     protocol::{PushHeader, Request},
 };
@@ -17,6 +24,7 @@ use futures::{StreamExt as _, future::join_all, stream};
 use holdfast_core::{ErrorKind, HasKind as _, limits};
 use holdfast_net::retry::Backoff;
 use holdfast_store::{ObjectKind, ObjectName, StoreError};
+use local_copy::LocalCopy;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,34 +1,36 @@
 //! Opens the state of a single controller or a cluster member, and runs the tasks that outlive tenures.
 
 use super::{
-    addresses::refuse_if_running,
-    catch_up, clocks,
-    credentials::Credentials,
-    directory::{MemberFile, PEER_KEY_FILE},
-    leftovers, listener,
-    local_copy::LocalCopy,
-    log_disk,
+    leadership::{
+        clocks, log_disk, outage, rollback,
+        supervisor::{Supervisor, check_not_retired},
+        tenure::Services,
+    },
     member::LocalMember,
-    outage,
-    peers::Peers,
-    rollback, stream_copy,
-    supervisor::{Supervisor, check_not_retired},
-    tenure::Services,
-    transport::Transport,
-    watch, witness,
+    membership::{
+        addresses::refuse_if_running,
+        credentials::Credentials,
+        directory::{MemberFile, PEER_KEY_FILE},
+        witness,
+    },
+    mirror::{catch_up, leftovers, local_copy::LocalCopy, stream_copy},
+    network::{listener, peers::Peers, transport::Transport},
+    watch,
 };
 use crate::{
     catalog::{
         Queries as _,
         model::{AdminKey, CLUSTER_LEVEL, Meta},
     },
-    check::identity,
     config::Config,
     error::{Error, Result, lift},
     index::{ChunkIndex, IndexOptions},
-    moved::refuse_if_moved,
-    open_store::{create_replacement, is_replacement, open_store},
     raft::{Node, NodeOptions, node::SNAPSHOT_LOG_BYTES},
+    startup::{
+        check::identity,
+        moved::refuse_if_moved,
+        open_store::{create_replacement, is_replacement, open_store},
+    },
     stream_tail::StreamTails,
 };
 use holdfast_core::{Clock as _, ErrorKind, StoreId, SystemClock};

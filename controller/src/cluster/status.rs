@@ -1,9 +1,9 @@
 //! The state of all members as this one sees it, for `status`, `verify` and metrics.
 
 use super::{
+    leadership::space::StoreSpace,
     member::LocalMember,
-    protocol::{Report, Request, ScanOutcome},
-    space::StoreSpace,
+    network::protocol::{Report, Request, ScanOutcome},
     tolerance::ToleranceSample,
 };
 use crate::{catalog::model::Member, error::Result};

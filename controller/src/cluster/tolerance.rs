@@ -2,15 +2,18 @@
 //!
 //! The members' reports are passed to the real election rule, as each candidate would see them after the loss.
 
+mod watch;
+
 #[cfg(test)]
 mod tests;
 
 use super::{
-    candidacy::may_campaign,
-    election,
-    protocol::Report,
-    skew,
-    space::{StoreSpace, should_yield},
+    leadership::{
+        candidacy::may_campaign,
+        election, skew,
+        space::{StoreSpace, should_yield},
+    },
+    network::protocol::Report,
     status::{MemberState, MemberStatus},
 };
 use holdfast_core::Name;

@@ -1,10 +1,12 @@
 //! The loops in which every member observes its peers, its leadership and its disks, and starts elections.
 
 use super::{
-    candidacy::may_campaign,
-    election::{self, TURN},
+    leadership::{
+        candidacy::may_campaign,
+        election::{self, TURN},
+    },
     member::{Leadership, LocalMember, STORE_FAILED},
-    peers::{POLL_INTERVAL, SILENCE_MAX, STALL_TIMEOUT},
+    network::peers::{POLL_INTERVAL, SILENCE_MAX, STALL_TIMEOUT},
 };
 use crate::{
     blocking::blocking,

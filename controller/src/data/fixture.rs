@@ -6,14 +6,16 @@ use crate::{
         Actor, Command, Queries, Reply,
         model::{AdminKey, FilesSpec, JobWork, Meta, PostgresSpec, Session, TokenRole},
     },
+    data::session::Leases,
     error::Result,
-    gc::Gc,
     index::{ChunkIndex, IndexOptions, sync},
-    ingest::{Announced, Ingest},
     jobs::Hub,
     raft::{Catalog, Node, NodeOptions},
-    session::Leases,
-    verify::{Verify, gather},
+    storage::{
+        gc::Gc,
+        ingest::{Announced, Ingest},
+        verify::{Verify, gather},
+    },
 };
 use bytes::Bytes;
 use holdfast_core::{

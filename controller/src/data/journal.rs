@@ -1,7 +1,7 @@
 //! Journals: pages of files, appended once everything that they list is stored; and what is kept under a name.
 
 use super::{
-    Data, access, closure, millis, page_object,
+    Data, access, millis, page_object,
     roots::{denied, is_final, is_outdated, missing_to_wire},
     segment_order::{Submitter, Turn},
     tails, wire,
@@ -10,11 +10,10 @@ use crate::{
     catalog::{
         Actor, CatalogView, Command, NewFile, NewPage, Queries, Reply, keys,
         model::{Journal, JournalFile, JournalOutcome, Session, Source},
-        ranges::RangeQueries as _,
+        query::ranges::RangeQueries as _,
     },
     error::{Error, Result},
-    root_damage,
-    sites::Pending,
+    storage::{closure, replicas::Pending, root_damage},
     wire::{journal::journal_to_wire, wire_expired, wire_postgres},
 };
 use bytes::Bytes;

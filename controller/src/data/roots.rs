@@ -1,13 +1,17 @@
 //! Root objects as snapshots and journal pages have them: read back checked, taken only from their signer, put once.
 
-use super::{Data, closure, links::LinkReader};
+use super::Data;
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries, Reply,
         model::{JournalPage, PendingRoot, Session, Snapshot},
     },
     error::{Error, Result},
-    object::{page_object, read_root, root_object},
+    storage::{
+        closure,
+        links::LinkReader,
+        objects::{page_object, read_root, root_object},
+    },
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, HasKind, SnapshotId, VaultId, limits};
@@ -44,7 +48,7 @@ impl Data {
         if clear.vault != session.vault || clear.source != session.source {
             return denied("its vault or source differs from that of the session");
         }
-        crate::key_epoch::check(&self.parts.catalog.view(), session, clear.epoch)?;
+        crate::storage::key_epoch::check(&self.parts.catalog.view(), session, clear.epoch)?;
         Ok(clear)
     }
 

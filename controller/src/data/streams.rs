@@ -5,7 +5,7 @@ use crate::{
     catalog::{Queries as _, model::Session},
     cluster::StreamMirror,
     error::{Error, Result},
-    key_epoch, sites,
+    storage::{key_epoch, replicas},
     stream_tail::{StreamTails, Version, WriterSlot, encoded_len, trim_now},
     wire::invalid,
 };
@@ -117,7 +117,7 @@ impl Streams {
         }
         // Again, because a reset between the two reads has closed the session.
         self.data.open_session(&peer, Some(&shown)).await?;
-        let sites = sites::stream_sites(&view, name, first.is_synchronous)?;
+        let sites = replicas::stream_sites(&view, name, first.is_synchronous)?;
         let writer = tails
             .entry(&id)?
             .take_writer(&peer.name, first.keeps_other_writer)?;
@@ -287,7 +287,7 @@ impl Appender {
         let session = data.open_session(&self.peer, Some(&self.shown)).await?;
         if has_changed {
             self.sites =
-                sites::stream_sites(&data.parts.catalog.view(), &session.source, self.is_synchronous)?;
+                replicas::stream_sites(&data.parts.catalog.view(), &session.source, self.is_synchronous)?;
             self.epoch = None;
         }
         Ok(session)

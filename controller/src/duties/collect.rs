@@ -4,7 +4,7 @@ use crate::{
     catalog::{Actor, Queries as _, split::Split},
     duty::{Duty, Leading, Next},
     error::{Error, Result},
-    gc::{Gc, GcOptions},
+    storage::gc::{Gc, GcOptions},
 };
 use holdfast_core::{Clock as _, ErrorKind, HasKind as _, SystemClock, UnixMillis, count_of};
 use holdfast_net::retry::Backoff;

@@ -2,11 +2,11 @@
 
 use super::retention::{ANEW_MS, PREVIEW_MS};
 use crate::{
-    catalog::{Command, Queries as _, Reply, groups::GroupQueries as _},
+    catalog::{Command, Queries as _, Reply, query::groups::GroupQueries as _},
     duty::{Duty, Leading, Next},
     error::{Error, Result},
-    plans::group_retention,
     policies::Policies,
+    retention::groups,
 };
 use holdfast_core::{ErrorKind, Name, UnixMillis, count_of};
 use std::{collections::HashMap, time::Duration};

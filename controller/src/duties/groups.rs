@@ -3,14 +3,14 @@
 use crate::{
     catalog::{
         CatalogView, Command, Queries as _,
-        groups::GroupQueries as _,
         model::{GroupChange, GroupRun, JobState},
+        query::groups::GroupQueries as _,
     },
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     fleet::Fleet,
-    plans::{next_group_run, who},
     policies::Policies,
+    scheduling::{next_group_run, who},
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
 use std::{collections::HashMap, sync::Arc, time::Duration};

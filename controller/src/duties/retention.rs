@@ -4,8 +4,11 @@ use crate::{
     catalog::{Command, Queries as _, Reply, apply::GC_BATCH, model::Source, split::Split},
     duty::{Duty, Leading, Next},
     error::{Error, Result},
-    plans::{WalPlan, retention, wal},
     policies::{Compiled, Policies},
+    retention::{
+        self,
+        wal::{self, WalPlan},
+    },
 };
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, UnixMillis, count_of, limits};
 use std::{collections::HashMap, time::Duration};

@@ -4,7 +4,7 @@ use crate::{
     catalog::Queries as _,
     duty::{Duty, Leading, Next},
     error::Result,
-    root_damage,
+    storage::root_damage,
 };
 use holdfast_core::UnixMillis;
 use holdfast_store::Store;

@@ -8,8 +8,8 @@ use crate::{
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     fleet::Fleet,
-    plans::{Wait, outlook, waits_for_window, who},
     policies::Policies,
+    scheduling::{Wait, forecast, waits_for_window, who},
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis, limits};
 use holdfast_policy::{Priority, admit};

@@ -4,7 +4,7 @@ use crate::{
     catalog::{Command, Queries as _, model::Scrub as Record},
     duty::{Duty, Leading, Next},
     error::Result,
-    verify::Verify,
+    storage::verify::Verify,
 };
 use holdfast_core::{UnixMillis, count_of};
 use std::time::Duration;

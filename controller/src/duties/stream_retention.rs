@@ -2,13 +2,13 @@
 
 use crate::{
     catalog::{
-        Command, Queries as _, Reply, apply::GC_BATCH, keys, model::Source, ranges::RangeQueries as _,
+        Command, Queries as _, Reply, apply::GC_BATCH, keys, model::Source, query::ranges::RangeQueries as _,
         split::Split,
     },
     duty::{Duty, Leading, Next},
     error::{Error, Result},
-    plans::expired_ranges,
     policies::Policies,
+    retention::streams::expired_ranges,
 };
 use holdfast_core::{ErrorKind, SourceRef, UnixMillis, count_of, limits};
 use std::{collections::HashMap, time::Duration};

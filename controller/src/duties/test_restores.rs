@@ -9,8 +9,8 @@ use crate::{
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     fleet::Fleet,
-    plans::connected_agent,
     policies::Policies,
+    scheduling::connected_agent,
 };
 use holdfast_core::{ErrorKind, JobId, limits};
 use std::{sync::Arc, time::Duration};

@@ -9,7 +9,7 @@ use crate::{
     },
     error::Result,
     fleet::DOUBLE_HINT,
-    gc::TAKEOVER,
+    storage::gc::TAKEOVER,
 };
 use holdfast_core::{UnixMillis, count_of};
 use holdfast_policy::words;

@@ -1,6 +1,6 @@
 //! Which times a journal's streams cover: a pure function of spans, snapshot positions and reported gaps.
 
-use crate::catalog::ranges::Span;
+use crate::catalog::query::ranges::Span;
 use holdfast_core::{StreamPosition, UnixMillis};
 
 /// Most periods, and most gaps, that are returned: the newest ones.

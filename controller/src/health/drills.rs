@@ -1,7 +1,7 @@
 //! Drills that failed, missed a target or are overdue.
 
 use super::Concern;
-use crate::drills::Standing;
+use crate::recovery::drills::Standing;
 use holdfast_core::UnixMillis;
 use holdfast_net::drill_report::Verdict;
 use holdfast_policy::words;

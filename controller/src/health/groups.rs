@@ -2,10 +2,10 @@
 
 use super::Concern;
 use crate::{
-    catalog::{CatalogView, groups::GroupQueries as _},
+    catalog::{CatalogView, query::groups::GroupQueries as _},
     error::Result,
-    plans::group_outlook,
     policies::Policies,
+    scheduling::group_forecast,
 };
 use holdfast_core::UnixMillis;
 

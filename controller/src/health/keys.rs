@@ -4,7 +4,7 @@ use super::Concern;
 use crate::{
     catalog::{CatalogView, Queries as _, model::Agent},
     error::Result,
-    key_epoch,
+    storage::key_epoch,
 };
 use holdfast_core::{UnixMillis, VaultId, limits};
 use holdfast_net::sealed::FIRST_EPOCH;

@@ -8,8 +8,8 @@ use crate::{
     },
     error::Result,
     fleet::Fleet,
-    plans::connected_agent,
     policies::{Compiled, Policies},
+    scheduling::connected_agent,
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@ use crate::{
         model::{JobState, Source},
     },
     error::Result,
-    plans::{Outlook, newest_restorable},
+    scheduling::{Outlook, newest_restorable},
 };
 use holdfast_core::UnixMillis;
 use holdfast_policy::words;

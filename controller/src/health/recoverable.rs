@@ -6,9 +6,9 @@ use crate::{
         CatalogView, Queries as _, keys,
         model::{JournalFile, Snapshot, Source, WalRange},
     },
+    cluster::mirror::tail_spans::TailSpans,
     error::Result,
     fleet::queue_of,
-    tail_spans::TailSpans,
 };
 use holdfast_core::{SourceRef, StreamRange, UnixMillis, count_of, limits};
 use holdfast_postgres::{

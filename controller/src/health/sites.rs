@@ -5,11 +5,11 @@ use crate::{
     catalog::{
         CatalogView, Queries as _,
         model::{Snapshot, Source},
-        ranges::RangeQueries as _,
+        query::ranges::RangeQueries as _,
     },
     cluster::MemberStatus,
     error::Result,
-    sites::{Demand, Placement, ReplicaReport, rule},
+    storage::replicas::{Demand, Placement, ReplicaReport, rule},
 };
 use holdfast_core::{Name, SnapshotId, UnixMillis, VaultId, count_of};
 use holdfast_policy::{Policy, words};

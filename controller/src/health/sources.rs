@@ -13,8 +13,9 @@ use crate::{
     },
     error::Result,
     fleet::queue_of,
-    plans::{Outlook, Wait, newest_restorable, outlook, retired, waits_for_window, who},
     policies::Policies,
+    retention::retired,
+    scheduling::{Outlook, Wait, forecast, newest_restorable, waits_for_window, who},
     scope::Scope,
 };
 use holdfast_core::{UnixMillis, count_of, limits};

@@ -4,7 +4,7 @@ use crate::{
     catalog::{
         CatalogView,
         model::{ExpiredRanges, Source},
-        ranges::{RangeQueries as _, Span, add_range},
+        query::ranges::{RangeQueries as _, Span, add_range},
     },
     error::Result,
 };
@@ -39,7 +39,7 @@ struct Known {
 }
 
 impl SpanCache {
-    /// The same as [`crate::catalog::ranges::RangeQueries::spans`].
+    /// The same as [`crate::catalog::query::ranges::RangeQueries::spans`].
     pub(super) fn spans(&self, view: &CatalogView, source: &Source) -> Result<Vec<Span>> {
         let Some(journal) = &source.journal else {
             return Ok(Vec::new());

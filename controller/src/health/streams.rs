@@ -9,7 +9,7 @@ use crate::{
     catalog::{
         CatalogView, Queries as _, keys,
         model::{Agent, JobState, Source, Streaming},
-        ranges::add_range,
+        query::ranges::add_range,
     },
     error::Result,
     scope::Scope,

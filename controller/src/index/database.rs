@@ -5,8 +5,8 @@
 
 use super::rows::{self, Live, Row};
 use crate::{
+    catalog::durable,
     error::{Error, Result},
-    raft::files,
 };
 use fjall::{
     Database as Fjall, Keyspace, KeyspaceCreateOptions,
@@ -91,7 +91,7 @@ pub(super) fn open_or_set_aside(dir: &Path, options: &IndexOptions) -> Result<(D
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(Error::io("remove", &aside, e)),
         _ => {}
     }
-    files::rename_durably(dir, &aside)?;
+    durable::rename_durably(dir, &aside)?;
     open(dir, options)
 }
 
@@ -102,7 +102,7 @@ pub(super) fn mark_damaged(dir: &Path) {
 }
 
 pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live)> {
-    files::create_dir(dir)?;
+    durable::create_dir(dir)?;
     let db = Fjall::builder(dir)
         .cache_size(options.cache_bytes)
         .worker_threads(1)

@@ -6,8 +6,8 @@ use crate::{
         model::{Job, JobState, JobWork},
     },
     error::Result,
-    plans::waits_for_window,
     policies::Policies,
+    scheduling::waits_for_window,
 };
 use holdfast_core::{JobId, Name, UnixMillis, limits::AGENT_JOBS_MAX};
 use holdfast_policy::admit;

@@ -8,8 +8,8 @@ use crate::{
     },
     error::{Error, Result},
     fleet::Fleet as _,
-    plans::{better_agent, waits_for_window},
     raft::Catalog,
+    scheduling::{better_agent, waits_for_window},
     wire::{
         wire_action, wire_cluster_restore, wire_files, wire_opaque_spec, wire_postgres, wire_ref,
         wire_restore, wire_source_restore, wire_test_restore,

@@ -5,12 +5,11 @@
 //! node: [`super::storage`] stops the process, because a log that cannot be read may not vote.
 
 use super::{
-    files,
     frame::{self, Frame},
     types::Entry,
 };
 use crate::{
-    catalog::{model::CLUSTER_LEVEL, store::LogId},
+    catalog::{durable, model::CLUSTER_LEVEL, store::LogId},
     error::{Error, Result},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -76,7 +75,7 @@ impl Log {
     /// # Errors
     /// As there.
     pub fn open_with(dir: &Path, segment_bytes: usize) -> Result<Self> {
-        files::create_dir(dir)?;
+        durable::create_dir(dir)?;
         let (level, purged) = read_purged(&dir.join(PURGED))?;
         let mut log = Self {
             dir: dir.to_owned(),
@@ -110,8 +109,8 @@ impl Log {
         let path = segment_path(&self.dir, number);
         let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
         let Some(scan) = frame::scan(&bytes, number, is_last)? else {
-            files::remove(&path)?;
-            return files::sync_dir(&self.dir);
+            durable::remove(&path)?;
+            return durable::sync_dir(&self.dir);
         };
         let file = open_segment(&path)?;
         if scan.end < bytes.len() {
@@ -292,9 +291,9 @@ impl Log {
                 .is_some_and(|oldest| oldest.highest <= upto.index)
         {
             if let Some(oldest) = self.segments.pop_front() {
-                files::remove(&segment_path(&self.dir, oldest.number))?;
+                durable::remove(&segment_path(&self.dir, oldest.number))?;
                 // One by one: after a crash no segment may be missing between others.
-                files::sync_dir(&self.dir)?;
+                durable::sync_dir(&self.dir)?;
                 removed = true;
             }
         }
@@ -342,7 +341,7 @@ impl Log {
     fn write_purged(&self, level: u8, purged: Option<LogId>) -> Result<()> {
         let mut bytes = small_bytes(&purged)?;
         bytes[0] += level;
-        files::replace(&self.dir.join(PURGED), &bytes)
+        durable::replace(&self.dir.join(PURGED), &bytes)
     }
 
     fn write_frame(&mut self, bytes: &[u8], highest: u64) -> Result<(Arc<File>, u64, usize)> {
@@ -383,12 +382,12 @@ impl Log {
         let path = segment_path(&self.dir, number);
         let made = File::create(&path).and_then(|file| file.write_all_at(&frame::segment_header(number), 0));
         if let Err(e) = made {
-            files::remove(&path)?;
+            durable::remove(&path)?;
             return Err(Error::io("create", &path, e));
         }
         let file = open_segment(&path)?;
         file.sync_all().map_err(|e| fatal_sync(&path, e))?;
-        files::sync_dir(&self.dir)?;
+        durable::sync_dir(&self.dir)?;
         self.segments.push_back(Segment {
             number,
             file,
@@ -494,7 +493,7 @@ struct Small {
 /// # Errors
 /// When the disk refuses.
 pub fn write_small<T: Serialize>(path: &Path, record: &T) -> Result<()> {
-    files::replace(path, &small_bytes(record)?)
+    durable::replace(path, &small_bytes(record)?)
 }
 
 /// The bytes of a small record's file.
@@ -512,13 +511,13 @@ pub fn small_bytes<T: Serialize>(record: &T) -> Result<Vec<u8>> {
 /// # Errors
 /// `Corrupt` when it is not what was written.
 pub fn read_small<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    files::read(path)?
+    durable::read(path)?
         .map(|bytes| decode_small(path, &bytes))
         .transpose()
 }
 
 fn read_purged(path: &Path) -> Result<(u8, Option<LogId>)> {
-    let Some(mut bytes) = files::read(path)? else {
+    let Some(mut bytes) = durable::read(path)? else {
         return Ok((0, None));
     };
     let mut level = 0;

@@ -1,7 +1,6 @@
 //! The state machine as openraft wants it: `apply` over the catalog, snapshots as files.
 
 use super::{
-    files,
     storage::storage_error,
     time::CatalogTime,
     types::{Entry, SnapshotFile, StorageError, TypeConfig},
@@ -11,6 +10,7 @@ use crate::{
         Queries, Reply,
         apply::apply,
         dump::{self, DumpHeader, DumpReader},
+        durable,
         kv::{CatalogHash, Txn},
         store::{Applied, CatalogStore, LogId, Membership},
     },
@@ -54,8 +54,8 @@ impl Machine {
     /// # Errors
     /// When the snapshot is damaged too, or the disk refuses.
     pub fn open(catalog: &Path, snapshots: &Path) -> Result<Self> {
-        files::create_dir(catalog)?;
-        files::create_dir(snapshots)?;
+        durable::create_dir(catalog)?;
+        durable::create_dir(snapshots)?;
         remove_leftovers(snapshots)?;
         let store = Arc::new(CatalogStore::open_or_set_aside(catalog)?);
         if let Some(path) = newest_snapshot(snapshots)? {
@@ -168,7 +168,7 @@ impl Machine {
         let header = match dump::write(&self.store, &aside) {
             Ok(header) => header,
             Err(e) => {
-                files::remove(&aside)?;
+                durable::remove(&aside)?;
                 return Err(e);
             }
         };
@@ -187,7 +187,7 @@ impl Machine {
             header.applied.index(),
             header.snapshot_id
         ));
-        files::rename_durably(aside, &path)?;
+        durable::rename_durably(aside, &path)?;
         Ok(path)
     }
 
@@ -195,9 +195,9 @@ impl Machine {
     fn remove_superseded(&self) -> Result<()> {
         let _stable = self.listing.lock();
         for older in self.reached_snapshots()?.iter().rev().skip(1) {
-            files::remove(older)?;
+            durable::remove(older)?;
         }
-        files::sync_dir(&self.snapshots)
+        durable::sync_dir(&self.snapshots)
     }
 
     fn reached_snapshots(&self) -> Result<Vec<PathBuf>> {
@@ -402,7 +402,7 @@ fn remove_leftovers(dir: &Path) -> Result<()> {
     for item in std::fs::read_dir(dir).map_err(|e| Error::io("list", dir, e))? {
         let path = item.map_err(|e| Error::io("list", dir, e))?.path();
         if path.extension().is_some_and(|extension| extension == "tmp") {
-            files::remove(&path)?;
+            durable::remove(&path)?;
         }
     }
     Ok(())

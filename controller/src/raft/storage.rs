@@ -78,7 +78,7 @@ impl LogStore {
     /// # Errors
     /// `Corrupt` when anything that was acknowledged is damaged or missing.
     pub fn open(dir: &Path) -> Result<Self> {
-        super::files::create_dir(dir)?;
+        crate::catalog::durable::create_dir(dir)?;
         let log = Log::open(&dir.join("log"))?;
         let committed_path = dir.join("committed");
         let committed = OpenOptions::new()

@@ -6,10 +6,10 @@ use crate::{
         CatalogView, Command,
         recovery::{RecoveryChange, RecoveryQueries as _},
     },
+    cluster::mirror::tail_spans::TailSpans,
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     fleet::Fleet,
-    tail_spans::TailSpans,
 };
 use holdfast_core::{Name, UnixMillis};
 use holdfast_notify::ChannelConfig;

@@ -5,9 +5,9 @@ use crate::{
         Queries, level,
         model::{DrillRestoreSpec, JobWork, RecoverySpec, RestoreStep, StoreContents},
     },
+    cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
-    recovery_restore::{ResolvedRestore, redis, resolve_with_tails},
-    tail_spans::TailSpans,
+    recovery::restore::{ResolvedRestore, redis, resolve_with_tails},
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
 use holdfast_recovery::{Operation, RecoveryPlan, Run, drill_directory};

@@ -12,10 +12,10 @@ use crate::{
         model::{Job, JobWork},
         recovery::{NewJob, RecoveryChange, RecoveryQueries as _},
     },
+    cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
     fleet::Fleet,
     raft::Catalog,
-    tail_spans::TailSpans,
 };
 use futures::FutureExt as _;
 use holdfast_core::{Name, UnixMillis, limits};

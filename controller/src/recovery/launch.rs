@@ -7,9 +7,9 @@ use crate::{
         model::{Action, ActionSpec, JobState, JobWork, RecoveryPoint, Requirement, RestoreStep},
         recovery::NewJob,
     },
+    cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
-    recovery_restore,
-    tail_spans::TailSpans,
+    recovery::restore,
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
 use holdfast_recovery::{Operation, Phase, Run, RunKind, StandbyStep, StepRun, StepState, Task};
@@ -200,10 +200,10 @@ fn restore(
     at: Option<UnixMillis>,
     now: UnixMillis,
 ) -> Result<Work> {
-    recovery_restore::resolve_with_tails(view, tails, step, at, now, UnixMillis::MAX).map(work_of)
+    restore::resolve_with_tails(view, tails, step, at, now, UnixMillis::MAX).map(work_of)
 }
 
-fn work_of(resolved: recovery_restore::ResolvedRestore) -> Work {
+fn work_of(resolved: restore::ResolvedRestore) -> Work {
     let mut work = Work {
         warnings: resolved.warnings,
         ..Work::default()
@@ -288,9 +288,9 @@ fn repeated(view: &CatalogView, step: &StepRun, id: JobId) -> Result<Option<Orde
     if job.state == JobState::Succeeded {
         return Ok(None);
     }
-    recovery_restore::continue_partial(&mut job);
+    restore::continue_partial(&mut job);
     if step.retry_in_place {
-        recovery_restore::resume(&mut job.work);
+        restore::resume(&mut job.work);
     }
     Ok(Some(Order {
         work: job.work,

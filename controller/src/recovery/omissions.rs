@@ -1,7 +1,7 @@
 //! Finds the members of a restored group that no step of the plan recovers.
 
 use crate::{
-    catalog::{CatalogView, groups::GroupQueries as _},
+    catalog::{CatalogView, query::groups::GroupQueries as _},
     error::Result,
     fleet::Fleet,
 };

@@ -3,13 +3,13 @@
 use crate::{
     catalog::{
         CatalogView, Queries as _,
-        groups::GroupQueries as _,
         model::{JobWork, RecoveryPoint},
+        query::groups::GroupQueries as _,
     },
+    cluster::mirror::tail_spans::TailSpans,
     error::Result,
     policies::Policies,
-    recovery_restore::{self, Reach},
-    tail_spans::TailSpans,
+    recovery::restore::{self, Reach},
 };
 use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_policy::{Progress, words};
@@ -34,10 +34,8 @@ pub(super) fn findings(
         _ => None,
     };
     let reach = match recovery {
-        Some(to) if to.target != "immediate" => recovery_restore::reach(view, tails, point.snapshot)?,
-        None if recovery_restore::redis::replays(work) => {
-            recovery_restore::reach(view, tails, point.snapshot)?
-        }
+        Some(to) if to.target != "immediate" => restore::reach(view, tails, point.snapshot)?,
+        None if restore::redis::replays(work) => restore::reach(view, tails, point.snapshot)?,
         _ => None,
     };
     let is_prediction = matches!(run.kind, RunKind::Check | RunKind::DryRun);

@@ -10,9 +10,9 @@ use super::{
 };
 use crate::{
     catalog::{CatalogView, Queries as _, recovery::RecoveryQueries as _},
+    cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
     fleet::Fleet,
-    tail_spans::TailSpans,
 };
 use holdfast_core::{ErrorKind, Name, UnixMillis};
 use holdfast_recovery::{

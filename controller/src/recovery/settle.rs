@@ -6,9 +6,9 @@ use crate::{
         CatalogView,
         model::{Job, JobOutcome, JobState, JobWork},
     },
+    cluster::mirror::tail_spans::TailSpans,
     error::Result,
-    recovery_restore,
-    tail_spans::TailSpans,
+    recovery::restore,
 };
 use holdfast_core::{count_of, format_size};
 use holdfast_policy::{RestoreStep, words};
@@ -147,7 +147,7 @@ fn record_success(
     let step = &mut run.steps[index];
     if !step.points.is_empty() {
         for (point, job) in step.points.iter_mut().zip(jobs) {
-            *point = recovery_restore::measure_with_tails(view, tails, point, job)?;
+            *point = restore::measure_with_tails(view, tails, point, job)?;
         }
         step.recovery_point = step.points.iter().map(|point| point.at).min();
         step.loss_ms = step
@@ -155,7 +155,7 @@ fn record_success(
             .iter()
             .map(holdfast_policy::RecoveryPoint::loss_ms)
             .max();
-        if jobs.iter().any(recovery_restore::is_unmeasured) {
+        if jobs.iter().any(restore::is_unmeasured) {
             (step.recovery_point, step.loss_ms) = (None, None);
         }
         let bytes = outcomes().fold(0_u64, |sum, outcome| sum.saturating_add(outcome.stats.bytes));

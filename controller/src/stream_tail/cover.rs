@@ -4,7 +4,7 @@ use crate::{
     catalog::{
         CatalogView, Queries as _, keys,
         model::{ExpiredRanges, Journal, JournalFile},
-        ranges::RangeQueries as _,
+        query::ranges::RangeQueries as _,
     },
     error::Result,
 };

@@ -4,9 +4,9 @@
 
 use super::state::{TailState, Version, encoded_len};
 use crate::{
+    catalog::durable,
     error::{Error, Result},
-    ingest::reserve_of,
-    raft::files,
+    storage::ingest::reserve_of,
 };
 use holdfast_core::{ErrorKind, StreamRange, UnixMillis, limits};
 use holdfast_repo::{
@@ -82,7 +82,7 @@ impl TailLog {
 
     /// Takes the state from the disk, and returns the frames before any damage.
     pub(crate) fn load(&mut self) -> Result<Vec<Frame>> {
-        let claim = files::read(&self.claim_path)?;
+        let claim = durable::read(&self.claim_path)?;
         let claim = claim.and_then(|bytes| String::from_utf8(bytes).ok()?.trim().parse().ok());
         let (file, was_damaged) = (self.decode()?, self.state.is_damaged);
         let is_intact = file.as_ref().is_some_and(|file| file.end != TailEnd::Corrupt);
@@ -245,7 +245,7 @@ impl TailLog {
             (found, frames) = (version_of(file.stamp, file.frames.len()), file.frames);
         }
         let aside = with_suffix(&self.path, DAMAGED_SUFFIX);
-        files::remove(&aside)?;
+        durable::remove(&aside)?;
         if let Err(error) = fs::hard_link(&self.path, &aside) {
             tracing::debug!(%error, "cannot keep a damaged stream tail");
         }
@@ -297,10 +297,10 @@ impl TailLog {
         self.check_mounted()?;
         for path in [&self.path, &self.claim_path] {
             for suffix in [TEMPORARY_SUFFIX, DAMAGED_SUFFIX, ""] {
-                files::remove(&with_suffix(path, suffix))?;
+                durable::remove(&with_suffix(path, suffix))?;
             }
             if let Some(dir) = path.parent().filter(|dir| dir.exists()) {
-                files::sync_dir(dir)?;
+                durable::sync_dir(dir)?;
             }
         }
         (self.state, self.written, self.required) = Default::default();
@@ -366,7 +366,7 @@ impl TailLog {
             }
             // Another tail may have created the directory without having synced it yet.
             Err(_) if self.state.exists => {}
-            _ => files::sync_dir(&self.store)?,
+            _ => durable::sync_dir(&self.store)?,
         }
         let stamp = stamp_of(version, frames.len(), is_incomplete);
         let bytes = encode_stamped_tail(&self.id, stamp, frames);
@@ -389,7 +389,7 @@ impl TailLog {
 
     fn set_claim(&mut self, claim: UnixMillis) -> Result<()> {
         if self.state.claim != Some(claim) {
-            self.claim_path.parent().map_or(Ok(()), files::create_dir)?;
+            self.claim_path.parent().map_or(Ok(()), durable::create_dir)?;
             replace(&self.claim_path, format!("{claim}\n").as_bytes())?;
             self.state.claim = Some(claim);
         }
@@ -446,17 +446,17 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 /// Replaces a file durably. Leaves no temporary file on a full disk.
 fn replace(path: &Path, bytes: &[u8]) -> Result<()> {
     let aside = with_suffix(path, TEMPORARY_SUFFIX);
-    files::remove(&aside)?;
+    durable::remove(&aside)?;
     let created = File::options()
         .write(true)
         .create_new(true)
         .mode(FILE_MODE)
         .open(&aside);
     if let Err(error) = created.and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_data())) {
-        let _ = files::remove(&aside);
+        let _ = durable::remove(&aside);
         return Err(Error::io("write", &aside, error));
     }
-    files::rename_durably(&aside, path)
+    durable::rename_durably(&aside, path)
 }
 
 #[cfg(test)]

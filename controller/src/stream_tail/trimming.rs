@@ -6,7 +6,7 @@ use crate::{
     catalog::{
         CatalogView, Queries as _,
         model::{ExpiredRanges, Journal},
-        ranges::RangeQueries as _,
+        query::ranges::RangeQueries as _,
         split::Split,
     },
     error::Result,

@@ -1,7 +1,7 @@
 //! Converts the state of a journal to its wire message.
 
 use crate::{
-    catalog::{Queries, model::Journal, ranges::RangeQueries as _},
+    catalog::{Queries, model::Journal, query::ranges::RangeQueries as _},
     data::tails,
 };
 use holdfast_proto::v1 as pb;

@@ -2,7 +2,7 @@
 
 mod warnings;
 
-use super::{group, store};
+use super::{backup::group, stores};
 use crate::{
     cli::{DeleteKind, FileArgs},
     cluster::{Cluster, pages, request_id, retry, wire_source},
@@ -135,7 +135,7 @@ pub(super) async fn put(cluster: &Cluster, document: &Document) -> Result<&'stat
         Document::Source(source) => put_source(cluster, source).await?,
         Document::Plan(plan) => super::plan::put(cluster, plan).await?,
         Document::Group(document) => group::put(cluster, document).await?,
-        Document::Store(document) => store::put(cluster, document).await?,
+        Document::Store(document) => stores::put(cluster, document).await?,
         Document::Policy(policy) => {
             let request = v1::PutPolicyRequest {
                 request_id: request_id(),
@@ -239,7 +239,7 @@ async fn current(cluster: &Cluster, documents: &[Document]) -> Result<Current> {
         }
     }
     if has(|document| matches!(document, Document::Store(_))) {
-        let rows = store::list(cluster).await?.into_iter();
+        let rows = stores::list(cluster).await?.into_iter();
         found.extend(rows.filter_map(|row| serde_json::from_value(row.document).ok().map(Document::Store)));
     }
     if has(|document| matches!(document, Document::Plan(_))) {
@@ -352,7 +352,7 @@ pub(super) async fn delete(
     let mut group = None;
     match kind {
         DeleteKind::Group => group::delete(cluster, group.insert(name.parse().map_err(invalid)?)).await?,
-        DeleteKind::Store => store::delete(cluster, store.insert(name.parse().map_err(invalid)?)).await?,
+        DeleteKind::Store => stores::delete(cluster, store.insert(name.parse().map_err(invalid)?)).await?,
         DeleteKind::Plan => super::plan::delete(cluster, plan.insert(name.parse().map_err(invalid)?)).await?,
         DeleteKind::Source => {
             let known: SourceRef = name.parse().map_err(invalid)?;
@@ -376,7 +376,7 @@ pub(super) async fn delete(
             let known: Name = name.parse().map_err(invalid)?;
             let date = keep_until.filter(|text| *text != "forever");
             let date = date
-                .map(|text| super::snapshot::time_of("--keep-until", text))
+                .map(|text| super::backup::snapshot::time_of("--keep-until", text))
                 .transpose()?;
             for row in sources(cluster).await? {
                 warnings::warn_of_deletion(&row, Some(&known));

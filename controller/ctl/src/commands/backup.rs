@@ -1,10 +1,16 @@
 //! `backup run`.
 
+mod check;
 mod create;
+mod group;
+pub(crate) mod job;
+mod journal;
+mod retention;
+mod run_notes;
+mod snapshot;
 
 pub(super) use create::create;
 
-use super::{job, run_notes};
 use crate::{
     cluster::{Cluster, job_id, request_id, retry, wire_source},
     error::Result,

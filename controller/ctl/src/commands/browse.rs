@@ -1,15 +1,17 @@
 //! `ls` and `cat`.
 
-use super::{
-    data,
-    gather::{Gathered, bounded},
-};
+mod compare;
+mod find;
+mod gather;
+
+use super::data;
 use crate::{
     address::Address,
     cluster::Cluster,
     error::{Result, lift},
     output::{self, Format, Row},
 };
+use gather::{Gathered, bounded};
 use holdfast_repo::{Entry, EntryKind, LeftOut};
 use holdfast_restore::{RestoreError, TreeEntry, shown};
 use serde::Serialize;

@@ -3,7 +3,7 @@
 mod recovery;
 
 use super::{
-    certificates::{self, Certificate},
+    access::certificates::{self, Certificate},
     get, status,
 };
 use crate::{

@@ -52,7 +52,7 @@ pub(super) struct Created {
 
 /// Writes the recovery kit, the controller's identity and configuration, and the administrator's context.
 pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<Created> {
-    super::admin::check_name(&args.admin)?;
+    super::access::admin::check_name(&args.admin)?;
     let address = with_port(&args.address).map_err(lift)?;
     let layout = Layout::of(&args.controller_dir)?;
     refuse_leftovers(&config_dir, &layout, &args.recovery_kit)?;

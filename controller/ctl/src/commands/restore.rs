@@ -6,6 +6,7 @@ mod confirm;
 pub(crate) mod description;
 mod dump;
 mod git;
+mod group;
 mod kubernetes;
 pub(super) mod on_agent;
 mod owners;

@@ -2,7 +2,7 @@
 //!
 //! Each step is skipped if its result exists, so an interrupted run can be repeated.
 
-use super::{address::HOW_TO_ADMIT_HOSTS, get, init, token};
+use super::{access::token, cluster::address::HOW_TO_ADMIT_HOSTS, get, init};
 use crate::{
     cli::{InitArgs, SetupArgs},
     cluster::Cluster,

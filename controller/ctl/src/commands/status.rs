@@ -1,11 +1,9 @@
 //! `status`: the cluster at a glance.
 
 mod proof;
+mod standbys;
 
-use super::{
-    certificates::{self, Certificate},
-    standbys::Standby,
-};
+use super::access::certificates::{self, Certificate};
 use crate::{
     cluster::{Cluster, retry},
     error::{Result, fault, lift},
@@ -18,6 +16,7 @@ use holdfast_policy::words;
 use holdfast_proto::v1;
 use proof::Alert;
 use serde::Serialize;
+use standbys::Standby;
 use std::collections::BTreeMap;
 
 /// Followed sources that are listed without `-o wide`.

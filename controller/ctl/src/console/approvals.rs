@@ -3,7 +3,7 @@
 use super::{failure::Reply, page::Page, paging::Paged};
 use crate::{
     cluster::{request_id, retry},
-    commands::approve,
+    commands::access::approve,
 };
 use axum::{Form, extract::Query};
 use holdfast_proto::v1;

@@ -9,7 +9,7 @@ use super::{
     query,
 };
 use crate::{
-    commands::{approve, status},
+    commands::{access::approve, status},
     rows::SourceRow,
 };
 use axum::extract::Query;

@@ -8,8 +8,8 @@ use crate::{
         keys,
         recovery::RecoveryQueries as _,
     },
-    drills::{Target, html, new_run},
     error::{Error, Result, lift},
+    recovery::drills::{Target, html, new_run},
     wire::{id, invalid},
 };
 use holdfast_core::{ErrorKind, JobId};

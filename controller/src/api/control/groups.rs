@@ -7,15 +7,15 @@ use super::{
 };
 use crate::{
     catalog::{
-        Actor, CatalogView, Command, Queries as _, Reply,
-        groups::{Condition, GroupQueries as _, InspectedRun},
-        keys,
+        Actor, CatalogView, Command, Queries as _, Reply, keys,
         model::{Group, GroupChange, GroupRun, GroupSpec},
+        query::groups::{Condition, GroupQueries as _, InspectedRun},
     },
     error::{Error, Result},
     health::Protection,
-    plans::{GroupRetention, group_obstacle, group_outlook, group_retention},
     policies::Policies,
+    retention::groups::{self, GroupRetention},
+    scheduling::{group_forecast, group_obstacle},
     scope::visible_page,
     wire::{invalid, wire_ref},
 };

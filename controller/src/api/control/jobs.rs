@@ -8,7 +8,7 @@ use crate::{
     },
     error::{Error, Result},
     fleet::DOUBLE_HINT,
-    plans::{connected_agent, serving_agent},
+    scheduling::{connected_agent, serving_agent},
     wire::{cluster_restore_spec, id, restore_spec, source_restore_spec, test_restore_spec, wire_job},
 };
 use futures::{StreamExt as _, stream::BoxStream};

@@ -6,7 +6,7 @@ use super::{
     request_id_of,
 };
 use crate::{
-    catalog::{Actor, Command, Queries as _, Reply, model::ClosedJournal, ranges::RangeQueries as _},
+    catalog::{Actor, Command, Queries as _, Reply, model::ClosedJournal, query::ranges::RangeQueries as _},
     data::{journal::file_to_wire, tails},
     error::{Error, Result},
     wire::wire_expired,

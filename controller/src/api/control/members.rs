@@ -4,8 +4,8 @@ use super::{Control, name_of};
 use crate::{
     catalog::{Actor, Queries as _, level},
     error::{Error, Result},
-    gc::TAKEOVER,
     health::members_full_in,
+    storage::gc::TAKEOVER,
 };
 use futures::{
     StreamExt as _, TryStreamExt as _,

@@ -8,13 +8,14 @@ use super::{
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _, Reply,
-        groups::GroupQueries as _,
         model::{JobWork, PolicyChange, Source},
+        query::groups::GroupQueries as _,
     },
     duties::why_waits,
     error::{Error, Result},
-    plans::{outlook, retention},
     policies::{Policies, default_zone},
+    retention,
+    scheduling::forecast,
     scope::visible_page,
     wire::{invalid, wire_ref},
 };

@@ -10,9 +10,9 @@ use crate::{
         Actor, CatalogView, Command, Queries as _, Reply, keys,
         recovery::{PlanRecord, RecoveryChange, RecoveryQueries as _, RunHead, history_prefix},
     },
+    cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
     recovery::{readiness::Surroundings, recovered, repetition},
-    tail_spans::TailSpans,
     wire::invalid,
 };
 use holdfast_core::{ErrorKind, Name, SourceRef};

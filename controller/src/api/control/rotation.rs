@@ -12,8 +12,7 @@ use crate::{
         split::Split,
     },
     error::{Error, Result},
-    key_epoch,
-    verify::admins,
+    storage::{key_epoch, verify::admins},
     wire::{id, invalid},
 };
 use holdfast_core::{ErrorKind, Name, VaultId, limits};

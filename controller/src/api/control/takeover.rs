@@ -4,7 +4,7 @@ use super::{Control, name_of, vaults};
 use crate::{
     catalog::{Actor, NewFile},
     error::{Error, Result},
-    gc::{GenuineRoot, OldVault, Takeover},
+    storage::gc::{GenuineRoot, OldVault, Takeover},
     wire::{id, invalid},
 };
 use holdfast_core::{ErrorKind, StoreId, limits};

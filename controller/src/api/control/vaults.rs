@@ -4,7 +4,7 @@ use super::Control;
 use crate::{
     catalog::{Actor, CatalogView, Queries as _},
     error::{Error, Result},
-    verify::admins,
+    storage::verify::admins,
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name, VaultId};
 use holdfast_net::sealed::{newest_keys, verify_signature_only};

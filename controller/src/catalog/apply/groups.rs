@@ -1,13 +1,15 @@
 //! The settings of groups, and the policies that their members inherit.
 
-use super::{Context, Outcome, group_runs, policies, refuse, streams};
+mod runs;
+mod turns;
+
+use super::{Context, Outcome, journal::streams, policies, refuse};
 use crate::catalog::{
     command::Reply,
-    groups::GroupQueries as _,
     keys,
     kv::Read,
     model::{Group, GroupChange, GroupSpec, PolicyChange},
-    query::Queries,
+    query::{Queries, groups::GroupQueries as _},
 };
 use holdfast_core::{ErrorKind, Name, SourceRef};
 use holdfast_policy::STANDARD;
@@ -20,22 +22,22 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &GroupChange)
         GroupChange::Import(spec) if cx.txn.group(&spec.name)?.is_some() => Ok(Reply::Done),
         GroupChange::Put(spec) | GroupChange::Import(spec) => put(cx, spec),
         GroupChange::Delete { name } => delete(cx, name),
-        GroupChange::Start { name, planned } => group_runs::start(cx, name, *planned),
+        GroupChange::Start { name, planned } => runs::start(cx, name, *planned),
         GroupChange::Queue {
             run,
             source,
             job,
             agent,
-        } => group_runs::queue(cx, run, source, *job, agent),
-        GroupChange::GiveUp { run, source, reason } => group_runs::give_up(cx, run, source, reason),
+        } => runs::queue(cx, run, source, *job, agent),
+        GroupChange::GiveUp { run, source, reason } => runs::give_up(cx, run, source, reason),
         GroupChange::Expire {
             name,
             runs,
             settings,
             histories,
             undo_ms,
-        } => group_runs::expire(cx, name, runs, *settings, histories, *undo_ms),
-        GroupChange::ImportRun(run) => group_runs::import(cx, run),
+        } => runs::expire(cx, name, runs, *settings, histories, *undo_ms),
+        GroupChange::ImportRun(run) => runs::import(cx, run),
     }
 }
 
@@ -137,7 +139,7 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, spec: &GroupSpec) -> Outcome {
 }
 
 fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
-    let group = group_runs::find_idle_group(cx, name)?;
+    let group = runs::find_idle_group(cx, name)?;
     for member in &group.spec.members {
         leave(cx, member)?;
     }

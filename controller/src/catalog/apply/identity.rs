@@ -1,6 +1,6 @@
 //! The cluster, its vaults and stores, tokens and agents.
 
-use super::{Context, Outcome, deleted_agents, refuse, roster, sessions};
+use super::{Context, Outcome, deleted_agents, members::roster, refuse, sessions};
 use crate::catalog::{
     command::Reply,
     keys,

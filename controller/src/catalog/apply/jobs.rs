@@ -1,8 +1,12 @@
 //! Jobs: one winner per attempt, and an end for every job.
 
+mod cluster_restores;
+mod clusters;
+mod history;
+mod test_restores;
+
 use super::{
-    Context, Outcome, cluster_restores, clusters, group_turns, policies, refuse, replicas, sessions, streams,
-    test_restores,
+    Context, Outcome, groups::turns, journal::streams, policies, refuse, sessions, storage::replicas,
 };
 use crate::catalog::{
     command::{Actor, Reply},
@@ -462,7 +466,7 @@ fn end_session<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, reason: &str) ->
 
 fn end<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, mut outcome: JobOutcome, reason: &str) -> Outcome {
     if job.work == JobWork::Backup {
-        super::anomalies::add_finding(cx, &mut outcome)?;
+        super::snapshots::anomalies::add_finding(cx, &mut outcome)?;
     }
     end_session(cx, &job, reason)?;
     cx.txn.delete(keys::job_active(&job.agent, job.id));
@@ -474,7 +478,7 @@ fn end<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, mut outcome: JobOutco
     }
     test_restores::remember(cx, &job, &outcome)?;
     policies::note_end(cx, &job, &outcome)?;
-    group_turns::note_end(cx, &job, &outcome)?;
+    turns::note_end(cx, &job, &outcome)?;
     job.state = outcome.state;
     job.finished_at = cx.now;
     job.outcome = Some(outcome);

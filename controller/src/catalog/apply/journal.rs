@@ -1,9 +1,11 @@
 //! Journals: files that are kept under their names. Appended page by page, each page by one entry.
 
-use super::{
-    Context, Outcome, clusters, refuse, sessions,
-    streams::{self, Contents},
-};
+mod prune;
+mod reset;
+mod spool_records;
+mod streams;
+
+use super::{Context, Outcome, jobs::clusters, refuse, sessions};
 use crate::catalog::{
     command::{NewFile, NewPage, Reply},
     keys,
@@ -15,6 +17,7 @@ use crate::catalog::{
 };
 use holdfast_core::{ErrorKind, JobId, Name, SessionId, SnapshotId, SourceRef, limits};
 use std::collections::BTreeSet;
+use streams::Contents;
 
 pub(super) struct Opening<'a> {
     pub session: SessionId,

@@ -1,16 +1,18 @@
 //! Policies, and the runs that they plan.
 
-use super::{Context, Outcome, anomalies, jobs, refuse, shortfalls};
+use super::{
+    Context, Outcome, jobs, refuse,
+    snapshots::{anomalies, shortfalls},
+};
 use crate::catalog::{
     command::Reply,
-    groups::GroupQueries as _,
     keys,
     kv::Read,
     model::{
         Job, JobOutcome, JobState, JobWork, PolicyChange, PolicyRecord, RecoverySpec, Room, Scrub, Source,
         SourcePlan, TestRestoreSpec, Told,
     },
-    query::Queries,
+    query::{Queries, groups::GroupQueries as _},
 };
 use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, SourceRef, UnixMillis};
 use holdfast_policy::{Known, STANDARD, Usual};

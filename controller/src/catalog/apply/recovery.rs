@@ -1,6 +1,8 @@
 //! Recovery plans and their runs. The entry that starts a step also creates its jobs, so a failover can neither lose nor
 //! duplicate them.
 
+mod drills;
+
 use super::{Context, Outcome, jobs, refuse};
 use crate::{
     catalog::{

@@ -1,6 +1,6 @@
 //! Sessions: one open per source, fenced by the index that opened it; packs are registered under them.
 
-use super::{Context, Outcome, Stop, clusters, refuse};
+use super::{Context, Outcome, Stop, jobs::clusters, refuse};
 use crate::{
     catalog::{
         command::{PackOutcome, PackRegistration, Reply},

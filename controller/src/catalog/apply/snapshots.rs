@@ -1,13 +1,15 @@
 //! Snapshots: made visible by one entry or not at all; deleted softly.
 
-use super::{Context, Outcome, anomalies, gc, policies, refuse, sessions, shortfalls};
+mod anomalies;
+mod shortfalls;
+
+use super::{Context, Outcome, policies, refuse, sessions, storage::gc};
 use crate::catalog::{
     command::{Actor, NewSnapshot, Reply},
-    groups::GroupQueries as _,
     keys,
     kv::Read,
     model::{Now, RunStats, Session, SessionState, Snapshot, SnapshotState, Source},
-    query::Queries,
+    query::{Queries, groups::GroupQueries as _},
 };
 use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, UnixMillis, limits};
 

@@ -1,13 +1,14 @@
 //! Sources: what is to be protected.
 
-use super::{Context, Outcome, deleted_agents, policies, refuse, sessions, shortfalls, streams};
+use super::{
+    Context, Outcome, deleted_agents, journal::streams, policies, refuse, sessions, snapshots::shortfalls,
+};
 use crate::catalog::{
     command::Reply,
-    groups::GroupQueries as _,
     keys,
     kv::Read,
     model::{FilesSpec, Journal, NewRoots, PolicyChange, PostgresSpec, SessionState, Source, SourceSpec},
-    query::Queries,
+    query::{Queries, groups::GroupQueries as _},
     split,
 };
 use holdfast_core::{ErrorKind, HostLimits, Name, SessionId, SourceRef, VaultId, limits};

@@ -69,7 +69,7 @@ pub struct GroupRunRef {
     pub created_at: UnixMillis,
 }
 
-/// How a run ended. Whether it can still be restored is a [`crate::catalog::groups::Condition`].
+/// How a run ended. Whether it can still be restored is a [`crate::catalog::query::groups::Condition`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum GroupRunState {

@@ -4,7 +4,7 @@ use super::{
     Survival::{Automatic, Forced, None, Partial, ReadOnly},
     *,
 };
-use crate::cluster::{Layout, SiteStatus, tolerance_watch::reached_members};
+use crate::cluster::{Layout, SiteStatus, tolerance::watch::reached_members};
 use holdfast_proto::v1::AddressProbe;
 
 fn name(text: &str) -> Name {

@@ -38,7 +38,7 @@ pub(super) async fn run(cluster: &Cluster, command: DrillCommand) -> Result<()> 
         } => {
             let at = at
                 .as_deref()
-                .map(|text| crate::commands::snapshot::time_of("--at", text))
+                .map(|text| crate::commands::backup::snapshot::time_of("--at", text))
                 .transpose()?;
             let run = drills::start(cluster, &name, at, backup.as_deref().unwrap_or_default()).await?;
             drill(cluster, &name, &run, detach, output.output).await

@@ -3,7 +3,10 @@
 use crate::{
     cli::ProtectPlanArgs,
     cluster::{Cluster, request_id},
-    commands::{apply, backup, group},
+    commands::{
+        apply,
+        backup::{self, group},
+    },
     document::{self, Document},
     error::{Result, fault, invalid, lift_display},
     output::{self, Format},

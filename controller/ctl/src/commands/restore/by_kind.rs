@@ -11,7 +11,7 @@ use crate::{
         RestoreLayout, TargetArgs,
     },
     cluster::{Cluster, bytes_of, job_id, request_id, retry},
-    commands::job,
+    commands::backup::job,
     error::{Result, fault, invalid, io, lift},
     output::{self, Format},
     progress::Ticker,

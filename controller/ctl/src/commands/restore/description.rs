@@ -2,7 +2,7 @@
 
 use super::{on_agent, postgres::note_text, report, told};
 use crate::{
-    commands::job,
+    commands::backup::job,
     error::Result,
     rows::{ClusterReportRow, JobRow},
 };

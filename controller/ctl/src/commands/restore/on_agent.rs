@@ -4,7 +4,7 @@ use super::{owners, told};
 use crate::{
     cli::RestoreArgs,
     cluster::Cluster,
-    commands::job,
+    commands::backup::job,
     error::Result,
     output::{self, Format},
     rows::{ClusterReportRow, Finding, JobRow},

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::catalog::access::{AccessChange, AccessQueries as _, UserRole, UserSpec};
+use access::sensitive;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 

@@ -9,8 +9,9 @@ use crate::{
         Protection::{self, *},
         protection::{Copies, Evidence},
     },
-    plans::{outlook, retention, waits_for_window},
     policies::Policies,
+    retention,
+    scheduling::{forecast, waits_for_window},
 };
 
 const HOUR: u64 = 3_600_000;

@@ -1,6 +1,7 @@
 //! Requests that are repeated, and the record of them.
 
 use super::*;
+use holdfast_net::audit;
 
 #[test]
 fn requests_act_once_and_are_forgotten_after_a_day() {

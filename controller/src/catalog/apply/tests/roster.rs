@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::catalog::model::{Peer, PendingRoot, Roster, RosterChange, SiteChange};
+use holdfast_net::audit;
 
 fn peer(id: u64) -> Peer {
     Peer {

@@ -6,8 +6,9 @@ use crate::{
         NewFile, NewPage,
         model::{Journal, JournalMode, Now, Peer, PolicyChange, PostgresSpec, Source, SourceSpec, Streaming},
     },
-    plans::{expired_ranges, outlook},
     policies::Policies,
+    retention::streams::expired_ranges,
+    scheduling::forecast,
 };
 use holdfast_core::{StreamId, StreamPosition, StreamRange};
 

@@ -1,0 +1,286 @@
+//! `key rotate`, `key distribute` and `key status`.
+//!
+//! A new key enters the keyring, and is sent to agents, only after the cluster has accepted it. A rotation that is interrupted, or
+//! that loses against a concurrent one, therefore leaves no data behind that needs a missing key.
+
+mod state;
+
+use crate::{
+    cli::{KeyArgs, KeyCommand},
+    cluster::{Cluster, bytes_of, request_id, retry},
+    commands::get,
+    error::{Result, fault, lift},
+    output::{self, Format, count_of},
+    rows::{AgentRow, VaultRow},
+};
+use holdfast_core::{ErrorKind, Name, message};
+use holdfast_net::{Fault, keys::SealingRecipient, sealed};
+use holdfast_proto::v1;
+use holdfast_repo::VaultKeys;
+use serde::Serialize;
+use state::{KeyRow, State};
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::Instant;
+
+/// Most grants that the controller accepts in one request.
+const GRANTS_PER_REQUEST: usize = 16;
+/// How often the agents' epochs are read while waiting for them.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Serialize)]
+struct Report<'a> {
+    vault: &'a Name,
+    epoch: u32,
+    /// Every agent has confirmed the epoch.
+    in_effect: bool,
+    agents: &'a [KeyRow],
+    skipped_stores: &'a BTreeMap<String, String>,
+}
+
+pub(super) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
+    match command {
+        KeyCommand::Rotate(args) => {
+            let (vault, keys) = open(cluster, &args.vault).await?;
+            check_agents(&agents_of(cluster, &vault).await?, &keys)?;
+            let keys = keys.rotated().map_err(lift)?;
+            publish(cluster, &vault, &args.vault, &keys).await?;
+            message!(
+                "note: to read new backups, users with keys need new credentials, and other administrators must run \
+                 `holdfastctl admin renew --kit FILE`"
+            );
+            distribute(cluster, &vault, &keys, &args).await
+        }
+        KeyCommand::Distribute(args) => {
+            let (vault, keys) = open(cluster, &args.vault).await?;
+            // The controller was restored from a copy that predates a rotation.
+            if keys.current_epoch() > vault.epoch() {
+                publish(cluster, &vault, &args.vault, &keys).await?;
+            }
+            distribute(cluster, &vault, &keys, &args).await
+        }
+        KeyCommand::Status { vault, output } => status(cluster, vault.as_ref(), output.output).await,
+    }
+}
+
+/// Finds a vault and its keys. The name is checked, because the new key object signs it.
+async fn open(cluster: &Cluster, name: &Name) -> Result<(VaultRow, VaultKeys)> {
+    let (context, vault) = (&cluster.context, find(cluster, name).await?);
+    let signed = context.newest_keys(&vault).and_then(|(_, signed, _)| signed);
+    let noted = context.vault_notes()?.remove(&vault.id).map(|note| note.name);
+    if let Some(other) = signed.into_iter().chain(noted).find(|known| known != name) {
+        let text = format!("the cluster reports vault {name}, but the keys belong to vault {other}");
+        return Err(fault(ErrorKind::Denied, text)
+            .with_hint("the controller may be compromised; inspect its host before distributing any keys"));
+    }
+    let keys = context.current_keys(&vault)?;
+    // Detects a keyring whose keys differ from those of the cluster, wherever the key object can be opened.
+    match context.open_keys(&vault) {
+        Err(fault) if fault.kind == ErrorKind::Conflict => Err(fault),
+        _ => Ok((vault, keys)),
+    }
+}
+
+async fn find(cluster: &Cluster, name: &Name) -> Result<VaultRow> {
+    let vaults = retry(|| get::vaults(cluster)).await?;
+    let found = vaults.into_iter().find(|vault| vault.name == name.as_str());
+    found.ok_or_else(|| {
+        fault(ErrorKind::NotFound, format!("vault {name} does not exist")).with_hint("holdfastctl get vaults")
+    })
+}
+
+async fn agents_of(cluster: &Cluster, vault: &VaultRow) -> Result<Vec<AgentRow>> {
+    let mut agents = get::agents(cluster).await?;
+    agents.retain(|agent| agent.vault == vault.id);
+    Ok(agents)
+}
+
+/// Refuses to reuse the number of an epoch that an agent already has.
+fn check_agents(agents: &[AgentRow], keys: &VaultKeys) -> Result<()> {
+    match agents
+        .iter()
+        .find(|agent| agent.keys.epoch > keys.current_epoch())
+    {
+        None => Ok(()),
+        Some(agent) => Err(fault(
+            ErrorKind::Conflict,
+            format!(
+                "agent {} already uses the newer key epoch {}",
+                agent.name, agent.keys.epoch
+            ),
+        )
+        .with_hint("holdfastctl key status")),
+    }
+}
+
+/// Makes `keys` the vault's current keys.
+async fn publish(cluster: &Cluster, vault: &VaultRow, name: &Name, keys: &VaultKeys) -> Result<()> {
+    let context = &cluster.context;
+    let number = context.newest_keys(vault).map_or(0, |(header, ..)| header.number);
+    let request = v1::RotateKeyRequest {
+        request_id: request_id(),
+        vault: bytes_of(vault.id.as_bytes()),
+        previous_epoch: vault.epoch(),
+        key_object: context.seal_keys(keys, name, number.saturating_add(1))?.into(),
+    };
+    retry(|| async { cluster.control().rotate_key(request.clone()).await }).await?;
+    context.keep_keys(keys)
+}
+
+async fn distribute(cluster: &Cluster, vault: &VaultRow, keys: &VaultKeys, args: &KeyArgs) -> Result<()> {
+    let (name, epoch) = (&args.vault, keys.current_epoch());
+    let skipped_stores = send_grants(cluster, vault, keys)
+        .await
+        .map_err(|fault| match fault.hint {
+            None if fault.kind != ErrorKind::Conflict => fault.with_hint(format!(
+                "complete the rotation with: holdfastctl key distribute {name}"
+            )),
+            _ => fault,
+        })?;
+    for (store, reason) in &skipped_stores {
+        message!(
+            "warning: store {store} will receive the key before any further data; it was skipped: {reason}"
+        );
+    }
+    let rows = wait(cluster, vault, epoch, args.timeout).await?;
+    let report = Report {
+        vault: name,
+        epoch,
+        in_effect: rows.iter().all(|row| row.state == State::Current),
+        agents: &rows,
+        skipped_stores: &skipped_stores,
+    };
+    let table = output::rows(&rows, Format::Table)?;
+    output::report_as(&report, args.output.output, || match report.in_effect {
+        true => format!(
+            "{table}Key epoch {epoch} of vault {name} is in effect. Data that was stored earlier remains readable with \
+             the earlier keys.\n"
+        ),
+        false => table,
+    })?;
+    verdict(&rows, ErrorKind::Partial)
+}
+
+/// Encrypts the keys to every agent that the vault endorses. Returns the secondary stores that do not have them yet.
+async fn send_grants(
+    cluster: &Cluster,
+    vault: &VaultRow,
+    keys: &VaultKeys,
+) -> Result<BTreeMap<String, String>> {
+    let mut grants = Vec::new();
+    for agent in agents_of(cluster, vault).await? {
+        if let Some(recipient) = recipient(&agent, keys) {
+            grants.push(v1::AgentGrant {
+                sealed_keys: sealed::age_seal(&keys.encode(), &[recipient])
+                    .map_err(lift)?
+                    .into(),
+                sealing_key: agent.keys.sealing.into(),
+                agent: agent.name,
+            });
+        } else if !agent.keys.signing.is_empty() {
+            message!(
+                "warning: no keys were sent to agent {}: its public key is not endorsed by the vault, so the \
+                 controller may be compromised",
+                agent.name
+            );
+        }
+    }
+    // Without agents, one request is still needed for the stores.
+    let mut batches: Vec<_> = grants.chunks(GRANTS_PER_REQUEST).collect();
+    batches.resize(batches.len().max(1), &[]);
+    let mut skipped = BTreeMap::new();
+    for batch in batches {
+        let request = v1::DistributeKeysRequest {
+            request_id: request_id(),
+            vault: bytes_of(vault.id.as_bytes()),
+            epoch: keys.current_epoch(),
+            grants: batch.to_vec(),
+        };
+        let answer = retry(|| async { cluster.control().distribute_keys(request.clone()).await }).await?;
+        skipped = answer.into_inner().skipped_stores.into_iter().collect();
+    }
+    Ok(skipped)
+}
+
+/// The agent's public key, if a holder of the vault's keys endorsed it. A controller cannot substitute its own.
+fn recipient(agent: &AgentRow, keys: &VaultKeys) -> Option<SealingRecipient> {
+    let public = &agent.keys;
+    let is_endorsed = keys.is_endorsed(&public.signing, &public.sealing, &public.mac);
+    let text = std::str::from_utf8(&public.sealing)
+        .ok()
+        .filter(|_| is_endorsed)?;
+    text.parse().ok()
+}
+
+/// Waits until no connected agent still has to confirm its grant.
+async fn wait(cluster: &Cluster, vault: &VaultRow, epoch: u32, timeout: Duration) -> Result<Vec<KeyRow>> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let agents = agents_of(cluster, vault).await?;
+        // A later rotation may have overtaken this one.
+        let granted = agents.iter().map(|agent| agent.keys.granted_epoch);
+        let epoch = granted.fold(epoch, u32::max);
+        let rows: Vec<_> = agents
+            .iter()
+            .map(|agent| KeyRow::new(&vault.name, epoch, agent))
+            .collect();
+        // A conflict that was reported earlier may be resolved by this grant.
+        let is_awaited = agents
+            .iter()
+            .any(|agent| agent.connected && agent.keys.has_conflict)
+            || rows.iter().any(|row| row.state == State::Unconfirmed);
+        if !is_awaited || Instant::now() >= deadline {
+            return Ok(rows);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn status(cluster: &Cluster, name: Option<&Name>, format: Format) -> Result<()> {
+    // Agents first, so that an agent never appears to be ahead of its vault.
+    let agents = get::agents(cluster).await?;
+    let vaults = match name {
+        Some(name) => vec![find(cluster, name).await?],
+        None => retry(|| get::vaults(cluster)).await?,
+    };
+    let mut rows = Vec::new();
+    for vault in &vaults {
+        let (epoch, own) = (
+            vault.epoch(),
+            agents.iter().filter(|agent| agent.vault == vault.id),
+        );
+        rows.extend(own.map(|agent| KeyRow::new(&vault.name, epoch, agent)));
+    }
+    output::print(&output::rows(&rows, format)?)?;
+    verdict(&rows, ErrorKind::Findings)?;
+    let checked = vaults
+        .iter()
+        .try_for_each(|vault| cluster.context.check_keys(vault));
+    checked.map_err(|fault| Fault {
+        kind: ErrorKind::Findings,
+        ..fault
+    })
+}
+
+/// Fails with `kind` unless every agent uses its vault's current key.
+fn verdict(rows: &[KeyRow], kind: ErrorKind) -> Result<()> {
+    let behind: Vec<_> = rows.iter().filter(|row| row.state != State::Current).collect();
+    let Some(first) = behind.iter().max_by_key(|row| row.state) else {
+        return Ok(());
+    };
+    let text = if first.state == State::UnknownKey {
+        let ahead = behind.iter().filter(|row| row.state == State::UnknownKey).count();
+        format!(
+            "the cluster is missing a key that is in use on {}",
+            count_of(ahead as u64, "agent")
+        )
+    } else {
+        format!(
+            "{} not switched to the current key yet",
+            match behind.len() {
+                1 => "1 agent has".to_owned(),
+                count => format!("{count} agents have"),
+            }
+        )
+    };
+    Err(fault(kind, text).with_hint(first.remedy()))
+}

@@ -1,0 +1,160 @@
+//! `token create`: invites a host, and for an agent hands its vault's keys past the controllers.
+
+mod vault;
+
+use crate::{
+    cli::{OutputArgs, TokenArgs},
+    cluster::{Cluster, bytes_of, request_id, retry},
+    error::{Result, fault, lift},
+    output::{self, Format},
+};
+use holdfast_core::{ErrorKind, Name, message};
+use holdfast_net::{Role, client::are_loopback, durable, pki::Fingerprint, token::JoinToken};
+use holdfast_proto::v1;
+use serde::Serialize;
+use std::time::Duration;
+use vault::Invited;
+use zeroize::Zeroizing;
+
+/// Lifetime of a token that is used by the command that creates it.
+const IMMEDIATE_TTL: Duration = Duration::from_secs(120);
+
+pub(super) async fn create(cluster: &Cluster, args: &TokenArgs) -> Result<()> {
+    if let Some(out) = args.out.as_deref().filter(|out| out.exists()) {
+        return Err(
+            fault(ErrorKind::Conflict, format!("{} already exists", out.display()))
+                .with_hint("choose another file for --out"),
+        );
+    }
+    let (token, vault) = issue(cluster, args).await?;
+    hand_out(args, &token, vault.as_ref())
+}
+
+/// Returns the text of a token for an agent that joins immediately.
+pub(super) async fn for_agent(cluster: &Cluster, name: &Name) -> Result<Zeroizing<String>> {
+    let args = TokenArgs {
+        name: name.clone(),
+        role: Role::Agent,
+        vault: None,
+        ttl: IMMEDIATE_TTL,
+        out: None,
+        replace: false,
+        output: OutputArgs {
+            output: Format::Table,
+        },
+    };
+    Ok(issue(cluster, &args).await?.0.to_text())
+}
+
+async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option<Invited>)> {
+    let vault = match args.role {
+        Role::Agent => Some(vault::invite(cluster, args).await?),
+        Role::Controller | Role::Admin | Role::User => None,
+    };
+    let context = &cluster.context;
+    let mut token = JoinToken {
+        cluster: context.cluster,
+        ca_fingerprint: Fingerprint::of(&context.root),
+        addresses: cluster.addresses.in_order(),
+        name: args.name.clone(),
+        role: args.role,
+        vault: vault
+            .as_ref()
+            .map(|vault| (vault.keys.vault(), vault.name.clone())),
+        secret: JoinToken::new_secret().map_err(lift)?,
+        expires_at: 0,
+    };
+    let wrapped = match &vault {
+        Some(vault) => token.wrap(&vault.keys.encode()).map_err(lift)?,
+        None => Vec::new(),
+    };
+    let request = v1::CreateTokenRequest {
+        request_id: request_id(),
+        role: args.role.to_string(),
+        name: args.name.to_string(),
+        vault: token
+            .vault
+            .as_ref()
+            .map(|(id, _)| bytes_of(id.as_bytes()))
+            .unwrap_or_default(),
+        join_auth_hash: bytes_of(&token.join_auth_hash()),
+        wrapped_vault: wrapped.into(),
+        ttl_ms: u64::try_from(args.ttl.as_millis()).unwrap_or(u64::MAX),
+        replace: args.replace,
+    };
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.create_token(request).await }
+    })
+    .await?;
+    token.expires_at = answer.into_inner().expires_at;
+    Ok((token, vault))
+}
+
+/// A token for programs. Its text is there only where it is in no file.
+#[derive(Serialize)]
+struct Created<'a> {
+    name: &'a Name,
+    role: String,
+    vault: Option<&'a Name>,
+    /// Other agents of that vault.
+    shared_with: &'a [String],
+    expires_at: Option<String>,
+    file: Option<String>,
+    token: Option<&'a str>,
+}
+
+fn hand_out(args: &TokenArgs, token: &JoinToken, vault: Option<&Invited>) -> Result<()> {
+    let text = token.to_text();
+    let format = args.output.output;
+    let created = Created {
+        name: &args.name,
+        role: args.role.to_string(),
+        vault: vault.map(|vault| &vault.name),
+        shared_with: vault.map(|vault| &vault.others[..]).unwrap_or_default(),
+        expires_at: output::time(token.expires_at),
+        file: args.out.as_ref().map(|out| out.display().to_string()),
+        token: args.out.is_none().then_some(text.as_str()),
+    };
+    let is_for_programs = matches!(format, Format::Json | Format::Yaml);
+    let (program, options) = match args.role {
+        Role::Controller => ("holdfast-controller", "--address HOST"),
+        _ => ("holdfast-agent", "--allow DIR"),
+    };
+    let until = output::short_time(token.expires_at);
+    let mut opens = vault.map(|vault| vault.in_words() + "\n").unwrap_or_default();
+    if are_loopback(&token.addresses) {
+        opens.push_str(&format!(
+            "The token works only on the controller's host, because it has only a loopback address. For another host, {}; then create a new token.\n",
+            crate::commands::cluster::address::HOW_TO_ADMIT_HOSTS
+        ));
+    }
+    match &args.out {
+        Some(out) => {
+            let line = Zeroizing::new(format!("{}\n", *text));
+            durable::create(out, line.as_bytes(), durable::PRIVATE_FILE).map_err(lift)?;
+            if is_for_programs {
+                output::report(&output::value(&created, format)?);
+                return Ok(());
+            }
+            message!(
+                "Wrote a single-use token for {} {} to {}, valid until {until}.\n\
+                 {opens}Next, on that host: {program} join --token-file {} {options}",
+                args.role,
+                args.name,
+                out.display(),
+                out.display()
+            );
+            Ok(())
+        }
+        None if is_for_programs => output::print(&Zeroizing::new(output::value(&created, format)?)),
+        None => {
+            message!(
+                "{opens}Single-use token for {} {}, valid until {until}:",
+                args.role,
+                args.name
+            );
+            output::print(&Zeroizing::new(format!("{}\n", *text)))
+        }
+    }
+}

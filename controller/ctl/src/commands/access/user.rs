@@ -1,0 +1,227 @@
+//! `user create`, `list` and `revoke`.
+
+use crate::{
+    cli::{CreateUserArgs, UserCommand},
+    cluster::{Cluster, request_id, retry},
+    commands::{cluster::address, get},
+    error::{Result, fault, io, lift, lift_display},
+    output::{self, Format, Row},
+};
+use holdfast_core::{ErrorKind, Name, message};
+use holdfast_net::{Fault, durable, keys::TlsKey, pki::TlsIdentity};
+use holdfast_proto::v1;
+use holdfast_repo::VaultKeys;
+use serde::Serialize;
+
+pub(super) async fn run(cluster: &Cluster, command: UserCommand) -> Result<()> {
+    match command {
+        UserCommand::Create(args) => create(cluster, &args).await,
+        UserCommand::List(args) => {
+            let answer =
+                retry(|| async { cluster.control().list_users(v1::ListUsersRequest {}).await }).await?;
+            let rows: Vec<UserRow> = answer.into_inner().users.into_iter().map(UserRow::from).collect();
+            output::print(&output::rows(&rows, args.output)?)
+        }
+        UserCommand::Revoke { name, output } => revoke(cluster, &name, output.output).await,
+    }
+}
+
+async fn create(cluster: &Cluster, args: &CreateUserArgs) -> Result<()> {
+    let (name, out) = (&args.name, args.out.display());
+    if args.out.try_exists().map_err(io(format!("check {out}")))? {
+        return Err(fault(ErrorKind::Conflict, format!("{out} already exists"))
+            .with_hint("choose another directory for --out"));
+    }
+    // What can fail locally comes first, so that it does not leave a user without credentials.
+    let granted = if args.keys {
+        permitted_keys(cluster, &args.vault).await?
+    } else {
+        Vec::new()
+    };
+    durable::create_private_dir(&args.out).map_err(lift)?;
+    let (user, tls) = enrol(cluster, args).await.inspect_err(|_| {
+        // It is still empty. If it remains, the next attempt reports it.
+        let _ = std::fs::remove_dir(&args.out);
+    })?;
+    save(cluster, args, tls, &granted).map_err(|fault| {
+        fault.with_hint(format!(
+            "remove {out}, run `holdfastctl user revoke {name}`, and create the user again"
+        ))
+    })?;
+    if let Err(fault) = address::advertise_host_name(cluster).await {
+        message!(
+            "warning: cannot add the controller's host name to its certificate: {fault}; use `holdfastctl address add`"
+        );
+    }
+    output::report_as(&user, args.output.output, || {
+        let keys = match granted.len() {
+            0 => "no vault keys".to_owned(),
+            count => format!("the keys of {}", output::count_of(count, "vault")),
+        };
+        format!(
+            "Created {} {name}, valid until {}.\n\
+             {out} contains the credentials and {keys}. Transfer it securely, then delete this copy.\n\
+             Next: holdfastctl --config-dir {out} status\n",
+            user.role,
+            output::short_time(user.expires_millis)
+        )
+    })
+}
+
+/// The keys of the named vaults, or of all vaults.
+async fn permitted_keys(cluster: &Cluster, names: &[Name]) -> Result<Vec<(Name, VaultKeys)>> {
+    let notes = cluster.context.vault_notes()?;
+    let mut granted = Vec::new();
+    for vault in get::vaults(cluster).await? {
+        let name: Name = vault.name.parse().map_err(lift_display)?;
+        if !names.is_empty() && !names.contains(&name) {
+            continue;
+        }
+        // A compromised controller could otherwise obtain any vault's keys for this user by renaming the vault.
+        let signed = cluster.context.newest_keys(&vault).and_then(|(_, name, _)| name);
+        let known = signed.or_else(|| notes.get(&vault.id).map(|note| note.name.clone()));
+        if !names.is_empty() && known.as_ref() != Some(&name) {
+            let text = format!(
+                "no user was created: cannot verify that {} is the ID of vault {name}",
+                vault.id
+            );
+            return Err(fault(ErrorKind::Denied, text).with_hint("holdfastctl doctor"));
+        }
+        // With outdated keys, the user could not read new backups.
+        let keys = cluster.context.current_keys(&vault).map_err(|fault| Fault {
+            message: format!("no user was created: {}", fault.message),
+            ..fault
+        })?;
+        granted.push((name, keys));
+    }
+    Ok(granted)
+}
+
+async fn enrol(cluster: &Cluster, args: &CreateUserArgs) -> Result<(UserRow, TlsIdentity)> {
+    let key = TlsKey::generate().map_err(lift)?;
+    let request = v1::CreateUserRequest {
+        request_id: request_id(),
+        name: args.name.to_string(),
+        role: args.role.clone(),
+        vaults: args.vault.iter().map(Name::to_string).collect(),
+        lifetime_ms: args.expires,
+        csr_der: key.certificate_request().map_err(lift)?.into(),
+        has_keys: args.keys,
+    };
+    let answer = retry(|| async { cluster.control().create_user(request.clone()).await })
+        .await?
+        .into_inner();
+    let chain = answer.chain_der.into_iter().map(Vec::from).collect();
+    let tls = TlsIdentity::from_der_chain(chain, key).map_err(lift)?;
+    Ok((answer.user.ok_or_else(no_user)?.into(), tls))
+}
+
+fn save(
+    cluster: &Cluster,
+    args: &CreateUserArgs,
+    tls: TlsIdentity,
+    granted: &[(Name, VaultKeys)],
+) -> Result<()> {
+    let context = cluster
+        .context
+        .for_user(args.out.clone(), tls, cluster.addresses.in_order())?;
+    context.save()?;
+    for (name, keys) in granted {
+        context.keep_keys(keys)?;
+        context.note_vault(keys.vault(), name, None)?;
+    }
+    Ok(())
+}
+
+async fn revoke(cluster: &Cluster, name: &Name, format: Format) -> Result<()> {
+    let request = v1::RevokeUserRequest {
+        request_id: request_id(),
+        name: name.to_string(),
+    };
+    let answer = retry(|| async { cluster.control().revoke_user(request.clone()).await }).await?;
+    let user = UserRow::from(answer.into_inner().user.ok_or_else(no_user)?);
+    output::report_as(&user, format, || format!("Revoked user {name}.\n"))?;
+    if user.has_keys {
+        message!(
+            "note: {name} still has vault keys, which decrypt any copy of a store; protect new backups with \
+             `holdfastctl key rotate`"
+        );
+    }
+    Ok(())
+}
+
+fn no_user() -> Fault {
+    fault(ErrorKind::Internal, "the controller's response contains no user")
+}
+
+/// A user in its stable JSON form.
+#[derive(Serialize)]
+struct UserRow {
+    name: String,
+    role: String,
+    /// Empty for all vaults.
+    vaults: Vec<String>,
+    has_keys: bool,
+    state: String,
+    created_at: Option<String>,
+    created_by: String,
+    expires_at: Option<String>,
+    revoked_at: Option<String>,
+    counts_as: Option<String>,
+    #[serde(skip)]
+    expires_millis: u64,
+}
+
+impl From<v1::User> for UserRow {
+    fn from(user: v1::User) -> Self {
+        Self {
+            name: user.name,
+            role: user.role,
+            vaults: user.vaults,
+            has_keys: user.has_keys,
+            state: user.state,
+            created_at: output::time(user.created_at),
+            created_by: user.created_by,
+            expires_at: output::time(user.expires_at),
+            revoked_at: output::time(user.revoked_at),
+            counts_as: Some(user.counts_as).filter(|person| !person.is_empty()),
+            expires_millis: user.expires_at,
+        }
+    }
+}
+
+impl Row for UserRow {
+    const LIST: &'static str = "UserList";
+    const COLUMNS: &'static [&'static str] = &[
+        "NAME",
+        "ROLE",
+        "VAULTS",
+        "KEYS",
+        "STATE",
+        "EXPIRES",
+        "CREATED BY",
+        "COUNTS AS",
+    ];
+    const NARROW: usize = 7;
+
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name.clone(),
+            self.role.clone(),
+            if self.vaults.is_empty() {
+                "(all)".into()
+            } else {
+                self.vaults.join(",")
+            },
+            if self.has_keys { "yes" } else { "no" }.into(),
+            self.state.clone(),
+            output::short_time(self.expires_millis),
+            self.created_by.clone(),
+            self.counts_as.clone().unwrap_or_else(|| "-".into()),
+        ]
+    }
+}

@@ -1,0 +1,318 @@
+//! `job cancel`, `job watch`, and how other commands wait for their jobs.
+
+use super::run_notes;
+use crate::{
+    cluster::{Cluster, bytes_of, request_id, retry},
+    commands::{restore::on_agent, stores::verify::test_restore},
+    error::{Result, fault, invalid},
+    output::{self, Format, bytes, count_of},
+    progress::Progress,
+    rows::JobRow,
+};
+use holdfast_core::{ErrorKind, JobId, message};
+use holdfast_net::Fault;
+use holdfast_proto::v1;
+use serde::Serialize;
+use std::time::{Duration, Instant};
+
+/// How long the cluster may be away while one waits: a controller that restarts takes seconds.
+const PATIENCE: Duration = Duration::from_secs(180);
+/// How long a job may wait for its agent before that is said.
+const QUEUED_PATIENCE: Duration = Duration::from_secs(3);
+/// Pause before the stream is opened again.
+const PAUSE: Duration = Duration::from_millis(500);
+
+#[derive(Serialize)]
+struct Cancelled {
+    job: JobId,
+    state: &'static str,
+}
+
+pub(super) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Result<()> {
+    let job = parse(job)?;
+    let request = v1::CancelJobRequest {
+        request_id: request_id(),
+        job: bytes_of(job.as_bytes()),
+    };
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.cancel_job(request).await }
+    })
+    .await?
+    .into_inner();
+    let cancelled = |state, text: String| output::report_as(&Cancelled { job, state }, format, || text);
+    match answer.state.as_str() {
+        "cancelled" => cancelled("cancelled", format!("job {job}: cancelled\n")),
+        // A controller of an earlier version says nothing.
+        "" => cancelled("stopping", format!("job {job}: cancellation requested\n")),
+        state => Err(fault(
+            ErrorKind::Conflict,
+            format!("job {job} has already committed its snapshot; its state is {state}"),
+        )
+        .with_hint(format!("holdfastctl describe jobs {job}"))),
+    }
+}
+
+pub(super) async fn watch(cluster: &Cluster, job: &str, format: Format) -> Result<()> {
+    let ended = follow(cluster, parse(job)?).await?;
+    run_notes::print(cluster, &ended).await;
+    match ended.kind.as_str() {
+        "test-restore" => test_restore::finish(ended, format),
+        "restore" if ended.postgres.is_some() => on_agent::finish(ended, format),
+        _ => finish(ended, format),
+    }
+}
+
+/// Follows a job to its end, through restarts of the controller.
+pub(super) async fn follow(cluster: &Cluster, job: JobId) -> Result<JobRow> {
+    tokio::select! {
+        outcome = follow_uninterrupted(cluster, job) => outcome,
+        _ = tokio::signal::ctrl_c() => {
+            Err(fault(ErrorKind::Interrupted, format!("stopped waiting; job {job} continues"))
+                .with_hint(format!("holdfastctl job watch {job}, or holdfastctl job cancel {job}")))
+        }
+    }
+}
+
+async fn follow_uninterrupted(cluster: &Cluster, job: JobId) -> Result<JobRow> {
+    let progress = Progress::new();
+    let mut last_news = Instant::now();
+    loop {
+        match one_stream(cluster, job, &progress, &mut last_news).await {
+            Ok(Some(ended)) => return Ok(ended),
+            // The server stopped politely, or broke off: it may come back.
+            Ok(None) => {}
+            Err(fault) if fault.kind.is_transient() && last_news.elapsed() < PATIENCE => {
+                tracing::debug!(%fault, "lost the connection while watching the job");
+            }
+            Err(fault) => return Err(fault),
+        }
+        if last_news.elapsed() >= PATIENCE {
+            return Err(fault(
+                ErrorKind::Unavailable,
+                format!("no update on job {job} for {} s", PATIENCE.as_secs()),
+            )
+            .with_hint(format!("holdfastctl job watch {job}")));
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+async fn one_stream(
+    cluster: &Cluster,
+    job: JobId,
+    progress: &Progress,
+    last_news: &mut Instant,
+) -> Result<Option<JobRow>> {
+    let request = v1::WatchJobRequest {
+        job: bytes_of(job.as_bytes()),
+    };
+    let mut stream = cluster.control().watch_job(request).await?.into_inner();
+    // Once a stream: whoever waits should know for what.
+    let mut waits_for: Option<JobRow> = None;
+    let mut is_checkpoint_told = false;
+    loop {
+        let message = match waits_for.take() {
+            None => stream.message().await?,
+            Some(row) => match tokio::time::timeout(QUEUED_PATIENCE, stream.message()).await {
+                Ok(message) => message?,
+                Err(_) => {
+                    message!(
+                        "note: the job is {} and waiting for agent {}; check that the agent is running and \
+                         connected with holdfastctl get agents, or cancel with holdfastctl job cancel {job}",
+                        row.state,
+                        row.agent
+                    );
+                    stream.message().await?
+                }
+            },
+        };
+        let Some(update) = message else { break };
+        let v1::WatchJobResponse {
+            job: now,
+            phase,
+            files_done,
+            bytes_done,
+            bytes_total,
+            bytes_sent: _,
+        } = update;
+        *last_news = Instant::now();
+        let Some(now) = now else { continue };
+        let row = JobRow::try_from(now)?;
+        if row.id != job {
+            let text = format!("requested job {job}, but the controller returned job {}", row.id);
+            return Err(fault(ErrorKind::Corrupt, text));
+        }
+        if row.is_over() {
+            return Ok(Some(row));
+        }
+        let phase = if phase.is_empty() {
+            row.state.as_str()
+        } else {
+            phase.as_str()
+        };
+        if phase == "checkpoint" && !std::mem::replace(&mut is_checkpoint_told, true) {
+            message!(
+                "note: the backup is waiting for the server's checkpoint, which can take several minutes; set \
+                 `fast_checkpoint: true` in the source to start backups immediately"
+            );
+        }
+        progress.show(phase, files_done, bytes_done, bytes_total);
+        if matches!(row.state.as_str(), "queued" | "offered") {
+            waits_for = Some(row);
+        }
+    }
+    Ok(None)
+}
+
+/// Shows how a job ended, and turns that into the command's outcome.
+pub(super) fn finish(job: JobRow, format: Format) -> Result<()> {
+    show(&job, format)?;
+    outcome(&job)
+}
+
+/// Shows how a job ended.
+pub(super) fn show(job: &JobRow, format: Format) -> Result<()> {
+    for warning in job.limit_warnings() {
+        message!("warning: limits: {warning}");
+    }
+    match format {
+        Format::Json | Format::Yaml => output::report(&output::value(job, format)?),
+        Format::Name => output::report(&job.snapshot.map(|id| format!("{id}\n")).unwrap_or_default()),
+        Format::Table | Format::Wide => {
+            if let (Some(snapshot), "backup") = (job.snapshot, job.kind.as_str()) {
+                output::report(&format!(
+                    "snapshot {snapshot} of {}: {}\n",
+                    job.source,
+                    bytes(job.stats.bytes)
+                ));
+            }
+            for result in job.findings.iter().filter(|finding| finding.what == "result") {
+                output::report(&format!("{}\n", holdfast_restore::shown(result.why.as_bytes())));
+            }
+        }
+    }
+    for note in job
+        .findings
+        .iter()
+        .filter(|finding| finding.what == "note" && finding.fix.is_empty())
+    {
+        message!("note: {}", holdfast_restore::shown(note.why.as_bytes()));
+    }
+    for anomaly in job.findings.iter().filter(|finding| finding.what == "anomaly") {
+        let text = format!("the snapshot is suspect: {}; {}", anomaly.why, anomaly.fix);
+        message!("warning: {}", holdfast_restore::shown(text.as_bytes()));
+    }
+    Ok(())
+}
+
+/// How a job ended, as the outcome of the command that asked for it.
+pub(super) fn outcome(job: &JobRow) -> Result<()> {
+    let what = format!("{} of {}", job.kind, job.source);
+    let why = job
+        .error
+        .clone()
+        .unwrap_or_else(|| "no reason was reported".into());
+    let id = job.id;
+    Err(match job.state.as_str() {
+        "succeeded" => match job.findings.iter().find(|finding| finding.what == "warning") {
+            Some(warning) if job.kind == "backup" => {
+                let separator = if warning.fix.is_empty() { "" } else { "; " };
+                let text = format!(
+                    "{what} created a snapshot, but {}{separator}{}",
+                    warning.why, warning.fix
+                );
+                Fault::new(ErrorKind::Findings, text)
+            }
+            _ => return Ok(()),
+        },
+        "partial" if job.kind == "restore" => Fault::new(ErrorKind::Partial, format!("{what}: {why}"))
+            .with_hint(format!("holdfastctl describe jobs {id}")),
+        "partial" => {
+            let snapshot = job.snapshot.map_or_else(|| id.to_string(), |id| id.to_string());
+            let kind = if job.snapshot.is_some() {
+                "snapshots"
+            } else {
+                "jobs"
+            };
+            let count = job.stats.unreadable;
+
+            Fault::new(
+                ErrorKind::Partial,
+                format!(
+                    "{what} finished, but {} could not be read",
+                    count_of(count, "path")
+                ),
+            )
+            .with_hint(format!("holdfastctl describe {kind} {snapshot}"))
+        }
+        "failed" => {
+            let kind = job
+                .error_kind
+                .as_deref()
+                .and_then(ErrorKind::from_wire)
+                .unwrap_or(ErrorKind::Internal);
+            // A failure is never mistaken for a result with gaps.
+            let kind = if kind == ErrorKind::Partial {
+                ErrorKind::Internal
+            } else {
+                kind
+            };
+            Fault::new(kind, format!("{what} failed: {why}"))
+                .with_hint(format!("holdfastctl describe jobs {id}"))
+        }
+        state => Fault::new(ErrorKind::Interrupted, format!("{what} was {state}: {why}"))
+            .with_hint(format!("holdfastctl describe jobs {id}")),
+    })
+}
+
+fn parse(text: &str) -> Result<JobId> {
+    text.parse().map_err(|e| {
+        invalid(format!("{text:?} is not a valid job ID ({e})")).with_hint("holdfastctl get jobs")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(state: &str, error_kind: &str) -> JobRow {
+        let job = v1::Job {
+            id: vec![1; 16].into(),
+            kind: "backup".into(),
+            source: Some(v1::SourceRef {
+                agent: "web1".into(),
+                source: "a".into(),
+            }),
+            state: state.into(),
+            error_kind: error_kind.into(),
+            ..v1::Job::default()
+        };
+        JobRow::try_from(job).unwrap()
+    }
+
+    fn ended(state: &str, error_kind: &str) -> Result<()> {
+        outcome(&row(state, error_kind))
+    }
+
+    #[test]
+    fn ends_become_exit_codes() {
+        assert!(ended("succeeded", "").is_ok());
+        for (state, kind, code) in [
+            ("partial", "", 3),
+            ("failed", "not-found", 10),
+            ("failed", "denied", 12),
+            ("failed", "partial", 1),
+            ("failed", "nonsense", 1),
+            ("cancelled", "", 130),
+            ("interrupted", "", 130),
+        ] {
+            let fault = ended(state, kind).unwrap_err();
+            assert_eq!(fault.kind.exit_code(), code, "{state} {kind}");
+            assert!(fault.hint.is_some());
+        }
+        for state in ["queued", "offered", "running"] {
+            assert!(!row(state, "").is_over());
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! `journal reset` and `journal give-up`.
+
+use super;
+use crate::{
+    cluster::{Cluster, request_id, retry, wire_source},
+    error::Result,
+    output::{Format, report_as},
+};
+use holdfast_core::{Name, SourceRef, message};
+use holdfast_proto::v1;
+use serde::Serialize;
+
+#[derive(Serialize)]
+struct GivenUp<'a> {
+    source: &'a SourceRef,
+    agent: &'a Name,
+    outcome: &'static str,
+}
+
+#[derive(Serialize)]
+struct Reset<'a> {
+    source: &'a SourceRef,
+    generation: u64,
+}
+
+/// Closes a source's journal, and takes the backup that the next one begins with.
+pub(super) async fn reset(
+    cluster: &Cluster,
+    source: SourceRef,
+    with_backup: bool,
+    format: Format,
+) -> Result<()> {
+    let request = v1::ResetJournalRequest {
+        request_id: request_id(),
+        source: Some(wire_source(&source)),
+    };
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.reset_journal(request).await }
+    });
+    let generation = answer.await?.into_inner().generation;
+    let done =
+        format!("journal of {source}: started generation {generation}; earlier snapshots keep their WAL");
+    let next = format!(
+        "new changes cannot be recovered until the next backup: holdfastctl backup run {source} --wait"
+    );
+    if !with_backup {
+        report_as(
+            &Reset {
+                source: &source,
+                generation,
+            },
+            format,
+            || format!("{done}\n"),
+        )?;
+        message!("note: {next}");
+        return Ok(());
+    }
+    message!("{done}");
+    let wanted = backup::Wanted { source, agent: None };
+    backup::run(cluster, &wanted, true, format)
+        .await
+        .inspect_err(|_| message!("note: the journal was reset, but {next}"))
+}
+
+/// Says that WAL in a lost agent's spool will never come.
+pub(super) async fn give_up(
+    cluster: &Cluster,
+    source: &SourceRef,
+    agent: &Name,
+    format: Format,
+) -> Result<()> {
+    let request = v1::GiveUpTailRequest {
+        request_id: request_id(),
+        source: Some(wire_source(source)),
+        agent: agent.to_string(),
+    };
+    retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.give_up_tail(request).await }
+    })
+    .await?;
+    let given_up = GivenUp {
+        source,
+        agent,
+        outcome: "given-up",
+    };
+    report_as(&given_up, format, || {
+        format!("journal of {source}: no longer waiting for the spool of agent {agent}\n")
+    })?;
+    message!(
+        "WAL that existed only in that spool is now missing. Take a backup: holdfastctl backup run {source}"
+    );
+    Ok(())
+}

@@ -1,0 +1,238 @@
+//! `diff` of two snapshots.
+
+mod secrets;
+mod text;
+
+use super::{
+    gather::{Gathered, bounded},
+    kind_and_size, modified_at,
+};
+use crate::{
+    address::Address,
+    cluster::Cluster,
+    commands::data::Opener,
+    error::{Result, fault, lift},
+    output::{self, Format, Row, count_of},
+};
+use holdfast_client::latest::Purpose;
+use holdfast_core::ErrorKind;
+use holdfast_repo::Entry;
+use holdfast_restore::{Change, Difference, Snapshot, TreeEntry, compare, shown};
+use serde::Serialize;
+
+/// The most text that `--text` collects.
+const TEXT_MAX: usize = 256 << 20;
+
+/// How text files are compared.
+#[derive(Clone, Copy)]
+pub(super) struct TextOptions {
+    pub show_secrets: bool,
+}
+
+/// One path that differs.
+#[derive(Debug, Serialize)]
+struct DifferenceRow {
+    /// added, removed or changed.
+    change: &'static str,
+    path: String,
+    /// The path's bytes where `path` is not exactly them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path_hex: Option<String>,
+    /// What of it changed: type, content, mode, owner, mtime.
+    changed: Vec<&'static str>,
+    before: Option<State>,
+    after: Option<State>,
+    /// The changed lines, with `--text`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    text: String,
+}
+
+/// An entry on one side.
+#[derive(Debug, Serialize)]
+struct State {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    mode: String,
+    uid: u32,
+    gid: u32,
+    size: u64,
+    modified_at: String,
+}
+
+impl From<&Entry> for State {
+    fn from(entry: &Entry) -> Self {
+        let (kind, size) = kind_and_size(&entry.kind);
+        Self {
+            kind,
+            mode: format!("{:04o}", entry.mode),
+            uid: entry.uid,
+            gid: entry.gid,
+            size,
+            modified_at: modified_at(entry),
+        }
+    }
+}
+
+impl From<Difference> for DifferenceRow {
+    fn from(difference: Difference) -> Self {
+        match difference {
+            Difference::Added(TreeEntry { path, entry }) => Self {
+                text: String::new(),
+                change: "added",
+                path: shown(&path),
+                path_hex: output::path_hex(&path),
+                changed: Vec::new(),
+                before: None,
+                after: Some(State::from(&entry)),
+            },
+            Difference::Removed(TreeEntry { path, entry }) => Self {
+                text: String::new(),
+                change: "removed",
+                path: shown(&path),
+                path_hex: output::path_hex(&path),
+                changed: Vec::new(),
+                before: Some(State::from(&entry)),
+                after: None,
+            },
+            Difference::Changed {
+                path,
+                before,
+                after,
+                change,
+            } => Self {
+                text: String::new(),
+                change: "changed",
+                path: shown(&path),
+                path_hex: output::path_hex(&path),
+                changed: respects(change),
+                before: Some(State::from(&before)),
+                after: Some(State::from(&after)),
+            },
+        }
+    }
+}
+
+fn respects(change: Change) -> Vec<&'static str> {
+    let Change {
+        kind,
+        content,
+        mode,
+        owner,
+        mtime,
+    } = change;
+    let all = [
+        (kind, "type"),
+        (content, "content"),
+        (mode, "mode"),
+        (owner, "owner"),
+        (mtime, "mtime"),
+    ];
+    all.into_iter()
+        .filter(|(is, _)| *is)
+        .map(|(_, name)| name)
+        .collect()
+}
+
+impl Row for DifferenceRow {
+    const LIST: &'static str = "DifferenceList";
+    const COLUMNS: &'static [&'static str] = &["CHANGE", "PATH", "DETAILS", "SIZE", "OLD SIZE"];
+    const NARROW: usize = 3;
+
+    fn name(&self) -> String {
+        self.path.clone()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let size = |state: &Option<State>| {
+            state
+                .as_ref()
+                .map_or_else(|| "-".into(), |s| output::bytes(s.size))
+        };
+        vec![
+            self.change.into(),
+            self.path.clone(),
+            self.changed.join(","),
+            size(&self.after),
+            size(&self.before),
+        ]
+    }
+}
+
+pub(super) async fn run(
+    cluster: &Cluster,
+    before: &Address,
+    after: &Address,
+    text: Option<TextOptions>,
+    format: Format,
+) -> Result<()> {
+    let opener = Opener::new(cluster).await?;
+    let before = opener
+        .open(&cluster.resolve_to(Purpose::Examine, before, false).await?)
+        .await?;
+    let after = opener
+        .open(&cluster.resolve_to(Purpose::Examine, after, false).await?)
+        .await?;
+    let found = Gathered::new();
+    let rows = match text {
+        None => {
+            let mut sink = found.sink();
+            let visit = move |difference: Difference| sink(DifferenceRow::from(difference));
+            compare(&before, &after, visit).await.map_err(lift)?;
+            bounded(found.take(), "differences")?
+        }
+        Some(options) => rows_with_text(&before, &after, options).await?,
+    };
+    if text.is_some() && matches!(format, Format::Table | Format::Wide) {
+        for row in &rows {
+            let changed = match row.changed.join(",") {
+                changed if changed.is_empty() => changed,
+                changed => format!(" ({changed})"),
+            };
+            output::print(&format!("{} {}{changed}\n{}", row.change, row.path, row.text))?;
+        }
+    } else {
+        output::report(&output::rows(&rows, format)?);
+    }
+    match rows.len() {
+        0 => Ok(()),
+        count => Err(fault(
+            ErrorKind::Findings,
+            format!("the snapshots differ in {}", count_of(count, "path")),
+        )),
+    }
+}
+
+async fn rows_with_text(
+    before: &Snapshot,
+    after: &Snapshot,
+    options: TextOptions,
+) -> Result<Vec<DifferenceRow>> {
+    let found = Gathered::new();
+    compare(before, after, found.sink()).await.map_err(lift)?;
+    let (mut rows, mut total) = (Vec::new(), 0);
+    for difference in bounded(found.take(), "differences")? {
+        let (path, old, new) = match &difference {
+            Difference::Added(added) => (&added.path, None, Some(&added.entry)),
+            Difference::Removed(removed) => (&removed.path, Some(&removed.entry), None),
+            Difference::Changed {
+                path,
+                before,
+                after,
+                change,
+            } if change.content || change.kind => (path, Some(before), Some(after)),
+            Difference::Changed { path, .. } => (path, None, None),
+        };
+        let text = text::hunks(path, [(before, old), (after, new)], options.show_secrets).await?;
+        total += text.len();
+        if total > TEXT_MAX {
+            let message = format!("the text differences exceed {} MiB", TEXT_MAX >> 20);
+            return Err(fault(ErrorKind::TooLarge, message)
+                .with_hint("omit --text, and read single files with `cat`"));
+        }
+        rows.push(DifferenceRow {
+            text,
+            ..difference.into()
+        });
+    }
+    Ok(rows)
+}

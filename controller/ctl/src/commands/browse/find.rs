@@ -1,0 +1,143 @@
+//! `find`: which snapshots have a file, and in which versions. Names are sealed, so it runs here, where the keys are.
+
+use super::{kind_and_size, modified_at};
+use crate::{
+    cli::FindArgs,
+    cluster::Cluster,
+    commands::data::Opener,
+    error::{Result, fault},
+    output::{self, Format, Row, count_of},
+    rows::SnapshotRow,
+};
+use holdfast_client::search::search;
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
+use holdfast_restore::{
+    find::{Query, Version},
+    shown,
+};
+use serde::Serialize;
+use std::os::unix::ffi::OsStrExt as _;
+
+/// One state of a path.
+#[derive(Debug, Serialize)]
+struct VersionRow {
+    source: SourceRef,
+    path: String,
+    /// The path's bytes where `path` is not exactly them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path_hex: Option<String>,
+    #[serde(rename = "type")]
+    kind: &'static str,
+    size: u64,
+    modified_at: String,
+    /// Those that have it, newest first.
+    snapshots: Vec<SnapshotId>,
+    first_saved_at: Option<String>,
+    last_saved_at: Option<String>,
+}
+
+impl VersionRow {
+    fn new(version: &Version, newest_first: &[SnapshotRow]) -> Self {
+        let (kind, size) = kind_and_size(&version.entry.kind);
+        let saved_at = |at: Option<&usize>| output::time(newest_first[*at?].finished_millis);
+        Self {
+            source: newest_first[version.snapshots[0]].source.clone(),
+            path: shown(&version.path),
+            path_hex: output::path_hex(&version.path),
+            kind,
+            size,
+            modified_at: modified_at(&version.entry),
+            snapshots: version.snapshots.iter().map(|at| newest_first[*at].id).collect(),
+            first_saved_at: saved_at(version.snapshots.last()),
+            last_saved_at: saved_at(version.snapshots.first()),
+        }
+    }
+}
+
+impl Row for VersionRow {
+    const LIST: &'static str = "VersionList";
+    const COLUMNS: &'static [&'static str] = &[
+        "PATH",
+        "SIZE",
+        "MODIFIED",
+        "SNAPSHOTS",
+        "NEWEST SNAPSHOT",
+        "FIRST SAVED",
+        "LAST SAVED",
+    ];
+    const NARROW: usize = 5;
+
+    fn name(&self) -> String {
+        self.snapshots
+            .first()
+            .map(|id| format!("{}@{id}", self.source))
+            .unwrap_or_default()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            format!("{}{}", self.path, if self.kind == "directory" { "/" } else { "" }),
+            output::bytes(self.size),
+            self.modified_at
+                .split_once('.')
+                .map_or_else(|| self.modified_at.clone(), |(seconds, _)| format!("{seconds}Z")),
+            self.snapshots.len().to_string(),
+            self.name(),
+            self.first_saved_at.clone().unwrap_or_default(),
+            self.last_saved_at.clone().unwrap_or_default(),
+        ]
+    }
+}
+
+/// Denies a user who has no keys for any of the snapshots, instead of reporting a partial search.
+async fn check_has_keys(cluster: &Cluster, snapshots: &[SnapshotRow]) -> Result<()> {
+    let lacks_keys = |row: &SnapshotRow| matches!(cluster.context.keys(row.vault), Ok(None));
+    if let Some(first) = snapshots.first()
+        && cluster.context.is_user()
+        && snapshots.iter().all(lacks_keys)
+    {
+        cluster.vault_keys(first.vault).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
+    let mut all = cluster.snapshots(args.source.as_ref(), false).await?;
+    all.retain(|row| row.state == "visible");
+    check_has_keys(cluster, &all).await?;
+    let (opener, query) = (Opener::new(cluster).await?, Query::new(args.name.as_bytes()));
+    let matches = search(cluster, &opener, &all, &query).await?;
+    let rows: Vec<_> = matches
+        .versions
+        .iter()
+        .map(|version| VersionRow::new(version, &all))
+        .collect();
+    let unread = matches.unreadable;
+    let format = args.output.output;
+    if !rows.is_empty() || matches!(format, Format::Json | Format::Yaml) {
+        output::print(&output::rows(&rows, format)?)?;
+    }
+    if unread > 0 {
+        let text = format!(
+            "{} of the backups could not be searched",
+            count_of(unread, "part")
+        );
+        return Err(fault(ErrorKind::Partial, text).with_hint(
+            "check for missing keys with `holdfastctl key status`, and for damage with `holdfastctl verify`",
+        ));
+    }
+    if rows.is_empty() {
+        let text = format!(
+            "nothing in {} matches {}",
+            count_of(all.len(), "snapshot"),
+            shown(args.name.as_bytes())
+        );
+        let hint = if all.is_empty() {
+            "holdfastctl get snapshots"
+        } else {
+            "try a shorter part of the name, without a slash"
+        };
+        return Err(fault(ErrorKind::NotFound, text).with_hint(hint));
+    }
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! `address`: where agents and command lines find the controllers.
+
+use crate::{
+    cli::AddressCommand,
+    cluster::{Cluster, request_id, retry},
+    commands::status,
+    error::Result,
+    output::{self, Format},
+};
+use holdfast_core::message;
+use holdfast_net::client::are_loopback;
+use holdfast_proto::v1;
+use serde::Serialize;
+use std::net::SocketAddr;
+
+/// How to open a controller that listens on loopback to other hosts.
+pub(super) const HOW_TO_ADMIT_HOSTS: &str = "set `listen = \"0.0.0.0:PORT\"` in controller.toml with the current port, restart the controller, and run \
+         `holdfastctl address add HOST:PORT`";
+
+#[derive(Serialize)]
+struct Told {
+    addresses: Vec<String>,
+}
+
+pub(super) async fn run(cluster: &Cluster, command: AddressCommand) -> Result<()> {
+    let (addresses, format) = match command {
+        AddressCommand::Add { address, output } => {
+            let is_first_remote =
+                are_loopback(&cluster.addresses.in_order()) && !are_loopback(std::slice::from_ref(&address));
+            let addresses = put(cluster, address, false).await?;
+            if is_first_remote {
+                message!(
+                    "note: this does not change where the controller listens; if `listen` in controller.toml is a loopback address, change it and restart the controller"
+                );
+            }
+            (addresses, output.output)
+        }
+        AddressCommand::Remove { address, output } => (put(cluster, address, true).await?, output.output),
+        AddressCommand::List(output) => (status::ask(cluster).await?.addresses, output.output),
+    };
+    let told = Told { addresses };
+    output::report_as(&told, format, || match format {
+        Format::Name => told
+            .addresses
+            .iter()
+            .map(|address| format!("{address}\n"))
+            .collect(),
+        _ if told.addresses.is_empty() => {
+            "no addresses are advertised besides those in the join tokens\n".into()
+        }
+        _ => format!("advertised addresses: {}\n", told.addresses.join(", ")),
+    })
+}
+
+/// Advertises the host name that this client uses, if the controller advertises nothing. A controller that listens on all
+/// interfaces may not know its name, and other gRPC clients require that name in its certificate.
+pub(super) async fn advertise_host_name(cluster: &Cluster) -> Result<()> {
+    let is_named =
+        |address: &String| address.parse::<SocketAddr>().is_err() && !address.starts_with("localhost:");
+    if let Some(address) = cluster.addresses.in_order().into_iter().next().filter(is_named)
+        && status::ask(cluster).await?.addresses.is_empty()
+    {
+        put(cluster, address.clone(), false).await?;
+        message!("note: advertised {address}, so that the controller's certificate is valid for it");
+    }
+    Ok(())
+}
+
+async fn put(cluster: &Cluster, address: String, remove: bool) -> Result<Vec<String>> {
+    let request = v1::PutAddressRequest {
+        request_id: request_id(),
+        address,
+        remove,
+    };
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.put_address(request).await }
+    })
+    .await?;
+    let addresses = answer.into_inner().addresses;
+    cluster.context.learn_addresses(&addresses, &cluster.notices);
+    Ok(addresses)
+}

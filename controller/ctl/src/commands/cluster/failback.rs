@@ -1,0 +1,389 @@
+//! The part of `site failback` that follows a forced failover: imports the former members' stores, or declares them lost.
+//!
+//! An import uploads the packs and roots that the cluster lacks, then runs a takeover. It only reads the old store, and can
+//! be repeated.
+
+use super::{forced, former_tails};
+use crate::{
+    cli::FormerMemberArgs,
+    cluster::{Cluster, bytes_of, pages, retry},
+    commands::{recover, stores::takeover},
+    error::{Result, fault, invalid, lift},
+    output::{self, count_of},
+};
+use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
+use holdfast_core::{ErrorKind, Name, SnapshotId, limits, message};
+use holdfast_net::{
+    Fault,
+    client::{Addresses, ClientTls, ConnectOptions, Connection, connect},
+    kit::RecoveryKit,
+};
+use holdfast_proto::v1::{self, failover_service_client::FailoverServiceClient};
+use holdfast_restore::{Cause, Recovery};
+use holdfast_store::{Area, ObjectKind, ObjectName, Store};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// Objects in memory at a time.
+const TRANSFERS: usize = 2;
+/// How long an import waits for a moment without running backups.
+const QUIET_TIMEOUT: Duration = Duration::from_secs(600);
+const QUIET_POLL: Duration = Duration::from_secs(2);
+
+/// A former member's store whose objects were uploaded.
+struct Uploaded<'a> {
+    name: &'a Name,
+    path: &'a str,
+    store: Arc<dyn Store>,
+    /// The roots that the cluster lacked.
+    roots: BTreeSet<SnapshotId>,
+}
+
+/// Which former members a command has resolved.
+pub(super) enum Resolved {
+    /// There were none.
+    Nothing,
+    /// Others remain.
+    Some,
+    /// The last ones.
+    All,
+}
+
+/// Fails if there are former members and the arguments name none of them.
+pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMemberArgs) -> Result<Resolved> {
+    let before = list(cluster).await?;
+    let is_unresolved = |name: &Name| before.members.iter().any(|member| member.name == name.as_str());
+    let is_former = |name: &Name| is_unresolved(name) || (args.again && !args.lost.contains(name));
+    let named: Vec<&Name> = args
+        .import
+        .iter()
+        .map(|(name, _)| name)
+        .chain(&args.lost)
+        .collect();
+    if named.iter().collect::<BTreeSet<_>>().len() < named.len() {
+        return Err(invalid("a member is named more than once"));
+    }
+    for name in named.iter().filter(|name| !is_former(name)) {
+        let advice = if args.lost.contains(name) {
+            ""
+        } else {
+            "; to import it anyway, add --again"
+        };
+        message!("note: skipping {name}, which is not an unresolved former member{advice}");
+    }
+    if before.members.is_empty() && !args.again {
+        return Ok(Resolved::Nothing);
+    }
+    if !named.iter().any(|name| is_former(name)) {
+        return Err(fault(ErrorKind::Conflict, unresolved(&before.members)));
+    }
+    check_stopped(cluster, &before).await?;
+    let lost: Vec<&str> = args
+        .lost
+        .iter()
+        .filter(|name| is_former(name))
+        .map(Name::as_str)
+        .collect();
+    if !lost.is_empty() {
+        message!(
+            "Backups and WAL that exist only on {} are given up, and the data that they need may be deleted.",
+            lost.join(", ")
+        );
+        forced::confirm(args.yes, "Declare them lost?").await?;
+    }
+    let stores: Vec<_> = args.import.iter().filter(|(name, _)| is_former(name)).collect();
+    if !stores.is_empty() {
+        let kit = forced::load_kit(&cluster.context, args.kit.as_ref())?;
+        // All uploads come first, because a member that lagged may lack packs that another one has.
+        let mut uploaded = Vec::new();
+        for (name, path) in stores {
+            let store = open(&kit, name, path, before.generation).await?;
+            if !is_unresolved(name) {
+                resolve(cluster, name.as_str(), store.id().as_bytes(), true).await?;
+            }
+            uploaded.push(upload(cluster, store, name, path).await?);
+        }
+        let mut weaker = BTreeSet::new();
+        for store in uploaded {
+            let found = merge(cluster, &kit, &store).await?;
+            if found.is_empty() || args.accept_policies {
+                resolve(cluster, store.name.as_str(), store.store.id().as_bytes(), false).await?;
+            } else {
+                weaker.extend(found);
+            }
+        }
+        check_policies(&weaker)?;
+    }
+    for name in lost {
+        resolve(cluster, name, &[], false).await?;
+    }
+    let after = list(cluster).await?.members;
+    if !after.is_empty() {
+        message!("Next: {}.", unresolved(&after));
+        return Ok(Resolved::Some);
+    }
+    message!("All former members are resolved. Retention and garbage collection have resumed.");
+    Ok(Resolved::All)
+}
+
+fn client(cluster: &Cluster) -> FailoverServiceClient<Connection> {
+    FailoverServiceClient::new(cluster.connection.clone())
+}
+
+async fn list(cluster: &Cluster) -> Result<v1::ListFormerMembersResponse> {
+    let listed = retry(|| async {
+        client(cluster)
+            .list_former_members(v1::ListFormerMembersRequest {})
+            .await
+    });
+    Ok(listed.await?.into_inner())
+}
+
+async fn resolve(cluster: &Cluster, name: &str, store: &[u8], reopen: bool) -> Result<()> {
+    let request = v1::ResolveFormerMemberRequest {
+        name: name.into(),
+        store: bytes_of(store),
+        reopen,
+    };
+    client(cluster).resolve_former_member(request).await?;
+    Ok(())
+}
+
+fn unresolved(members: &[v1::FormerMember]) -> String {
+    let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+    format!(
+        "the former members {} must be imported with `--import NAME=STORE --kit FILE`, or declared lost with `--lost NAME`",
+        names.join(", ")
+    )
+}
+
+/// Retention must not resume unnoticed under policies that the former members had replaced.
+fn check_policies(weaker: &BTreeSet<String>) -> Result<()> {
+    if weaker.is_empty() {
+        return Ok(());
+    }
+    for difference in weaker {
+        message!("warning: {difference}");
+    }
+    let text = "the backups were imported, but retention stays paused, because the current policies retain less than those of the former members";
+    Err(fault(ErrorKind::Findings, text)
+        .with_hint("apply the former settings and repeat this command, or repeat it with --accept-policies"))
+}
+
+/// A former member that still runs could acknowledge more after its import.
+async fn check_stopped(cluster: &Cluster, former: &v1::ListFormerMembersResponse) -> Result<()> {
+    let tls = ClientTls::new(&cluster.context.tls, &cluster.context.root).map_err(lift)?;
+    let tls = &tls;
+    let probes = former.members.iter().map(|member| async move {
+        let address = Addresses::new(std::slice::from_ref(&member.address)).ok()?;
+        let connection = connect(&address, tls, &ConnectOptions::default()).await.ok()?;
+        // A new member may have taken over the address. It then has our generation and the same former members.
+        if u64::from(address.generation().get()) == former.generation {
+            let mut client = FailoverServiceClient::new(connection);
+            let theirs = client
+                .list_former_members(v1::ListFormerMembersRequest {})
+                .await
+                .ok()?;
+            if theirs.get_ref() == former {
+                return None;
+            }
+        }
+        Some(member.name.clone())
+    });
+    let running: Vec<String> = join_all(probes).await.into_iter().flatten().collect();
+    if running.is_empty() {
+        return Ok(());
+    }
+    Err(fault(
+        ErrorKind::Conflict,
+        format!("former members are still running: {}", running.join(", ")),
+    )
+    .with_hint("stop them (systemctl disable --now holdfast-controller), then repeat the command"))
+}
+
+/// Opens a former member's store. A rebuilt member often has its store at the same path.
+async fn open(kit: &RecoveryKit, name: &Name, path: &str, generation: u64) -> Result<Arc<dyn Store>> {
+    let option = format!("--import {name}=STORE");
+    let store = recover::open_directory(path).map_err(|fault| Fault {
+        message: fault.message.replace("--from", &option),
+        hint: fault
+            .hint
+            .map(|hint| hint.replace("as --from", &format!("as {option}"))),
+        ..fault
+    })?;
+    let keys = Recovery::open_keys(Arc::clone(&store), kit).await.map_err(lift)?;
+    if keys.catalog_time().is_none() {
+        let text = format!("{path} contains no catalog copy that this kit opens");
+        return Err(fault(ErrorKind::NotFound, text).with_hint(format!("specify the store of {name}")));
+    }
+    if keys.catalog_generation() == Some(generation) {
+        let text = format!("{path} is or was in use by the cluster after the failover");
+        return Err(invalid(text).with_hint(format!("specify the store that {name} had before the failover")));
+    }
+    Ok(store)
+}
+
+async fn upload<'a>(
+    cluster: &Cluster,
+    store: Arc<dyn Store>,
+    name: &'a Name,
+    path: &'a str,
+) -> Result<Uploaded<'a>> {
+    let (mut roots, mut sent) = (BTreeSet::new(), 0);
+    for area in [Area::Packs, Area::Roots] {
+        let mut after = None;
+        loop {
+            let page = store
+                .list(area, after.as_ref(), limits::LIST_PAGE)
+                .await
+                .map_err(lift)?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.name.clone());
+            let objects = page.iter().filter(|listed| listed.name.kind().is_some());
+            let request = v1::FindMissingObjectsRequest {
+                names: objects.map(|listed| listed.name.to_string()).collect(),
+            };
+            let missing = retry(|| async { client(cluster).find_missing_objects(request.clone()).await });
+            let missing: BTreeSet<String> = missing.await?.into_inner().names.into_iter().collect();
+            let mut sends = Vec::new();
+            for listed in page
+                .iter()
+                .filter(|listed| missing.contains(listed.name.as_str()))
+            {
+                if let Some(ObjectKind::Root(_, id)) = listed.name.kind() {
+                    roots.insert(id);
+                }
+                sends.push(send(cluster, &*store, &listed.name));
+            }
+            let lens: Vec<u64> = stream::iter(sends)
+                .buffer_unordered(TRANSFERS)
+                .try_collect()
+                .await?;
+            sent += lens.iter().sum::<u64>();
+        }
+    }
+    message!("{name}: uploaded {}", output::bytes(sent));
+    Ok(Uploaded {
+        name,
+        path,
+        store,
+        roots,
+    })
+}
+
+/// Returns the bytes sent. A corrupt object is skipped; the takeover reports the backups that need it.
+async fn send(cluster: &Cluster, store: &dyn Store, name: &ObjectName) -> Result<u64> {
+    let bytes = store.get(name, limits::PACK_MAX).await.map_err(lift)?;
+    let parts: Vec<_> = bytes
+        .chunks(limits::FRAME_LEN)
+        .map(|part| v1::ImportObjectRequest {
+            name: name.to_string(),
+            data: bytes.slice_ref(part),
+        })
+        .collect();
+    match retry(|| async { client(cluster).import_object(stream::iter(parts.clone())).await }).await {
+        Ok(_) => Ok(bytes.len() as u64),
+        Err(fault) if fault.kind == ErrorKind::Corrupt || bytes.is_empty() => {
+            message!("warning: skipping {name}, which is corrupt");
+            Ok(0)
+        }
+        Err(fault) => Err(fault),
+    }
+}
+
+/// Adds the uploaded roots to the catalog. Fails unless all of them are there afterwards. Returns the sources whose
+/// policies retain less than the former member's.
+async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Result<Vec<String>> {
+    let Uploaded { name, path, .. } = from;
+    let recovery = Recovery::open(Arc::clone(&from.store), kit).await.map_err(lift)?;
+    let refused = recovery.refused();
+    if refused.iter().any(|refused| refused.cause == Cause::Unreadable) {
+        recover::findings::verdict(refused, &Default::default())?;
+    }
+    let (mut parts, _) = takeover::parts(cluster, &recovery, kit).await?;
+    for part in &mut parts {
+        let is_new = |root: &v1::FoundRoot| {
+            SnapshotId::try_from(&root.id[..]).is_ok_and(|id| from.roots.contains(&id))
+        };
+        part.roots.retain(is_new);
+    }
+    let divergent_before = divergent_wal(cluster).await?;
+    let taken = take_over(cluster, parts).await?;
+    if let count @ 1.. = divergent_wal(cluster).await?.saturating_sub(divergent_before) {
+        message!(
+            "warning: {name} has {} whose names exist here with different content. Keep {path}, from which \
+             `holdfastctl recover` restores that history",
+            count_of(count, "WAL file")
+        );
+    }
+    message!(
+        "{name}: imported {} and {} of archived WAL, and repaired {}",
+        count_of(taken.snapshots.saturating_sub(taken.known_snapshots), "snapshot"),
+        count_of(taken.pages.saturating_sub(taken.known_pages), "page"),
+        count_of(taken.repaired, "damaged object")
+    );
+    for snapshot in &taken.holds {
+        message!("note: snapshot {snapshot} is now held, as it was on {name}");
+    }
+    for source in &taken.bare_sources {
+        message!("warning: apply source {source} again, because the store has no copy of its document");
+    }
+    let gaps = recovery.missing_roots();
+    if !gaps.missing.is_empty() || !gaps.pages.is_empty() {
+        message!(
+            "warning: the store of {name} lacks backups that its catalog lists; another former member may have them"
+        );
+    }
+    let left = (from.roots.len() as u64).saturating_sub(taken.snapshots + taken.pages);
+    if left == 0 {
+        former_tails::check(cluster, name, path, &*from.store).await?;
+        return Ok(taken.weaker_policies);
+    }
+    for reason in refused
+        .iter()
+        .map(|refused| &refused.reason)
+        .chain(&taken.reasons)
+    {
+        message!("warning: {reason}");
+    }
+    Err(fault(ErrorKind::Findings, format!("snapshots or WAL pages of {name} that could not be imported: {left}")).with_hint(format!(
+        "keep {path}, from which `holdfastctl recover --from {path} --kit FILE` restores them. Import the other former members \
+         and try again, or continue without them: holdfastctl site failback --lost {name}"
+    )))
+}
+
+/// How many WAL files of all sources were submitted under a name that already had another content.
+async fn divergent_wal(cluster: &Cluster) -> Result<u64> {
+    let sources = pages(|after| async {
+        let request = v1::ListRequest { after, limit: 0 };
+        let answer = cluster.control().list_sources(request).await?.into_inner();
+        Ok((answer.sources, answer.next))
+    })
+    .await?;
+    Ok(sources
+        .iter()
+        .filter_map(|source| source.journal.as_ref())
+        .map(|journal| journal.divergent)
+        .sum())
+}
+
+/// The catalog accepts a takeover only while no backup is running.
+async fn take_over(cluster: &Cluster, parts: Vec<v1::TakeOverRequest>) -> Result<v1::TakeOverResponse> {
+    let (deadline, mut is_waiting) = (Instant::now() + QUIET_TIMEOUT, false);
+    loop {
+        let taken = retry(|| async { cluster.control().take_over(stream::iter(parts.clone())).await });
+        match taken.await {
+            Err(Fault {
+                kind: ErrorKind::Conflict,
+                message,
+                ..
+            }) if message.contains("in progress") && Instant::now() < deadline => {
+                if !std::mem::replace(&mut is_waiting, true) {
+                    message!("Waiting for running backups to finish.");
+                }
+                sleep(QUIET_POLL).await;
+            }
+            outcome => return Ok(outcome?.into_inner()),
+        }
+    }
+}

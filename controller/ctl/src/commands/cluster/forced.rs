@@ -1,0 +1,254 @@
+//! `site failover --force`: makes one controller without a quorum the only member of a new generation.
+
+use crate::{
+    cli::ForceArgs,
+    cluster::Cluster,
+    commands::access::admin::issue,
+    context::Context,
+    error::{Result, fault, invalid, io, lift, lift_display},
+    output::{self, count_of, short_time},
+};
+use futures::future::join_all;
+use holdfast_core::{ErrorKind, Name, message};
+use holdfast_net::{
+    address::with_port,
+    client::{Addresses, ClientTls, ConnectOptions, Connection, GENERATION_REPLACED, connect},
+    kit::{KIT_ADMIN, RecoveryKit},
+};
+use holdfast_proto::v1::{self, failover_service_client::FailoverServiceClient};
+use std::{
+    io::{IsTerminal as _, stdin},
+    path::PathBuf,
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for the survivor to start serving. It may first repair its store from secondary stores.
+const START_TIMEOUT: Duration = Duration::from_secs(1800);
+/// Time for a controller to answer one call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(180);
+
+const RETURN_HINT: &str = "see \"Returning to an abandoned generation\" in the runbook for a lost site";
+
+type Preview = v1::PreviewForcedFailoverResponse;
+
+/// Returns a connection to the new generation once it serves.
+pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Result<Cluster> {
+    let context = Context::load(dir.clone())?;
+    let kit = load_kit(&context, args.kit.as_ref())?;
+    let holder = issue(&kit, KIT_ADMIN.parse().map_err(lift_display)?, 1)?;
+    let tls = ClientTls::new(&holder, &context.root).map_err(lift)?;
+    let mut known = context.addresses.clone();
+    if let Some(address) = &args.address {
+        let address = with_port(address).map_err(lift)?;
+        known.retain(|other| *other != address);
+        known.insert(0, address);
+    }
+    let addresses = Addresses::new(&known).map_err(lift)?;
+    // Separate from `addresses`, so that --after-generation reaches the controllers that this context refuses.
+    let recorded = Addresses::new(&known).map_err(lift)?;
+    let newest_seen = || {
+        recorded.generation().load(&context.dir, context.cluster);
+        u64::from(recorded.generation().get())
+    };
+    if args.after_generation.is_none() {
+        addresses.generation().keep_in(&context.dir, context.cluster);
+    }
+
+    let previews = join_all(known.iter().map(|address| preview(&addresses, address, &tls))).await;
+    let (address, survivor) = choose(site, known.iter().zip(previews).collect())?;
+    let replaced = newest_seen().max(args.after_generation.unwrap_or(0));
+    if survivor.is_forced && survivor.generation < replaced {
+        let text = format!(
+            "{} already serves generation {}, which is older than generation {replaced}",
+            survivor.member, survivor.generation
+        );
+        return Err(fault(ErrorKind::Conflict, text).with_hint(RETURN_HINT));
+    } else if survivor.is_forced {
+        message!("The failover to site {site} was already forced.");
+    } else {
+        message!("{}", consequences(&survivor));
+        confirm(args.yes, "Force the failover?").await?;
+        let request = v1::ForceFailoverRequest {
+            member: survivor.member.clone(),
+            generation: survivor
+                .generation
+                .max(replaced)
+                .max(addresses.generation().get().into())
+                .saturating_add(1),
+        };
+        client(&addresses, address, &tls)
+            .await?
+            .force_failover(request)
+            .await?;
+        message!(
+            "Waiting for {} to check its store and start serving.",
+            survivor.member
+        );
+    }
+    let cluster = wait_until_serving(&dir, address).await?;
+    message!(
+        "Site {site} is serving generation {}. Retention and garbage collection are paused until you import the former members, or \
+         declare them lost, with `holdfastctl site failback`.",
+        newest_seen()
+    );
+    Ok(cluster)
+}
+
+/// Loads the recovery kit of this context's cluster.
+pub(super) fn load_kit(context: &Context, path: Option<&PathBuf>) -> Result<RecoveryKit> {
+    let path = path.ok_or_else(|| invalid("specify the recovery kit with --kit"))?;
+    let kit = RecoveryKit::load(path).map_err(lift)?;
+    if kit.root.certificate() != &context.root {
+        return Err(fault(
+            ErrorKind::Denied,
+            format!("{} is the recovery kit of another cluster", path.display()),
+        ));
+    }
+    Ok(kit)
+}
+
+/// Fails unless `--yes` was given or a person agrees.
+pub(super) async fn confirm(yes: bool, question: &str) -> Result<()> {
+    if yes {
+        return Ok(());
+    }
+    if !stdin().is_terminal() {
+        return Err(invalid("nothing was changed, because this needs confirmation")
+            .with_hint("repeat the command with --yes"));
+    }
+    message!("{question} [y/N]");
+    let read = tokio::task::spawn_blocking(|| {
+        let mut line = String::new();
+        stdin().read_line(&mut line).map(|_| line)
+    });
+    let line = read.await.map_err(lift_display)?.map_err(io("read the answer"))?;
+    match line.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(fault(ErrorKind::Interrupted, "nothing was changed")),
+    }
+}
+
+pub(super) async fn client(
+    all: &Addresses,
+    address: &str,
+    tls: &ClientTls,
+) -> Result<FailoverServiceClient<Connection>> {
+    let options = ConnectOptions {
+        call_timeout: Some(CALL_TIMEOUT),
+        ..ConnectOptions::default()
+    };
+    let connection = connect(&all.only(address).map_err(lift)?, tls, &options).await;
+    Ok(FailoverServiceClient::new(connection.map_err(lift)?))
+}
+
+async fn preview(all: &Addresses, address: &str, tls: &ClientTls) -> Result<Preview> {
+    let mut client = client(all, address, tls).await?;
+    Ok(client
+        .preview_forced_failover(v1::PreviewForcedFailoverRequest {})
+        .await?
+        .into_inner())
+}
+
+/// The controller at the site that knows the most. Refuses if any controller reports a quorum.
+fn choose<'a>(site: &Name, previews: Vec<(&'a String, Result<Preview>)>) -> Result<(&'a String, Preview)> {
+    let (mut answers, mut others) = (Vec::new(), Vec::new());
+    for (address, preview) in previews {
+        match preview {
+            Ok(preview) => answers.push((address, preview)),
+            Err(fault) => others.push(fault.message),
+        }
+    }
+    let newest = answers.iter().map(|(_, preview)| preview.generation).max();
+    answers.retain(|(_, preview)| Some(preview.generation) == newest);
+    let mut candidates = Vec::new();
+    for (address, preview) in answers {
+        let is_at_site = preview.site == site.as_str();
+        if is_at_site && preview.is_forced {
+            return Ok((address, preview));
+        } else if !preview.obstacle.is_empty() {
+            let text = format!(
+                "a forced failover is refused: {} reports that {}",
+                preview.member, preview.obstacle
+            );
+            return Err(fault(ErrorKind::Conflict, text).with_hint(format!(
+                "fail over without loss: holdfastctl site failover {site}"
+            )));
+        } else if is_at_site {
+            candidates.push((address, preview));
+        } else {
+            others.push(format!("{} is at site {}", preview.member, preview.site));
+        }
+    }
+    let best = candidates
+        .into_iter()
+        .max_by_key(|(_, preview)| (preview.last_index, std::cmp::Reverse(preview.missing_bytes)));
+    best.ok_or_else(|| {
+        if others.iter().any(|reason| reason.contains(GENERATION_REPLACED)) {
+            let text = format!("no controller of the newest generation answers at site {site}: {}", others.join("; "));
+            return fault(ErrorKind::Unavailable, text).with_hint(
+                "start the controllers of the newest generation. If they are lost, add --after-generation with its number",
+            );
+        }
+        fault(
+            ErrorKind::Unavailable,
+            format!("no controller at site {site} answers: {}", others.join("; ")),
+        )
+        .with_hint("start one, or specify its address with --address")
+    })
+}
+
+fn consequences(survivor: &Preview) -> String {
+    let name = &survivor.member;
+    let removed: Vec<String> = survivor
+        .others
+        .iter()
+        .map(|member| format!("{} (site {})", member.name, member.site))
+        .collect();
+    let missing = match survivor.missing_objects {
+        0 => String::new(),
+        count => format!(
+            "\n  - Earlier backups that need the {} ({}) which {name} has not received, unless a secondary store has them.",
+            count_of(count, "object"),
+            output::bytes(survivor.missing_bytes)
+        ),
+    };
+    format!(
+        "{name} will become the only controller. These members will be removed: {}.\n\
+         What may be lost, unless their stores are imported later:\n  \
+         - Backups and WAL that they acknowledged after {}, the last change known to {name}. A PostgreSQL recovery ends \
+         without that WAL.{missing}\n\
+         Changes to users, policies and existing sources that they made after that time are lost in any case.\n\
+         If they are still running, stop them: agents that cannot reach {name} continue to use them.",
+        removed.join(", "),
+        short_time(survivor.last_entry_at)
+    )
+}
+
+async fn wait_until_serving(dir: &std::path::Path, address: &str) -> Result<Cluster> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        let mut context = Context::load(dir.to_owned())?;
+        context.addresses.retain(|other| other != address);
+        context.addresses.insert(0, address.to_owned());
+        let serving = async {
+            let cluster = Cluster::connect(context, crate::report::notices()).await?;
+            cluster.members().await?;
+            // The list was reordered only in memory so far.
+            Context::load(dir.to_owned())?.learn_addresses(&[address.to_owned()], &cluster.notices);
+            Ok::<_, holdfast_net::Fault>(cluster)
+        };
+        match serving.await {
+            Err(fault) if fault.kind == ErrorKind::NoQuorum || fault.kind.is_transient() => {
+                if Instant::now() > deadline {
+                    return Err(fault.with_hint(
+                        "the failover was forced, but the controller does not serve yet; see its log",
+                    ));
+                }
+            }
+            outcome => return outcome,
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,115 @@
+//! `cluster set-address`: records the new addresses of members, and first lets them find each other if they have no quorum.
+
+use super::forced;
+use crate::{
+    cli::SetAddressArgs,
+    cluster::Cluster,
+    commands::access::admin::issue,
+    context::Context,
+    error::{Result, lift, lift_display},
+};
+use futures::future::join_all;
+use holdfast_core::{ErrorKind, message};
+use holdfast_net::{
+    Fault,
+    client::{ADDRESSES_MAX, Addresses, ClientTls, merged},
+    kit::KIT_ADMIN,
+};
+use holdfast_proto::v1;
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for members that have found each other to elect a leader and start serving.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns a connection to the cluster at its new addresses.
+pub(super) async fn set(dir: &Path, args: &SetAddressArgs) -> Result<Cluster> {
+    let members: Vec<v1::MemberAddress> = args
+        .members
+        .iter()
+        .map(|(name, address)| v1::MemberAddress {
+            name: name.to_string(),
+            address: address.clone(),
+        })
+        .collect();
+    if args.kit.is_some() {
+        locate(&load_context(dir, &members)?, args.kit.as_ref(), &members).await?;
+    }
+    let deadline = Instant::now() + ELECTION_TIMEOUT;
+    loop {
+        let attempt = async {
+            let cluster = Cluster::connect(load_context(dir, &members)?, crate::report::notices()).await?;
+            let request = v1::SetMemberAddressesRequest {
+                members: members.clone(),
+            };
+            cluster.control().set_member_addresses(request).await?;
+            Ok::<_, Fault>(cluster)
+        };
+        match attempt.await {
+            Ok(cluster) => {
+                // The connection's own list already has the new addresses, so it would not save them.
+                let listed = cluster.control().list_members(v1::ListRequest::default()).await?;
+                Context::load(dir.to_owned())?
+                    .learn_addresses(&listed.into_inner().addresses, &cluster.notices);
+                message!(
+                    "Changed the addresses. An agent that knows no current address needs one in its agent.toml."
+                );
+                return Ok(cluster);
+            }
+            Err(fault) if fault.kind == ErrorKind::NoQuorum && args.kit.is_none() => {
+                return Err(fault.with_hint(
+                    "if most addresses have changed, specify all of them, and the recovery kit with --kit",
+                ));
+            }
+            Err(fault)
+                if args.kit.is_some()
+                    && (fault.kind == ErrorKind::NoQuorum || fault.kind.is_transient())
+                    && Instant::now() < deadline => {}
+            Err(fault) => return Err(fault),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The context, with the new addresses added in memory.
+fn load_context(dir: &Path, members: &[v1::MemberAddress]) -> Result<Context> {
+    let mut context = Context::load(dir.to_owned())?;
+    let new: Vec<String> = members.iter().map(|member| member.address.clone()).collect();
+    if let Some(all) = merged(&context.addresses, &new, ADDRESSES_MAX) {
+        context.addresses = all;
+    }
+    Ok(context)
+}
+
+/// Sends the new addresses to every controller that answers. Fails only if none accepts them: old addresses and a witness
+/// do not answer.
+async fn locate(context: &Context, kit: Option<&PathBuf>, members: &[v1::MemberAddress]) -> Result<()> {
+    let kit = forced::load_kit(context, kit)?;
+    let holder = issue(&kit, KIT_ADMIN.parse().map_err(lift_display)?, 1)?;
+    let tls = &ClientTls::new(&holder, &context.root).map_err(lift)?;
+    let addresses = &Addresses::new(&context.addresses).map_err(lift)?;
+    addresses.generation().keep_in(&context.dir, context.cluster);
+    let answers = join_all(context.addresses.iter().map(|address| async move {
+        let request = v1::LocateMembersRequest {
+            members: members.to_vec(),
+        };
+        let mut client = forced::client(addresses, address, tls).await?;
+        Ok::<_, Fault>(client.locate_members(request).await?.into_inner().problems)
+    }));
+    let (answers, failures): (Vec<_>, Vec<_>) = answers.await.into_iter().partition(Result::is_ok);
+    let failures = failures.into_iter().filter_map(Result::err);
+    if answers.is_empty()
+        && let Some(fault) = failures.min_by_key(|fault| fault.kind.is_transient())
+    {
+        return Err(fault);
+    }
+    for problem in answers.into_iter().flatten().flatten().collect::<BTreeSet<_>>() {
+        message!("warning: {problem}");
+    }
+    Ok(())
+}

@@ -1,0 +1,259 @@
+//! `cluster members`, `add`, `remove`, `set-address`, `transfer-leader` and `upgrade`. All but the last print the resulting member list.
+
+use crate::{
+    cli::{AddMembersArgs, ClusterCommand},
+    cluster::{Cluster, Control, bytes_of, retry},
+    error::{Result, fault, lift},
+    output,
+    rows::MemberRow,
+};
+use holdfast_core::{ErrorKind, message};
+use holdfast_net::kit::RecoveryKit;
+use holdfast_proto::v1;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a leader transfer may take, and how long `add --wait` tolerates no progress from a member that has a problem.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often `add --wait` prints its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// Most voters; further members stay learners.
+const VOTERS_MAX: usize = 5;
+
+pub(super) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) -> Result<()> {
+    let cluster = &match &command {
+        ClusterCommand::SetAddress(args) => {
+            super::member_addresses::set(&crate::context::directory(config_dir)?, args).await?
+        }
+        _ => crate::dispatch::connect(config_dir).await?,
+    };
+    let format = match command {
+        ClusterCommand::SetAddress(args) => args.output.output,
+        ClusterCommand::Status(output) => {
+            return crate::commands::status::of_controllers(cluster, output.output).await;
+        }
+        ClusterCommand::Members(output) => output.output,
+        ClusterCommand::Upgrade(output) => return upgrade(cluster, output.output).await,
+        ClusterCommand::Add(args) => {
+            add(cluster, &args).await?;
+            args.output.output
+        }
+        ClusterCommand::Remove {
+            name,
+            allow_fewer_copies,
+            output,
+        } => {
+            cluster
+                .control()
+                .remove_member(v1::RemoveMemberRequest {
+                    name: name.to_string(),
+                    allow_fewer_copies,
+                })
+                .await?;
+            message!("Removed controller {name}. Disable its service; its files are not deleted.");
+            output.output
+        }
+        ClusterCommand::TransferLeader { name, output } => {
+            transfer_leader(cluster, name.map(|name| name.to_string()).unwrap_or_default()).await?;
+            output.output
+        }
+    };
+    let members = cluster.members().await?;
+    for member in &members {
+        for problem in &member.problems {
+            message!("warning: controller {}: {problem}", member.name);
+        }
+    }
+    if members.len() == 2 {
+        message!("warning: a cluster of two controllers cannot fail over; add a third one");
+    }
+    let rows: Vec<MemberRow> = members.into_iter().map(MemberRow::from).collect();
+    output::print(&output::rows(&rows, format)?)
+}
+
+async fn upgrade(cluster: &Cluster, format: output::Format) -> Result<()> {
+    let answer = retry(|| async {
+        cluster
+            .control()
+            .upgrade_cluster(v1::UpgradeClusterRequest {})
+            .await
+    });
+    let v1::UpgradeClusterResponse {
+        previous_level,
+        level,
+    } = answer.await?.into_inner();
+    let outcome = serde_json::json!({"previous_level": previous_level, "level": level});
+    output::report_as(&outcome, format, || {
+        if level == previous_level {
+            format!("the cluster is already at level {level}\n")
+        } else {
+            format!("raised the cluster from level {previous_level} to level {level}\n")
+        }
+    })
+}
+
+fn load_kit(cluster: &Cluster, path: &Path) -> Result<RecoveryKit> {
+    let kit = RecoveryKit::load(path).map_err(lift)?;
+    if kit.root.certificate() != &cluster.context.root {
+        return Err(fault(
+            ErrorKind::Denied,
+            format!("{} is the recovery kit of another cluster", path.display()),
+        ));
+    }
+    Ok(kit)
+}
+
+async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
+    let kit = args
+        .kit
+        .as_deref()
+        .map(|path| load_kit(cluster, path))
+        .transpose()?;
+    let names: Vec<String> = args.names.iter().map(ToString::to_string).collect();
+    let members = cluster.members().await?;
+    let site = args.site.as_ref().map(ToString::to_string).unwrap_or_default();
+    let is_moved =
+        |member: &&v1::Member| names.contains(&member.name) && !site.is_empty() && member.site != site;
+    if let Some(v1::Member {
+        name, site: known, ..
+    }) = members.iter().find(is_moved)
+    {
+        let text = format!("controller {name} is already a member at site {known}");
+        return Err(
+            fault(ErrorKind::Conflict, text).with_hint(format!("holdfastctl site assign {name} {site}"))
+        );
+    }
+    let new = names
+        .iter()
+        .filter(|name| members.iter().all(|member| member.name != **name));
+    for agent in crate::commands::get::agents(cluster)
+        .await?
+        .iter()
+        .filter(|agent| !agent.connected)
+    {
+        message!(
+            "warning: agent {} is offline and learns the new addresses only when it reconnects",
+            agent.name
+        );
+    }
+    // All of them first, so that a mistyped name or a stopped controller changes nothing.
+    if let Some(kit) = &kit {
+        for name in new.clone() {
+            issue_ca(&mut cluster.control(), kit, name).await?;
+        }
+    }
+    for name in new {
+        let leader_address = args.leader_address.clone().unwrap_or_else(|| cluster.address());
+        let request = v1::AddMemberRequest {
+            name: name.clone(),
+            leader_address,
+            site: site.clone(),
+            is_witness: args.witness,
+        };
+        retry(|| async { cluster.control().add_member(request.clone()).await }).await?;
+        let store = if args.witness { "" } else { " and the store" };
+        message!("Added controller {name}; it is copying the catalog{store}.");
+    }
+    wait_for(cluster, &names, args.wait).await
+}
+
+/// Signs a new issuing CA for a controller other than the leader.
+pub(super) async fn issue_ca(control: &mut Control, kit: &RecoveryKit, name: &str) -> Result<()> {
+    let request = control
+        .request_member_ca(v1::RequestMemberCaRequest { name: name.into() })
+        .await?
+        .into_inner();
+    let certificate = kit
+        .root
+        .certify_issuing_ca(kit.cluster, &request.csr_der, holdfast_core::now())
+        .map_err(lift)?;
+    control
+        .install_member_ca(v1::InstallMemberCaRequest {
+            name: name.into(),
+            certificate_der: bytes_of(&certificate),
+        })
+        .await?;
+    Ok(())
+}
+
+/// Waits until the leader is in contact with these members, and with `in_sync` until they hold all data and vote if they can.
+async fn wait_for(cluster: &Cluster, names: &[String], in_sync: bool) -> Result<()> {
+    let (mut healthy_at, mut printed_at, mut last_missing) = (Instant::now(), Instant::now(), 0);
+    loop {
+        let members = cluster.members().await?;
+        let is_done =
+            |member: &v1::Member| member.state == "in-sync" || (!in_sync && member.state == "catching-up");
+        let Some(member) = members
+            .iter()
+            .find(|member| names.contains(&member.name) && !is_done(member))
+        else {
+            let voters = members.iter().filter(|member| member.role != "learner").count();
+            let ready = members
+                .iter()
+                .filter(|member| member.role != "learner" || member.state == "in-sync")
+                .count();
+            let next_odd = (voters + 1) | 1;
+            if !in_sync || next_odd > ready.min(VOTERS_MAX) {
+                return Ok(());
+            }
+            if healthy_at.elapsed() > WAIT_TIMEOUT {
+                return Err(fault(
+                    ErrorKind::Timeout,
+                    "the new controllers are in sync, but do not vote yet",
+                )
+                .with_hint("see the leader's log"));
+            }
+            sleep(POLL_INTERVAL).await;
+            continue;
+        };
+        let has_progressed =
+            std::mem::replace(&mut last_missing, member.missing_bytes) != member.missing_bytes;
+        if has_progressed || (member.state == "catching-up" && member.problems.is_empty()) {
+            healthy_at = Instant::now();
+        } else if healthy_at.elapsed() > WAIT_TIMEOUT {
+            let text = format!(
+                "controller {} was added, but makes no progress (state: {})",
+                member.name, member.state
+            );
+            return Err(fault(ErrorKind::Timeout, text).with_hint("holdfastctl cluster members"));
+        }
+        if printed_at.elapsed() > PROGRESS_INTERVAL {
+            message!(
+                "{}: {} left to copy",
+                member.name,
+                output::bytes(member.missing_bytes)
+            );
+            printed_at = Instant::now();
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn transfer_leader(cluster: &Cluster, name: String) -> Result<()> {
+    let name = cluster
+        .control()
+        .transfer_leader(v1::TransferLeaderRequest { name })
+        .await?
+        .into_inner()
+        .name;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !cluster
+        .members()
+        .await?
+        .iter()
+        .any(|member| member.name == name && member.role == "leader")
+    {
+        if Instant::now() > deadline {
+            return Err(
+                fault(ErrorKind::Timeout, format!("{name} did not become the leader"))
+                    .with_hint("holdfastctl cluster members"),
+            );
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}

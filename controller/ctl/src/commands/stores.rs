@@ -1,0 +1,168 @@
+//! `store`, `snapshot protect`, and what `apply`, `get` and `delete` do with stores.
+
+mod gc;
+mod takeover;
+mod verify;
+
+use super::recover::rebuild::quoted;
+use crate::{
+    cli::{ProtectArgs, StoreCommand},
+    cluster::{Cluster, bytes_of, request_id, retry},
+    error::{Result, invalid, lift_display},
+    output::{self, Format, bytes, count_of},
+    rows::StoreRow,
+    selector::resolve_id,
+};
+use holdfast_core::{Name, SnapshotId};
+use holdfast_policy::StoreDocument;
+use holdfast_proto::v1;
+use serde::Serialize;
+
+#[derive(Serialize)]
+struct Pruned<'a> {
+    store: &'a Name,
+    deleted: bool,
+    roots: u64,
+    packs: u64,
+    bytes: u64,
+    listed: &'a [String],
+}
+
+pub(super) async fn run(cluster: &Cluster, command: StoreCommand) -> Result<()> {
+    match command {
+        StoreCommand::Claim { name, output } => claim(cluster, &name, output.output).await,
+        StoreCommand::Prune {
+            name,
+            yes,
+            make_room,
+            output,
+        } => prune(cluster, &name, yes, make_room, output.output).await,
+    }
+}
+
+async fn claim(cluster: &Cluster, name: &Name, format: Format) -> Result<()> {
+    let request = v1::ClaimStoreRequest {
+        name: name.to_string(),
+    };
+    let claimed = cluster.control().claim_store(request).await?.into_inner();
+    let report = serde_json::json!({ "store": name, "has_unknown_snapshots": claimed.has_unknown_roots });
+    output::report_as(&report, format, || {
+        let mut text = format!("store {name}: claimed by this cluster\n");
+        if claimed.has_unknown_roots {
+            let credentials = match claimed.credentials.as_str() {
+                "" => String::new(),
+                file => format!(" --credentials {}", quoted(file.as_ref())),
+            };
+            text.push_str(&format!(
+                "The store has backups that are not in the catalog. To import them, before any new backup runs:\n  \
+                 holdfastctl takeover --from {}{credentials} --kit OLD_KIT\n",
+                quoted(claimed.location.as_ref())
+            ));
+        }
+        text
+    })
+}
+
+async fn prune(cluster: &Cluster, name: &Name, yes: bool, make_room: bool, format: Format) -> Result<()> {
+    let request = v1::PruneStoreRequest {
+        name: name.to_string(),
+        confirmed: yes,
+        make_room,
+    };
+    let found = cluster.control().prune_store(request).await?.into_inner();
+    let pruned = Pruned {
+        store: name,
+        deleted: yes,
+        roots: found.roots,
+        packs: found.packs,
+        bytes: found.bytes,
+        listed: &found.listed,
+    };
+    output::report_as(&pruned, format, || {
+        let listed: String = found.listed.iter().map(|line| format!("{line}\n")).collect();
+        let what = format!(
+            "{} snapshots or WAL pages and {} ({})",
+            found.roots,
+            count_of(found.packs, "pack"),
+            bytes(found.bytes)
+        );
+        match (found.roots + found.packs, yes) {
+            (0, _) => format!("store {name}: nothing to delete\n"),
+            (_, true) => format!("{listed}store {name}: deleted {what}\n"),
+            (_, false) => format!(
+                "{listed}store {name}: would delete {what}\nTo delete them, run: holdfastctl store prune {name} --yes\n"
+            ),
+        }
+    })
+}
+
+#[derive(Serialize)]
+struct Protected<'a> {
+    snapshot: SnapshotId,
+    until: Option<String>,
+    stores: &'a [String],
+    bytes: u64,
+}
+
+pub(super) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()> {
+    let (snapshot, until) = (
+        resolve_id(cluster, &args.snapshot).await?.1,
+        super::backup::snapshot::time_of("--until", &args.until)?,
+    );
+    let request = v1::ProtectSnapshotRequest {
+        snapshot: bytes_of(snapshot.as_bytes()),
+        until,
+        confirmed: args.yes,
+    };
+    let locked = cluster.control().protect_snapshot(request).await?.into_inner();
+    let what = format!(
+        "{} in {} until {}",
+        bytes(locked.bytes),
+        locked.stores.join(", "),
+        output::short_time(until)
+    );
+    if !args.yes {
+        return Err(invalid(format!("this would lock {what}, which cannot be undone"))
+            .with_hint("add --yes to confirm"));
+    }
+    let protected = Protected {
+        snapshot,
+        until: output::time(until),
+        stores: &locked.stores,
+        bytes: locked.bytes,
+    };
+    output::report_as(&protected, args.output.output, || {
+        format!("snapshot {snapshot}: protected; locked {what}\n")
+    })
+}
+
+/// Whether it was created, and whether changed.
+pub(super) async fn put(cluster: &Cluster, store: &StoreDocument) -> Result<(bool, bool)> {
+    let request = v1::PutStoreRequest {
+        request_id: request_id(),
+        document: serde_json::to_string(store).map_err(lift_display)?,
+    };
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.put_store(request).await }
+    });
+    let answer = answer.await?.into_inner();
+    Ok((answer.created, answer.changed))
+}
+
+pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
+    let request = v1::DeleteStoreRequest {
+        request_id: request_id(),
+        name: name.to_string(),
+    };
+    retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.delete_store(request).await }
+    })
+    .await?;
+    Ok(())
+}
+
+pub(super) async fn list(cluster: &Cluster) -> Result<Vec<StoreRow>> {
+    Ok(super::status::ask(cluster).await?.copies)
+}

@@ -1,0 +1,255 @@
+//! `takeover`: a new controller gets the backups that an earlier one left in its store.
+//!
+//! The old kit and the vaults' keys stay here. The controller gets the keys sealed anew, and what the old one knew.
+
+use crate::{
+    cli::TakeoverArgs,
+    cluster::{Cluster, bytes_of},
+    commands::{
+        get,
+        recover::{self, findings},
+    },
+    error::{Result, fault, invalid, lift, lift_display},
+    output::{self, count_of},
+};
+use holdfast_core::{ErrorKind, Name, StoreId, limits, message};
+use holdfast_net::{Fault, kit::RecoveryKit};
+use holdfast_proto::v1;
+use holdfast_restore::{Cause, RecoveredVault, Recovery};
+use serde::Serialize;
+
+/// Bytes of the old catalog in one message, and roots.
+const PART_BYTES: usize = limits::MESSAGE_MAX / 2;
+const PART_ROOTS: usize = PART_BYTES / limits::ROOT_MAX;
+
+#[derive(Serialize)]
+struct Report<'a> {
+    snapshots: u64,
+    journal_pages: u64,
+    left: u64,
+    agents_to_join: &'a [String],
+    sources_to_apply: &'a [String],
+    stores: &'a [String],
+    /// How many of `snapshots` and `journal_pages` were in the catalog before.
+    known_snapshots: u64,
+    known_journal_pages: u64,
+}
+
+pub(super) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
+    let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
+    let (recovery, store) = recover::open(&args.from, args.credentials.as_deref(), &kit).await?;
+    check_store(cluster, store).await?;
+    let gaps = recovery.missing_roots();
+    if recovery.vaults().next().is_none()
+        || recovery
+            .refused()
+            .iter()
+            .any(|refused| refused.cause == Cause::Unreadable)
+    {
+        findings::verdict(recovery.refused(), &gaps)?;
+        return Err(fault(
+            ErrorKind::NotFound,
+            "the store has no keys, so there is nothing to import",
+        ));
+    }
+    if !args.accept_loss {
+        findings::verdict(&[], &gaps).map_err(|fault| fault.with_hint("nothing was imported; complete the store from another copy, or use --accept-loss to discard the missing snapshots and their holds"))?;
+    }
+    let vaults_before = get::vaults(cluster).await?;
+    let (mut parts, skipped) = parts(cluster, &recovery, &kit).await?;
+    parts.push(v1::TakeOverRequest {
+        store: bytes_of(store.as_bytes()),
+        ..v1::TakeOverRequest::default()
+    });
+    let taken = cluster
+        .control()
+        .take_over(tonic::codegen::tokio_stream::iter(parts))
+        .await
+        .map_err(|status| {
+            let mut fault = Fault::from(status);
+            let is_refusal = matches!(fault.kind, ErrorKind::Invalid | ErrorKind::Denied | ErrorKind::TooLarge);
+            if fault.hint.is_none() && !is_refusal {
+                fault.hint = Some("the takeover may be incomplete; fix the cause, then repeat the same command to finish it".into());
+            }
+            fault
+        })?
+        .into_inner();
+    for reason in &taken.reasons {
+        message!("warning: {reason}");
+    }
+    for vault in recovery.vaults() {
+        let (id, epoch) = (vault.keys.vault(), vault.keys.current_epoch());
+        if let Some(known) = vaults_before
+            .iter()
+            .find(|known| known.id == id && known.epoch() < epoch)
+        {
+            let name = &known.name;
+            message!(
+                "imported key epoch {epoch} of vault {name}; send it to the agents with: holdfastctl key distribute {name}"
+            );
+        }
+    }
+    if taken.deleted > 0 {
+        message!(
+            "note: {} had been deleted; `holdfastctl get snapshots --include-deleted` lists them, and `snapshot undelete` works for 7 days",
+            count_of(taken.deleted, "snapshot")
+        );
+    }
+    let report = Report {
+        snapshots: taken.snapshots,
+        journal_pages: taken.pages,
+        left: taken.left + skipped,
+        // Within one cluster their certificates are still good.
+        agents_to_join: if kit.cluster == cluster.context.cluster {
+            &[]
+        } else {
+            &taken.agents
+        },
+        sources_to_apply: &taken.bare_sources,
+        stores: &taken.stores,
+        known_snapshots: taken.known_snapshots,
+        known_journal_pages: taken.known_pages,
+    };
+    output::report_as(&report, args.output.output, || report.text())?;
+    // What this cluster wrote is not for the old kit.
+    let refused: Vec<_> = recovery
+        .refused()
+        .iter()
+        .filter(|refused| refused.cause != Cause::OtherKit)
+        .cloned()
+        .collect();
+    findings::verdict(&refused, &gaps)?;
+    match report.left {
+        0 => Ok(()),
+        left => Err(fault(
+            ErrorKind::Findings,
+            format!("snapshots or WAL pages that were not imported: {left}"),
+        )
+        .with_hint("they remain in the store; keep the old kit to restore them with `holdfastctl recover`")),
+    }
+}
+
+async fn check_store(cluster: &Cluster, id: StoreId) -> Result<()> {
+    let status = cluster.control().status(v1::StatusRequest {}).await?.into_inner();
+    let mut ids =
+        (status.stores.iter().map(|store| &store.id)).chain(status.copies.iter().map(|store| &store.id));
+    if ids.any(|known| *known == id.as_bytes()[..]) {
+        return Ok(());
+    }
+    Err(invalid("this is not one of the controller's stores").with_hint(
+        "set `path` of [[store]] in controller.toml to the old store and restart the controller; for a secondary store, run takeover on the primary store first",
+    ))
+}
+
+/// The messages for the controller, and how many roots are left out of them.
+pub(super) async fn parts(
+    cluster: &Cluster,
+    recovery: &Recovery,
+    kit: &RecoveryKit,
+) -> Result<(Vec<v1::TakeOverRequest>, u64)> {
+    let context = &cluster.context;
+    let (known, agents) = (get::vaults(cluster).await?, get::agents(cluster).await?);
+    let empty = v1::TakeOverRequest::default;
+    let records = recovery.catalog_records(kit).await.map_err(lift)?;
+    let mut parts: Vec<_> = records
+        .chunks(PART_BYTES)
+        .map(|part| v1::TakeOverRequest {
+            catalog_part: bytes_of(part),
+            ..empty()
+        })
+        .collect();
+    let mut skipped = 0;
+    for vault in recovery.vaults() {
+        let (id, name) = (vault.keys.vault(), name_of(vault)?);
+        let roots = recovery.found_roots(&vault.keys).await.map_err(lift)?;
+        if known
+            .iter()
+            .any(|known| known.id != id && known.name == name.as_str())
+        {
+            message!(
+                "warning: skipping the old vault {name}, because this cluster has another vault with that name"
+            );
+            skipped += roots.len() as u64;
+            continue;
+        }
+        let before = known
+            .iter()
+            .find(|known| known.id == id)
+            .and_then(|known| context.newest_keys(known));
+        let key_object = match before {
+            Some((.., object)) if holdfast_net::sealed::epoch(object) >= vault.keys.current_epoch() => {
+                object.to_vec()
+            }
+            before => {
+                let number = vault.number.max(before.map_or(0, |(header, ..)| header.number));
+                context.keep_keys(&vault.keys)?;
+                context.seal_keys(&vault.keys, &name, number.saturating_add(1))?
+            }
+        };
+        for agent in recovery.agents(id) {
+            let is_new = agents.iter().all(|known| known.name != agent.as_str());
+            context.note_vault(id, &name, is_new.then_some(agent))?;
+        }
+        let vaults = vec![v1::Vault {
+            id: bytes_of(id.as_bytes()),
+            name: name.to_string(),
+            key_object: key_object.into(),
+            key_objects: vault.objects.iter().map(|object| bytes_of(object)).collect(),
+        }];
+        parts.push(v1::TakeOverRequest { vaults, ..empty() });
+        parts.extend(roots.chunks(PART_ROOTS).map(|roots| v1::TakeOverRequest {
+            roots: roots.to_vec(),
+            ..empty()
+        }));
+    }
+    Ok((parts, skipped))
+}
+
+/// A vault whose name is lost is called by its id.
+fn name_of(vault: &RecoveredVault) -> Result<Name> {
+    match &vault.name {
+        Some(name) => Ok(name.clone()),
+        None => format!("vault-{}", vault.keys.vault())
+            .to_lowercase()
+            .parse()
+            .map_err(lift_display),
+    }
+}
+
+impl Report<'_> {
+    fn text(&self) -> String {
+        let mut text = format!(
+            "imported {} and {} of archived WAL; this cluster's recovery kit opens them\n",
+            count_of(self.snapshots.saturating_sub(self.known_snapshots), "snapshot"),
+            count_of(
+                self.journal_pages.saturating_sub(self.known_journal_pages),
+                "page"
+            )
+        );
+        if self.known_snapshots > 0 || self.known_journal_pages > 0 {
+            text.push_str(&format!(
+                "already in the catalog: {} and {}\n",
+                count_of(self.known_snapshots, "snapshot"),
+                count_of(self.known_journal_pages, "page")
+            ));
+        }
+        if !self.agents_to_join.is_empty() {
+            text.push_str("Next, move each agent's state directory aside and join its host again:\n");
+        }
+        for agent in self.agents_to_join {
+            text.push_str(&format!(
+                "  holdfastctl token create {agent} --replace --out {agent}.token\n"
+            ));
+        }
+        if !self.stores.is_empty() {
+            text.push_str("Before any backup runs, check `holdfastctl get stores`. Unless this is a drill, claim the `foreign` stores:\n");
+        }
+        for store in self.stores {
+            text.push_str(&format!("  holdfastctl store claim {store}\n"));
+        }
+        if !self.sources_to_apply.is_empty() {
+            text.push_str(&format!("Apply these sources and their policies again, because the store has no copy of their documents: {}\n", self.sources_to_apply.join(", ")));
+        }
+        text
+    }
+}

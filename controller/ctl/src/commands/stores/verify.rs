@@ -1,0 +1,397 @@
+//! `verify`: what the stores hold, checked by the controllers without keys, and what snapshots need, checked here
+//! with keys.
+
+mod streams;
+pub(super) mod test_restore;
+
+use crate::{
+    cluster::Cluster,
+    commands::{apply, data::Opener, get},
+    error::{Result, fault, lift},
+    output::{self, Format, bytes, count_of},
+    progress::Ticker,
+    rows::{SnapshotRow, id},
+};
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef, VaultId, is_range_entry, message};
+use holdfast_net::Fault;
+use holdfast_proto::v1::{self, verify_stores_response::Body};
+use holdfast_repo::RepoError;
+use holdfast_restore::{Problem, Progress, Verifier, VerifyReport, postgres::Generation, shown};
+use serde::Serialize;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, atomic::AtomicBool},
+};
+
+/// Findings beyond this are counted but not listed.
+const FINDINGS_LISTED: usize = 10_000;
+
+/// What was found.
+#[derive(Debug, Default, Serialize)]
+struct Report {
+    findings: Vec<Finding>,
+    findings_count: u64,
+    /// Put back from another store.
+    healed: u64,
+    /// What was checked of further stores.
+    copies: Vec<String>,
+    packs: u64,
+    pack_bytes: u64,
+    objects: u64,
+    snapshots: u64,
+    /// Sources whose snapshots or journals were not checked, because this user has no keys for them.
+    without_keys: BTreeSet<String>,
+    /// Pages of journals.
+    pages: u64,
+    nodes: u64,
+    chunks: u64,
+    chunk_bytes: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct Finding {
+    object: String,
+    problem: String,
+    snapshots: Vec<SnapshotId>,
+}
+
+impl Report {
+    /// Whether every finding is about a missing key epoch. Findings carry their cause only as text.
+    fn lacks_only_keys(&self) -> bool {
+        let lacks_key = |finding: &Finding| finding.problem.contains(RepoError::UNKNOWN_KEY);
+        self.findings.len() as u64 == self.findings_count && self.findings.iter().all(lacks_key)
+    }
+
+    fn add(&mut self, finding: Finding, format: Format) {
+        self.findings_count += 1;
+        if matches!(format, Format::Table | Format::Wide) {
+            message!("FOUND {}: {}", finding.object, finding.problem);
+        }
+        if self.findings.len() < FINDINGS_LISTED {
+            self.findings.push(finding);
+        }
+    }
+
+    /// What was found in one snapshot or page; `object` names a path of it, `snapshots` are those that need it.
+    fn take(
+        &mut self,
+        found: VerifyReport,
+        object: impl Fn(&str) -> String,
+        snapshots: &[SnapshotId],
+        format: Format,
+    ) {
+        self.nodes += found.nodes;
+        self.chunks += found.chunks;
+        self.chunk_bytes += found.bytes;
+        let listed = found.findings.listed.len() as u64;
+        for Problem { path, reason, .. } in found.findings.listed {
+            let finding = Finding {
+                object: object(&shown(&path)),
+                problem: reason,
+                snapshots: snapshots.to_vec(),
+            };
+            self.add(finding, format);
+        }
+        self.findings_count += found.findings.count.saturating_sub(listed);
+    }
+}
+
+pub(super) async fn run(
+    cluster: &Cluster,
+    source: Option<&SourceRef>,
+    read_data: bool,
+    format: Format,
+) -> Result<()> {
+    let mut report = Report::default();
+    if source.is_none() {
+        stores(cluster, read_data, format, &mut report).await?;
+    }
+    snapshots(cluster, source, read_data, format, &mut report).await?;
+    journals(cluster, source, read_data, format, &mut report).await?;
+    output::report_as(&report, format, || text(&report, read_data))?;
+    match report.findings_count {
+        0 if source.is_some() && !report.without_keys.is_empty() => Err(fault(
+            ErrorKind::Denied,
+            "the source was not verified, because this user has no keys for its vault",
+        )
+        .with_hint("`holdfastctl verify` without a source checks the stores and needs no keys")),
+        0 => Ok(()),
+        count
+            if report
+                .findings
+                .iter()
+                .all(|finding| finding.object.starts_with("controller ")) =>
+        {
+            Err(fault(
+                ErrorKind::Findings,
+                format!(
+                    "the leader's store is intact, but {} could not be verified",
+                    count_of(count, "other controller")
+                ),
+            )
+            .with_hint("holdfastctl cluster members"))
+        }
+        count if report.lacks_only_keys() => Err(fault(
+            ErrorKind::Findings,
+            format!(
+                "{} could not be verified, because a key is missing",
+                count_of(count, "object")
+            ),
+        )
+        .with_hint("run `holdfastctl key status`; if it reports no problem, the data may be damaged")),
+        count => Err(fault(
+            ErrorKind::Findings,
+            format!("{} damaged or missing", count_of(count, "object")),
+        )
+        .with_hint(
+            "restore the affected data from another snapshot or site, then investigate why the store lost it",
+        )),
+    }
+}
+
+fn text(report: &Report, read_data: bool) -> String {
+    let how = if read_data {
+        "every byte read"
+    } else {
+        "structure only; --read-data reads every byte"
+    };
+    let mut copies: String = report.copies.iter().map(|note| format!("{note}\n")).collect();
+    if !report.without_keys.is_empty() {
+        copies.push_str(&format!(
+            "did not open the backups of {}: this user has no keys for them\n",
+            count_of(report.without_keys.len(), "source")
+        ));
+    }
+    if report.healed > 0 {
+        copies.push_str(&format!(
+            "repaired {} from another store\n",
+            count_of(report.healed, "damaged or missing object")
+        ));
+    }
+    format!(
+        "{copies}{} ({}), {}, {}, {}: {}, {} ({}); {how}: {}\n",
+        count_of(report.packs, "pack"),
+        bytes(report.pack_bytes),
+        count_of(report.objects, "other object"),
+        count_of(report.snapshots, "snapshot"),
+        count_of(report.pages, "journal page"),
+        count_of(report.nodes, "node"),
+        count_of(report.chunks, "chunk"),
+        bytes(report.chunk_bytes),
+        count_of(report.findings_count, "finding"),
+    )
+}
+
+/// The controllers check everything that their stores hold, without keys.
+async fn stores(cluster: &Cluster, read_data: bool, format: Format, report: &mut Report) -> Result<()> {
+    let request = v1::VerifyStoresRequest { read_data };
+    let mut stream = cluster.control().verify_stores(request).await?.into_inner();
+    let mut summary = None;
+    while let Some(message) = stream.message().await? {
+        match message.body {
+            Some(Body::Finding(v1::Finding {
+                object,
+                problem,
+                snapshots,
+            })) => {
+                let snapshots = snapshots.iter().map(|raw| id(raw)).collect::<Result<_>>()?;
+                report.add(
+                    Finding {
+                        object,
+                        problem,
+                        snapshots,
+                    },
+                    format,
+                );
+            }
+            Some(Body::Summary(found)) => summary = Some(found),
+            None => {}
+        }
+    }
+    // A stream that just ends has not checked everything.
+    let v1::VerifySummary {
+        packs,
+        pack_bytes,
+        objects,
+        findings,
+        healed,
+        notes,
+    } = summary.ok_or_else(|| {
+        fault(
+            ErrorKind::Unavailable,
+            "the controller ended the verification before it was complete",
+        )
+    })?;
+    (report.packs, report.pack_bytes, report.objects) = (packs, pack_bytes, objects);
+    (report.healed, report.copies) = (healed, notes);
+    report.findings_count = report.findings_count.max(findings);
+    Ok(())
+}
+
+/// We check what snapshots need, with keys; what snapshots of one vault share is read once.
+async fn snapshots(
+    cluster: &Cluster,
+    source: Option<&SourceRef>,
+    read_data: bool,
+    format: Format,
+    report: &mut Report,
+) -> Result<()> {
+    let visible = cluster
+        .snapshots(source, false)
+        .await?
+        .into_iter()
+        .filter(|row| row.state == "visible");
+    let mut vaults: BTreeMap<VaultId, Vec<SnapshotRow>> = BTreeMap::new();
+    for row in visible {
+        if lacks_keys(cluster, row.vault) {
+            report.without_keys.insert(row.source.to_string());
+        } else {
+            vaults.entry(row.vault).or_default().push(row);
+        }
+    }
+    let opener = Opener::new(cluster).await?;
+    let progress = Arc::new(Progress::default());
+    let cancel = Arc::new(AtomicBool::new(false));
+    let _ticker = Ticker::start("verify", Arc::clone(&progress));
+    for rows in vaults.into_values() {
+        let verifier = Verifier::new(read_data, Arc::clone(&progress), Arc::clone(&cancel));
+        for row in rows {
+            let outcome = tokio::select! {
+                outcome = one(&opener, &verifier, &row, report, format) => outcome,
+                _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "interrupted before verification was complete")),
+            };
+            report.snapshots += 1;
+            match outcome {
+                Err(fault) if is_damage(&fault) => {
+                    let object = format!("snapshot {} of {}", row.id, row.source);
+                    report.add(
+                        Finding {
+                            object,
+                            problem: fault.message,
+                            snapshots: vec![row.id],
+                        },
+                        format,
+                    );
+                }
+                other => other?,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// We check the archived WAL too: what a page lists must be there.
+async fn journals(
+    cluster: &Cluster,
+    source: Option<&SourceRef>,
+    read_data: bool,
+    format: Format,
+    report: &mut Report,
+) -> Result<()> {
+    let mut sources = apply::sources(cluster).await?;
+    sources.retain(|row| row.has_journal() && source.is_none_or(|source| row.name == *source));
+    if sources.is_empty() {
+        return Ok(());
+    }
+    let vaults: BTreeMap<_, _> = get::agents(cluster)
+        .await?
+        .into_iter()
+        .map(|row| (row.name.clone(), row.vault))
+        .collect();
+    let opener = Opener::new(cluster).await?;
+    let progress = Arc::new(Progress::default());
+    let _ticker = Ticker::start("verify WAL", Arc::clone(&progress));
+    for row in sources {
+        let vault = vaults.get(row.name.agent.as_str()).copied();
+        let vault = vault.ok_or_else(|| {
+            fault(
+                ErrorKind::NotFound,
+                format!("agent {} does not exist", row.name.agent),
+            )
+        })?;
+        if lacks_keys(cluster, vault) {
+            report.without_keys.insert(row.name.to_string());
+            continue;
+        }
+        let verifier = Verifier::new(read_data, Arc::clone(&progress), Arc::default());
+        let mut files = get::journal(cluster, &row.name, None).await?.files;
+        let closed = get::journal_summary(cluster, &row.name).await?.closed;
+        let closed: Vec<Generation> = closed
+            .iter()
+            .map(|closed| Generation(closed.generation))
+            .collect();
+        for &generation in &closed {
+            files.extend(get::journal(cluster, &row.name, Some(generation)).await?.files);
+        }
+        let pages: BTreeSet<SnapshotId> = files.iter().map(|file| file.page).collect();
+        for page in pages {
+            let found = async {
+                let page = opener.page(&row.name, vault, page).await?;
+                verifier.verify(&page).await.map_err(lift)
+            };
+            let found = tokio::select! {
+                found = found => found,
+                _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "interrupted before verification was complete")),
+            };
+            report.pages += 1;
+            let object = |path: &str| {
+                let kind = if is_range_entry(path.trim_start_matches('/')) {
+                    "journal"
+                } else {
+                    "WAL"
+                };
+                format!("{kind} of {} {path}", row.name)
+            };
+            let found = match found {
+                Err(fault) if is_damage(&fault) => {
+                    let names = files
+                        .iter()
+                        .filter(|file| file.page == page)
+                        .map(|file| file.name.as_str());
+                    let object = object(&names.collect::<Vec<_>>().join(" "));
+                    let problem = fault.message;
+                    report.add(
+                        Finding {
+                            object,
+                            problem,
+                            snapshots: Vec::new(),
+                        },
+                        format,
+                    );
+                    continue;
+                }
+                other => other?,
+            };
+            report.take(found, object, &[], format);
+        }
+        streams::check(cluster, (&row.name, vault), &closed, read_data, format, report).await?;
+    }
+    Ok(())
+}
+
+/// Whether this is a user who was given no keys for the vault.
+fn lacks_keys(cluster: &Cluster, vault: VaultId) -> bool {
+    cluster.context.is_user() && matches!(cluster.context.keys(vault), Ok(None))
+}
+
+/// What concerns this snapshot alone, so that the others are still to be checked.
+fn is_damage(fault: &Fault) -> bool {
+    matches!(
+        fault.kind,
+        ErrorKind::Corrupt | ErrorKind::NotFound | ErrorKind::Denied | ErrorKind::Unauthenticated
+    )
+}
+
+async fn one(
+    opener: &Opener<'_>,
+    verifier: &Verifier,
+    row: &SnapshotRow,
+    report: &mut Report,
+    format: Format,
+) -> Result<()> {
+    let snapshot = opener.open(row).await?;
+    let found = verifier.verify(&snapshot).await.map_err(lift)?;
+    let object = |path: &str| format!("{}@{} {path}", row.source, row.id);
+    report.take(found, object, &[row.id], format);
+    Ok(())
+}

@@ -1,0 +1,146 @@
+//! `verify --test-restore`: an agent brings a PostgreSQL cluster back in a scratch directory, starts a server on it and looks
+//! through it; or restores files there and compares them.
+
+use crate::{
+    address::Address,
+    cluster::{Cluster, bytes_of, job_id, request_id, retry},
+    commands::backup::job,
+    error::{Result, fault},
+    output::{self, Format, count_of},
+    rows::{Finding, JobRow},
+};
+use holdfast_client::{
+    latest::Purpose,
+    restore::{RecoveryOptions, choose_to, recovery_spec},
+};
+use holdfast_core::{ErrorKind, JobId, Name, message};
+use holdfast_proto::v1;
+use serde::Serialize;
+
+#[derive(Serialize)]
+struct Started {
+    job: JobId,
+}
+
+pub(in crate::commands) async fn run(
+    cluster: &Cluster,
+    address: &Address,
+    agent: Option<&Name>,
+    wait: bool,
+    format: Format,
+) -> Result<()> {
+    // What is tried is what is archived; how far that reaches is part of the result.
+    let target = RecoveryOptions {
+        accept_loss: true,
+        ..RecoveryOptions::default()
+    };
+    let chosen = choose_to(Purpose::Examine, cluster, address, true, false, &target).await?;
+    let snapshot = chosen.snapshot.root().clear.snapshot;
+    let request = v1::RunTestRestoreRequest {
+        request_id: request_id(),
+        snapshot: bytes_of(snapshot.as_bytes()),
+        agent: agent.map(Name::to_string).unwrap_or_default(),
+        recovery: chosen.recover_to.map(|to| recovery_spec(&to.recovery)),
+    };
+    let answer = retry(|| {
+        let (mut control, request) = (cluster.control(), request.clone());
+        async move { control.run_test_restore(request).await }
+    })
+    .await?
+    .into_inner();
+    let job = job_id(&answer.job)?;
+    if wait {
+        return finish(job::follow(cluster, job).await?, format);
+    }
+    match format {
+        Format::Json | Format::Yaml => output::report(&output::value(&Started { job }, format)?),
+        Format::Table | Format::Wide | Format::Name => {
+            output::report(&format!("{job}\n"));
+            message!("Next: holdfastctl job watch {job}");
+        }
+    }
+    Ok(())
+}
+
+/// Shows what a test restore came to, and turns that into the command's outcome.
+pub(in crate::commands) fn finish(job: JobRow, format: Format) -> Result<()> {
+    match format {
+        Format::Json | Format::Yaml => output::report(&output::value(&job, format)?),
+        Format::Name => output::report(&job.snapshot.map(|id| format!("{id}\n")).unwrap_or_default()),
+        Format::Table | Format::Wide => output::report(&text(&job)),
+    }
+    job::outcome(&job)?;
+    let Some(report) = &job.test else {
+        return Err(fault(ErrorKind::Internal, "the agent reported no test result"));
+    };
+    for (name, why) in report.not_run() {
+        message!("warning: {name} was skipped or did not finish: {why}");
+    }
+    match report.findings {
+        0 => Ok(()),
+        count => Err(fault(
+            ErrorKind::Findings,
+            format!("{}: {} found", job.source, count_of(count, "problem")),
+        )
+        .with_hint(format!("holdfastctl describe jobs {}", job.id))),
+    }
+}
+
+fn text(job: &JobRow) -> String {
+    let Some(report) = &job.test else {
+        return String::new();
+    };
+    let snapshot = job.snapshot.map_or_else(String::new, |id| format!("@{id}"));
+    let mut text = format!("test restore of {}{snapshot}: {}\n", job.source, report.verdict);
+    text.push_str(&report.text());
+    for Finding { what, why, fix } in &job.findings {
+        text.push_str(&format!("FOUND {what}: {why}\n"));
+        if !fix.is_empty() {
+            text.push_str(&format!("    {}\n", fix.replace('\n', "\n    ")));
+        }
+    }
+    for note in report.notes() {
+        text.push_str(&format!("note: {note}\n"));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ended(state: &str, verdict: &str, findings: u64) -> Result<()> {
+        let wire = v1::Job {
+            id: vec![1; 16].into(),
+            kind: "test-restore".into(),
+            source: Some(v1::SourceRef {
+                agent: "db1".into(),
+                source: "main".into(),
+            }),
+            state: state.into(),
+            error_kind: if state == "failed" { "corrupt" } else { "" }.into(),
+            test: (!verdict.is_empty()).then(|| v1::TestReport {
+                verdict: verdict.into(),
+                findings,
+                ..v1::TestReport::default()
+            }),
+            ..v1::Job::default()
+        };
+        finish(JobRow::try_from(wire).unwrap(), Format::Name)
+    }
+
+    #[test]
+    fn verdicts_become_exit_codes() {
+        assert!(ended("succeeded", "ok", 0).is_ok());
+        for (state, verdict, findings, code) in [
+            ("succeeded", "findings", 2, 4),
+            ("failed", "failed", 1, 1),
+            ("failed", "", 0, 1),
+            ("cancelled", "", 0, 130),
+            ("succeeded", "", 0, 1),
+        ] {
+            let fault = ended(state, verdict, findings).unwrap_err();
+            assert_eq!(fault.kind.exit_code(), code, "{state} {verdict}");
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! Commands for the members of the controller cluster and their sites.
+
+mod roster;
+mod sites;
+mod split;

@@ -1,0 +1,228 @@
+//! Forced failover: one member without a quorum becomes the only member of a new generation, while it keeps running.
+//!
+//! It first stops trusting its peers, durably. Then it hands its own Raft node two entries, as if from a leader of a later
+//! term: a membership of one, and the catalog change. That commits its whole log. After a crash between the two steps,
+//! the member has no quorum and the command can be repeated.
+
+use crate::{
+    blocking::blocking,
+    catalog::{
+        Actor, Command, Proposal, Queries as _,
+        model::{Member, Roster},
+        split::{self, GENERATION_MAX, Split, SplitChange},
+        store::LogId,
+    },
+    cluster::{member::LocalMember, membership::directory::Directory, network::peers::SILENCE_MAX},
+    error::{Error, Result},
+    raft::types::{Entry, TypeConfig, Vote},
+    storage::objects,
+};
+use holdfast_core::ErrorKind;
+use holdfast_proto::v1;
+use openraft::{
+    BasicNode, CommittedLeaderId, EntryPayload, Membership,
+    raft::{AppendEntriesRequest, AppendEntriesResponse},
+    storage::RaftLogStorage as _,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+/// The node ID under which the two entries are appended. No member has it.
+const FORCING_NODE: u64 = u64::MAX;
+/// Added to the term, so that requests of former members that are already in progress are outdated.
+const TERM_STEP: u64 = 1000;
+/// Time to apply the log.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
+
+impl LocalMember {
+    /// What a forced failover to this member would do.
+    pub(super) async fn preview_force(&self) -> Result<v1::PreviewForcedFailoverResponse> {
+        let (roster, own) = self.own_entry()?;
+        let (view, obstacle) = (self.catalog.view(), self.obstacle().await);
+        let mut missing = Vec::new();
+        if obstacle.is_none() {
+            let (inventory, view) = (objects::list(&*self.copy.store).await?, view.clone());
+            missing = blocking(move || objects::all(&view, |object| !object.is_in(&inventory))).await?;
+            missing.retain(|object| !matches!(self.copy.pending_root(object.kind), Ok(Some(_))));
+        }
+        let last_index = self.last_log_id().await?.map_or(0, |id| id.index);
+        let others = roster.members.iter().filter(|member| member.peer.id != self.id());
+        Ok(v1::PreviewForcedFailoverResponse {
+            member: self.name.to_string(),
+            site: own.site.to_string(),
+            generation: split::generation(&view)?,
+            obstacle: obstacle.unwrap_or_default().into(),
+            is_forced: self.is_active() && Split::read(&view)?.is_some(),
+            last_index,
+            last_entry_at: view.catalog_time()?,
+            missing_objects: missing.len() as u64,
+            missing_bytes: missing.iter().map(|object| object.len).sum(),
+            others: others
+                .map(|member| v1::FormerMember {
+                    name: member.name.to_string(),
+                    site: member.site.to_string(),
+                    address: member.peer.address.clone(),
+                })
+                .collect(),
+        })
+    }
+
+    /// Starts a generation from `lowest` on. The member then elects and activates itself as usual.
+    pub(super) async fn force(self: Arc<Self>, actor: Actor, lowest: u64) -> Result<()> {
+        let conflict = |text: String| Error::refused(ErrorKind::Conflict, text);
+        if let Some(obstacle) = self.obstacle().await {
+            return Err(conflict(obstacle.into()));
+        }
+        let _alone = self.reconfiguring.lock().await;
+        let ((_, own), view) = (self.own_entry()?, self.catalog.view());
+        let (current, known) = (split::generation(&view)?, self.peers.directory());
+        let generation = split::generation_for(self.id(), lowest);
+        if lowest <= current || generation > GENERATION_MAX {
+            return Err(conflict(format!(
+                "generation {generation} cannot follow generation {current}"
+            )));
+        }
+        tracing::warn!(generation, "forcing a failover; all other members are removed");
+        let others = known.peers.into_iter().filter(|peer| peer.id != self.id());
+        self.peers.learn(&Directory {
+            version: split::first_counter(generation),
+            peers: vec![own.peer.clone()],
+            retired: known
+                .retired
+                .into_iter()
+                .chain(others.map(|peer| peer.key))
+                .collect(),
+        });
+        let this = Arc::clone(&self);
+        blocking(move || this.refresh()).await?;
+
+        let nodes = BTreeMap::from([(self.id(), BasicNode::new(&own.peer.address))]);
+        let proposal = Proposal {
+            request: None,
+            time: self.catalog.now(),
+            elapsed: 0,
+            actor,
+            trace: String::new(),
+            command: Command::Split(SplitChange::Force {
+                id: self.id(),
+                generation,
+            }),
+            replication: Default::default(),
+        };
+        let payloads = [
+            EntryPayload::Membership(Membership::new(vec![BTreeSet::from([self.id()])], nodes)),
+            EntryPayload::Normal(proposal),
+        ];
+        let index = self.commit_alone(payloads).await?;
+        self.set_forked(false).await?;
+        self.state.lock().diverged.clear();
+        self.catalog.wait_applied(index, APPLY_TIMEOUT).await?;
+        let this = Arc::clone(&self);
+        blocking(move || this.refresh()).await?;
+        if split::generation(&view)? != generation {
+            return Err(conflict(format!(
+                "{} was removed from the cluster; choose another member",
+                self.name
+            )));
+        }
+        self.catalog.raft().trigger().elect().await.map_err(unavailable)
+    }
+
+    /// Ends this member's leadership. openraft does that only when it sees a leader of a later term.
+    pub(super) async fn step_down(&self) -> Result<()> {
+        let raft = self.catalog.raft();
+        let term = raft.server_metrics().borrow().vote.leader_id.term + 1;
+        let request = AppendEntriesRequest {
+            vote: Vote::new_committed(term, FORCING_NODE),
+            prev_log_id: None,
+            leader_commit: None,
+            entries: Vec::new(),
+        };
+        raft.append_entries(request).await.map(drop).map_err(unavailable)
+    }
+
+    /// Whether this member has learned that a forced failover replaced its generation.
+    pub(super) fn is_superseded(&self) -> bool {
+        let newest = split::generation_of(self.peers.directory().version);
+        split::generation(&self.catalog.view()).is_ok_and(|own| own < newest)
+    }
+
+    /// The roster, and this member in it.
+    fn own_entry(&self) -> Result<(Roster, Member)> {
+        let roster = self.catalog.view().roster()?;
+        let found = roster.and_then(|roster| {
+            let own = roster.member(self.id())?.clone();
+            Some((roster, own))
+        });
+        found.ok_or_else(|| {
+            Error::refused(
+                ErrorKind::Conflict,
+                "this controller is not a member of a cluster",
+            )
+        })
+    }
+
+    /// Why the cluster does not need a forced failover.
+    async fn obstacle(&self) -> Option<&'static str> {
+        // A member that has just started has not heard from its peers yet.
+        let inactive_since = self.state.lock().inactive_since;
+        if let Some(since) = inactive_since {
+            tokio::time::sleep_until(since + SILENCE_MAX * 2).await;
+        }
+        let reports = self.peers.reachable();
+        if self.is_active() || reports.values().any(|report| report.is_active) {
+            Some("the controllers have a quorum and are serving")
+        } else if self.reaches_quorum() {
+            let can_recover = self.can_serve() || reports.values().any(|report| report.can_serve);
+            can_recover.then_some("the controllers have a quorum and are electing a leader")
+        } else {
+            let sees_leader = reports.values().any(|report| report.sees_leader);
+            sees_leader.then_some("another member still reaches a leader that has a quorum")
+        }
+    }
+
+    async fn last_log_id(&self) -> Result<Option<LogId>> {
+        let state = self.log.clone().get_log_state().await;
+        Ok(state.map_err(unavailable)?.last_log_id)
+    }
+
+    /// Appends entries in one write and commits the whole log. Returns the last index.
+    async fn commit_alone(&self, payloads: [EntryPayload<TypeConfig>; 2]) -> Result<u64> {
+        let raft = self.catalog.raft();
+        let term = raft.server_metrics().borrow().vote.leader_id.term + TERM_STEP;
+        let append = |prev_log_id: Option<LogId>, entries: Vec<Entry>| async move {
+            let request = AppendEntriesRequest {
+                vote: Vote::new_committed(term, FORCING_NODE),
+                prev_log_id,
+                leader_commit: entries.last().map(|entry| entry.log_id),
+                entries,
+            };
+            match raft.append_entries(request).await.map_err(unavailable)? {
+                AppendEntriesResponse::Success => Ok(()),
+                _ => Err(unavailable("the Raft log changed during the failover")),
+            }
+        };
+        // From here on, nobody else can append.
+        append(None, Vec::new()).await?;
+        let last = self.last_log_id().await?;
+        let first = last.map_or(0, |id| id.index + 1);
+        let entries: Vec<Entry> = payloads
+            .into_iter()
+            .zip(first..)
+            .map(|(payload, index)| Entry {
+                log_id: LogId::new(CommittedLeaderId::new(term, FORCING_NODE), index),
+                payload,
+            })
+            .collect();
+        let end = first + entries.len() as u64 - 1;
+        append(last, entries).await?;
+        Ok(end)
+    }
+}
+
+fn unavailable(cause: impl ToString) -> Error {
+    Error::Unavailable(cause.to_string())
+}

@@ -1,0 +1,312 @@
+//! `FailoverService`: forced failover, which is also served without a quorum, and the import of former members' objects.
+
+use crate::{
+    blocking::blocking,
+    catalog::{
+        Actor, Command, Queries as _,
+        split::{self, Split, SplitChange},
+    },
+    cluster::{member::LocalMember, mirror::stream_copy::tail_id},
+    error::{Error, Result},
+    raft::Catalog,
+    scope::actor_of,
+    storage::{
+        ingest::reserve_of,
+        objects::{self, Object},
+    },
+    stream_tail::{RANGES_MAX, TailRange, missing_bytes},
+    wire::{id, invalid},
+};
+use bytes::{Bytes, BytesMut};
+use holdfast_core::{ErrorKind, Name, StoreId, StreamId, StreamRange, limits};
+use holdfast_net::{Role, kit::KIT_ADMIN, server::PeerIdentity, status::to_status};
+use holdfast_proto::v1::{
+    self,
+    failover_service_server::{FailoverService, FailoverServiceServer},
+};
+use holdfast_repo::RootClear;
+use holdfast_store::{ObjectKind, ObjectName};
+use std::sync::Arc;
+use tonic::{Request, Response, Status, Streaming};
+
+pub(crate) struct Failover {
+    member: Arc<LocalMember>,
+    /// None while this member is not active. No authorizer has checked the caller then.
+    tenure: Option<Catalog>,
+}
+
+impl Failover {
+    pub(crate) fn server(member: Arc<LocalMember>, tenure: Option<Catalog>) -> FailoverServiceServer<Self> {
+        FailoverServiceServer::new(Self { member, tenure }).max_decoding_message_size(limits::MESSAGE_MAX)
+    }
+
+    fn catalog(&self) -> Result<&Catalog> {
+        let tenure = self.tenure.as_ref();
+        tenure.ok_or_else(|| Error::refused(ErrorKind::NoQuorum, "the controllers have no leader"))
+    }
+
+    /// The catalog, if imports are accepted.
+    async fn importing(&self) -> Result<&Catalog> {
+        let catalog = self.catalog()?;
+        match Split::read(&catalog.read().await?)? {
+            Some(_) => Ok(catalog),
+            None => Err(Error::refused(
+                ErrorKind::Conflict,
+                "there is no former member to import",
+            )),
+        }
+    }
+
+    async fn former_members(&self) -> Result<v1::ListFormerMembersResponse> {
+        let view = self.catalog()?.read().await?;
+        let former = Split::read(&view)?.unwrap_or_default().former.into_iter();
+        Ok(v1::ListFormerMembersResponse {
+            members: former
+                .map(|member| v1::FormerMember {
+                    name: member.name.to_string(),
+                    site: member.site.to_string(),
+                    address: member.address,
+                })
+                .collect(),
+            generation: split::generation(&view)?,
+        })
+    }
+
+    async fn find_missing(&self, names: Vec<String>) -> Result<v1::FindMissingObjectsResponse> {
+        let view = self.importing().await?.view();
+        if names.len() > limits::LIST_PAGE {
+            return Err(invalid(format!(
+                "a request can contain at most {} names",
+                limits::LIST_PAGE
+            )));
+        }
+        let mut missing = Vec::new();
+        for name in names {
+            let kind = kind_of(&name)?;
+            let stored = self.member.copy.store.head(&kind.into()).await?;
+            let is_missing = match (Object::find(&view, kind)?, kind) {
+                (Some(known), _) => stored != Some(known.len) || self.member.copy.is_known_corrupt(&known)?,
+                (None, ObjectKind::Pack(pack)) => stored.is_none() || view.pack_deleted_at(pack)?.is_some(),
+                // Also if it is stored, so that a repeated import submits it again.
+                (None, ObjectKind::Root(_, root)) => view.root_forgotten_at(root)?.is_none(),
+                (None, _) => false,
+            };
+            missing.extend(is_missing.then_some(name));
+        }
+        Ok(v1::FindMissingObjectsResponse { names: missing })
+    }
+
+    async fn missing_ranges(
+        &self,
+        request: v1::FindMissingRangesRequest,
+    ) -> Result<v1::FindMissingRangesResponse> {
+        let (view, id) = (self.importing().await?.view(), tail_id(&request.tail)?);
+        let spans = request.spans.iter().map(|span| StreamRange {
+            stream: StreamId(span.stream),
+            start: span.start,
+            end: span.end,
+            last_time: 0,
+        });
+        let wanted: Vec<StreamRange> = spans.collect();
+        if wanted.len() > RANGES_MAX || !wanted.iter().all(StreamRange::is_valid) {
+            return Err(invalid(format!(
+                "a request can contain at most {RANGES_MAX} valid spans"
+            )));
+        }
+        let own = self.member.copy.tails.get(&id).map(|tail| tail.state().ranges);
+        let own: Vec<StreamRange> = own.iter().flatten().map(TailRange::range).collect();
+        let missing_bytes = blocking(move || missing_bytes(&view, &id, &wanted, &own)).await?;
+        Ok(v1::FindMissingRangesResponse { missing_bytes })
+    }
+
+    async fn import(
+        &self,
+        mut parts: Streaming<v1::ImportObjectRequest>,
+    ) -> Result<v1::ImportObjectResponse> {
+        let catalog = self.importing().await?;
+        let (mut name, mut bytes) = (String::new(), BytesMut::new());
+        let broken = |status: Status| Error::Unavailable(status.message().into());
+        while let Some(part) = parts.message().await.map_err(broken)? {
+            if bytes.len() + part.data.len() > limits::PACK_MAX {
+                return Err(Error::refused(
+                    ErrorKind::TooLarge,
+                    "the object is larger than any pack",
+                ));
+            }
+            if name.is_empty() {
+                name = part.name;
+            }
+            bytes.extend_from_slice(&part.data);
+        }
+        let (kind, bytes, view) = (kind_of(&name)?, bytes.freeze(), catalog.view());
+        let (known, content) = (Object::find(&view, kind)?, bytes.clone());
+        if !blocking(move || Ok(is_intact(kind, known, &content))).await? {
+            return Err(Error::corrupt(name, "its content does not match its name"));
+        }
+        let store = &self.member.copy.store;
+        let reserve = self.member.config.served_store()?.reserve.map(|size| size.0);
+        let space = store.space().await?;
+        if space.free < reserve_of(reserve, space.total).saturating_add(bytes.len() as u64) {
+            return Err(Error::refused(
+                ErrorKind::NoSpace,
+                "the leader's store is full; add space, then repeat the import",
+            ));
+        }
+        if let ObjectKind::Pack(pack) = kind
+            && view.pack_deleted_at(pack)?.is_some()
+        {
+            let lift = SplitChange::LiftTombstones { packs: vec![pack] };
+            catalog.propose(Actor::System, None, Command::Split(lift)).await?;
+        }
+        objects::write(&**store, kind, bytes).await?;
+        Ok(v1::ImportObjectResponse {})
+    }
+
+    async fn resolve(
+        &self,
+        actor: Actor,
+        request: v1::ResolveFormerMemberRequest,
+    ) -> Result<v1::ResolveFormerMemberResponse> {
+        let catalog = self.catalog()?;
+        let name: Name = request.name.parse().map_err(invalid)?;
+        let change = if request.store.is_empty() {
+            SplitChange::Lost { name }
+        } else {
+            let store: StoreId = id(&request.store)?;
+            let is_secondary = catalog
+                .view()
+                .replicas()?
+                .iter()
+                .any(|replica| replica.id == store);
+            let reports = self.member.peers.reachable();
+            let is_followers = reports.values().any(|report| report.store == Some(store));
+            if store == self.member.copy.store.id() || is_secondary || is_followers {
+                return Err(invalid(format!(
+                    "this store is in use by the cluster; specify the store of {name}"
+                )));
+            }
+            if request.reopen {
+                SplitChange::Reopen { name, store }
+            } else {
+                SplitChange::Imported { name, store }
+            }
+        };
+        catalog.propose(actor, None, Command::Split(change)).await?;
+        Ok(v1::ResolveFormerMemberResponse {})
+    }
+}
+
+#[tonic::async_trait]
+impl FailoverService for Failover {
+    async fn preview_forced_failover(
+        &self,
+        request: Request<v1::PreviewForcedFailoverRequest>,
+    ) -> Result<Response<v1::PreviewForcedFailoverResponse>, Status> {
+        kit_holder(&request)?;
+        respond(self.member.preview_force().await)
+    }
+
+    async fn force_failover(
+        &self,
+        request: Request<v1::ForceFailoverRequest>,
+    ) -> Result<Response<v1::ForceFailoverResponse>, Status> {
+        let (actor, request) = (kit_holder(&request)?, request.into_inner());
+        if request.member != self.member.name.as_str() {
+            let text = format!(
+                "controller {} answered instead of the chosen one; try again",
+                self.member.name
+            );
+            return respond(Err(Error::refused(ErrorKind::Conflict, text)));
+        }
+        // In its own task: a client that disconnects must not leave it half done.
+        let forced = tokio::spawn(Arc::clone(&self.member).force(actor, request.generation)).await;
+        let forced = forced
+            .map_err(|error| Error::Internal(error.to_string()))
+            .flatten();
+        respond(forced.map(|()| v1::ForceFailoverResponse {}))
+    }
+
+    async fn locate_members(
+        &self,
+        request: Request<v1::LocateMembersRequest>,
+    ) -> Result<Response<v1::LocateMembersResponse>, Status> {
+        if self.tenure.is_none() {
+            kit_holder(&request)?;
+        }
+        let problems = self.member.locate(request.into_inner().members).await;
+        respond(problems.map(|problems| v1::LocateMembersResponse { problems }))
+    }
+
+    async fn list_former_members(
+        &self,
+        _: Request<v1::ListFormerMembersRequest>,
+    ) -> Result<Response<v1::ListFormerMembersResponse>, Status> {
+        respond(self.former_members().await)
+    }
+
+    async fn find_missing_objects(
+        &self,
+        request: Request<v1::FindMissingObjectsRequest>,
+    ) -> Result<Response<v1::FindMissingObjectsResponse>, Status> {
+        respond(self.find_missing(request.into_inner().names).await)
+    }
+
+    async fn find_missing_ranges(
+        &self,
+        request: Request<v1::FindMissingRangesRequest>,
+    ) -> Result<Response<v1::FindMissingRangesResponse>, Status> {
+        respond(self.missing_ranges(request.into_inner()).await)
+    }
+
+    async fn import_object(
+        &self,
+        request: Request<Streaming<v1::ImportObjectRequest>>,
+    ) -> Result<Response<v1::ImportObjectResponse>, Status> {
+        respond(self.import(request.into_inner()).await)
+    }
+
+    async fn resolve_former_member(
+        &self,
+        request: Request<v1::ResolveFormerMemberRequest>,
+    ) -> Result<Response<v1::ResolveFormerMemberResponse>, Status> {
+        let actor = actor_of(&*PeerIdentity::of(&request)?);
+        respond(self.resolve(actor, request.into_inner()).await)
+    }
+}
+
+/// Only the root key in the recovery kit issues administrator certificates, and `holdfastctl` creates no context with this name.
+fn kit_holder<T>(request: &Request<T>) -> Result<Actor, Status> {
+    let identity = PeerIdentity::of(request)?;
+    if identity.role == Role::Admin && identity.name.as_str() == KIT_ADMIN {
+        return Ok(actor_of(&identity));
+    }
+    Err(to_status(&Error::refused(
+        ErrorKind::Denied,
+        "this call requires the recovery kit",
+    )))
+}
+
+fn kind_of(name: &str) -> Result<ObjectKind> {
+    match name.parse::<ObjectName>()?.kind() {
+        Some(kind @ (ObjectKind::Pack(_) | ObjectKind::Root(..))) => Ok(kind),
+        _ => Err(invalid("only packs and roots can be imported")),
+    }
+}
+
+/// An unknown root is authenticated later, by the takeover.
+fn is_intact(kind: ObjectKind, known: Option<Object>, bytes: &Bytes) -> bool {
+    match (known, kind) {
+        (Some(known), _) => known.is_whole(bytes),
+        (None, ObjectKind::Pack(pack)) => bytes
+            .split_last_chunk::<32>()
+            .is_some_and(|(body, end)| *end == pack.0 && *blake3::hash(body).as_bytes() == pack.0),
+        (None, ObjectKind::Root(vault, root)) => {
+            RootClear::decode(bytes).is_ok_and(|clear| (clear.vault, clear.snapshot) == (vault, root))
+        }
+        (None, _) => false,
+    }
+}
+
+fn respond<T>(outcome: Result<T>) -> Result<Response<T>, Status> {
+    outcome.map(Response::new).map_err(|error| to_status(&error))
+}

@@ -1,0 +1,79 @@
+//! Two conditions for a campaign that Raft does not check: the candidate is not a clone, and was not rolled back.
+
+use super::election::is_quorum;
+use crate::cluster::network::protocol::Report;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, LazyLock},
+};
+
+/// Distinguishes this process from others with the same node ID and key.
+pub(super) fn instance() -> u64 {
+    static INSTANCE: LazyLock<u64> = LazyLock::new(|| <(u64, u64)>::from(ulid::Ulid::generate()).1);
+    *INSTANCE
+}
+
+/// Whether member `own` may campaign. `reports` holds those of all reachable members, and its own.
+pub(super) fn may_campaign(own: u64, voters: &[BTreeSet<u64>], reports: &BTreeMap<u64, Arc<Report>>) -> bool {
+    let Some(candidate) = reports.get(&own) else {
+        return false;
+    };
+    // Only a majority that has forgotten an entry would elect a member without it.
+    let has_committed = reports
+        .values()
+        .all(|report| report.last_applied <= candidate.last_log);
+    // The others tell which process they reach, because a host behind NAT may be unable to reach itself. A leader that
+    // none of them reaches could not serve anyway. An older program does not tell, and counts as a confirmation.
+    let seen = reports.iter().filter(|(id, _)| **id != own);
+    let seen: Vec<u64> = seen
+        .filter_map(|(_, report)| match &report.instances {
+            Some(instances) => instances.get(&own).copied(),
+            None => Some(candidate.instance),
+        })
+        .collect();
+    let is_original = seen.iter().all(|instance| *instance == candidate.instance)
+        && (!seen.is_empty() || is_quorum(voters, |id| id == own));
+    has_committed && is_original
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::store::LogId;
+
+    /// A member whose log and catalog end at `index`, and which reaches that instance at the address of member 1.
+    fn member(index: u64, reaches: Option<u64>) -> Report {
+        let last = Some(LogId::new(Default::default(), index));
+        Report {
+            instance: 7,
+            instances: Some(reaches.map(|instance| (1, instance)).into_iter().collect()),
+            last_log: last,
+            last_applied: last,
+            ..Report::default()
+        }
+    }
+
+    fn may<const N: usize>(voters: &[u64], others: [Report; N]) -> bool {
+        let reports = std::iter::once(member(5, None)).chain(others).map(Arc::new);
+        may_campaign(
+            1,
+            &[voters.iter().copied().collect()],
+            &(1..).zip(reports).collect(),
+        )
+    }
+
+    #[test]
+    fn only_the_process_at_the_members_address_campaigns() {
+        let three = [1, 2, 3];
+        assert!(may(&three, [member(5, Some(7)), member(5, None)]));
+        assert!(!may(&three, [member(5, Some(8))]), "the original is running");
+        assert!(!may(&three, [member(5, None)]), "the original is stopped");
+        assert!(may(&three, [Report::default()]), "an older program");
+        assert!(may(&[1], []), "the only voter");
+    }
+
+    #[test]
+    fn a_member_that_lacks_a_committed_entry_does_not_campaign() {
+        assert!(!may(&[1, 2, 3], [member(5, Some(7)), member(6, Some(7))]));
+    }
+}

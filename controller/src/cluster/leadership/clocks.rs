@@ -1,0 +1,55 @@
+//! Detects a member whose clock is wrong. As leader, it would issue certificates that clients reject, or reject theirs,
+//! and it could move catalog time forward for good.
+
+use super::skew::{describe, is_skewed, outvotes};
+use crate::{
+    blocking::blocking,
+    cluster::{
+        member::{CLOCK_WRONG, LocalMember},
+        network::peers::{POLL_INTERVAL, clock_base},
+    },
+};
+use std::sync::Arc;
+use tokio::time::sleep;
+
+/// The problem of an active member that is outvoted although its own clock has not been changed.
+const CLOCK_DISPUTED: &str = "its clock differs from those of most members";
+
+/// Keeps this member from serving while a reachable member outvotes its clock.
+pub(super) async fn compare(member: Arc<LocalMember>) {
+    let (mut trusted_base, mut was_outvoted) = (clock_base(), false);
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let (base, own, offsets) = (clock_base(), member.report(), member.peers.clock_offsets());
+        let difference = member.peers.reachable().iter().find_map(|(id, report)| {
+            let offset = offsets
+                .get(id)
+                .filter(|offset| outvotes(report, **offset, &own))?;
+            let name = member.roster()?.member(*id)?.name.clone();
+            Some(format!("it is {} {name}", describe(offset.saturating_neg())))
+        });
+        let Some(difference) = difference else {
+            if std::mem::take(&mut was_outvoted)
+                && let Ok(certificates) = member.certificates()
+            {
+                // A certificate that was issued by a fast clock is not valid yet.
+                let _ = blocking(move || {
+                    certificates.renew_if_due();
+                    Ok(())
+                })
+                .await;
+            }
+            trusted_base = base;
+            member.set_problem(CLOCK_WRONG, None::<String>);
+            member.set_problem(CLOCK_DISPUTED, None::<String>);
+            continue;
+        };
+        was_outvoted = true;
+        // Clients work with the active member's clock. Unless that has changed, the majority may be the ones in error.
+        let keeps_serving = own.is_active && !is_skewed(base.saturating_sub(trusted_base));
+        let cause =
+            format!("{difference}; correct the clock (timedatectl set-ntp true) and restart that controller");
+        member.set_problem(CLOCK_WRONG, Some(&cause).filter(|_| !keeps_serving));
+        member.set_problem(CLOCK_DISPUTED, Some(&cause).filter(|_| keeps_serving));
+    }
+}

@@ -1,0 +1,55 @@
+//! Tests the disk of the Raft log.
+
+use crate::{
+    blocking::blocking,
+    cluster::{
+        member::{LOG_DISK_FAILED, LocalMember},
+        network::peers::STALL_TIMEOUT,
+    },
+    error::{Error, Result},
+};
+use std::{
+    fs::{self, File},
+    io::Write as _,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::{sleep, timeout};
+
+/// How often the disk of the Raft log is tested with a write.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// Below `data_dir`. It exists only during a test.
+const PROBE_FILE: &str = "raft/probe";
+
+/// An idle member writes nothing, so without this test a hung or full disk would first be noticed when its vote is needed.
+pub(super) async fn probe_log_disk(member: Arc<LocalMember>) {
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        // The only member has to keep serving restores.
+        if member.peers.others().is_empty() {
+            member.set_problem(LOG_DISK_FAILED, None::<Error>);
+            continue;
+        }
+        let path = member.config.data_dir.join(PROBE_FILE);
+        let mut probe = std::pin::pin!(blocking(move || write_and_remove(&path)));
+        let outcome = match timeout(STALL_TIMEOUT, &mut probe).await {
+            Ok(outcome) => outcome,
+            Err(_) => {
+                member.set_problem(LOG_DISK_FAILED, Some("it does not respond"));
+                probe.await
+            }
+        };
+        member.set_problem(LOG_DISK_FAILED, outcome.err());
+    }
+}
+
+fn write_and_remove(path: &Path) -> Result<()> {
+    let written = File::create(path).and_then(|mut file| {
+        file.write_all(&[1; 4096])?;
+        file.sync_data()
+    });
+    written
+        .and(fs::remove_file(path))
+        .map_err(|error| Error::io("write", path, error))
+}

@@ -1,0 +1,95 @@
+//! Notifies operators when no member is active. All other notifications come from the active member.
+
+use crate::{
+    catalog::Queries as _,
+    cluster::{member::LocalMember, network::listener::outage},
+};
+use holdfast_notify::{Message, Problem, Severity};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// An outage is reported after this long, in catalog time.
+const OUTAGE_MS: u64 = 60_000;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after a channel has failed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(super) async fn notify(member: Arc<LocalMember>) {
+    let cluster = loop {
+        // A new member has no catalog until it has been added.
+        if let Ok(Some(meta)) = member.catalog.view().meta() {
+            break meta.name;
+        }
+        sleep(CHECK_INTERVAL).await;
+    };
+    let (mut notified, mut failed_at) = (BTreeMap::new(), BTreeMap::<_, Instant>::new());
+    let mut served_at = member.catalog.now();
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let now = member.catalog.now();
+        if member.roster().is_none() || member.state.lock().inactive_since.is_none() {
+            served_at = now;
+        }
+        // Ping channels raise their alarm when the pings stop.
+        for (name, channel) in member
+            .config
+            .notify
+            .iter()
+            .filter(|(_, channel)| !channel.is_ping())
+        {
+            // Of the members that reach each other, only the first reports.
+            let is_first = member
+                .peers
+                .reachable()
+                .iter()
+                .all(|(id, report)| *id > member.id() || !report.channels.contains(name));
+            let mut message = Message {
+                cluster: cluster.clone(),
+                new: Vec::new(),
+                solved: Vec::new(),
+                open: 0,
+                report: None,
+                is_test: false,
+            };
+            let problem = |text, remedy, since, severity| Problem {
+                severity,
+                subject: format!("controller {}", member.name),
+                text,
+                remedy,
+                since,
+            };
+            match notified.get(name) {
+                _ if failed_at
+                    .get(name)
+                    .is_some_and(|at| at.elapsed() < RETRY_INTERVAL) =>
+                {
+                    continue;
+                }
+                Some(since) if served_at == now => message.solved.push(problem(
+                    "the cluster has a leader again".into(),
+                    String::new(),
+                    *since,
+                    None,
+                )),
+                None if is_first && now - served_at >= OUTAGE_MS => {
+                    let fault = outage(&member);
+                    message.new.push(problem(
+                        fault.message,
+                        fault.hint.unwrap_or_default(),
+                        served_at,
+                        Some(Severity::Critical),
+                    ));
+                }
+                _ => continue,
+            }
+            match holdfast_notify::send(channel, &message).await {
+                Err(error) if !error.has_reached_some() => {
+                    tracing::warn!(channel = %name, %error, "cannot send a notification");
+                    failed_at.insert(name, Instant::now());
+                }
+                _ if message.new.is_empty() => drop(notified.remove(name)),
+                _ => drop(notified.insert(name, served_at)),
+            }
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! A rollback of a majority's disks, which makes Raft forget committed entries.
+//!
+//! While a member with those entries is reachable, nobody else campaigns, and it refills the others. If they have already
+//! elected a leader, that member is *forked*: it refuses the new log and keeps its own, until an operator decides.
+
+use super::election::{TURN, is_quorum};
+use crate::{
+    blocking::blocking,
+    catalog::{durable, store::LogId},
+    cluster::{member::LocalMember, network::peers::POLL_INTERVAL},
+    error::{Error, Result},
+    raft::types::{TypeConfig, Vote},
+};
+use holdfast_core::ErrorKind;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use std::sync::Arc;
+use tokio::time::sleep;
+
+/// The problem of a forked member.
+pub(super) const FORKED: &str = "it has acknowledged changes that the leader lacks";
+const FORKED_CAUSE: &str = "the disks of the other members were rolled back";
+/// Marks a forked member, because a catalog snapshot does not reveal the fork again after a restart.
+const FORKED_FILE: &str = "forked";
+const REFILLED: &str = "the disks of other members were rolled back";
+
+impl LocalMember {
+    pub(super) fn is_forked(&self) -> bool {
+        self.state.lock().problems.contains_key(FORKED)
+    }
+
+    /// Reads the mark of an earlier process.
+    pub(super) fn load_forked(&self) {
+        let is_forked = self.config.data_dir.join(FORKED_FILE).exists();
+        self.set_problem(FORKED, is_forked.then_some(FORKED_CAUSE));
+    }
+
+    pub(super) async fn set_forked(&self, is_forked: bool) -> Result<()> {
+        if self.is_forked() == is_forked {
+            return Ok(());
+        }
+        self.set_problem(FORKED, is_forked.then_some(FORKED_CAUSE));
+        let dir = self.config.data_dir.clone();
+        blocking(move || {
+            if is_forked {
+                return durable::replace(&dir.join(FORKED_FILE), b"");
+            }
+            durable::remove(&dir.join(FORKED_FILE))?;
+            durable::sync_dir(&dir)
+        })
+        .await
+    }
+
+    /// Passes a leader's entries to Raft, unless they belong to another history. openraft would panic, or apply them on
+    /// top of this member's catalog.
+    pub(super) async fn append(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<u64>> {
+        let entries = request.entries.iter().map(|entry| entry.log_id);
+        let sent: Vec<LogId> = request.prev_log_id.into_iter().chain(entries).collect();
+        let known = sent.iter().copied().chain(request.leader_commit);
+        let applied = self.check_history(request.vote, known).await?;
+        let response = self.catalog.raft().append_entries(request).await;
+        let response = response.map_err(|error| Error::Unavailable(error.to_string()))?;
+        // This leader has all that was committed here, so the one that lacked it is gone.
+        if matches!(response, AppendEntriesResponse::Success) && sent.last().copied() >= applied {
+            self.set_forked(false).await?;
+        }
+        Ok(response)
+    }
+
+    /// Refuses a snapshot that would replace the catalog of a forked member.
+    pub(super) async fn check_snapshot(&self, vote: Vote, last: Option<LogId>) -> Result<()> {
+        self.check_history(vote, last.into_iter()).await?;
+        if self.is_forked() { Err(forked()) } else { Ok(()) }
+    }
+
+    /// Compares entries of a leader's log with the last one that was applied here, and returns that.
+    async fn check_history(
+        &self,
+        vote: Vote,
+        mut entries: impl Iterator<Item = LogId>,
+    ) -> Result<Option<LogId>> {
+        let (own_vote, applied) = {
+            let metrics = self.catalog.raft().metrics();
+            let metrics = metrics.borrow();
+            (metrics.vote, metrics.last_applied)
+        };
+        // A deposed leader may lack committed entries, and Raft refuses it.
+        if vote.leader_id >= own_vote.leader_id
+            && applied.is_some_and(|applied| entries.any(|entry| !can_share_log(applied, entry)))
+        {
+            self.set_forked(true).await?;
+            return Err(forked());
+        }
+        Ok(applied)
+    }
+}
+
+/// A leader cannot expel rolled-back members if it needs them for its quorum. It then starts a new term, in which they are
+/// refilled like members that lag.
+pub(super) async fn refill_majority(member: Arc<LocalMember>) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let (voters, mut reverted) = (member.voter_sets(), member.peers.reverted.lock().clone());
+        let is_listed = |id| member.peers.get(id).is_ok();
+        reverted.retain(|id| is_listed(*id) && voters.iter().any(|set| set.contains(id)));
+        if reverted.is_empty()
+            || member.leader_term().is_none()
+            || is_quorum(&voters, |id| is_listed(id) && !reverted.contains(&id))
+        {
+            continue;
+        }
+        let roster = member.roster();
+        let members = roster.iter().flat_map(|roster| &roster.members);
+        let names: Vec<&str> = members
+            .filter(|known| reverted.contains(&known.peer.id))
+            .map(|known| known.name.as_str())
+            .collect();
+        let cause = format!(
+            "this member refills {}, and has kept all acknowledged changes; never restore a member from a disk snapshot",
+            names.join(" and ")
+        );
+        member.set_problem(REFILLED, Some(cause));
+        if let Err(error) = member.step_down().await {
+            tracing::warn!(%error, "cannot step down as leader; will retry");
+            continue;
+        }
+        // Replies to the old term may still arrive. No election ends sooner than this.
+        sleep(TURN).await;
+        member.peers.reverted.lock().retain(|id| !reverted.contains(id));
+    }
+}
+
+/// Whether one log can contain both entries. Along a log, each leader is later than the one before.
+fn can_share_log(one: LogId, other: LogId) -> bool {
+    one.leader_id == other.leader_id || one.leader_id.cmp(&other.leader_id) == one.index.cmp(&other.index)
+}
+
+fn forked() -> Error {
+    Error::refused(ErrorKind::Conflict, format!("{FORKED}: {FORKED_CAUSE}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use openraft::CommittedLeaderId;
+
+    #[test]
+    fn entries_of_another_history_are_recognised() {
+        let id = |term, index| LogId::new(CommittedLeaderId::new(term, 1), index);
+        for same in [id(3, 9), id(3, 10), id(3, 11), id(2, 9), id(4, 11)] {
+            assert!(can_share_log(id(3, 10), same), "{same}");
+        }
+        for other in [id(4, 9), id(4, 10), id(2, 10), id(2, 11)] {
+            assert!(!can_share_log(id(3, 10), other), "{other}");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! When two members' clocks disagree, and which of them is trusted. Pure.
+
+use crate::cluster::network::protocol::Report;
+use holdfast_core::UnixMillis;
+use holdfast_policy::words;
+use std::cmp::Reverse;
+
+/// Clocks agree if they differ by at most this much: half of the time by which certificates are backdated.
+const SKEW_MAX_MS: u64 = 5 * 60 * 1000;
+
+/// Whether a clock offset in milliseconds is too large.
+pub(super) fn is_skewed(offset: i64) -> bool {
+    offset.unsigned_abs() > SKEW_MAX_MS
+}
+
+/// An offset in words, to be followed by the name of the other clock's member.
+pub(super) fn describe(offset: i64) -> String {
+    let direction = if offset > 0 { "ahead of" } else { "behind" };
+    // To the nearest minute, or an offset of three hours less a millisecond would read as two hours.
+    let rounded = (offset.unsigned_abs() + 30_000) / 60_000 * 60_000;
+    format!("{} {direction}", words(rounded))
+}
+
+/// How `wall` differs from `reference`, in words; none if they agree.
+pub(super) fn difference(wall: UnixMillis, reference: UnixMillis) -> Option<String> {
+    let offset = wall.checked_signed_diff(reference).unwrap_or(i64::MAX);
+    is_skewed(offset).then(|| describe(offset))
+}
+
+/// Whether the clock of `other`, which is `offset` ahead of that of `own`, disagrees with it and is more credible.
+/// Without a majority or a leader to decide, the earlier clock is trusted, because it does less damage if it is wrong.
+pub(super) fn outvotes(other: &Report, offset: i64, own: &Report) -> bool {
+    let credibility = |report: &Report, offset: i64| {
+        (
+            report.agreeing_clocks,
+            !report.is_witness,
+            report.leads,
+            Reverse(offset),
+        )
+    };
+    is_skewed(offset) && credibility(other, offset) > credibility(own, 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: i64 = 3_600_000;
+
+    fn agreeing(agreeing_clocks: usize) -> Report {
+        Report {
+            agreeing_clocks,
+            ..Report::default()
+        }
+    }
+
+    #[test]
+    fn the_majority_decides_and_small_offsets_are_ignored() {
+        for offset in [HOUR, -HOUR] {
+            assert!(outvotes(&agreeing(1), offset, &agreeing(0)));
+            assert!(!outvotes(&agreeing(0), offset, &agreeing(1)));
+        }
+        assert!(!outvotes(&agreeing(2), 60_000, &agreeing(0)));
+    }
+
+    #[test]
+    fn a_tie_goes_to_a_store_then_to_the_leader_then_to_the_earlier_clock() {
+        let leader = Report {
+            leads: true,
+            ..agreeing(0)
+        };
+        let witness = Report {
+            is_witness: true,
+            ..leader.clone()
+        };
+        assert!(!outvotes(&witness, -HOUR, &agreeing(0)));
+        assert!(outvotes(&leader, HOUR, &agreeing(0)));
+        assert!(outvotes(&agreeing(0), -HOUR, &agreeing(0)));
+        assert!(!outvotes(&agreeing(0), HOUR, &agreeing(0)));
+    }
+}

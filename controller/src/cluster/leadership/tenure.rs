@@ -1,0 +1,158 @@
+//! One period in which this member is active. Its services run on their own runtime, so that ending the tenure stops
+//! every task that they have spawned.
+
+use crate::{
+    catalog::{Actor, Command},
+    cluster::{
+        failover::sites,
+        member::LocalMember,
+        membership,
+        mirror::{PeerMirror, stream_mirror::StreamMirror},
+        network::listener::{ACCEPT_QUEUE, serve_queue},
+    },
+    error::{Error, Result},
+    index::sync,
+    raft::Catalog,
+};
+use futures::future::BoxFuture;
+use holdfast_core::{limits, message};
+use holdfast_net::server::Acceptor;
+use holdfast_store::ObjectKind;
+use std::{sync::Arc, time::Duration};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+
+/// A cluster member whose tenure has not stopped after this long aborts.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Starts the services and background tasks of a tenure.
+pub(crate) type Services =
+    Arc<dyn Fn(Catalog, CancellationToken) -> BoxFuture<'static, Result<Routes>> + Send + Sync>;
+
+/// Serves clients until `over` completes, and returns once no task of the tenure is left.
+///
+/// # Errors
+/// When the services cannot be started.
+pub(super) async fn run(
+    member: &Arc<LocalMember>,
+    tenure: u64,
+    acceptor: &Acceptor,
+    services: &Services,
+    over: impl Future<Output = ()>,
+) -> Result<()> {
+    let internal = |error: std::io::Error| Error::Internal(format!("cannot start the services: {error}"));
+    let mut over = std::pin::pin!(over);
+    let gate = tokio::select! {
+        gate = Arc::clone(&member.copy.gate).write_owned() => gate,
+        () = &mut over => return Ok(()),
+    };
+    let stop = CancellationToken::new();
+    let serving = serve(
+        Arc::clone(member),
+        tenure,
+        acceptor.clone(),
+        Arc::clone(services),
+        stop.clone(),
+    );
+    let (finish, mut finished) = oneshot::channel();
+    let thread = move || {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .thread_name("controller")
+            .enable_all()
+            .build();
+        // Dropping the runtime cancels its tasks and waits for blocking work.
+        let served = runtime
+            .map_err(internal)
+            .and_then(|runtime| runtime.block_on(serving));
+        drop(gate);
+        let _ = finish.send(served);
+    };
+    std::thread::Builder::new()
+        .name("tenure".into())
+        .spawn(thread)
+        .map_err(internal)?;
+    let abort = async {
+        over.await;
+        stop.cancel();
+        if !member.is_clustered() {
+            std::future::pending::<()>().await;
+        }
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
+        message!(
+            "holdfast-controller: the services did not stop within {} s; aborting",
+            DRAIN_TIMEOUT.as_secs()
+        );
+        std::process::abort()
+    };
+    let served = tokio::select! {
+        served = &mut finished => served,
+        never = abort => never,
+    };
+    member.clients.send_replace(None);
+    served.map_err(|_| Error::Internal("the services stopped abnormally".into()))?
+}
+
+async fn serve(
+    member: Arc<LocalMember>,
+    tenure: u64,
+    acceptor: Acceptor,
+    services: Services,
+    stop: CancellationToken,
+) -> Result<()> {
+    let mirror = PeerMirror::new(Arc::clone(&member.copy));
+    let catalog = member.catalog.for_tenure(tenure, mirror.clone());
+    let streams = StreamMirror::start(Arc::clone(&member.copy), catalog.clone(), tenure);
+    *member.stream_mirror.lock() = Some(streams);
+    let start = async {
+        if member.is_clustered() {
+            take_over_store(&member, &catalog).await?;
+        }
+        member.update_certificate();
+        tokio::spawn(membership::record_reports(Arc::clone(&member), catalog.clone()));
+        tokio::spawn(membership::keep_aligned(Arc::clone(&member), catalog.clone()));
+        tokio::spawn(sites::return_to_preferred(Arc::clone(&member)));
+        tokio::spawn(mirror.keep_published(catalog.clone()));
+        services(catalog.clone(), stop.clone()).await
+    };
+    let Some(routes) = stop.run_until_cancelled(start).await.transpose()? else {
+        return Ok(());
+    };
+    let (clients, queue) = mpsc::channel(ACCEPT_QUEUE);
+    member.clients.send_replace(Some(clients));
+    tracing::info!(listen = %member.config.node.listen, node = member.id(), "the controller is serving");
+    holdfast_net::notify::ready();
+    let close = async {
+        stop.cancelled().await;
+        member.clients.send_replace(None);
+    };
+    tokio::join!(serve_queue(acceptor, queue, routes, stop.clone()), close);
+    Ok(())
+}
+
+/// Turns a follower's store and index into the serving ones.
+async fn take_over_store(member: &LocalMember, catalog: &Catalog) -> Result<()> {
+    let (copy, view) = (&member.copy, catalog.view());
+    // Backups must not deduplicate against packs that this member lacks.
+    let mut lost = Vec::new();
+    for object in copy.lost.lock().iter() {
+        if let ObjectKind::Pack(id) = object.kind
+            && !copy.is_known_corrupt(object)?
+        {
+            copy.index.suspect(id);
+            lost.push(id);
+        }
+    }
+    for damaged in lost.chunks(limits::LIST_PAGE) {
+        let command = Command::RegisterPacks {
+            packs: Vec::new(),
+            damaged: damaged.to_vec(),
+            whole: Vec::new(),
+        };
+        catalog.propose(Actor::System, None, command).await?;
+    }
+    copy.update_index().await?;
+    copy.index.clear_verdicts();
+    sync::load_verdicts(&copy.index, &view).await?;
+    member.record_store(catalog).await
+}

@@ -1,0 +1,93 @@
+//! A member's issuing CA and client-facing TLS. A controller that has joined has neither until `cluster add`.
+
+use crate::{
+    cluster::network::protocol::CaGrant,
+    error::{Error, Result, lift},
+    startup::certificate::{self, Certificates},
+};
+use holdfast_core::{ErrorKind, Name};
+use holdfast_net::{
+    Identity, Role,
+    keys::TlsKey,
+    pki::{HostNames, IssuingCa, verify::check_controller},
+    seed::{ClusterSeed, ControllerIdentity},
+    server::ServerTls,
+};
+use parking_lot::Mutex;
+use std::{path::PathBuf, sync::Arc};
+use tokio::sync::SetOnce;
+
+pub(super) struct Credentials {
+    dir: PathBuf,
+    certificates: SetOnce<Arc<Certificates>>,
+    /// The key of the first CA. Locked during its installation.
+    first_key: Mutex<TlsKey>,
+}
+
+impl Credentials {
+    pub(super) fn new(dir: PathBuf, identity: Option<ControllerIdentity>) -> Result<Self> {
+        Ok(Self {
+            certificates: SetOnce::new_with(
+                identity.map(|identity| Certificates::new(dir.clone(), identity)),
+            ),
+            first_key: Mutex::new(TlsKey::generate().map_err(lift)?),
+            dir,
+        })
+    }
+
+    pub(super) fn get(&self) -> Result<&Arc<Certificates>> {
+        self.certificates.get().ok_or_else(|| {
+            Error::refused(
+                ErrorKind::Unavailable,
+                "this controller has not been added to the cluster",
+            )
+        })
+    }
+
+    pub(super) async fn wait(&self) -> Arc<Certificates> {
+        Arc::clone(self.certificates.wait().await)
+    }
+
+    pub(super) fn server_tls(&self) -> Result<ServerTls> {
+        let identity = self.get()?.current();
+        Ok(ServerTls {
+            identity: identity.tls.clone(),
+            root: identity.root().clone(),
+        })
+    }
+
+    pub(super) fn request_ca(&self) -> Result<Vec<u8>> {
+        match self.certificates.get() {
+            Some(certificates) => certificates.request_ca(),
+            None => self.first_key.lock().certificate_request().map_err(lift),
+        }
+    }
+
+    /// Blocks on the disk.
+    pub(super) fn install_ca(&self, name: &Name, grant: CaGrant) -> Result<()> {
+        let (key, certificate) = (self.first_key.lock(), grant.certificate.into_vec());
+        if let Some(certificates) = self.certificates.get() {
+            return certificates.take_ca(certificate);
+        }
+        let seed = ClusterSeed::from_toml(&grant.seed).map_err(lift)?;
+        let (cluster, root) = (seed.cluster, grant.root.into_vec());
+        let issuing =
+            IssuingCa::from_parts(certificate.into(), key.clone(), root.into(), cluster).map_err(lift)?;
+        let tls = certificate::own(
+            &issuing,
+            &Identity {
+                cluster,
+                role: Role::Controller,
+                name: name.clone(),
+                incarnation: 1,
+            },
+            &HostNames::default(),
+        )?;
+        check_controller(tls.chain(), issuing.root(), cluster).map_err(lift)?;
+        let identity = ControllerIdentity { seed, issuing, tls };
+        identity.save(&self.dir).map_err(lift)?;
+        self.certificates
+            .set(Certificates::new(self.dir.clone(), identity))
+            .map_err(|_| Error::Internal("a CA was installed twice".into()))
+    }
+}

@@ -1,0 +1,70 @@
+//! Raises the cluster level. Every member locks out older programs before the entry that raises it is proposed.
+
+use super::conflict;
+use crate::{
+    blocking::blocking,
+    catalog::{
+        Actor, Queries as _,
+        model::{CLUSTER_LEVEL, RosterChange},
+    },
+    cluster::{
+        member::LocalMember,
+        network::protocol::{Report, Request},
+    },
+    error::Result,
+    raft::Catalog,
+};
+use std::sync::Arc;
+
+impl LocalMember {
+    /// Raises the cluster to this program's level, and returns the previous level.
+    pub(crate) async fn upgrade(self: &Arc<Self>, catalog: &Catalog, actor: Actor) -> Result<u8> {
+        let _alone = self.reconfiguring.lock().await;
+        let Some(roster) = catalog.read().await?.roster()? else {
+            return Ok(CLUSTER_LEVEL);
+        };
+        if roster.level >= CLUSTER_LEVEL {
+            return Ok(roster.level);
+        }
+        let others: Vec<_> = roster
+            .members
+            .iter()
+            .filter(|member| member.peer.id != self.id())
+            .collect();
+        // Check all members first, so that a refusal changes none of them.
+        for member in &others {
+            let name = &member.name;
+            if member.is_failed {
+                return Err(conflict(format!(
+                    "controller {name} has failed; first run: holdfastctl cluster remove {name}"
+                )));
+            }
+            let report: Report = self.ask(name, Request::Report).await?;
+            if report.level < CLUSTER_LEVEL {
+                return Err(conflict(format!(
+                    "controller {name} does not support cluster level {CLUSTER_LEVEL}; install the new version there and restart it"
+                )));
+            }
+        }
+        for member in &others {
+            self.ask::<()>(&member.name, Request::RaiseLevel(CLUSTER_LEVEL))
+                .await?;
+        }
+        self.raise_level(CLUSTER_LEVEL).await?;
+        let change = RosterChange::Upgrade { level: CLUSTER_LEVEL };
+        self.change(catalog, actor, change).await?;
+        Ok(roster.level)
+    }
+
+    /// Durably locks programs below `level` out of this member's state.
+    pub(super) async fn raise_level(&self, level: u8) -> Result<()> {
+        if level > CLUSTER_LEVEL {
+            return Err(conflict(format!(
+                "controller {} does not support cluster level {level}",
+                self.name
+            )));
+        }
+        let log = self.log.clone();
+        blocking(move || log.raise_level(level)).await
+    }
+}

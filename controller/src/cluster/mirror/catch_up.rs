@@ -1,0 +1,264 @@
+//! Keeps a member's store complete: compares it with the catalog, copies what is missing, and scrubs it.
+
+use super::local_copy::LocalCopy;
+use crate::{
+    blocking::blocking,
+    catalog::{Queries as _, split::Split},
+    cluster::{
+        member::{CATCH_UP_FAILED, LocalMember},
+        network::protocol::ScanOutcome,
+    },
+    error::Result,
+    index::ChunkIndex,
+    storage::{
+        catalog_backup::Copies,
+        objects::{self, Content, Object},
+    },
+};
+use futures::{StreamExt as _, stream};
+use holdfast_store::ObjectKind;
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Pause after a failed pass.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// First pause before lost objects are searched for again. It doubles, and the hourly scan bounds it.
+const LOST_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Objects in memory at a time.
+const TRANSFERS: usize = 2;
+const HOUR_MS: u64 = 3600 * 1000;
+/// A follower reads one of this many shares of its store each hour: all of it in 30 days.
+const SCRUB_SHARES: u64 = 30 * 24;
+
+impl LocalCopy {
+    /// Compares the store with the catalog and repairs it. Objects selected by `reads` are also read and hashed.
+    pub(super) async fn scan(
+        &self,
+        reads: impl Fn(&Object) -> bool + Copy + Send + Sync + 'static,
+    ) -> Result<ScanOutcome> {
+        let mut unrepaired = self.unrepaired.lock().await;
+        let lost = self.lost.lock().clone();
+        let is_follower = self.gate.try_read().is_ok();
+        // Before the listing: an object registered during the scan must not count as checked.
+        let index = self.view.applied_index();
+        let missing = self.find_missing(&unrepaired, reads).await?;
+        unrepaired.clone_from(&missing);
+        let was_in_sync = self.is_in_sync()?;
+        let was_lost: std::collections::HashSet<_> = lost.iter().map(|object| object.kind).collect();
+        let new = || missing.iter().filter(|object| !was_lost.contains(&object.kind));
+        {
+            let mut state = self.state.lock();
+            (state.missing, state.missing_bytes) =
+                (new().count() as u64, new().map(|object| object.len).sum());
+            state.is_verified = true;
+            if state.missing > 0 {
+                state.filled = 0;
+                tracing::info!(
+                    objects = state.missing,
+                    bytes = state.missing_bytes,
+                    "copying data from other members"
+                );
+            }
+        }
+        let (mut repaired, mut still_lost) = (0, Vec::new());
+        // In catalog order, packs before roots, so that the store stays usable for `recover`.
+        let mut fetches = stream::iter(missing)
+            .map(|object| async move { (object, self.fetch(object).await) })
+            .buffered(TRANSFERS);
+        while let Some((object, fetched)) = fetches.next().await {
+            let is_new = !was_lost.contains(&object.kind);
+            let is_repaired = match fetched {
+                Ok(Some(bytes)) => self.restore(object.kind, bytes).await.map(|()| true)?,
+                Err(error) if is_new && Object::find(&self.view, object.kind)?.is_some() => {
+                    return Err(error);
+                }
+                _ => false,
+            };
+            repaired += u64::from(is_repaired);
+            if !is_repaired && Object::find(&self.view, object.kind)?.is_some() {
+                still_lost.push(object);
+            }
+            // The active member examines the pack, and records that it is corrupt or intact again.
+            if let ObjectKind::Pack(id) = object.kind
+                && is_repaired == self.is_known_corrupt(&object)?
+            {
+                self.index.suspect(id);
+            }
+            if is_new {
+                let mut state = self.state.lock();
+                state.missing_bytes -= object.len;
+                state.repaired += u64::from(is_repaired && was_in_sync);
+            }
+        }
+        self.lost.lock().clone_from(&still_lost);
+        unrepaired.clone_from(&still_lost);
+        let lost = still_lost.len() as u64;
+        {
+            let mut state = self.state.lock();
+            (state.missing, state.lost) = (0, lost);
+        }
+        // After the packs, because the active member's tails lack the frames that pages cover.
+        if is_follower && (was_in_sync || self.fill_tails(index).await?) {
+            self.state.lock().filled = index;
+        }
+        Ok(ScanOutcome { repaired, lost })
+    }
+
+    async fn find_missing(
+        &self,
+        unrepaired: &[Object],
+        reads: impl Fn(&Object) -> bool + Copy + Send + Sync + 'static,
+    ) -> Result<Vec<Object>> {
+        let (mut inventory, view) = (objects::list(&*self.store).await?, self.view.clone());
+        for object in unrepaired {
+            inventory.remove(&object.kind);
+        }
+        let leftovers = Arc::clone(&self.leftovers);
+        let suspects = blocking(move || {
+            leftovers.note_listed(&view, inventory.keys().copied())?;
+            objects::all(&view, |object| !object.is_in(&inventory) || reads(object))
+        })
+        .await?;
+        let mut missing = Vec::new();
+        for object in suspects {
+            // It may have arrived, or been deleted, since the listing.
+            if self.pending_root(object.kind)?.is_none()
+                && matches!(object.read(&*self.store).await?, Content::Damaged(_))
+                && Object::find(&self.view, object.kind)?.is_some()
+            {
+                missing.push(object);
+            }
+        }
+        Ok(missing)
+    }
+}
+
+struct Progress {
+    /// The hour, counted from 1970, of the last scrub.
+    scrubbed_hour: u64,
+    /// The `deleted_at` of the roster up to which tombstones were followed.
+    swept: u64,
+    scanned_at: Instant,
+    lost_retry: Duration,
+}
+
+/// Runs for the life of the process.
+pub(super) async fn keep_complete(member: Arc<LocalMember>) {
+    let mut progress = Progress {
+        scrubbed_hour: member.catalog.now() / HOUR_MS,
+        swept: 0,
+        scanned_at: Instant::now(),
+        lost_retry: LOST_RETRY_INTERVAL,
+    };
+    loop {
+        // Also without a quorum, so that `recover` finds every committed snapshot. A full store must still follow tombstones.
+        let roots = member.copy.restore_pending_roots().await;
+        let outcome = pass(&member, &mut progress).await.and(roots);
+        let pause = if outcome.is_ok() {
+            POLL_INTERVAL
+        } else {
+            RETRY_INTERVAL
+        };
+        member.set_problem(CATCH_UP_FAILED, outcome.err());
+        sleep(pause).await;
+    }
+}
+
+async fn pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
+    let copy = &member.copy;
+    let Some(roster) = member.roster() else {
+        return Ok(());
+    };
+    let Some(own) = roster.member(member.id()) else {
+        return Ok(());
+    };
+
+    // A disk that was rolled back agrees with its own, equally old, catalog.
+    if member
+        .confirmed_index()
+        .is_none_or(|index| copy.view.applied_index() < index)
+    {
+        return Ok(());
+    }
+    let (state, hour) = (copy.state.lock().clone(), member.catalog.now() / HOUR_MS);
+    if !state.is_verified || state.missing > 0 || (!own.is_in_sync() && state.filled < own.missed) {
+        copy.scan(|_| false).await?;
+        (progress.scanned_at, progress.lost_retry) = (Instant::now(), LOST_RETRY_INTERVAL);
+    } else if state.lost > 0 && progress.scanned_at.elapsed() > progress.lost_retry {
+        (progress.scanned_at, progress.lost_retry) = (Instant::now(), progress.lost_retry.saturating_mul(2));
+        copy.scan(|_| false).await?;
+    } else if hour != progress.scrubbed_hour {
+        // The active member's store is scrubbed by a duty.
+        let is_follower = !member.is_active();
+        let share =
+            |object: &Object| u64::from(u16::from_le_bytes([object.hash[0], object.hash[1]])) % SCRUB_SHARES;
+        copy.scan(move |object| is_follower && share(object) == hour % SCRUB_SHARES)
+            .await?;
+        progress.scrubbed_hour = hour;
+    }
+    if !copy.is_in_sync()? {
+        return Ok(());
+    }
+    if let Ok(_follower) = copy.gate.try_read() {
+        copy.update_index().await?;
+    }
+    // Once per garbage collection, because it lists the whole store.
+    if progress.swept < roster.deleted_at
+        && Split::read(&copy.view)?.is_none()
+        && copy.view.gc_run()?.is_none()
+        && copy.follow_tombstones().await?
+    {
+        progress.swept = roster.deleted_at;
+        if copy.index.blocking(ChunkIndex::needs_sweep).await? {
+            copy.index.blocking(ChunkIndex::sweep).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Compares an in-sync follower's stream tails with the active member's: once in each tenure, and while one is damaged.
+pub(super) async fn keep_tails_current(member: Arc<LocalMember>) {
+    const PROBLEM: &str = "cannot update its copy of the stream tails";
+    let (copy, mut compared_in) = (&member.copy, None);
+    loop {
+        sleep(RETRY_INTERVAL).await;
+        let roster = member
+            .roster()
+            .filter(|roster| roster.active != member.id() && roster.is_in_sync(member.id()));
+        let tenure = roster.map(|roster| roster.tenure);
+        let is_verified = copy.state.lock().is_verified;
+        let mut outcome = Ok(false);
+        if is_verified && tenure.is_some() && (tenure != compared_in || copy.tails.has_damage()) {
+            // Index 0 can never be reported as filled.
+            outcome = copy.fill_tails(0).await;
+        }
+        if matches!(outcome, Ok(true)) {
+            compared_in = tenure;
+        }
+        member.set_problem(PROBLEM, outcome.err());
+    }
+}
+
+/// Writes key objects and catalog copies to this member's store whenever no tenure does so.
+pub(super) async fn keep_recoverable(member: Arc<LocalMember>) {
+    const PROBLEM: &str = "cannot write keys and catalog copies to its store";
+    let is_follower = || member.copy.gate.try_read().is_ok();
+    loop {
+        if is_follower() && member.roster().is_some() {
+            let copies = Copies::for_follower(member.catalog.clone(), Arc::clone(&member.copy.store));
+            let watch = async {
+                while is_follower() {
+                    member.set_problem(PROBLEM, copies.error());
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                () = Arc::clone(&copies).keep(CancellationToken::new()) => {}
+                () = watch => member.set_problem(PROBLEM, None::<String>),
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

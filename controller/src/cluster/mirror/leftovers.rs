@@ -1,0 +1,187 @@
+//! Objects in a follower's store that the catalog does not know.
+//!
+//! A pack is mirrored before it is registered, so an interrupted upload leaves one without a tombstone. The active member
+//! keeps every pack that it may still register, so a follower deletes those that the active member no longer has. A root is
+//! stored only after its commit, so an unknown one is a backup that the catalog has lost. Nothing is deleted then.
+
+use crate::{
+    catalog::{CatalogView, Queries as _, split::Split},
+    cluster::{member::LocalMember, network::protocol::Request},
+    error::{Error, Result},
+    storage::objects::Object,
+};
+use holdfast_core::{count_of, limits};
+use holdfast_store::{ObjectKind, ObjectName};
+use parking_lot::Mutex;
+use std::{collections::HashMap, sync::Arc, time::Duration};
+use tokio::{
+    sync::{RwLock, RwLockReadGuard},
+    time::sleep,
+};
+
+/// The problem of a member with unknown roots.
+pub(super) const UNKNOWN_ROOTS: &str = "its store has backups that the catalog lacks";
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Most objects that are tracked. The hourly scan finds further ones again.
+const TRACKED_MAX: usize = 50_000;
+
+/// The objects that were unregistered when they were last written or listed.
+#[derive(Default)]
+pub(super) struct Leftovers {
+    /// True if the object was not written again since the active member was last asked about it.
+    objects: Mutex<HashMap<ObjectKind, bool>>,
+    /// Shared by mirrored writes, and exclusive for a deletion.
+    writes: RwLock<()>,
+}
+
+impl Leftovers {
+    /// Tracks an object, which is not deleted while the guard exists, nor because of an earlier answer.
+    pub(super) async fn begin_write(&self, kind: ObjectKind) -> RwLockReadGuard<'_, ()> {
+        let guard = self.writes.read().await;
+        self.track(vec![kind]);
+        guard
+    }
+
+    /// Tracks the unknown ones among the objects of a store. Blocks on the catalog.
+    pub(super) fn note_listed(
+        &self,
+        view: &CatalogView,
+        listed: impl Iterator<Item = ObjectKind>,
+    ) -> Result<()> {
+        let mut unknown = Vec::new();
+        for kind in listed {
+            if !is_known(view, kind)? {
+                unknown.push(kind);
+            }
+        }
+        self.track(unknown);
+        Ok(())
+    }
+
+    fn track(&self, kinds: Vec<ObjectKind>) {
+        let mut objects = self.objects.lock();
+        for kind in kinds {
+            // Roots protect the packs, so none is left out. They are bounded by the store's listing.
+            if objects.len() < TRACKED_MAX || objects.contains_key(&kind) || is_root(kind) {
+                objects.insert(kind, false);
+            }
+        }
+    }
+
+    /// Forgets the objects that the catalog has come to know, and returns the others.
+    fn begin_sweep(&self, view: &CatalogView) -> Result<Vec<ObjectKind>> {
+        let tracked: Vec<ObjectKind> = self.objects.lock().keys().copied().collect();
+        let mut unknown = Vec::new();
+        for kind in tracked {
+            if is_known(view, kind)? {
+                self.objects.lock().remove(&kind);
+            } else {
+                self.objects.lock().insert(kind, true);
+                unknown.push(kind);
+            }
+        }
+        Ok(unknown)
+    }
+}
+
+/// Runs for the life of the process.
+pub(super) async fn keep_swept(member: Arc<LocalMember>) {
+    loop {
+        sleep(SWEEP_INTERVAL).await;
+        // Expected during a failover, and while the leader runs an older version.
+        if let Err(error) = member.sweep().await {
+            tracing::debug!(%error, "cannot remove unregistered packs; will retry");
+        }
+    }
+}
+
+impl LocalMember {
+    /// On the active member: the objects that are neither in its store nor in the catalog.
+    pub(super) async fn find_unused(&self, names: Vec<String>) -> Result<Vec<String>> {
+        let mut absent = Vec::new();
+        for name in names {
+            let name: ObjectName = name.parse()?;
+            if self.copy.store.head(&name).await?.is_none() {
+                absent.extend(name.kind());
+            }
+        }
+        // After the store, so that it includes all that an earlier tenure has registered.
+        let view = self.catalog.read().await?;
+        if !self.is_active() {
+            return Err(Error::Unavailable("this controller is not active".into()));
+        }
+        let mut unused = Vec::new();
+        for kind in absent {
+            if !is_known(&view, kind)? {
+                unused.push(ObjectName::from(kind).to_string());
+            }
+        }
+        Ok(unused)
+    }
+
+    async fn sweep(&self) -> Result<()> {
+        let (copy, view) = (&self.copy, self.catalog.view());
+        let unknown = copy.leftovers.begin_sweep(&view)?;
+        let Some(roster) = view.roster()?.filter(|roster| roster.active != self.id()) else {
+            return Ok(());
+        };
+        let state = copy.state.lock().clone();
+        if !state.is_verified
+            || !roster.is_in_sync(self.id())
+            || self.is_forked()
+            || Split::read(&view)?.is_some()
+        {
+            return Ok(());
+        }
+        let (active, mut unused) = (self.peers.get(roster.active)?, Vec::new());
+        for batch in unknown.chunks(limits::LIST_PAGE) {
+            let names = batch.iter().map(|kind| ObjectName::from(*kind).to_string());
+            let request = Request::FindUnused(names.collect());
+            for name in self.peers.call::<Vec<String>>(&active, &request).await? {
+                unused.extend(name.parse::<ObjectName>()?.kind());
+            }
+        }
+        let roots = unused.iter().filter(|kind| is_root(**kind)).count();
+        let cause = (roots > 0).then(|| {
+            format!(
+                "{}, probably because the other members were rolled back",
+                count_of(roots, "snapshot")
+            )
+        });
+        self.set_problem(UNKNOWN_ROOTS, cause);
+        // An unregistered pack may also hold what a damaged one has lost.
+        if unused.is_empty() || roots > 0 || !view.damaged_packs(None)?.is_empty() {
+            return Ok(());
+        }
+        for kind in unused {
+            let Ok(_follower) = copy.gate.try_read() else {
+                break;
+            };
+            let _alone = copy.leftovers.writes.write().await;
+            // A tenure of this member writes packs without tracking them.
+            let is_current = view.roster()?.is_some_and(|now| now.tenure == roster.tenure);
+            let is_unchanged = copy.leftovers.objects.lock().get(&kind) == Some(&true);
+            if is_current && is_unchanged && !is_known(&view, kind)? {
+                let name = ObjectName::from(kind);
+                tracing::info!(%name, "removing an unregistered pack");
+                copy.store.delete(&name).await?;
+                copy.leftovers.objects.lock().remove(&kind);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_root(kind: ObjectKind) -> bool {
+    matches!(kind, ObjectKind::Root(..))
+}
+
+/// Whether the catalog has the object or its tombstone.
+fn is_known(view: &CatalogView, kind: ObjectKind) -> Result<bool> {
+    Ok(Object::find(view, kind)?.is_some()
+        || match kind {
+            ObjectKind::Pack(id) => view.pack_deleted_at(id)?.is_some(),
+            ObjectKind::Root(_, id) => view.root_forgotten_at(id)?.is_some(),
+            ObjectKind::Key(..) | ObjectKind::Catalog(_) => true,
+        })
+}

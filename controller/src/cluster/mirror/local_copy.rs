@@ -1,0 +1,262 @@
+//! This member's store and chunk index, as a copy of what the catalog has registered.
+
+use super::leftovers::Leftovers;
+use crate::{
+    blocking::blocking,
+    catalog::{CatalogView, Queries as _, keys, model::PendingRoot},
+    cluster::network::{peers::Peers, protocol::CopyState},
+    error::{Error, Result},
+    index::{ChunkIndex, sync},
+    storage::{
+        ingest::reserve_of,
+        objects::{self, Object},
+    },
+    stream_tail::StreamTails,
+};
+use bytes::Bytes;
+use holdfast_core::ErrorKind;
+use holdfast_store::{ObjectKind, Store, Upload};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+/// A follower keeps this fraction of its reserve free. The leader stops earlier, so equal disks refuse at the leader first.
+pub(super) const RESERVE_DIVISOR: u64 = 4;
+
+pub(super) struct LocalCopy {
+    pub view: CatalogView,
+    pub store: Arc<dyn Store>,
+    pub index: Arc<ChunkIndex>,
+    pub peers: Arc<Peers>,
+    pub tails: StreamTails,
+    pub reserve: Option<u64>,
+    /// A tenure holds this exclusively until its last task has stopped. Its garbage collector may still be about to delete
+    /// a pack that it saw unregistered, so nothing written before then can be relied on.
+    pub gate: Arc<tokio::sync::RwLock<()>>,
+    pub state: Mutex<CopyState>,
+    /// Objects of which no intact copy was found.
+    pub lost: Mutex<Vec<Object>>,
+    /// Objects that the next scan must read again, because a corrupt one can have the right length. Locked during a scan.
+    pub unrepaired: tokio::sync::Mutex<Vec<Object>>,
+    pub leftovers: Arc<Leftovers>,
+    /// Packs registered up to this entry are indexed.
+    indexed: AtomicU64,
+    /// Lowers `indexed` at the next update, because an older pack has arrived.
+    reindex_after: AtomicU64,
+    /// The `deleted_at` of the roster that the index reflects.
+    dropped: Mutex<Option<u64>>,
+}
+
+impl LocalCopy {
+    pub(super) fn new(
+        view: CatalogView,
+        store: Arc<dyn Store>,
+        index: Arc<ChunkIndex>,
+        peers: Arc<Peers>,
+        tails: StreamTails,
+        reserve: Option<u64>,
+    ) -> Self {
+        Self {
+            view,
+            store,
+            index,
+            peers,
+            tails,
+            reserve,
+            gate: Arc::default(),
+            state: Mutex::default(),
+            lost: Mutex::default(),
+            unrepaired: Default::default(),
+            leftovers: Arc::default(),
+            indexed: AtomicU64::new(0),
+            reindex_after: AtomicU64::new(u64::MAX),
+            dropped: Mutex::default(),
+        }
+    }
+
+    pub(super) fn is_in_sync(&self) -> Result<bool> {
+        Ok(self
+            .view
+            .roster()?
+            .is_some_and(|roster| roster.is_in_sync(self.peers.id)))
+    }
+
+    /// Starts a write of `len` bytes, if there is space for it.
+    pub(super) async fn begin_write(&self, len: u64) -> Result<Box<dyn Upload>> {
+        let space = self.store.space().await?;
+        if space.free < (reserve_of(self.reserve, space.total) / RESERVE_DIVISOR).saturating_add(len) {
+            return Err(Error::refused(
+                ErrorKind::NoSpace,
+                format!("its store is full ({} MiB free)", space.free >> 20),
+            ));
+        }
+        Ok(self.store.begin_upload().await?)
+    }
+
+    /// Completes a write for the leader. Success makes this member a holder of the object.
+    pub(super) async fn hold(&self, kind: ObjectKind, upload: Box<dyn Upload>) -> Result<()> {
+        let not_ready = |why| Error::refused(ErrorKind::Unavailable, why);
+        let _follower = self
+            .gate
+            .try_read()
+            .map_err(|_| not_ready("it is still stepping down as leader"))?;
+        let state = self.state.lock().clone();
+        if !state.is_verified || (state.missing > 0 && self.is_in_sync()?) {
+            return Err(not_ready("it is checking its store"));
+        }
+        let _writing = self.leftovers.begin_write(kind).await;
+        upload.replace(&kind.into()).await?;
+        self.note_arrival(kind).map(drop)
+    }
+
+    /// Returns whether the object is registered, and has it indexed if so.
+    fn note_arrival(&self, kind: ObjectKind) -> Result<bool> {
+        let object = Object::find(&self.view, kind)?;
+        if let Some(index) = object.and_then(|object| object.index) {
+            self.reindex_after
+                .fetch_min(index.saturating_sub(1), Ordering::SeqCst);
+        }
+        Ok(object.is_some())
+    }
+
+    /// Writes a registered object.
+    pub(super) async fn restore(&self, kind: ObjectKind, bytes: Bytes) -> Result<()> {
+        let mut upload = self.begin_write(bytes.len() as u64).await?;
+        upload.write(bytes).await?;
+        upload.replace(&kind.into()).await?;
+        // Garbage collection may have deleted it in the meantime.
+        if !self.note_arrival(kind)? {
+            self.store.delete(&kind.into()).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the committed roots that so far only the catalog has.
+    pub(super) async fn restore_pending_roots(&self) -> Result<()> {
+        for root in self.view.all::<PendingRoot>(&[keys::PENDING_ROOT])? {
+            let kind = ObjectKind::Root(root.vault, root.id);
+            if self.store.head(&kind.into()).await?.is_none() {
+                self.restore(kind, root.bytes.into()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn pending_root(&self, kind: ObjectKind) -> Result<Option<PendingRoot>> {
+        match kind {
+            ObjectKind::Root(_, id) => self.view.pending_root(id),
+            _ => Ok(None),
+        }
+    }
+
+    /// An intact copy from the catalog or another member. None if the leader, an in-sync member and a majority of the
+    /// voters have none.
+    ///
+    /// # Errors
+    /// `Unavailable` if too few members answered to tell.
+    pub(super) async fn fetch(&self, object: Object) -> Result<Option<Bytes>> {
+        if let Some(root) = self.pending_root(object.kind)? {
+            return Ok(Some(root.bytes.into()));
+        }
+        let (name, leader) = (object.name(), self.peers.leader().map(|(id, _)| id));
+        let (mut lacking, mut corrupt) = (BTreeSet::from([self.peers.id]), None);
+        let mut peers = self.peers.others();
+        // The leader is busy with backups, so it is asked last.
+        peers.sort_by_key(|peer| Some(peer.id) == leader);
+        for peer in peers {
+            match self
+                .peers
+                .while_reachable(peer.id, self.peers.pull(&peer, name.as_str()))
+                .await
+            {
+                Ok(bytes) => {
+                    let copy = bytes.clone();
+                    if blocking(move || Ok(object.is_whole(&copy))).await? {
+                        return Ok(Some(bytes));
+                    }
+                    lacking.insert(peer.id);
+                    corrupt = corrupt.or(Some(bytes).filter(|bytes| !bytes.is_empty()));
+                }
+                Err(error) => tracing::debug!(%name, node = peer.id, %error, "cannot copy an object"),
+            }
+        }
+        // A witness and a lagging member are a majority, but neither was ever required to have the object.
+        let is_majority = self.view.roster()?.is_some_and(|roster| {
+            (&roster.voters() & &lacking).len() >= roster.quorum()
+                && lacking.iter().any(|id| roster.is_in_sync(*id))
+        });
+        if !is_majority || leader.is_some_and(|leader| !lacking.contains(&leader)) {
+            return Err(Error::refused(
+                ErrorKind::Unavailable,
+                format!("no reachable member has {name}"),
+            ));
+        }
+        // Most blobs of a corrupt pack are still readable.
+        if let Some(bytes) = corrupt
+            && self.is_known_corrupt(&object)?
+            && self.store.head(&name).await?.is_none()
+        {
+            self.restore(object.kind, bytes).await?;
+        }
+        Ok(None)
+    }
+
+    pub(super) fn is_known_corrupt(&self, object: &Object) -> Result<bool> {
+        match object.kind {
+            ObjectKind::Pack(id) => Ok(self.view.pack_damage(object.vault, id)?.is_some()),
+            _ => Ok(false),
+        }
+    }
+
+    /// Brings the chunk index up to date. The caller holds the gate.
+    pub(super) async fn update_index(&self) -> Result<()> {
+        let applied = self.view.applied_index();
+        let deleted_at = self.view.roster()?.map(|roster| roster.deleted_at);
+        self.indexed.fetch_min(
+            self.reindex_after.swap(u64::MAX, Ordering::SeqCst),
+            Ordering::SeqCst,
+        );
+        let since = self.indexed.load(Ordering::SeqCst);
+        if since < applied {
+            sync::add_since(&self.index, &self.view, &*self.store, since).await?;
+            self.indexed.store(applied, Ordering::SeqCst);
+        }
+        if *self.dropped.lock() != deleted_at {
+            sync::drop_gone(&self.index, &self.view).await?;
+            *self.dropped.lock() = deleted_at;
+        }
+        Ok(())
+    }
+
+    /// Deletes the objects that have a tombstone. Returns false if it stopped because this member is not in sync: it may
+    /// then lack the pack to which garbage collection moved their live content.
+    pub(super) async fn follow_tombstones(&self) -> Result<bool> {
+        let (inventory, view) = (objects::list(&*self.store).await?, self.view.clone());
+        let has_tombstone = move |kind| match kind {
+            ObjectKind::Pack(id) => Ok::<_, Error>(view.pack_deleted_at(id)?.is_some()),
+            ObjectKind::Root(_, id) => {
+                Ok(view.root_forgotten_at(id)?.is_some() && Object::find(&view, kind)?.is_none())
+            }
+            _ => Ok(false),
+        };
+        let dead = inventory.into_keys().filter_map(move |kind| {
+            has_tombstone(kind)
+                .map(|is_dead| is_dead.then_some(kind))
+                .transpose()
+        });
+        let dead: Vec<ObjectKind> = blocking(|| dead.collect()).await?;
+        // Checked after the tombstones were read, so it covers every pack registered before them.
+        if !self.is_in_sync()? {
+            return Ok(false);
+        }
+        for kind in dead {
+            self.store.delete(&kind.into()).await?;
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,163 @@
+//! A follower's side of mirroring stream tails: accepts the active member's frames and files, and asks for those that it lacks.
+
+use super::local_copy::{LocalCopy, RESERVE_DIVISOR};
+use crate::{
+    catalog::{Queries as _, model::Roster},
+    cluster::network::{
+        peers::{POLL_INTERVAL, STALL_TIMEOUT, within},
+        protocol::{Request, TailCopy, TailRequest},
+    },
+    error::{Error, Result},
+    stream_tail::{self, Reserve, Tail, Version},
+};
+use bytes::Bytes;
+use holdfast_core::{ErrorKind, HasKind as _, limits};
+use holdfast_proto::v1::PeerFrame;
+use holdfast_repo::{stream::Frame, tail::TailId};
+use serde_bytes::ByteBuf;
+use std::{sync::Arc, time::Duration};
+use tokio::{sync::RwLockReadGuard, time::sleep};
+use tonic::Streaming;
+
+/// Time for the active member to copy all tails. Each transfer has its own timeout.
+const FILL_TIMEOUT: Duration = Duration::from_secs(3600);
+
+impl LocalCopy {
+    /// The tails of this member.
+    pub(super) fn list_tails(&self) -> Vec<TailCopy> {
+        let tails = self.tails.all();
+        let copies = tails.iter().map(|tail| (tail, tail.state()));
+        copies
+            .filter(|(_, state)| state.exists && !state.is_damaged)
+            .map(|(tail, state)| TailCopy::of(&tail.id, &state))
+            .collect()
+    }
+
+    pub(super) fn has_tail(&self, copy: &TailCopy) -> Result<bool> {
+        let tail = self.tails.get(&tail_id(&copy.name)?);
+        Ok(tail.is_some_and(|tail| tail.state().has(copy.version)))
+    }
+
+    pub(super) async fn export_tail(&self, name: &str) -> Result<Bytes> {
+        let tail = self.tails.get(&tail_id(name)?);
+        let tail =
+            tail.ok_or_else(|| Error::refused(ErrorKind::Unavailable, "it has no such stream tail"))?;
+        let _memory = self.tails.internal.take(tail.bytes()).await?;
+        Ok(tail.with_log(|log| log.export()).await?.into())
+    }
+
+    /// Returns whether the frames are durable here. If not, this copy differs from the active member's and must be replaced.
+    pub(super) async fn append_to_tail(
+        &self,
+        tenure: u64,
+        name: &str,
+        expected: Version,
+        frames: Vec<ByteBuf>,
+    ) -> Result<bool> {
+        let _follower = self.accept_from(tenure)?;
+        let Some(tail) = self.tails.get(&tail_id(name)?) else {
+            return Ok(false);
+        };
+        let frames = frames.iter().map(|bytes| Frame::from_bytes(bytes));
+        let (frames, reserve) = (frames.collect::<Result<Vec<_>, _>>()?, self.tail_reserve());
+        tail.with_log(move |log| log.append(expected, &frames, reserve))
+            .await
+    }
+
+    /// Receives the active member's file.
+    pub(super) async fn replace_tail(
+        &self,
+        tenure: u64,
+        copy: TailCopy,
+        mut parts: Streaming<PeerFrame>,
+    ) -> Result<()> {
+        drop(self.accept_from(tenure)?);
+        let _memory = self.tails.internal.take(copy.len).await?;
+        let mut bytes = Vec::with_capacity(copy.len.min(limits::STREAM_TAIL_MAX as u64) as usize);
+        while let Some(PeerFrame { payload }) = within(STALL_TIMEOUT, parts.message()).await? {
+            if bytes.len() + payload.len() > limits::STREAM_TAIL_MAX {
+                return Err(Error::refused(ErrorKind::TooLarge, "the stream tail is too long"));
+            }
+            bytes.extend_from_slice(&payload);
+        }
+        let _follower = self.accept_from(tenure)?;
+        let (tail, reserve) = (self.tails.entry(&tail_id(&copy.name)?)?, self.tail_reserve());
+        check_not_newer(&tail, tenure)?;
+        tail.with_log(move |log| log.install(&bytes, copy.claim, reserve))
+            .await
+    }
+
+    /// Has the active member update all tails of this member, and include it in every later append. Returns false if no member
+    /// can do so now. `index` is the highest index that this member may then report as filled.
+    pub(super) async fn fill_tails(&self, index: u64) -> Result<bool> {
+        // Read after the index, so that the index precedes every later tenure.
+        let (Some(roster), Some((leader, report))) = (self.view.roster()?, self.peers.leader()) else {
+            return Ok(false);
+        };
+        if !report.has_stream_tails {
+            return Ok(true);
+        }
+        let request = Request::StreamTail(TailRequest::Fill {
+            id: self.peers.id,
+            tenure: roster.tenure,
+            index,
+        });
+        let peer = self.peers.get(leader)?;
+        let call = self.peers.call_within(&peer, &request, FILL_TIMEOUT);
+        match self.peers.while_reachable(leader, call).await {
+            Err(error) if error.kind().is_transient() => {
+                tracing::debug!(%error, "cannot copy the stream tails yet");
+                sleep(POLL_INTERVAL * 4).await;
+                Ok(false)
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// The fence: refuses a deposed leader, and everyone while this member's own tenure may still change the files.
+    fn accept_from(&self, tenure: u64) -> Result<RwLockReadGuard<'_, ()>> {
+        let refuse = |why| Error::refused(ErrorKind::Unavailable, why);
+        let follower = self
+            .gate
+            .try_read()
+            .map_err(|_| refuse("it is, or just was, the leader"))?;
+        // After a restart, the catalog can lack a tenure that it had before.
+        if !self.state.lock().is_verified {
+            return Err(refuse("it is checking its store"));
+        }
+        if self.view.roster()?.is_none_or(|roster| roster.tenure > tenure) {
+            return Err(refuse("the leader has changed"));
+        }
+        Ok(follower)
+    }
+
+    fn tail_reserve(&self) -> Reserve {
+        Reserve {
+            configured: self.reserve,
+            divisor: RESERVE_DIVISOR,
+        }
+    }
+}
+
+/// Runs for the life of the process. A member that lacks packs keeps its frames, because it may lack the pages that cover them.
+pub(super) async fn keep_trimmed(copy: Arc<LocalCopy>) -> Result<()> {
+    let is_complete = || {
+        let counts = |roster: Roster| roster.is_in_sync(copy.peers.id) && copy.state.lock().missing == 0;
+        copy.view.roster().is_ok_and(|roster| roster.is_none_or(counts))
+    };
+    stream_tail::keep_trimmed(&copy.tails, &copy.view, is_complete).await;
+    Ok(())
+}
+
+/// A newer leader can write to a member before that member has applied its activation.
+fn check_not_newer(tail: &Tail, tenure: u64) -> Result<()> {
+    if tail.version().tenure > tenure {
+        return Err(Error::refused(ErrorKind::Unavailable, "the leader has changed"));
+    }
+    Ok(())
+}
+
+pub(super) fn tail_id(name: &str) -> Result<TailId> {
+    TailId::from_file_name(name)
+        .ok_or_else(|| Error::refused(ErrorKind::Invalid, "invalid name of a stream tail"))
+}

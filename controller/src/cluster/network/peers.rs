@@ -1,0 +1,371 @@
+//! The other members: whom to trust, connections to them, and their latest reports.
+
+use super::protocol::{FRAME_MAX, PushHeader, Report, Request, decode, encode};
+use crate::{
+    catalog::model::Peer,
+    cluster::membership::directory::Directory,
+    error::{Error, Result, lift},
+};
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt as _, stream::BoxStream};
+use holdfast_core::{Clock as _, ErrorKind, Name, SystemClock, UnixMillis, limits};
+use holdfast_net::{
+    Identity,
+    client::connect_peer,
+    pki::{TlsIdentity, verify::Authorizer},
+    status::from_status,
+};
+use holdfast_proto::v1::{PeerFrame, peer_service_client::PeerServiceClient};
+use parking_lot::{Mutex, RwLock};
+use serde::de::DeserializeOwned;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    runtime::Handle,
+    sync::mpsc,
+    time::{Instant, sleep, timeout},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+/// How often each peer is asked for its report.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A member that has not answered for this long counts as unreachable.
+pub(super) const SILENCE_MAX: Duration = Duration::from_millis(1500);
+/// A call or transfer that makes no progress for this long fails, although the member still answers polls.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Bulk data, stream frames and large batches of entries have their own connections, so that they delay neither heartbeats nor each other.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    Control,
+    Bulk,
+    Stream,
+    Log,
+}
+
+/// A lane, and the address at which the member was when the connection was made.
+type Route = (Lane, String);
+
+pub(super) struct Peers {
+    /// This member's node ID and peer key.
+    pub id: u64,
+    pub key: TlsIdentity,
+    directory: RwLock<Directory>,
+    channels: Mutex<BTreeMap<(u64, Route), Channel>>,
+    reports: Mutex<BTreeMap<u64, (Instant, Arc<Report>)>>,
+    /// The [`clock_base`] of each member's last report. It outlasts the member, so that two survivors know who is right.
+    clocks: Mutex<BTreeMap<u64, i64>>,
+    /// Members that no longer have entries which they acknowledged to this one.
+    pub reverted: Mutex<BTreeSet<u64>>,
+    /// Connections must outlive the runtime of a tenure.
+    runtime: Handle,
+}
+
+impl Peers {
+    pub(super) fn new(id: u64, key: TlsIdentity, directory: Directory) -> Arc<Self> {
+        Arc::new(Self {
+            id,
+            key,
+            directory: RwLock::new(directory),
+            channels: Mutex::default(),
+            reports: Mutex::default(),
+            clocks: Mutex::default(),
+            reverted: Mutex::default(),
+            runtime: Handle::current(),
+        })
+    }
+
+    pub(super) fn fingerprint(&self) -> &Name {
+        &self.key.identity().name
+    }
+
+    pub(super) fn directory(&self) -> Directory {
+        self.directory.read().clone()
+    }
+
+    /// Adopts a directory if it is newer.
+    pub(super) fn learn(&self, directory: &Directory) {
+        let mut known = self.directory.write();
+        if directory.supersedes(&known, self.fingerprint()) {
+            known.clone_from(directory);
+            let is_peer = |id: u64| directory.peers.iter().any(|peer| peer.id == id);
+            self.channels.lock().retain(|(id, _), _| is_peer(*id));
+            self.reports.lock().retain(|id, _| is_peer(*id));
+            self.clocks.lock().retain(|id, _| is_peer(*id));
+        }
+    }
+
+    /// Uses another address for a member until a newer directory arrives.
+    pub(super) fn redirect(&self, id: u64, address: &str) {
+        if let Some(peer) = self.directory.write().peers.iter_mut().find(|peer| peer.id == id) {
+            address.clone_into(&mut peer.address);
+        }
+    }
+
+    pub(super) fn is_clustered(&self) -> bool {
+        !self.directory.read().peers.is_empty()
+    }
+
+    pub(super) fn is_retired(&self, key: &Name) -> bool {
+        self.directory.read().retired.contains(key)
+    }
+
+    pub(super) fn others(&self) -> Vec<Peer> {
+        let directory = self.directory.read();
+        directory
+            .peers
+            .iter()
+            .filter(|peer| peer.id != self.id)
+            .cloned()
+            .collect()
+    }
+
+    pub(super) fn get(&self, id: u64) -> Result<Peer> {
+        let found = self
+            .directory
+            .read()
+            .peers
+            .iter()
+            .find(|peer| peer.id == id)
+            .cloned();
+        found.ok_or_else(|| Error::refused(ErrorKind::Unavailable, format!("node {id} is not a member")))
+    }
+
+    /// The reports of the members that are reachable now.
+    pub(super) fn reachable(&self) -> BTreeMap<u64, Arc<Report>> {
+        let reports = self.reports.lock();
+        let fresh = reports.iter().filter(|(_, (at, _))| at.elapsed() < SILENCE_MAX);
+        fresh.map(|(id, (_, report))| (*id, Arc::clone(report))).collect()
+    }
+
+    /// A member's last report, however old.
+    pub(super) fn last_report(&self, id: u64) -> Option<Arc<Report>> {
+        self.reports.lock().get(&id).map(|(_, report)| Arc::clone(report))
+    }
+
+    /// Milliseconds by which each member's clock is ahead of this one's.
+    pub(super) fn clock_offsets(&self) -> BTreeMap<u64, i64> {
+        let (own, clocks) = (clock_base(), self.clocks.lock());
+        clocks
+            .iter()
+            .map(|(id, base)| (*id, base.saturating_sub(own)))
+            .collect()
+    }
+
+    /// The other member that leads, if any.
+    pub(super) fn leader(&self) -> Option<(u64, Arc<Report>)> {
+        self.reachable()
+            .into_iter()
+            .filter(|(_, report)| report.leads)
+            .max_by_key(|(_, report)| report.last_log)
+    }
+
+    /// Asks a member for its report.
+    pub(super) async fn poll(&self, peer: &Peer) -> Result<()> {
+        let asked_at = SystemClock.boot();
+        let report: Report = self
+            .call_within(peer, &Request::Report, SILENCE_MAX)
+            .await
+            .inspect_err(|_| {
+                // After a partition, a new connection works sooner than TCP retransmits on the old one.
+                self.channels.lock().retain(|(id, _), _| *id != peer.id);
+            })?;
+        self.learn(&report.directory);
+        // If this machine was suspended meanwhile, the answer says nothing about the clock.
+        if let Some(wall) = report.wall
+            && SystemClock.boot().saturating_sub(asked_at) <= SILENCE_MAX
+        {
+            self.clocks.lock().insert(peer.id, base_of(wall, asked_at));
+        }
+        self.reports
+            .lock()
+            .insert(peer.id, (Instant::now(), Arc::new(report)));
+        Ok(())
+    }
+
+    /// Runs `work`, and gives up as soon as the member is unreachable.
+    pub(super) async fn while_reachable<T>(
+        &self,
+        id: u64,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let unreachable = async {
+            while self.reachable().contains_key(&id) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = unreachable => Err(Error::refused(ErrorKind::Unavailable, "unreachable")),
+            outcome = work => outcome,
+        }
+    }
+
+    pub(super) async fn call<T: DeserializeOwned>(&self, peer: &Peer, request: &Request) -> Result<T> {
+        self.call_within(peer, request, STALL_TIMEOUT).await
+    }
+
+    pub(super) async fn call_within<T: DeserializeOwned>(
+        &self,
+        peer: &Peer,
+        request: &Request,
+        limit: Duration,
+    ) -> Result<T> {
+        decode(
+            within(limit, self.client(peer, Lane::Control)?.call(encode(request)?))
+                .await?
+                .get_ref(),
+        )
+    }
+
+    /// Like [`Self::call`], on the connection for stream frames.
+    pub(super) async fn call_for_stream<T: DeserializeOwned>(
+        &self,
+        peer: &Peer,
+        request: &Request,
+    ) -> Result<T> {
+        let mut client = self.client(peer, Lane::Stream)?;
+        decode(
+            within(STALL_TIMEOUT, client.call(encode(request)?))
+                .await?
+                .get_ref(),
+        )
+    }
+
+    /// Sends an encoded append, on its own connection if it is large.
+    pub(super) async fn append<T: DeserializeOwned>(
+        &self,
+        id: u64,
+        frame: PeerFrame,
+        is_large: bool,
+        limit: Duration,
+    ) -> Result<T> {
+        let lane = if is_large { Lane::Log } else { Lane::Control };
+        let mut client = self.client(&self.get(id)?, lane)?;
+        decode(within(limit, client.call(frame)).await?.get_ref())
+    }
+
+    /// Sends a header and its bytes. A read error ends the stream early, which the receiver refuses.
+    pub(super) async fn push<T: DeserializeOwned>(
+        &self,
+        peer: &Peer,
+        header: &PushHeader,
+        mut body: BoxStream<'static, Result<Bytes>>,
+        stall_timeout: Duration,
+    ) -> Result<T> {
+        let (sender, frames) = mpsc::channel(1);
+        let mut client = self.client(peer, Lane::Bulk)?;
+        let feed = async move {
+            let mut next = Some(encode(header)?);
+            while let Some(frame) = next {
+                // If the call has ended, its status says why.
+                if timeout(stall_timeout, sender.send(frame))
+                    .await
+                    .map_err(|_| timed_out())?
+                    .is_err()
+                {
+                    break;
+                }
+                next = body
+                    .next()
+                    .await
+                    .transpose()?
+                    .map(|payload| PeerFrame { payload });
+            }
+            drop(sender);
+            sleep(stall_timeout).await;
+            Err(timed_out())
+        };
+        tokio::select! {
+            reply = client.push(ReceiverStream::new(frames)) => decode(reply.map_err(|status| remote(&status))?.get_ref()),
+            failed = feed => failed,
+        }
+    }
+
+    /// A member's copy of an object or a stream tail, unverified; empty if it has none.
+    pub(super) async fn pull(&self, peer: &Peer, name: &str) -> Result<Bytes> {
+        let mut client = self.client(peer, Lane::Bulk)?;
+        let mut frames = within(STALL_TIMEOUT, client.pull(encode(&name)?))
+            .await?
+            .into_inner();
+        let mut bytes = BytesMut::new();
+        while let Some(frame) = within(STALL_TIMEOUT, frames.message()).await? {
+            if bytes.len() + frame.payload.len() > limits::PACK_MAX {
+                return Err(Error::refused(
+                    ErrorKind::TooLarge,
+                    format!("{name} is larger than any pack"),
+                ));
+            }
+            bytes.extend_from_slice(&frame.payload);
+        }
+        Ok(bytes.freeze())
+    }
+
+    fn client(&self, peer: &Peer, lane: Lane) -> Result<PeerServiceClient<Channel>> {
+        // The directory can be ahead of the roster.
+        let address = self
+            .get(peer.id)
+            .map_or_else(|_| peer.address.clone(), |known| known.address);
+        let key = (peer.id, (lane, address.clone()));
+        let mut channels = self.channels.lock();
+        let channel = match channels.get(&key) {
+            Some(channel) => channel.clone(),
+            None => {
+                let _runtime = self.runtime.enter();
+                let channel = connect_peer(&address, &peer.key, &self.key).map_err(lift)?;
+                channels.entry(key).or_insert(channel).clone()
+            }
+        };
+        Ok(PeerServiceClient::new(channel).max_decoding_message_size(FRAME_MAX))
+    }
+}
+
+impl Authorizer for Peers {
+    fn check(&self, identity: &Identity) -> Result<(), String> {
+        let directory = self.directory.read();
+        let mut known = directory
+            .peers
+            .iter()
+            .map(|peer| &peer.key)
+            .chain(&directory.retired);
+        if known.any(|key| *key == identity.name) {
+            Ok(())
+        } else {
+            Err("not a member".into())
+        }
+    }
+}
+
+/// The wall clock less the time since this machine booted, in milliseconds. It changes only when the clock is set.
+pub(super) fn clock_base() -> i64 {
+    base_of(SystemClock.wall(), SystemClock.boot())
+}
+
+fn base_of(wall: UnixMillis, boot: Duration) -> i64 {
+    let boot = i64::try_from(boot.as_millis()).unwrap_or(i64::MAX);
+    i64::try_from(wall).unwrap_or(i64::MAX) - boot
+}
+
+/// Awaits a gRPC call or frame with a timeout.
+pub(super) async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, tonic::Status>>,
+) -> Result<T> {
+    timeout(limit, call)
+        .await
+        .map_err(|_| timed_out())?
+        .map_err(|status| remote(&status))
+}
+
+fn timed_out() -> Error {
+    Error::refused(ErrorKind::Timeout, "timed out")
+}
+
+fn remote(status: &tonic::Status) -> Error {
+    let fault = from_status(status);
+    Error::refused(fault.kind, fault.message)
+}

@@ -1,0 +1,185 @@
+//! The records that members exchange inside `PeerService` frames.
+
+use crate::{
+    catalog::{kv, model::PendingRoot, store::LogId},
+    cluster::{leadership::space::StoreSpace, membership::directory::Directory},
+    error::Result,
+    raft::types::{TypeConfig, Vote},
+    stream_tail::{TailState, Version},
+};
+use holdfast_core::{Name, PackId, StoreId, UnixMillis, limits};
+use holdfast_proto::v1::PeerFrame;
+use holdfast_repo::tail::TailId;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_bytes::ByteBuf;
+
+/// Largest frame: a batch of entries whose last one holds the largest client request.
+pub(super) const FRAME_MAX: usize = 3 * limits::MESSAGE_MAX;
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Answered with a [`Report`].
+    Report,
+    Append(AppendEntriesRequest<TypeConfig>),
+    Vote(VoteRequest<u64>),
+    StoreRoot(PendingRoot),
+    /// Answered with a certificate request.
+    PrepareCa,
+    InstallCa(CaGrant),
+    /// Succeeds if the member can open a TCP connection to the leader at this address.
+    ReachLeader(String),
+    /// Locks programs below this cluster level out of the member's state.
+    RaiseLevel(u8),
+    /// Checks and repairs the member's store; answered with a [`ScanOutcome`].
+    Verify {
+        read_data: bool,
+    },
+    StreamTail(TailRequest),
+    /// Answered by the active member with those of the named objects that it does not have and will not register.
+    FindUnused(Vec<String>),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum TailRequest {
+    /// Answered with the [`TailCopy`] of each intact tail.
+    List,
+    /// Answered with whether the member has this version or a later one.
+    Has(TailCopy),
+    /// Answered with false if the member's copy is not at the expected version.
+    Append {
+        tenure: u64,
+        name: String,
+        expected: Version,
+        frames: Vec<ByteBuf>,
+    },
+    /// Asks the active member to update this member's tails. Answered with false if that tenure is not running.
+    Fill { id: u64, tenure: u64, index: u64 },
+}
+
+/// One member's copy of a stream tail.
+#[derive(Serialize, Deserialize)]
+pub(super) struct TailCopy {
+    pub name: String,
+    pub claim: Option<UnixMillis>,
+    pub version: Version,
+    pub len: u64,
+}
+
+impl TailCopy {
+    pub(super) fn of(id: &TailId, state: &TailState) -> Self {
+        Self {
+            name: id.file_name(),
+            claim: state.claim,
+            version: state.version,
+            len: state.bytes,
+        }
+    }
+}
+
+/// The first frame of a push.
+#[derive(Serialize, Deserialize)]
+pub(super) enum PushHeader {
+    Pack { id: PackId, len: u64 },
+    Snapshot { vote: Vote },
+    StreamTail { tenure: u64, copy: TailCopy },
+}
+
+/// A signed issuing CA, and the rest of an identity directory for a member that has none yet.
+#[derive(Serialize, Deserialize)]
+pub(super) struct CaGrant {
+    pub certificate: ByteBuf,
+    pub root: ByteBuf,
+    pub seed: String,
+}
+
+/// A member's state. Fields default, so that versions can add to it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Report {
+    pub version: String,
+    /// The highest cluster level that its program implements.
+    pub level: u8,
+    pub directory: Directory,
+    /// It is the Raft leader and has a working quorum.
+    pub leads: bool,
+    /// It accepts clients.
+    pub is_active: bool,
+    /// It, or a member that it reaches, leads.
+    pub sees_leader: bool,
+    /// The member to which it is handing over.
+    pub successor: Option<u64>,
+    /// Of a leader: an applied index that includes every entry of earlier leaders.
+    pub confirmed_index: Option<u64>,
+    /// The ID of its store.
+    pub store: Option<StoreId>,
+    /// It could become active.
+    pub can_serve: bool,
+    /// It belongs to the preferred site.
+    pub is_preferred: bool,
+    /// It has no store.
+    pub is_witness: bool,
+    /// Its store or the disk of its log accepts no writes.
+    pub has_disk_failure: bool,
+    /// Its catalog has not kept up with the leader's.
+    pub is_behind: bool,
+    pub last_log: Option<LogId>,
+    /// The last entry that it knows to be committed.
+    pub last_applied: Option<LogId>,
+    /// Identifies its process.
+    pub instance: u64,
+    /// The process that answers it at each member's address; none from an older program.
+    pub instances: Option<std::collections::BTreeMap<u64, u64>>,
+    /// It may have the only copy of backups that the leader's catalog lacks.
+    pub has_lost_backups: bool,
+    pub applied_index: u64,
+    pub catalog_hash: String,
+    pub log_sync_ms: u64,
+    pub copy: CopyState,
+    /// 0 while it has no CA.
+    pub ca_expires_at: UnixMillis,
+    /// Its notification channels.
+    pub channels: Vec<Name>,
+    pub problems: Vec<String>,
+    /// Its wall clock.
+    pub wall: Option<UnixMillis>,
+    /// How many other members' clocks agreed with its own when they last answered.
+    pub agreeing_clocks: usize,
+    pub space: Option<StoreSpace>,
+    /// Its program answers a [`TailRequest`].
+    pub has_stream_tails: bool,
+}
+
+/// How a member's store compares with its catalog.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct CopyState {
+    /// The store was compared with a current catalog since the process started.
+    pub is_verified: bool,
+    /// Objects that the current or failed scan found missing, and the bytes left to copy.
+    pub missing: u64,
+    pub missing_bytes: u64,
+    /// The catalog index of its last complete scan.
+    pub filled: u64,
+    /// Objects that it should have held, but had to copy again, since the process started.
+    pub repaired: u64,
+    /// Objects of which a majority of the members has no intact copy.
+    pub lost: u64,
+}
+
+/// The result of comparing a store with the catalog.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct ScanOutcome {
+    pub repaired: u64,
+    pub lost: u64,
+}
+
+pub(super) fn encode<T: Serialize>(record: &T) -> Result<PeerFrame> {
+    Ok(PeerFrame {
+        payload: kv::encode(record)?.into(),
+    })
+}
+
+pub(super) fn decode<T: DeserializeOwned>(frame: &PeerFrame) -> Result<T> {
+    kv::decode(&frame.payload)
+}

@@ -1,0 +1,338 @@
+//! What `/metrics` shows of a controller: of the catalog whenever it is asked, of stores and problems as it was looked last.
+
+mod drills;
+mod outlook;
+mod streams;
+
+use crate::{
+    catalog::{
+        CatalogView, Queries as _,
+        model::{JobState, Source},
+    },
+    error::Result,
+    fleet::Fleet,
+    health::{Health, Protection, Report},
+    policies::Policies,
+    raft::Catalog,
+    recovery::drills::standings,
+    scheduling::forecast,
+};
+use holdfast_core::{UnixMillis, limits};
+use holdfast_net::metrics::Metrics;
+use parking_lot::Mutex;
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, EncodeMetric as _},
+    metrics::{MetricType, gauge::ConstGauge},
+};
+use std::{sync::Arc, time::Duration};
+use tokio_util::sync::CancellationToken;
+
+/// How often stores and problems are looked at.
+const LOOK: Duration = Duration::from_secs(30);
+
+type Labels = Vec<(&'static str, String)>;
+
+/// A gauge with its values; its name gets the prefix `holdfast_`.
+struct Gauge {
+    name: &'static str,
+    help: &'static str,
+    values: Vec<(Labels, u64)>,
+}
+
+impl Gauge {
+    fn one(name: &'static str, help: &'static str, value: u64) -> Self {
+        Self {
+            name,
+            help,
+            values: vec![(Vec::new(), value)],
+        }
+    }
+}
+
+struct Gauges {
+    catalog: Catalog,
+    fleet: Arc<dyn Fleet>,
+    /// None before the first look.
+    report: Arc<Mutex<Option<Report>>>,
+}
+
+impl std::fmt::Debug for Gauges {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Gauges")
+    }
+}
+
+impl Gauges {
+    fn read(&self) -> Result<Vec<Gauge>> {
+        let view = self.catalog.view();
+        let jobs = view.active_jobs(None)?;
+        let running = jobs.iter().filter(|job| job.state == JobState::Running).count();
+        let (mut packs, mut bytes) = (0, 0);
+        for vault in view.vaults()? {
+            let used = view.vault_use(vault.id)?;
+            packs += used.packs;
+            bytes += used.bytes;
+        }
+        let mut gauges = vec![
+            Gauge::one(
+                "catalog_applied_index",
+                "Index of the last Raft entry applied",
+                view.applied_index(),
+            ),
+            Gauge::one(
+                "catalog_has_leader",
+                "1 while this node knows a leader",
+                u64::from(self.catalog.leader().is_some()),
+            ),
+            Gauge::one(
+                "agents_connected",
+                "Connected agents",
+                self.fleet.connected() as u64,
+            ),
+            Gauge::one("jobs_running", "Running jobs", running as u64),
+            Gauge::one(
+                "jobs_waiting",
+                "Jobs waiting for an agent",
+                (jobs.len() - running) as u64,
+            ),
+            Gauge::one(
+                "sessions_open",
+                "Open backup sessions",
+                view.open_sessions()?.len() as u64,
+            ),
+            Gauge::one("packs", "Registered packs", packs),
+            Gauge::one("pack_bytes", "Bytes of all registered packs", bytes),
+        ];
+        gauges.extend(of_sources(&view, self.catalog.now())?);
+        let now = self.catalog.now();
+        gauges.extend(drills::gauges(&standings(&view, now)?, now));
+        if let Some(report) = &*self.report.lock() {
+            gauges.extend(of_report(report));
+            gauges.extend(of_copies(report));
+            gauges.extend(outlook::of_sources(report, &jobs, now));
+            gauges.extend(outlook::of_space(report));
+            gauges.extend(streams::gauges(&report.streams));
+        }
+        Ok(gauges)
+    }
+}
+
+/// Each source says itself when it is overdue, so that one rule fits all.
+fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
+    let policies = Policies::read(view)?;
+    let (mut newest, mut whole, mut overdue, mut snapshots) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut anomalies = Vec::new();
+    let mut look = |source: &Source| -> Result<()> {
+        let labels = vec![("source", source.source.to_string())];
+        snapshots.push((labels.clone(), source.snapshots));
+        anomalies.push((
+            labels.clone(),
+            crate::anomalies::incidents(view, &source.source)?.len() as u64,
+        ));
+        if source.latest_at > 0 {
+            newest.push((labels.clone(), source.latest_at / 1000));
+        }
+        if let Some(outlook) = outlook(view, &policies, source, now)?
+            && let Some(at) = outlook.overdue_at
+        {
+            let since = outlook.saved_at.unwrap_or(source.created_at);
+            whole.push((labels.clone(), since / 1000));
+            overdue.push((labels, at.saturating_sub(since) / 1000));
+        }
+        Ok(())
+    };
+    let mut after = None;
+    loop {
+        let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
+        page.items.iter().try_for_each(&mut look)?;
+        after = page.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    let gauge = |name, help, values| Gauge { name, help, values };
+    Ok([
+        gauge(
+            "source_snapshot_timestamp_seconds",
+            "Finish time of the newest snapshot of a source, including partial snapshots",
+            newest,
+        ),
+        gauge(
+            "source_last_success_timestamp_seconds",
+            "Finish time of the newest restorable snapshot of a scheduled source, or the source's creation time \
+             if it has none",
+            whole,
+        ),
+        gauge(
+            "source_overdue_seconds",
+            "Age of the last successful backup at which the source becomes overdue under its schedule",
+            overdue,
+        ),
+        gauge("source_snapshots", "Restorable snapshots of a source", snapshots),
+        gauge(
+            "source_anomalies",
+            "Anomalies in the backups of a source that were not accepted",
+            anomalies,
+        ),
+    ])
+}
+
+fn of_report(report: &Report) -> Vec<Gauge> {
+    let of_stores = |value: fn(&holdfast_proto::v1::StoreStatus) -> u64| {
+        let stores = report.stores.iter();
+        let labelled = stores.map(|store| {
+            let labels = vec![("site", store.site.clone()), ("store", store.location.clone())];
+            (labels, value(store))
+        });
+        labelled.collect::<Vec<_>>()
+    };
+    let gauge = |name, help, values| Gauge { name, help, values };
+    let of_archives = |value: fn(&holdfast_proto::v1::Recoverable) -> u64| {
+        let all = report.recoverable.iter();
+        all.map(|found| (vec![("source", found.source.clone())], value(found)))
+            .collect::<Vec<_>>()
+    };
+    let broken = report.concerns.iter().filter(|concern| concern.is_broken).count();
+    let states = report.sources.iter().flat_map(|(source, health)| {
+        Protection::ALL.map(|state| {
+            let labels = vec![
+                ("source", source.to_string()),
+                ("state", state.as_str().to_owned()),
+            ];
+            (labels, u64::from(health.state == state))
+        })
+    });
+    vec![
+        gauge(
+            "source_state",
+            "1 for the current protection state of a source",
+            states.collect(),
+        ),
+        Gauge::one(
+            "problems",
+            "Problems that affect protection; `holdfastctl status` lists them",
+            broken as u64,
+        ),
+        Gauge::one(
+            "warnings",
+            "Warnings that do not affect protection yet",
+            (report.concerns.len() - broken) as u64,
+        ),
+        gauge(
+            "source_recoverable_timestamp_seconds",
+            "Latest time to which a source with a journal can be recovered",
+            of_archives(|found| found.until / 1000),
+        ),
+        gauge(
+            "source_recovery_limited",
+            "1 while new changes to a source with a journal are not becoming recoverable",
+            of_archives(|found| u64::from(!found.remedy.is_empty())),
+        ),
+        gauge(
+            "store_up",
+            "1 while a store accepts new data",
+            of_stores(|store| u64::from(store.state == "ok")),
+        ),
+        gauge(
+            "store_free_bytes",
+            "Free space in a store",
+            of_stores(|store| store.free_bytes),
+        ),
+        gauge(
+            "store_size_bytes",
+            "Size of a store",
+            of_stores(|store| store.total_bytes),
+        ),
+        gauge(
+            "store_reserve_bytes",
+            "Free space below which a store refuses new data",
+            of_stores(|store| store.reserve_bytes),
+        ),
+    ]
+}
+
+fn of_copies(report: &Report) -> Vec<Gauge> {
+    if report.copies.is_empty() {
+        return Vec::new();
+    }
+    let gauge = |name, help, value: fn(&holdfast_proto::v1::CopyStatus) -> u64| {
+        let values = report.copies.iter().map(|copy| {
+            (
+                vec![("site", copy.site.clone()), ("store", copy.name.clone())],
+                value(copy),
+            )
+        });
+        Gauge {
+            name,
+            help,
+            values: values.collect(),
+        }
+    };
+    vec![
+        gauge("copy_up", "1 while a secondary store accepts copies", |copy| {
+            u64::from(copy.error.is_empty())
+        }),
+        gauge(
+            "copy_lag_seconds",
+            "Age of the oldest object not yet copied to a secondary store",
+            |copy| copy.lag_ms.div_ceil(1000),
+        ),
+        gauge(
+            "copy_missing_bytes",
+            "Bytes not yet copied to a secondary store",
+            |copy| copy.missing_bytes,
+        ),
+        Gauge::one(
+            "healed_objects",
+            "Objects repaired from another store since the controller started",
+            report.healed,
+        ),
+    ]
+}
+
+impl Collector for Gauges {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
+        let gauges = self.read().map_err(|error| {
+            tracing::warn!(%error, "cannot collect metrics");
+            std::fmt::Error
+        })?;
+        for Gauge { name, help, values } in gauges {
+            let mut encoder = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for (labels, value) in values {
+                let gauge = ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
+                if labels.is_empty() {
+                    gauge.encode(encoder)?;
+                    break;
+                }
+                gauge.encode(encoder.encode_family(&labels)?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Shows this controller's gauges.
+pub async fn show(metrics: Metrics, health: Health, stop: CancellationToken) {
+    let report = Arc::default();
+    let gauges = Gauges {
+        catalog: health.catalog.clone(),
+        fleet: Arc::clone(&health.fleet),
+        report: Arc::clone(&report),
+    };
+    metrics.register(|registry| registry.register_collector(Box::new(gauges)));
+    loop {
+        match health.look().await {
+            Ok(looked) => *report.lock() = Some(looked),
+            Err(error) => {
+                tracing::warn!(%error, "cannot collect store and health metrics");
+                *report.lock() = None;
+            }
+        }
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(LOOK) => {}
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! Resolves the `restore` step of a recovery plan to restore jobs, and measures their recovery points.
+//!
+//! The controller has no keys, so it selects from the catalog alone. The agent verifies the snapshot, its timeline and the
+//! target, as it does for `holdfastctl restore --agent`.
+
+mod choice;
+mod postgres;
+mod reach;
+pub(crate) mod redis;
+#[cfg(test)]
+mod tests;
+mod work;
+
+pub(crate) use reach::{Reach, reach};
+
+use crate::{
+    catalog::{
+        Queries,
+        model::{Job, JobWork, RecoveryPoint, Replay, RestoreStep, Snapshot},
+        query::groups::{Condition, GroupQueries as _},
+    },
+    cluster::mirror::tail_spans::TailSpans,
+    error::{Error, Result},
+};
+use choice::Choice;
+use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
+use work::Kind;
+
+/// The jobs of a restore step. They are independent, so they may run concurrently.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ResolvedRestore {
+    /// One job for each source.
+    pub jobs: Vec<RestoreOrder>,
+    /// What the operator should know before relying on the result.
+    pub warnings: Vec<String>,
+}
+
+/// The restore of one source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestoreOrder {
+    /// The job's source.
+    pub source: SourceRef,
+    /// The job's agent.
+    pub agent: Name,
+    /// The job's work.
+    pub work: JobWork,
+    /// The size of the snapshot's content; 0 if it is unknown.
+    pub bytes: u64,
+    /// The recovery point of the snapshot alone. [`measure`] adds the replayed WAL.
+    pub point: RecoveryPoint,
+}
+
+/// Selects the newest usable snapshots that finished by `target`, and builds their jobs.
+///
+/// # Errors
+/// `Refused` if the step cannot run; other errors if the catalog cannot be read.
+pub fn resolve(
+    view: &impl Queries,
+    step: &RestoreStep,
+    target: Option<UnixMillis>,
+    now: UnixMillis,
+) -> Result<ResolvedRestore> {
+    resolve_known(view, step, target, now, UnixMillis::MAX)
+}
+
+/// Like [`resolve`], but ignores everything that was stored after `known_until`.
+///
+/// # Errors
+/// Those of [`resolve`].
+pub fn resolve_known(
+    view: &impl Queries,
+    step: &RestoreStep,
+    target: Option<UnixMillis>,
+    now: UnixMillis,
+    known_until: UnixMillis,
+) -> Result<ResolvedRestore> {
+    resolve_with_tails(view, &TailSpans::default(), step, target, now, known_until)
+}
+
+/// Like [`resolve_known`], but also counts the streamed WAL in the controllers' tails.
+pub(crate) fn resolve_with_tails(
+    view: &impl Queries,
+    tails: &TailSpans,
+    step: &RestoreStep,
+    target: Option<UnixMillis>,
+    now: UnixMillis,
+    known_until: UnixMillis,
+) -> Result<ResolvedRestore> {
+    step.validate()
+        .map_err(|why| Error::refused(ErrorKind::Invalid, why))?;
+    let bounds = Bounds { target, known_until };
+    let targets = step.targets();
+    let mut resolved = ResolvedRestore::default();
+    let warnings = &mut resolved.warnings;
+    let group = (step.group.as_ref())
+        .map(|group| group_snapshots(view, group, bounds, warnings))
+        .transpose()?;
+    for settings in &targets {
+        let (Some(name), Some(agent)) = (&settings.source, &settings.agent) else {
+            return Err(Error::Internal(
+                "a validated restore has no source or agent".into(),
+            ));
+        };
+        let source = view.source(name)?.ok_or_else(|| {
+            not_found(format!(
+                "there is no source {name}; see `holdfastctl get sources`"
+            ))
+        })?;
+        let kind = Kind::of(&source)?;
+        kind.check(settings)
+            .map_err(|why| Error::refused(ErrorKind::Invalid, format!("restore of {name}: {why}")))?;
+        let replay = settings.replay.unwrap_or(match group {
+            Some(_) => Replay::Snapshot,
+            None => Replay::Latest,
+        });
+        let replays_stream = kind == Kind::Redis && replay == Replay::Latest && source.is_followed();
+        let mut stream_replay = replays_stream.then(|| redis::replay(bounds, settings.accept_loss));
+        let snapshot = match &group {
+            Some(snapshots) => (snapshots
+                .iter()
+                .find(|snapshot| snapshot.source == *name)
+                .cloned())
+            .ok_or_else(|| {
+                not_found(format!(
+                    "the selected run of the group does not include {name}; add it to the group and back the \
+                         group up, or restore it in a separate step"
+                ))
+            })?,
+            None if settings.timeline.is_some() => {
+                let timeline = settings.timeline.map_or(0, u32::from);
+                postgres::select_on_timeline(view, &source, timeline, bounds, warnings)?
+            }
+            None if kind == Kind::Postgres && replay == Replay::Latest => {
+                postgres::select(view, tails, &source, bounds, warnings)?
+            }
+            None if replays_stream => {
+                let (snapshot, replay) = redis::select(view, tails, &source, settings, bounds, warnings)?;
+                stream_replay = replay;
+                snapshot
+            }
+            None => {
+                // For PostgreSQL, `accept_loss` concerns the WAL. A loss of files is accepted with `retention accept`.
+                let accepts_loss = settings.accept_loss && !matches!(kind, Kind::Files | Kind::Postgres);
+                Choice::read(view, &source, bounds, accepts_loss)?.take(warnings)?
+            }
+        };
+        if group.is_some() {
+            if !settings.accept_loss || matches!(kind, Kind::Files | Kind::Postgres) {
+                choice::refuse_anomaly(&snapshot)?;
+            }
+            choice::warn_about_member(view, &source, &snapshot, warnings)?;
+        }
+        require_keys(view, agent, &snapshot)?;
+        if kind == Kind::Redis && settings.into.is_some() && !settings.replace {
+            warnings.push(format!(
+                "without `replace`, existing keys are not restored from {name}, and the recovery point does not \
+                 apply to them"
+            ));
+        }
+        let work = if kind == Kind::Postgres {
+            let recovery = postgres::recovery(
+                view,
+                tails,
+                &source,
+                &snapshot,
+                (settings, replay),
+                bounds,
+                warnings,
+            )?;
+            if replay == Replay::Latest && group.as_ref().is_some_and(|members| members.len() > 1) {
+                warnings.push(format!(
+                    "{name} replays WAL beyond the group's backup, so it may refer to data that the other \
+                     members do not contain"
+                ));
+            }
+            work::cluster(settings, snapshot.id, recovery)
+        } else {
+            work::replaying(work::other(kind, settings, snapshot.id), stream_replay)
+        };
+        resolved.jobs.push(RestoreOrder {
+            source: name.clone(),
+            agent: agent.clone(),
+            work,
+            bytes: snapshot.stats.bytes,
+            point: RecoveryPoint {
+                source: name.clone(),
+                snapshot: snapshot.id,
+                at: started_at(view, &snapshot)?,
+                measured_from: target.map_or(now, |target| target.min(now)),
+            },
+        });
+    }
+    Ok(resolved)
+}
+
+/// The recovery point of a restore job that has succeeded.
+///
+/// # Errors
+/// If the catalog cannot be read.
+pub fn measure(view: &impl Queries, point: &RecoveryPoint, job: &Job) -> Result<RecoveryPoint> {
+    measure_with_tails(view, &TailSpans::default(), point, job)
+}
+
+/// Like [`measure`], but also counts the streamed WAL in the controllers' tails.
+pub(crate) fn measure_with_tails(
+    view: &impl Queries,
+    tails: &TailSpans,
+    point: &RecoveryPoint,
+    job: &Job,
+) -> Result<RecoveryPoint> {
+    if let Some(until) = redis::replayed_until(job) {
+        return Ok(RecoveryPoint {
+            at: until.max(point.at).min(point.measured_from),
+            ..point.clone()
+        });
+    }
+    let report = job.outcome.as_ref().and_then(|outcome| outcome.cluster.as_ref());
+    let (Some(replayed), Some(snapshot)) = (
+        report.and_then(|report| report.replayed),
+        view.snapshot(point.snapshot)?,
+    ) else {
+        return Ok(point.clone());
+    };
+    let replayed_until = postgres::replayed_until(view, tails, &snapshot, replayed)?;
+    // A standby may lag, so the start of its backup guarantees nothing.
+    let at = if replayed.from_standby {
+        replayed_until
+    } else {
+        replayed_until.max(point.at)
+    };
+    Ok(RecoveryPoint {
+        at: at.min(point.measured_from),
+        ..point.clone()
+    })
+}
+
+/// Whether the recovery point of a finished restore is unknown. An older agent does not report how far PostgreSQL recovers,
+/// and a backup of a standby may lack commits that preceded its start.
+#[must_use]
+pub fn is_unmeasured(job: &Job) -> bool {
+    let report = job.outcome.as_ref().and_then(|outcome| outcome.cluster.as_ref());
+    matches!(job.work, JobWork::RestoreCluster(_)) && report.is_none_or(|report| report.replayed.is_none())
+}
+
+/// Prepares the repetition of a failed job. A Kubernetes restore that failed partially had found no existing object,
+/// so those that exist now are its own.
+pub fn continue_partial(job: &mut Job) {
+    let is_partial = job
+        .outcome
+        .as_ref()
+        .is_some_and(|outcome| outcome.error_kind == Some(ErrorKind::Partial));
+    if let (JobWork::RestoreSource(spec), true) = (&mut job.work, is_partial) {
+        work::keep_existing_objects(spec);
+    }
+}
+
+/// Lets a restore continue in the directory or the Kubernetes cluster that an interrupted attempt wrote to.
+pub fn resume(work: &mut JobWork) {
+    match work {
+        JobWork::Restore(spec) => spec.in_place = true,
+        JobWork::RestoreCluster(spec) => spec.in_place = true,
+        JobWork::RestoreSource(spec) if spec.target.starts_with('/') => spec.in_place = true,
+        JobWork::RestoreSource(spec) => work::keep_existing_objects(spec),
+        _ => {}
+    }
+}
+
+/// The times that limit the selection.
+#[derive(Clone, Copy)]
+struct Bounds {
+    target: Option<UnixMillis>,
+    known_until: UnixMillis,
+}
+
+impl Bounds {
+    fn finished_by(self) -> UnixMillis {
+        self.target
+            .map_or(self.known_until, |target| target.min(self.known_until))
+    }
+
+    /// The end of a message that reports a missing snapshot.
+    fn describe(self) -> &'static str {
+        match (self.target, self.known_until) {
+            (None, UnixMillis::MAX) => "",
+            (None, _) => " in the selected store",
+            (Some(_), UnixMillis::MAX) => " that finished by the target time",
+            (Some(_), _) => " in the selected store that finished by the target time",
+        }
+    }
+}
+
+fn group_snapshots(
+    view: &impl Queries,
+    group: &Name,
+    bounds: Bounds,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Snapshot>> {
+    let Some((run, snapshots)) = view.good_group_run(group, Some(bounds.finished_by()))? else {
+        return Err(not_found(format!(
+            "group {group} has no complete run{}; see `holdfastctl get group-runs {group}`",
+            bounds.describe()
+        )));
+    };
+    let newer = view.find_group_run(group, |found| {
+        !matches!(found.condition, Condition::Running | Condition::Expired)
+            && found.run.finished_at <= bounds.finished_by()
+    })?;
+    if let Some(newer) = newer.filter(|newer| !newer.condition.is_restorable()) {
+        warnings.push(format!(
+            "skipping newer run {} of group {group} ({}: {}), so run {} is restored",
+            newer.run.number,
+            newer.condition.as_str(),
+            newer.reason,
+            run.number
+        ));
+    }
+    let doubt = view.inspect_group_run(run)?.reason;
+    if !doubt.is_empty() {
+        warnings.push(format!(
+            "the selected run of group {group} may be damaged: {doubt}"
+        ));
+    }
+    Ok(snapshots)
+}
+
+/// A pre-hook may export the data before the snapshot's session opens, so the start of the job counts.
+fn started_at(view: &impl Queries, snapshot: &Snapshot) -> Result<UnixMillis> {
+    let job = view.job(snapshot.job)?.filter(|job| job.started_at > 0);
+    Ok(job.map_or(snapshot.started_at, |job| job.started_at.min(snapshot.started_at)))
+}
+
+fn require_keys(view: &impl Queries, agent: &Name, snapshot: &Snapshot) -> Result<()> {
+    let host = view
+        .agent(agent)?
+        .ok_or_else(|| not_found(format!("there is no agent {agent}; see `holdfastctl get agents`")))?;
+    if host.vault == snapshot.vault {
+        return Ok(());
+    }
+    let vault = view.vault(snapshot.vault)?;
+    let vault = vault.map_or_else(|| snapshot.vault.to_string(), |vault| vault.name.to_string());
+    Err(Error::refused(
+        ErrorKind::Denied,
+        format!(
+            "agent {agent} does not have the keys for {}; choose an agent in vault {vault}, or add one: \
+             holdfastctl token create NAME --vault {vault}",
+            snapshot.source
+        ),
+    ))
+}
+
+fn not_found(text: String) -> Error {
+    Error::refused(ErrorKind::NotFound, text)
+}

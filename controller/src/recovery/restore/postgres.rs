@@ -1,0 +1,280 @@
+//! The base backup, recovery target and recovery point of a PostgreSQL restore step.
+
+use super::{Bounds, choice::Choice};
+use crate::{
+    catalog::{
+        Queries, keys,
+        model::{JournalFile, RecoverySpec, Replay, ReplayedWal, RestoreStep, Snapshot, Source},
+    },
+    cluster::mirror::tail_spans::TailSpans,
+    error::{Error, Result},
+};
+use holdfast_core::{ErrorKind, RANGE_ENTRY_PREFIX, StreamRange, UnixMillis, limits};
+use holdfast_postgres::{
+    ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, StreamedWal, recoverable,
+};
+
+/// The most backups that are tried as the base of a recovery.
+const TRIED_MAX: usize = 16;
+/// The length of a WAL segment's name. The names of other archived files are shorter or longer.
+const SEGMENT_NAME_LEN: usize = 24;
+
+/// The newest backup from which the archived WAL can be followed. A newer one may be on an abandoned timeline, or come from a
+/// lagging standby and precede a gap.
+pub(super) fn select(
+    view: &impl Queries,
+    tails: &TailSpans,
+    source: &Source,
+    bounds: Bounds,
+    warnings: &mut Vec<String>,
+) -> Result<Snapshot> {
+    // Replay leads to the same state from every base, so an anomaly is no reason to use an older one.
+    let mut choice = Choice::read(view, source, bounds, true)?;
+    let generation = |snapshot: &Snapshot| Generation::of_snapshot(snapshot.sequence);
+    let newest = choice.usable().next().map(|(_, snapshot)| generation(snapshot));
+    let same = choice
+        .usable()
+        .filter(|(_, snapshot)| Some(generation(snapshot)) == newest);
+    let tried: Vec<usize> = same.map(|(index, _)| index).take(TRIED_MAX).collect();
+    for &index in &tried {
+        choice.candidates[index].gap = is_dead_end(view, tails, &choice.snapshots[index], bounds)?;
+        if choice.candidates[index].is_sound(choice.rule) {
+            break;
+        }
+    }
+    choice.restrict(&tried);
+    choice.take(warnings)
+}
+
+/// The newest backup of a timeline, or of an earlier one before that timeline began. The agent verifies the ancestry.
+pub(super) fn select_on_timeline(
+    view: &impl Queries,
+    source: &Source,
+    timeline: u32,
+    bounds: Bounds,
+    warnings: &mut Vec<String>,
+) -> Result<Snapshot> {
+    let prefix = format!("{timeline:08X}");
+    let history = format!("{prefix}.history");
+    let (mut choice, name) = (Choice::read(view, source, bounds, true)?, &source.source);
+    let mut leading = Vec::new();
+    for (index, snapshot) in choice.usable() {
+        let Some(wal) = &snapshot.wal else { continue };
+        let began = view.journal_file(name, Generation::of_snapshot(snapshot.sequence), &history)?;
+        let precedes = wal.last < prefix && began.is_some_and(|file| snapshot.finished_at <= file.at);
+        if precedes || wal.last.starts_with(&prefix) {
+            leading.push(index);
+        }
+    }
+    if leading.is_empty() && choice.usable().next().is_some() {
+        return Err(super::not_found(format!(
+            "no backup of {name} leads to timeline {timeline}; correct `timeline` in the step"
+        )));
+    }
+    choice.restrict(&leading);
+    choice.take(warnings)
+}
+
+/// Where replay ends. `None` if there is no archive, so that the restore ends with the backup.
+pub(super) fn recovery(
+    view: &impl Queries,
+    tails: &TailSpans,
+    source: &Source,
+    snapshot: &Snapshot,
+    (step, replay): (&RestoreStep, Replay),
+    bounds: Bounds,
+    warnings: &mut Vec<String>,
+) -> Result<Option<RecoverySpec>> {
+    let name = &source.source;
+    let generation = Generation::of_snapshot(snapshot.sequence);
+    let streamed_until = streamed(view, tails, snapshot, bounds.known_until)?.last_time();
+    let has_archive =
+        streamed_until.is_some() || !view.journal_files(name, generation, None, 1)?.items.is_empty();
+    // Even the end of a backup is a recovery: the server needs a new timeline, or it would archive under existing names.
+    let end_of_backup = has_archive.then(|| spec("immediate", String::new()));
+    if replay == Replay::Snapshot {
+        return Ok(end_of_backup);
+    }
+    let archived_until = (segments(view, snapshot, bounds.known_until)?.iter())
+        .map(|file| written_at(file).min(file.at))
+        .chain(streamed_until.filter(|until| *until >= snapshot.started_at))
+        .max();
+    let wants_all = bounds.target.is_none_or(|target| Some(target) > archived_until);
+    if generation != source.generation() {
+        warnings.push(format!(
+            "the journal of {name} was reset after this backup; WAL archived after the reset is not recovered"
+        ));
+    } else if wants_all {
+        check_spools(source, step, warnings)?;
+    }
+    let Some(archived_until) = archived_until else {
+        warnings.push(format!(
+            "no WAL of {name} is archived after its backup, so later commits are missing"
+        ));
+        return Ok(end_of_backup);
+    };
+    let Some(target) = bounds.target else {
+        return Ok(Some(spec("latest", String::new())));
+    };
+    if wants_all {
+        warnings.push(format!("the archived WAL of {name} ends before the target time"));
+    }
+    // Not `latest`: WAL that arrives before the job starts could lead past the target.
+    let until = target.min(archived_until);
+    if until <= snapshot.finished_at {
+        return Ok(end_of_backup);
+    }
+    let time = i64::try_from(until)
+        .ok()
+        .and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok())
+        .ok_or_else(|| Error::refused(ErrorKind::Invalid, "the target time is out of range"))?;
+    Ok(Some(spec("time", time.to_string())))
+}
+
+/// Translates the end of replay from the database host's clock into catalog time, erring towards the past.
+pub(super) fn replayed_until(
+    view: &impl Queries,
+    tails: &TailSpans,
+    snapshot: &Snapshot,
+    replayed: ReplayedWal,
+) -> Result<UnixMillis> {
+    let segments = segments(view, snapshot, UnixMillis::MAX)?;
+    // The backup began after its session opened, so this is at least the amount by which the host's clock was ahead then.
+    let at_backup = replayed.backup_started_at.saturating_sub(snapshot.started_at);
+    // A segment that was written after it arrived reveals a clock that has moved since, or that of another member.
+    let ahead = (segments.iter())
+        .map(|file| written_at(file).saturating_sub(file.at))
+        .fold(at_backup, u64::max);
+    let last_arrival = (segments.iter().map(|file| file.at))
+        .chain(streamed(view, tails, snapshot, UnixMillis::MAX)?.last_time())
+        .fold(snapshot.finished_at, u64::max);
+    Ok(replayed.until.saturating_sub(ahead).min(last_arrival))
+}
+
+/// A spool may hold WAL that the archive lacks. In a disaster its agent cannot be asked, so a plan must accept that in advance.
+fn check_spools(source: &Source, step: &RestoreStep, warnings: &mut Vec<String>) -> Result<()> {
+    let Some(tail) = source.journal.iter().flat_map(|journal| &journal.tails).next() else {
+        return Ok(());
+    };
+    let (name, agent) = (&source.source, &tail.agent);
+    let problem = format!(
+        "agent {agent} spools the WAL of {name}, and WAL that is still in its spool is not recovered"
+    );
+    if step.accept_loss {
+        warnings.push(problem);
+        return Ok(());
+    }
+    Err(Error::refused(
+        ErrorKind::Conflict,
+        format!(
+            "{problem}; set `accept_loss: true` in the step or, if that spool is permanently lost, run: \
+             holdfastctl journal give-up {name} --agent {agent}"
+        ),
+    ))
+}
+
+fn is_dead_end(view: &impl Queries, tails: &TailSpans, snapshot: &Snapshot, bounds: Bounds) -> Result<bool> {
+    // Forks and gaps after the target do not matter.
+    let found = followed(view, tails, snapshot, bounds.finished_by())?;
+    Ok(found.is_some_and(|found| matches!(found.limit, Limit::Forked(_) | Limit::Gap(_))))
+}
+
+/// Follows the WAL that had arrived by `until`.
+pub(super) fn followed(
+    view: &impl Queries,
+    tails: &TailSpans,
+    snapshot: &Snapshot,
+    until: UnixMillis,
+) -> Result<Option<Recoverable>> {
+    let Some(wal) = snapshot.wal.clone() else {
+        return Ok(None);
+    };
+    let segments = segments(view, snapshot, until)?;
+    let streamed = streamed(view, tails, snapshot, until)?;
+    let archive = ArchiveState {
+        last_at: segments
+            .iter()
+            .map(|file| file.at)
+            .max()
+            .max(streamed.last_time()),
+        streamed,
+        files: (segments.into_iter())
+            .map(|file| ArchivedFile {
+                written_at: Some(written_at(&file)),
+                name: file.name,
+                len: file.len,
+                at: file.at,
+            })
+            .collect(),
+        ..ArchiveState::default()
+    };
+    let backup = BaseBackup {
+        first: wal.first,
+        last: wal.last,
+        stop: Lsn(wal.stop_lsn),
+        finished_at: snapshot.finished_at,
+    };
+    Ok(recoverable(&backup, &archive, snapshot.finished_at))
+}
+
+/// The segments from the backup's first one onwards, including later timelines, that had arrived by `until`.
+pub(super) fn segments(
+    view: &impl Queries,
+    snapshot: &Snapshot,
+    until: UnixMillis,
+) -> Result<Vec<JournalFile>> {
+    let (source, generation) = (&snapshot.source, Generation::of_snapshot(snapshot.sequence));
+    let first = snapshot.wal.as_ref().map(|wal| wal.first.as_str());
+    let mut files = Vec::new();
+    if let Some(first) = first {
+        files.extend(view.journal_file(source, generation, first)?);
+    }
+    let mut after = first.map(|first| keys::journal_file(source, generation, first));
+    loop {
+        let page = view.journal_files(source, generation, after.as_deref(), limits::LIST_PAGE)?;
+        files.extend(page.items);
+        after = page.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    files.retain(|file| file.name.len() == SEGMENT_NAME_LEN && file.at <= until);
+    Ok(files)
+}
+
+/// The streamed WAL that had arrived by `until`.
+fn streamed(
+    view: &impl Queries,
+    tails: &TailSpans,
+    snapshot: &Snapshot,
+    until: UnixMillis,
+) -> Result<StreamedWal> {
+    let (source, generation) = (&snapshot.source, Generation::of_snapshot(snapshot.sequence));
+    let mut ranges = tails.get(source, generation);
+    ranges.retain(|range| range.last_time <= until);
+    let mut after = Some(keys::journal_file(source, generation, RANGE_ENTRY_PREFIX));
+    while after.is_some() {
+        let page = view.journal_files(source, generation, after.as_deref(), limits::LIST_PAGE)?;
+        let arrived = page.items.iter().filter(|file| file.at <= until);
+        ranges.extend(arrived.filter_map(|file| StreamRange::from_entry_name(&file.name)));
+        after = page.next;
+    }
+    Ok(StreamedWal::new(ranges))
+}
+
+/// When the server last wrote to the file, by its own clock. Older agents do not report that.
+pub(super) fn written_at(file: &JournalFile) -> UnixMillis {
+    if file.written_at == 0 {
+        file.at
+    } else {
+        file.written_at
+    }
+}
+
+fn spec(target: &str, value: String) -> RecoverySpec {
+    RecoverySpec {
+        target: target.into(),
+        value,
+        timeline: "latest".into(),
+    }
+}

@@ -1,0 +1,47 @@
+//! How far the journal leads from a PostgreSQL or Redis backup.
+
+use super::postgres::{followed, segments, written_at};
+use crate::{catalog::Queries, cluster::mirror::tail_spans::TailSpans, error::Result};
+use holdfast_core::{SnapshotId, UnixMillis};
+use holdfast_postgres::Limit;
+
+/// The end of replay.
+pub(crate) struct Reach {
+    /// No later commit can be recovered.
+    pub until: UnixMillis,
+    pub gap: Option<Gap>,
+}
+
+/// A segment that is missing before later ones.
+pub(crate) struct Gap {
+    pub segment: String,
+    /// A target time for a restore. Replay stops only at a later commit, so this precedes the last reachable segment.
+    pub safe_target: UnixMillis,
+}
+
+/// `None` if the catalog does not know the snapshot's WAL.
+pub(crate) fn reach(view: &impl Queries, tails: &TailSpans, snapshot: SnapshotId) -> Result<Option<Reach>> {
+    let Some(snapshot) = view.snapshot(snapshot)? else {
+        return Ok(None);
+    };
+    if let Some(until) = super::redis::stored_until(view, tails, &snapshot)? {
+        return Ok(Some(Reach { until, gap: None }));
+    }
+    let Some(found) = followed(view, tails, &snapshot, UnixMillis::MAX)? else {
+        return Ok(None);
+    };
+    let gap = match found.limit {
+        Limit::Gap(segment) => Some(Gap {
+            segment: segment.to_string(),
+            safe_target: (segments(view, &snapshot, UnixMillis::MAX)?.iter())
+                .map(|file| written_at(file).min(file.at))
+                .filter(|at| *at < found.until)
+                .fold(snapshot.finished_at, u64::max),
+        }),
+        _ => None,
+    };
+    Ok(Some(Reach {
+        until: found.until,
+        gap,
+    }))
+}

@@ -1,0 +1,88 @@
+//! Selects the base and the replay for a continuous Redis source. The agent verifies both against the signed snapshot.
+
+use super::{Bounds, choice::Choice};
+use crate::{
+    catalog::{
+        Queries,
+        model::{Job, JobWork, RecoveryPoint, RestoreStep, Snapshot, Source},
+        query::ranges::{RangeQueries as _, add_range},
+    },
+    cluster::mirror::tail_spans::TailSpans,
+    error::Result,
+};
+use holdfast_core::UnixMillis;
+use holdfast_policy::selection::Flaw;
+use serde_json::{Value, json};
+
+/// The snapshot to restore, and the `replay` option unless the snapshot is restored alone.
+pub(super) fn select(
+    view: &impl Queries,
+    tails: &TailSpans,
+    source: &Source,
+    step: &RestoreStep,
+    bounds: Bounds,
+    warnings: &mut Vec<String>,
+) -> Result<(Snapshot, Option<Value>)> {
+    let mut choice = Choice::read(view, source, bounds, step.accept_loss)?;
+    // A newer snapshot that is not a base may come from a former primary.
+    let base = choice.usable().find(|(_, snapshot)| snapshot.position.is_some());
+    let newest = choice.usable().next();
+    if let (Some((index, base)), Some((first, newest))) = (base, newest)
+        && index > first
+        && stored_until(view, tails, base)? >= Some(newest.started_at)
+    {
+        let older: Vec<usize> = (index..choice.snapshots.len()).collect();
+        choice.restrict(&older);
+    }
+    let (index, selection) = choice.select(warnings)?;
+    let snapshot = choice.snapshots[index].clone();
+    let stream = |snapshot: &Snapshot| snapshot.position.map(|position| position.stream);
+    let mut emptied = (selection.skipped.iter())
+        .filter(|(_, flaw)| matches!(flaw, Flaw::Shrunk | Flaw::Anomaly))
+        .peekable();
+    let has_lost_data = emptied.peek().is_some();
+    // The stream contains the commands that deleted the data.
+    if emptied.any(|(other, _)| stream(&choice.snapshots[*other]) == stream(&snapshot)) {
+        return Ok((snapshot, None));
+    }
+    Ok((snapshot, Some(replay(bounds, step.accept_loss || has_lost_data))))
+}
+
+/// The JSON of `ReplayOptions` in `holdfast-restore`.
+pub(super) fn replay(bounds: Bounds, accept_loss: bool) -> Value {
+    json!({"until": bounds.target, "accept_loss": accept_loss, "if_possible": true})
+}
+
+/// The time of the last record that can be replayed after a snapshot; `None` if the snapshot is not a base.
+pub(super) fn stored_until(
+    view: &impl Queries,
+    tails: &TailSpans,
+    base: &Snapshot,
+) -> Result<Option<UnixMillis>> {
+    let (Some(position), Some(source)) = (base.position, view.source(&base.source)?) else {
+        return Ok(None);
+    };
+    let mut spans = view.spans(&source)?;
+    let expired = source.journal.as_ref().and_then(|journal| journal.expired);
+    for range in tails.get(&source.source, source.generation()) {
+        add_range(&mut spans, range, expired);
+    }
+    let span = spans.iter().find(|span| span.contains(position));
+    Ok(span.map(|span| span.range.last_time))
+}
+
+/// Whether a job replays a Redis stream.
+pub(crate) fn replays(work: &JobWork) -> bool {
+    let JobWork::RestoreSource(spec) = work else {
+        return false;
+    };
+    serde_json::from_str::<Value>(&spec.options).is_ok_and(|options| options["replay"].is_object())
+}
+
+/// The time before which the agent restored every command.
+pub(super) fn replayed_until(job: &Job) -> Option<UnixMillis> {
+    let mut findings = job.outcome.as_ref()?.findings.iter();
+    let finding = findings.find(|finding| finding.what == RecoveryPoint::FINDING)?;
+    let time: jiff::Timestamp = finding.why.parse().ok()?;
+    time.as_millisecond().try_into().ok()
+}

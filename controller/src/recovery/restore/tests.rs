@@ -1,0 +1,285 @@
+//! Selection, job specifications and recovery points on a catalog in memory.
+
+use super::*;
+use crate::catalog::{
+    keys,
+    kv::{MemoryKv, encode},
+    model::{
+        Agent, Journal, JournalFile, PostgresSpec, ReplayedWal, RunStats, Source, SourceSpec, Tail, WalRange,
+    },
+};
+use holdfast_core::{JobId, SnapshotId, VaultId};
+use holdfast_postgres::Generation;
+use serde::Serialize;
+use serde_json::{Value, from_value, json};
+
+const NOW: UnixMillis = 1_000_000;
+const VAULT: VaultId = VaultId([1; 16]);
+
+struct Fixture {
+    kv: MemoryKv,
+    source: Source,
+}
+
+impl Fixture {
+    fn new(kind: &str) -> Self {
+        let mut source = Source::new("a/data".parse().unwrap(), 0);
+        match kind {
+            "files" => source.files = Some(Default::default()),
+            "postgres" => {
+                source.postgres = Some(PostgresSpec {
+                    cluster: "main".parse().unwrap(),
+                    fast_checkpoint: true,
+                    members: Vec::new(),
+                    streaming: None,
+                });
+            }
+            kind => {
+                source.spec = Some(SourceSpec {
+                    kind: kind.parse().unwrap(),
+                    settings: "{}".into(),
+                    members: Vec::new(),
+                    journal: None,
+                });
+            }
+        }
+        let mut fixture = Self {
+            kv: MemoryKv::default(),
+            source: source.clone(),
+        };
+        fixture.put(keys::source(&source.source), &source);
+        for (name, vault) in [("b", VAULT), ("stranger", VaultId([2; 16]))] {
+            let agent: Agent = from_value(json!({
+                "name": name, "vault": vault, "incarnation": 1, "signing_key": [], "sealing_key": [],
+                "keys_mac": [], "joined_at": 0, "allow": [], "version": "",
+            }))
+            .unwrap();
+            fixture.put(keys::agent(&agent.name), &agent);
+        }
+        fixture
+    }
+
+    fn put(&mut self, key: Vec<u8>, record: &impl Serialize) {
+        self.kv.0.insert(key, encode(record).unwrap());
+    }
+
+    /// Snapshot `n` runs from second `100 n` for ten seconds.
+    fn snapshot(&mut self, n: u8, change: impl FnOnce(&mut Snapshot)) -> Snapshot {
+        let (at, hash) = (u64::from(n) * 100_000, [0_u8; 32]);
+        let (id, job) = (SnapshotId([n; 16]), JobId([n; 16]));
+        let stats = RunStats {
+            files: 100,
+            ..RunStats::default()
+        };
+        let mut snapshot: Snapshot = from_value(json!({
+            "id": id, "source": self.source.source, "vault": VAULT, "sequence": n, "root_hash": hash,
+            "root_len": 1, "started_at": at, "finished_at": at + 10_000, "stats": stats, "partial": false,
+            "state": "visible", "deleted_at": 0, "undo_until": 0, "hold": "", "job": job, "problems": [],
+        }))
+        .unwrap();
+        change(&mut snapshot);
+        self.put(keys::snapshot(id), &snapshot);
+        self.put(keys::snapshot_by_source(&snapshot.source, snapshot.sequence), &id);
+        snapshot
+    }
+
+    fn base_backup(&mut self, n: u8, segment: u32) -> Snapshot {
+        self.snapshot(n, |snapshot| {
+            snapshot.wal = Some(WalRange {
+                first: segment_name(1, segment),
+                last: segment_name(1, segment),
+                stop_lsn: 0,
+            });
+        })
+    }
+
+    fn archive(&mut self, timeline: u32, segment: u32, written_at: UnixMillis, at: UnixMillis) {
+        let file = JournalFile {
+            name: segment_name(timeline, segment),
+            len: 16 << 20,
+            content: [0; 32],
+            page: SnapshotId([99; 16]),
+            at,
+            divergent: Vec::new(),
+            written_at,
+        };
+        self.put(
+            keys::journal_file(&self.source.source, Generation::FIRST, &file.name),
+            &file,
+        );
+    }
+
+    fn resolve(&self, mut step: Value, target: Option<UnixMillis>) -> Result<ResolvedRestore> {
+        step["source"] = json!("a/data");
+        if step.get("agent").is_none() {
+            step["agent"] = json!("b");
+        }
+        resolve(&self.kv, &from_value(step).unwrap(), target, NOW)
+    }
+
+    /// The number of the base backup, and the recovery target.
+    fn recovery(&self, step: Value, target: Option<UnixMillis>) -> (u8, String) {
+        let JobWork::RestoreCluster(spec) = self.resolve(step, target).unwrap().jobs.remove(0).work else {
+            panic!("not a cluster restore");
+        };
+        let to = spec.recovery.map(|to| format!("{} {}", to.target, to.value));
+        (spec.snapshot.0[0], to.unwrap_or_default().trim().into())
+    }
+}
+
+fn segment_name(timeline: u32, number: u32) -> String {
+    format!("{timeline:08X}00000000{number:08X}")
+}
+
+#[test]
+fn partial_emptied_and_later_snapshots_are_skipped() {
+    let mut fixture = Fixture::new("files");
+    fixture.snapshot(1, |_| {});
+    fixture.snapshot(2, |_| {});
+    fixture.snapshot(3, |snapshot| {
+        snapshot.stats = RunStats {
+            dirs: 1,
+            ..RunStats::default()
+        }
+    });
+    fixture.snapshot(4, |snapshot| snapshot.partial = true);
+    let step = json!({"to": "/srv"});
+    let newest = fixture.resolve(step.clone(), None).unwrap();
+    assert_eq!((newest.jobs[0].point.at, newest.warnings.len()), (200_000, 2));
+    assert_eq!(newest.jobs[0].point.loss_ms(), 800_000);
+    // Snapshot 2 was still running at the target, so it may contain later changes.
+    let earlier = fixture.resolve(step.clone(), Some(205_000)).unwrap();
+    assert_eq!(earlier.jobs[0].point.loss_ms(), 105_000);
+    assert!(fixture.resolve(step, Some(105_000)).is_err());
+    let error = (fixture.resolve(json!({"to": "/srv", "agent": "stranger"}), None)).unwrap_err();
+    assert!(error.to_string().contains("does not have the keys"), "{error}");
+}
+
+#[test]
+fn damaged_packs_are_reported_for_earlier_backups() {
+    let mut fixture = Fixture::new("files");
+    let damage = crate::catalog::query::PackDamage {
+        id: holdfast_core::PackId([7; 32]),
+        vault: VAULT,
+        noted_at: 150_000,
+    };
+    fixture.put(keys::pack_damage(VAULT, damage.id), &damage);
+    for (number, warnings) in [(1, 1), (2, 0)] {
+        fixture.snapshot(number, |_| {});
+        let resolved = fixture.resolve(json!({"to": "/srv"}), None).unwrap();
+        assert_eq!(resolved.warnings.len(), warnings, "{resolved:?}");
+    }
+}
+
+#[test]
+fn agents_understand_the_options_of_each_kind() {
+    let resolve = |kind, step| {
+        let mut fixture = Fixture::new(kind);
+        fixture.snapshot(1, |_| {});
+        fixture
+            .resolve(step, None)
+            .map(|mut resolved| resolved.jobs.remove(0).work)
+    };
+    let options = |kind, step| match resolve(kind, step).unwrap() {
+        JobWork::RestoreSource(spec) => serde_json::from_str::<Value>(&spec.options).unwrap(),
+        other => panic!("{other:?}"),
+    };
+    let redis = |step| from_value::<holdfast_restore::redis::Options>(options("redis", step)).unwrap();
+    assert!(redis(json!({"to": "/srv", "start": true})).start);
+    assert_eq!(
+        redis(json!({"into": "cache", "keys": "cart:*"})).keys.pattern,
+        "cart:*"
+    );
+    let dump = options("postgres_dump", json!({"into": "main", "database": "shop"}));
+    let dump: holdfast_restore::dump::Options = from_value(dump).unwrap();
+    assert_eq!(dump.database.as_deref(), Some("shop"));
+    let git = options("git", json!({"to": "/srv", "repository": "app"}));
+    let git: holdfast_restore::git::GitRestorer = from_value(git).unwrap();
+    assert_eq!(git.repository.as_deref(), Some("app"));
+    assert_eq!(options("kubernetes", json!({"into": "dr"}))["existing"], "fail");
+    let step = json!({"into": "dr", "existing": "skip", "exclude_resources": ["persistentvolumes"]});
+    let kubernetes = options("kubernetes", step);
+    assert_eq!(kubernetes["existing"], "skip");
+    assert_eq!(kubernetes["exclude_resources"][0], "persistentvolumes");
+    assert!(matches!(
+        resolve("command", json!({"to": "/srv"})),
+        Ok(JobWork::Restore(_))
+    ));
+    for (kind, step) in [
+        ("files", json!({"to": "/srv", "start": true})),
+        ("files", json!({"into": "main"})),
+        ("git", json!({"to": "/srv", "in_place": true})),
+        ("redis", json!({"into": "cache"})),
+        ("postgres", json!({"to": "/srv", "paths": ["/a"]})),
+    ] {
+        assert!(resolve(kind, step).is_err(), "{kind}");
+    }
+}
+
+#[test]
+fn postgres_replays_to_the_target_and_never_beyond_it() {
+    let (mut fixture, step) = (Fixture::new("postgres"), json!({"to": "/srv"}));
+    fixture.base_backup(1, 1);
+    assert_eq!(fixture.recovery(step.clone(), None), (1, String::new()));
+    fixture.archive(1, 1, 105_000, 106_000);
+    fixture.archive(1, 2, 150_000, 151_000);
+    for (target, expected) in [
+        (None, "latest"),
+        (Some(110_000), "immediate"),
+        (Some(120_000), "time 1970-01-01T00:02:00Z"),
+        (Some(900_000), "time 1970-01-01T00:02:30Z"),
+    ] {
+        assert_eq!(fixture.recovery(step.clone(), target), (1, expected.into()));
+    }
+    let consistent = json!({"to": "/srv", "replay": "snapshot"});
+    assert_eq!(fixture.recovery(consistent, None).1, "immediate");
+
+    // The cluster was rolled back to segment 2, which abandons the second backup.
+    fixture.base_backup(2, 3);
+    fixture.archive(1, 3, 205_000, 206_000);
+    assert_eq!(fixture.recovery(step.clone(), None).0, 2);
+    fixture.archive(2, 2, 300_000, 301_000);
+    assert_eq!(fixture.recovery(step.clone(), None).0, 1);
+    assert_eq!(fixture.recovery(step.clone(), Some(250_000)).0, 2);
+
+    let mut source = fixture.source.clone();
+    source.journal.insert(Journal::new(7)).tails.push(Tail {
+        agent: "a".parse().unwrap(),
+        incarnation: 1,
+        mark: [0; 16],
+        opened_at: 0,
+    });
+    fixture.put(keys::source(&source.source), &source);
+    let error = fixture.resolve(step, None).unwrap_err();
+    assert!(error.to_string().contains("accept_loss"), "{error}");
+    let accepted = json!({"to": "/srv", "accept_loss": true});
+    assert_eq!(fixture.resolve(accepted, None).unwrap().warnings.len(), 2);
+}
+
+#[test]
+fn a_clock_that_is_ahead_does_not_hide_lost_commits() {
+    let mut fixture = Fixture::new("postgres");
+    let snapshot = fixture.base_backup(1, 1);
+    let until = |fixture: &Fixture, until, backup_started_at| {
+        let replayed = ReplayedWal {
+            until,
+            backup_started_at,
+            from_standby: false,
+        };
+        postgres::replayed_until(
+            &fixture.kv,
+            &crate::cluster::mirror::tail_spans::TailSpans::default(),
+            &snapshot,
+            replayed,
+        )
+        .unwrap()
+    };
+    // The last commit is at 400 s. Its segment arrives much later.
+    fixture.archive(1, 2, 400_000, 900_000);
+    assert_eq!(until(&fixture, 400_000, 100_000), 400_000);
+    // The host's clock is two minutes ahead.
+    assert_eq!(until(&fixture, 520_000, 220_000), 400_000);
+    // It jumps ahead after the backup.
+    fixture.archive(1, 2, 520_000, 400_000);
+    assert_eq!(until(&fixture, 520_000, 100_000), 400_000);
+}

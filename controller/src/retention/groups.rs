@@ -1,0 +1,204 @@
+//! The retention plan of a group. The rules select runs, and a run expires only if all its snapshots may.
+
+use super::{RetentionPlan, retention_releasing};
+use crate::{
+    anomalies,
+    catalog::{
+        Queries,
+        apply::GC_BATCH,
+        model::{Group, GroupChange, GroupRunRef, Now, Snapshot},
+        query::groups::{Condition, GroupQueries as _, InspectedRun},
+    },
+    error::{Error, Result},
+    policies::Policies,
+};
+use holdfast_core::{SnapshotId, SourceRef, UnixMillis, limits};
+use holdfast_policy::{Taken, plan};
+use std::collections::{BTreeMap, HashSet};
+
+/// Most runs that one entry expires, so that their snapshots fit into a batch.
+const RUNS_PER_ENTRY: usize = GC_BATCH / 32;
+
+/// What retention does with the runs of a group.
+#[derive(Debug, Clone, Default)]
+pub struct GroupRetention {
+    /// The finished runs that have snapshots, newest first, each with the reasons to retain it. A run without reasons
+    /// expires.
+    pub runs: Vec<(GroupRunRef, Vec<String>)>,
+    /// The last change to any setting that the plan depends on.
+    pub changed_at: UnixMillis,
+    settings: (UnixMillis, UnixMillis),
+    histories: Vec<(SourceRef, [u8; 32])>,
+}
+
+impl GroupRetention {
+    /// The change that expires the next batch of runs.
+    #[must_use]
+    pub fn expiry(&self) -> Option<GroupChange> {
+        let going = self.runs.iter().filter(|(_, reasons)| reasons.is_empty());
+        let runs: Vec<GroupRunRef> = going.take(RUNS_PER_ENTRY).map(|(id, _)| id.clone()).collect();
+        Some(GroupChange::Expire {
+            name: runs.first()?.group.clone(),
+            runs,
+            settings: self.settings,
+            histories: self.histories.clone(),
+            undo_ms: u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX),
+        })
+    }
+}
+
+/// Makes the plan of one group.
+///
+/// # Errors
+/// When the catalog cannot be read.
+pub fn group_retention(
+    view: &impl Queries,
+    policies: &Policies,
+    group: &Group,
+    now: Now,
+) -> Result<GroupRetention> {
+    let mut runs = Vec::new();
+    for run in view.group_runs(&group.spec.name)? {
+        let inspected = view.inspect_group_run(run)?;
+        if inspected.condition != Condition::Running && !inspected.snapshots.is_empty() {
+            runs.push(inspected);
+        }
+    }
+    let retain_all = |reason: &str| GroupRetention {
+        runs: runs
+            .iter()
+            .map(|found| (found.run.id(), vec![reason.to_owned()]))
+            .collect(),
+        ..GroupRetention::default()
+    };
+    let Some(policy) = group.spec.policy.as_ref().and_then(|name| policies.get(name)) else {
+        return Ok(retain_all("the group has no policy"));
+    };
+    let rules = policy
+        .policy
+        .rules()
+        .map_err(|error| Error::corrupt(format!("policy {}", policy.record.name), error.to_string()))?;
+    let Some(rules) = rules else {
+        return Ok(retain_all("the policy keeps everything"));
+    };
+    let mut by_source: BTreeMap<&SourceRef, Vec<Snapshot>> = BTreeMap::new();
+    for snapshot in runs.iter().flat_map(|found| &found.snapshots) {
+        by_source
+            .entry(&snapshot.source)
+            .or_default()
+            .push(snapshot.clone());
+    }
+    let lacking = lacking_files(view, &by_source)?;
+    let takes_all = policy.policy.keep.as_ref().is_some_and(|keep| keep.manual);
+    let is_ruled =
+        |found: &InspectedRun| !found.run.is_expired && (takes_all || found.run.requested_by.is_none());
+    let series: Vec<Taken> = runs
+        .iter()
+        .filter(|found| is_ruled(found))
+        .map(|found| taken(found, &lacking))
+        .collect();
+    let mut selected = plan(&series, &rules, policy.timetable.zone()).into_iter();
+    let mut result = GroupRetention {
+        runs: Vec::new(),
+        changed_at: group.changed_at.max(policy.record.changed_at),
+        settings: (group.changed_at, policy.record.changed_at),
+        histories: Vec::new(),
+    };
+    let mut released = HashSet::new();
+    let restorable = runs.iter().find(|found| found.condition.is_restorable());
+    let restorable = restorable.map(|found| found.run.id());
+    for found in &runs {
+        let mut reasons: Vec<String> = if is_ruled(found) {
+            let reasons = selected.next().unwrap_or_default();
+            reasons
+                .into_iter()
+                .map(|reason| reason.as_str().to_owned())
+                .collect()
+        } else if found.run.is_expired {
+            vec!["undeleted".into()]
+        } else {
+            vec!["manual backup".into()]
+        };
+        // The rules skip a run that lacks files, although `restore` may select it.
+        if reasons.is_empty() && restorable == Some(found.run.id()) {
+            reasons.push("newest".into());
+        }
+        if reasons.is_empty() {
+            released.extend(found.snapshots.iter().map(|snapshot| snapshot.id));
+        }
+        result.runs.push((found.run.id(), reasons));
+    }
+    // Whatever protects one snapshot, such as a hold or a recovery window, retains its whole run.
+    for (source, snapshots) in by_source {
+        if !snapshots.iter().any(|snapshot| released.contains(&snapshot.id)) {
+            continue;
+        }
+        let own = view.source_plan(source)?;
+        let Some(own_policy) = own.as_ref().map_or(Some(policy), |own| policies.get(&own.policy)) else {
+            return Ok(retain_all(&format!("the policy of {source} is invalid")));
+        };
+        result.changed_at = result
+            .changed_at
+            .max(own.map_or(0, |own| own.assigned_at))
+            .max(own_policy.record.changed_at);
+        let of_source = retention_releasing(view, source, own_policy, now, &released)?;
+        for (found, (_, reasons)) in runs.iter().zip(&mut result.runs) {
+            let snapshot = found.snapshots.iter().find(|snapshot| snapshot.source == *source);
+            if let Some(snapshot) = snapshot.filter(|snapshot| released.contains(&snapshot.id)) {
+                let needs = needs(&of_source, snapshot.id);
+                reasons.extend(needs.iter().map(|reason| format!("{source}: {reason}")));
+            }
+        }
+        result.histories.push((source.clone(), of_source.history));
+    }
+    Ok(result)
+}
+
+/// Why a source needs a snapshot that the group's rules do not.
+fn needs(plan: &RetentionPlan, id: SnapshotId) -> Vec<String> {
+    let Some(at) = plan.fates.iter().position(|fate| fate.snapshot.id == id) else {
+        return vec!["its snapshots changed".into()];
+    };
+    let mut reasons = plan.fates[at].stays.clone();
+    // A former member has no snapshots in newer runs.
+    if plan.fates[..at].iter().all(|newer| newer.snapshot.partial) {
+        reasons.push("newest".into());
+    }
+    reasons
+}
+
+/// The snapshots that are suspect, or lack most files of a directory.
+fn lacking_files(
+    view: &impl Queries,
+    by_source: &BTreeMap<&SourceRef, Vec<Snapshot>>,
+) -> Result<HashSet<SnapshotId>> {
+    let mut lacking = HashSet::new();
+    for (source, newest_first) in by_source {
+        lacking.extend(anomalies::unaccepted(view, source)?.into_keys());
+        let losses = view.shortfall(source)?.losses;
+        let after_loss = newest_first
+            .iter()
+            .filter(|snapshot| losses.iter().any(|loss| loss.since <= snapshot.finished_at));
+        lacking.extend(after_loss.map(|snapshot| snapshot.id));
+    }
+    Ok(lacking)
+}
+
+/// A run as the rules see it. Only a complete good run takes the place of an older one.
+fn taken(found: &InspectedRun, lacking: &HashSet<SnapshotId>) -> Taken {
+    let at = found.run.started_at;
+    let first = found.snapshots.first().filter(|first| first.finished_counted > 0);
+    Taken {
+        at,
+        counted: first.map(|first| {
+            first
+                .finished_counted
+                .saturating_sub(first.finished_at.saturating_sub(at))
+        }),
+        is_whole: found.condition.is_restorable()
+            && found
+                .snapshots
+                .iter()
+                .all(|snapshot| !lacking.contains(&snapshot.id)),
+    }
+}

@@ -1,0 +1,233 @@
+//! Retention for journals that hold only streams: which snapshots the recovery window needs, and which range entries expire.
+//!
+//! Entries expire only from the oldest on, so one position in the catalog tells readers what is gone.
+
+use super::{Fate, wal::WalPlan, why_nothing_goes};
+use crate::{
+    anomalies::holds_journal,
+    catalog::{
+        Queries,
+        apply::GC_BATCH,
+        model::{Now, Snapshot, SnapshotState, Source},
+        query::ranges::{RangeQueries as _, Span},
+    },
+    error::{Error, Result},
+    policies::Compiled,
+};
+use holdfast_core::{SnapshotId, StreamPosition, StreamRange, UnixMillis, limits};
+
+/// A range entry cannot be undeleted. Instead, it outlives the recovery window, and any change of policy, by the undo period.
+const GRACE_MS: u64 = limits::UNDO_PERIOD.as_secs() * 1000;
+/// A snapshot without a position may come from a replica that was this far behind.
+const REPLICA_LAG_MS: u64 = 3600 * 1000;
+
+/// The next range entries of a source that can be deleted; none while all must stay.
+///
+/// # Errors
+/// When the catalog cannot be read.
+pub fn expired_ranges(
+    view: &impl Queries,
+    source: &Source,
+    policy: Option<&Compiled>,
+    now: Now,
+) -> Result<Option<WalPlan>> {
+    if !source.has_stream_journal() || source.open_session.is_some() {
+        return Ok(None);
+    }
+    let history = view.history_hash(&source.source)?;
+    let Some(needed) = needed(view, source, policy, now)? else {
+        return Ok(None);
+    };
+    let (mut files, mut has_rest) = (Vec::new(), false);
+    view.each_range(source, None, |range, file| {
+        has_rest = files.len() == GC_BATCH || needed.includes(&range, file.at);
+        if !has_rest {
+            files.push(file.name);
+        }
+        !has_rest
+    })?;
+    // The follower resumes from the newest entry.
+    if !has_rest && needed != Needed::NOTHING && source.is_followed() {
+        files.pop();
+    }
+    Ok((!files.is_empty()).then(|| WalPlan {
+        generation: source.generation(),
+        files,
+        history,
+    }))
+}
+
+/// Retains the snapshots from which every time of the window is reached, where no other rule does.
+pub(super) fn keep_bases(
+    view: &impl Queries,
+    source: &Source,
+    newest_first: &mut [Fate],
+    window: u64,
+) -> Result<()> {
+    // As a rule the journal need not be read.
+    if newest_first.iter().all(|fate| !fate.stays.is_empty()) {
+        return Ok(());
+    }
+    let snapshots = newest_first.iter().map(|fate| &fate.snapshot);
+    let bases = window_bases(snapshots, &view.spans(source)?, window);
+    let bases: Vec<SnapshotId> = bases.iter().map(|base| base.id).collect();
+    for fate in newest_first {
+        if fate.stays.is_empty() && bases.contains(&fate.snapshot.id) {
+            fate.stays.push("base backup for the recovery window".into());
+        }
+    }
+    Ok(())
+}
+
+/// `None` while nothing may be deleted.
+fn needed(
+    view: &impl Queries,
+    source: &Source,
+    policy: Option<&Compiled>,
+    now: Now,
+) -> Result<Option<Needed>> {
+    let name = &source.source;
+    let (mut snapshots, mut after) = (Vec::new(), None);
+    loop {
+        let page = view.snapshots_of(name, after.as_deref(), limits::LIST_PAGE)?;
+        snapshots.extend(page.items);
+        after = page.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    let Some(journal) = &source.journal else {
+        return Ok(None);
+    };
+    if why_nothing_goes(view, &snapshots)?.is_some() || holds_journal(view, name)? {
+        return Ok(None);
+    }
+    if let Some(deleted) = journal.deleted {
+        return Ok((now.since(deleted) >= GRACE_MS).then_some(Needed::NOTHING));
+    }
+    let Some(policy) = policy.filter(|policy| policy.policy.keep.is_some()) else {
+        return Ok(None);
+    };
+    let window = policy.policy.recovery();
+    let window = window
+        .map_err(|error| Error::corrupt(format!("policy {}", policy.record.name), error.to_string()))?;
+    let window = window.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
+    let assigned_at = view.source_plan(name)?.map_or(now.date, |plan| plan.assigned_at);
+    let is_settled = now.date.saturating_sub(assigned_at.max(policy.record.changed_at)) >= GRACE_MS;
+    if !is_settled || (source.is_journal_only() && window.is_none()) {
+        return Ok(None);
+    }
+    if let Some(retirement) = view.retirement(name)?.filter(|_| snapshots.is_empty()) {
+        return Ok(retirement.is_over(now).then_some(Needed::NOTHING));
+    }
+    // Ages count from the newest data, so nothing expires while the source is not being recorded.
+    let newest = now.date.min(journal.last_at.max(source.latest_at));
+    let spans = if snapshots.is_empty() {
+        Vec::new()
+    } else {
+        view.spans(source)?
+    };
+    Ok(Some(Needed::of(&snapshots, &spans, window, newest)))
+}
+
+/// Range entries are needed from a position on, and from a time on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Needed {
+    position: Option<StreamPosition>,
+    time: UnixMillis,
+}
+
+impl Needed {
+    const NOTHING: Self = Self {
+        position: None,
+        time: UnixMillis::MAX,
+    };
+
+    /// `newest_first` includes deleted snapshots, which keep their ranges while they can be undeleted. Without a window,
+    /// every snapshot does.
+    fn of(newest_first: &[Snapshot], spans: &[Span], window: Option<u64>, newest: UnixMillis) -> Self {
+        let mut time = newest.saturating_sub(window.unwrap_or(0).saturating_add(GRACE_MS));
+        let bases = window.map(|window| window_bases(newest_first.iter(), spans, window));
+        let first_base = bases.map_or(Some(0), |bases| bases.iter().map(|base| base.sequence).min());
+        let positions = newest_first
+            .iter()
+            .filter(|snapshot| {
+                snapshot.state == SnapshotState::Deleted
+                    || first_base.is_some_and(|first| snapshot.sequence >= first)
+            })
+            .filter_map(|snapshot| snapshot.position)
+            .filter(|position| spans.iter().any(|span| span.contains(*position)));
+        // The catalog lacks the position of an imported snapshot, but a restore finds it in the snapshot itself.
+        let mut good = newest_first.iter().filter(|snapshot| is_good(snapshot));
+        let first_in_window = window
+            .zip(good.clone().next())
+            .and_then(|(window, latest)| good.find(|snapshot| age(snapshot, latest) >= window));
+        let first_in_window = first_in_window.map_or(0, |snapshot| snapshot.sequence);
+        for snapshot in newest_first {
+            if snapshot.position.is_none() && snapshot.sequence >= first_in_window {
+                time = time.min(snapshot.started_at.saturating_sub(REPLICA_LAG_MS));
+            }
+        }
+        Self {
+            position: positions.min(),
+            time,
+        }
+    }
+
+    /// `stored_at` is the controller's own time of the entry, which an agent's clock cannot move.
+    fn includes(&self, range: &StreamRange, stored_at: UnixMillis) -> bool {
+        range.last_time.max(stored_at) >= self.time
+            || self
+                .position
+                .is_some_and(|position| range.end_position() >= position)
+    }
+}
+
+/// For each span that reaches into the window: its newest snapshot from before the window or else its first, and the one
+/// that will replace that as the base.
+fn window_bases<'s>(
+    newest_first: impl Iterator<Item = &'s Snapshot>,
+    spans: &[Span],
+    window: u64,
+) -> Vec<&'s Snapshot> {
+    let good: Vec<&Snapshot> = newest_first.filter(|snapshot| is_good(snapshot)).collect();
+    let Some(newest) = good.first().copied() else {
+        return Vec::new();
+    };
+    let is_old = |snapshot: &Snapshot| age(snapshot, newest) >= window;
+    // These positions are only in the tail so far, so their spans are not known.
+    let sealed = spans.last().map(|span| span.range.end_position());
+    let mut kept = good.clone();
+    kept.retain(|snapshot| snapshot.position > sealed && !is_old(snapshot));
+    for span in spans.iter().rev() {
+        let mut bases = good.clone();
+        bases.retain(|snapshot| snapshot.position.is_some_and(|position| span.contains(position)));
+        let Some(base) = bases.iter().find(|base| is_old(base)).or(bases.last()).copied() else {
+            continue;
+        };
+        if !is_old(base) || newest.finished_at.saturating_sub(span.range.last_time) <= window {
+            kept.push(base);
+            kept.extend(bases.iter().rfind(|next| age(base, next) >= window).copied());
+        }
+        if is_old(base) {
+            break;
+        }
+    }
+    kept
+}
+
+fn is_good(snapshot: &Snapshot) -> bool {
+    snapshot.state == SnapshotState::Visible && !snapshot.partial
+}
+
+/// The time between two snapshots, by both clocks.
+fn age(older: &Snapshot, newer: &Snapshot) -> u64 {
+    let finished = |snapshot: &Snapshot| Now {
+        date: snapshot.finished_at,
+        counted: snapshot.finished_counted,
+    };
+    finished(newer).since(finished(older))
+}
+
+#[cfg(test)]
+mod tests;

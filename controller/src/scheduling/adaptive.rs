@@ -1,0 +1,58 @@
+//! The timetable of a source whose policy has an adaptive interval. It is derived from the source's snapshots.
+
+use super::newest_restorable;
+use crate::{
+    catalog::{Queries, model::Snapshot, query::groups::GroupQueries as _},
+    error::Result,
+    policies::Compiled,
+};
+use holdfast_core::{SourceRef, UnixMillis};
+use holdfast_policy::{Bounds, Interval, Sample, Timetable};
+
+/// The current interval of a source and the timetable that follows from it; none if its policy is not adaptive.
+///
+/// Runs count from the newest restorable snapshot, so that backups which fail or lose files never postpone a deadline.
+pub(super) fn adapt(
+    view: &impl Queries,
+    policy: &Compiled,
+    name: &SourceRef,
+    now: UnixMillis,
+) -> Result<Option<(Interval, Timetable)>> {
+    let Some(bounds) = policy.timetable.bounds() else {
+        return Ok(None);
+    };
+    // A group runs at the longest interval.
+    if view.scheduling_group(name)?.is_some() {
+        return Ok(None);
+    }
+    let Some(source) = view.source(name)? else {
+        return Ok(None);
+    };
+    // A time in the future comes from a wrong clock and proves nothing.
+    let newest = newest_restorable(view, &source)?.filter(|newest| newest.started_at <= now);
+    let (since, samples) = match newest {
+        Some(newest) => (newest.started_at, samples(view, newest)?),
+        None if source.created_at <= now => (source.created_at, Vec::new()),
+        None => (0, Vec::new()),
+    };
+    let interval = bounds.interval(&samples);
+    Ok(Some((interval, policy.timetable.with_interval(interval, since))))
+}
+
+/// A snapshot and its direct predecessors, including deleted ones. Across a gap, the rate would be understated.
+fn samples(view: &impl Queries, newest: Snapshot) -> Result<Vec<Sample>> {
+    let sample = |snapshot: &Snapshot| Sample {
+        at: snapshot.started_at,
+        new: snapshot.stats.bytes_new,
+        size: snapshot.stats.bytes,
+    };
+    let recent = view.snapshots_of(&newest.source, None, Bounds::SAMPLES)?.items;
+    let (mut samples, mut newer) = (vec![sample(&newest)], newest);
+    for older in recent {
+        if older.sequence + 1 == newer.sequence || newer.prev_root_hash == Some(older.root_hash) {
+            samples.push(sample(&older));
+            newer = older;
+        }
+    }
+    Ok(samples)
+}

@@ -1,0 +1,258 @@
+//! The next run of a source, and the deadline for its next restorable snapshot.
+
+use super::adaptive::adapt;
+use crate::{
+    catalog::{
+        Queries,
+        apply::policy_of_job,
+        model::{Deadline, Job, JobWork, Snapshot, Source, SourcePlan},
+        query::groups::GroupQueries as _,
+    },
+    error::Result,
+    policies::{Compiled, Policies},
+    selection,
+};
+use holdfast_core::{SourceRef, UnixMillis};
+use holdfast_policy::{Interval, Progress, Run, Timetable, selection::Rule};
+
+/// Most predecessors in a chain of `run_after`.
+const CHAIN_MAX: usize = 16;
+/// Time that a source has for its backup after that of its predecessor.
+const FOLLOWS_WITHIN_MS: u64 = 6 * 3600 * 1000;
+
+/// The upcoming work of a source.
+#[derive(Debug, Clone)]
+pub struct Outlook<'p> {
+    /// Its policy.
+    pub policy: &'p Compiled,
+    /// The results of its runs.
+    pub plan: SourcePlan,
+    /// The next run; none without a schedule.
+    pub run: Option<Run>,
+    /// Its current interval and the timetable that follows from it, if the policy is adaptive.
+    pub adapted: Option<(Interval, Timetable)>,
+    /// When its newest restorable snapshot finished.
+    pub saved_at: Option<UnixMillis>,
+    /// Until when that snapshot is as recent as the schedule promises.
+    pub fresh_until: Option<UnixMillis>,
+    /// When the lack of a newer snapshot becomes a problem. A changed schedule gets time for its first run.
+    pub overdue_at: Option<UnixMillis>,
+    /// A deadline that the catalog has yet to record, so that no policy change can postpone it.
+    pub deadline_to_fix: Option<Deadline>,
+    /// Why the plan can never run.
+    pub obstacle: Option<String>,
+}
+
+impl Outlook<'_> {
+    /// The timetable of this source.
+    #[must_use]
+    pub fn timetable(&self) -> &Timetable {
+        self.adapted
+            .as_ref()
+            .map_or(&self.policy.timetable, |(_, table)| table)
+    }
+
+    /// Whether the next run should start.
+    #[must_use]
+    pub fn is_due(&self, now: UnixMillis) -> bool {
+        self.run.is_some_and(|run| run.begins <= now)
+    }
+
+    /// Whether a newer snapshot should exist by now.
+    #[must_use]
+    pub fn is_overdue(&self, now: UnixMillis) -> bool {
+        self.overdue_at.is_some_and(|at| at < now)
+    }
+}
+
+/// The outlook of a source; none if it takes no snapshots, has no usable policy, or all its hosts were deleted.
+///
+/// # Errors
+/// When the catalog cannot be read.
+pub fn outlook<'p>(
+    view: &impl Queries,
+    policies: &'p Policies,
+    source: &Source,
+    now: UnixMillis,
+) -> Result<Option<Outlook<'p>>> {
+    let name = &source.source;
+    let Some(plan) = view.source_plan(name)? else {
+        return Ok(None);
+    };
+    let Some(policy) = policies.get(&plan.policy) else {
+        return Ok(None);
+    };
+    if view.is_retired(source)? || source.is_journal_only() || source.is_deleted() {
+        return Ok(None);
+    }
+    // A time in the future comes from a wrong clock and proves nothing.
+    let known = |at: UnixMillis| if at > now { 0 } else { at };
+    let progress = Progress {
+        // A changed schedule does not make up for runs that it never planned.
+        planned: plan.planned.max(known(policy.record.schedule_at)),
+        failures: plan.failures,
+        failed_at: plan.failed_at,
+    };
+    let chain = Chain::read(view, policies, name, now)?;
+    let run = match &policy.policy.run_after {
+        // The runs of its group are its backups.
+        _ if view.scheduling_group(name)?.is_some() => None,
+        None => chain.timetable(policy).next(&name.to_string(), &progress, now),
+        Some(_) if chain.obstacle.is_some() => None,
+        Some(first) => policy
+            .timetable
+            .next_after(last_success(view, first)?, &progress, now),
+    };
+    let newest = newest_restorable(view, source)?;
+    let saved_at = newest.as_ref().map(|snapshot| snapshot.finished_at);
+    let sequence = newest.map_or(0, |snapshot| snapshot.sequence);
+    // The snapshot may have been committed after the caller read the clock.
+    let since = saved_at.unwrap_or(source.created_at);
+    let since = if since <= view.catalog_time()? {
+        since
+    } else {
+        known(since)
+    };
+    let fresh_until = chain.deadline(view, since)?;
+    let scheduled = match known(chain.changed_at) {
+        changed_at if changed_at > since => chain.deadline(view, changed_at)?,
+        _ => fresh_until,
+    };
+    let gave_up_at = (plan.failures > 0 && plan.failed_at > since && !run.is_some_and(|run| run.is_retry))
+        .then_some(plan.failed_at);
+    let fixed = view.shortfall(name)?.deadline_after(sequence);
+    let overdue_at = [scheduled, gave_up_at, fixed].into_iter().flatten().min();
+    let is_behind = gave_up_at.is_some() || fresh_until.is_some_and(|at| at < now);
+    Ok(Some(Outlook {
+        policy,
+        plan,
+        run,
+        adapted: chain.adapted.filter(|_| policy.policy.run_after.is_none()),
+        saved_at,
+        fresh_until,
+        overdue_at,
+        deadline_to_fix: overdue_at
+            .filter(|at| is_behind && fixed != Some(*at))
+            .map(|at| Deadline { sequence, at }),
+        obstacle: chain.obstacle,
+    }))
+}
+
+/// The newest snapshot that `restore` accepts. Only a file source can be restored from a partial one.
+pub(crate) fn newest_restorable(view: &impl Queries, source: &Source) -> Result<Option<Snapshot>> {
+    let emptied = view
+        .source_plan(&source.source)?
+        .filter(|plan| plan.lost_since.is_some());
+    let rule = Rule::interactive(selection::measure(source));
+    selection::newest_intact(view, &source.source, rule, |snapshot| {
+        (emptied.as_ref()).is_none_or(|plan| snapshot.finished_at <= plan.saved_at)
+    })
+}
+
+/// Whether a scheduled backup must wait for its policy's window before the next attempt.
+pub(crate) fn waits_for_window(view: &impl Queries, job: &Job, now: UnixMillis) -> Result<bool> {
+    if job.work != JobWork::Backup || policy_of_job(job).is_none() {
+        return Ok(false);
+    }
+    let Some(plan) = view.source_plan(&job.source)? else {
+        return Ok(false);
+    };
+    let policy = view
+        .policy(&plan.policy)?
+        .and_then(|record| Compiled::new(record).ok());
+    Ok(policy.is_some_and(|policy| policy.timetable.opens(now) > now))
+}
+
+/// When the last successful backup of a predecessor finished; 0 if there is none.
+fn last_success(view: &impl Queries, name: &SourceRef) -> Result<UnixMillis> {
+    let Some(source) = view.source(name)? else {
+        return Ok(0);
+    };
+    let finished_at = newest_restorable(view, &source)?.map_or(0, |snapshot| snapshot.finished_at);
+    // A snapshot is visible before the sites in `after` acknowledge it.
+    Ok(view
+        .source_plan(name)?
+        .map_or(finished_at, |plan| plan.saved_at.min(finished_at)))
+}
+
+/// A source and its predecessors by `run_after`, as far as they have policies.
+#[derive(Default)]
+struct Chain<'p> {
+    links: Vec<(SourceRef, &'p Compiled)>,
+    /// The last change to any of their schedules.
+    changed_at: UnixMillis,
+    obstacle: Option<String>,
+    /// The adaptive interval of the last link, which follows no other source.
+    adapted: Option<(Interval, Timetable)>,
+}
+
+impl<'p> Chain<'p> {
+    fn read(
+        view: &impl Queries,
+        policies: &'p Policies,
+        source: &SourceRef,
+        now: UnixMillis,
+    ) -> Result<Self> {
+        let (mut chain, mut name) = (Self::default(), source.clone());
+        let why = loop {
+            let Some(plan) = view.source_plan(&name)? else {
+                return Ok(chain);
+            };
+            let Some(policy) = policies.get(&plan.policy) else {
+                break "has an invalid policy";
+            };
+            chain.changed_at = chain
+                .changed_at
+                .max(plan.assigned_at)
+                .max(policy.record.schedule_at);
+            chain.adapted = adapt(view, policy, &name, now)?;
+            chain.links.push((name, policy));
+            let Some(first) = &policy.policy.run_after else {
+                return Ok(chain);
+            };
+            name = first.clone();
+            match view.source(&name)? {
+                None => break "does not exist",
+                Some(first) if view.is_retired(&first)? => break "belongs to a deleted host",
+                Some(first) if first.is_journal_only() || first.is_deleted() => break "has no backups",
+                _ if chain.links.iter().any(|(link, _)| *link == name) => break "waits for itself",
+                _ if chain.links.len() > CHAIN_MAX => break "makes the chain too long",
+                _ => {}
+            }
+        };
+        Ok(Self {
+            obstacle: Some(format!("run_after leads to {name}, which {why}")),
+            ..Self::default()
+        })
+    }
+
+    /// The timetable of the last link, which has that policy.
+    fn timetable<'a>(&'a self, policy: &'a Compiled) -> &'a Timetable {
+        self.adapted
+            .as_ref()
+            .map_or(&policy.timetable, |(_, table)| table)
+    }
+
+    /// When a snapshot taken at `since` should have a successor; none while no run is expected.
+    fn deadline(&self, view: &impl Queries, since: UnixMillis) -> Result<Option<UnixMillis>> {
+        let mut deadline = None;
+        for (name, policy) in self.links.iter().rev() {
+            let table = &policy.timetable;
+            let Some(first) = &policy.policy.run_after else {
+                deadline = self.timetable(policy).overdue_at(&view.spread_name(name)?, since);
+                continue;
+            };
+            // The predecessor's first backup since then counts. Later ones must not postpone the deadline.
+            let mut triggered_at = None;
+            view.find_snapshot(first, |snapshot| {
+                if snapshot.finished_at > since {
+                    triggered_at = Some(snapshot.finished_at);
+                }
+                snapshot.finished_at <= since
+            })?;
+            let start = deadline.into_iter().chain(triggered_at).min();
+            deadline = start.map(|at| table.opens(at).saturating_add(FOLLOWS_WITHIN_MS));
+        }
+        Ok(deadline)
+    }
+}

@@ -1,0 +1,235 @@
+//! Opens the configured store, or makes it where nothing can be lost by that.
+
+use crate::{
+    catalog::{Actor, CatalogView, Command, Queries as _, model},
+    config::Store as StoreConfig,
+    error::{Error, Result, lift},
+    raft::Catalog,
+    storage::catalog_backup::repair_keys,
+};
+use holdfast_core::{ErrorKind, StoreId};
+use holdfast_net::durable;
+use holdfast_store::{Area, DirStore, MARKER, Store};
+use std::{path::Path, sync::Arc};
+
+/// An empty file by which an operator confirms that a directory replaces the lost store. It is in that directory, so that it cannot
+/// apply to the mount point of a disk that is only unmounted.
+const REPLACE_FILE: &str = "holdfast-store.replace";
+
+/// Confirms that the primary store is lost, and that an empty directory replaces it. The next start creates the store there.
+///
+/// # Errors
+/// When the directory is missing or not empty.
+pub fn replace_store(path: &Path) -> Result<()> {
+    std::fs::read_dir(path).map_err(|error| Error::io("open", path, error))?;
+    if is_replacement(path) {
+        return Ok(());
+    }
+    let is_empty = DirStore::is_unused(path)? || (path.join(MARKER).exists() && has_no_packs(path));
+    if !is_empty {
+        let text = format!(
+            "{} is not empty; mount an empty disk at the path of the lost store",
+            path.display()
+        );
+        return Err(Error::refused(ErrorKind::Conflict, text));
+    }
+    durable::write(&path.join(REPLACE_FILE), b"", durable::PRIVATE_FILE).map_err(lift)
+}
+
+/// Whether [`replace_store`] has prepared this directory.
+pub(crate) fn is_replacement(path: &Path) -> bool {
+    path.join(REPLACE_FILE).exists()
+}
+
+fn has_no_packs(path: &Path) -> bool {
+    std::fs::read_dir(path.join(Area::Packs.dir())).map_or_else(
+        |error| error.kind() == std::io::ErrorKind::NotFound,
+        |mut entries| entries.next().is_none(),
+    )
+}
+
+/// Creates the store that [`replace_store`] asked for. After a crash in between, the controller asks for that command again.
+pub(crate) fn create_replacement(path: &Path, id: Option<StoreId>) -> Result<()> {
+    let request = path.join(REPLACE_FILE);
+    std::fs::remove_file(&request).map_err(|error| Error::io("remove", &request, error))?;
+    let Some(id) = id else { return Ok(()) };
+    if DirStore::is_unused(path)? {
+        DirStore::create(path, id)?;
+    }
+    // A store without this directory may be empty. It is created again with the first pack.
+    let packs = path.join(Area::Packs.dir());
+    if packs.is_dir() && has_no_packs(path) {
+        std::fs::remove_dir(&packs).map_err(|error| Error::io("remove", &packs, error))?;
+    }
+    tracing::warn!(path = %path.display(), "replaced the primary store; refilling it from secondary stores");
+    Ok(())
+}
+
+/// Opens the configured store. It is made where nothing lies yet, unless the catalog counts on packs: then an empty directory is a disk
+/// that is not mounted, or lost, or the wrong one.
+///
+/// # Errors
+/// `Unavailable` when the store is not there, `Conflict` when it is in use, `Invalid` for another one.
+pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<dyn Store>> {
+    let site = config
+        .site
+        .parse()
+        .map_err(|error: holdfast_core::NameError| Error::Config(error.to_string()))?;
+    let path = config.path.display().to_string();
+    let view = catalog.view();
+    let stores = view.stores()?;
+    let recorded = stores.iter().find(|record| record.path == path);
+    let has_packs = has_packs(&view)?;
+    if is_replacement(&config.path) {
+        create_replacement(&config.path, recorded.or(stores.first()).map(|record| record.id))?;
+    }
+    // Who may not look there is told so by the attempt to open it.
+    let store = match (DirStore::is_unused(&config.path).unwrap_or(false), has_packs) {
+        (true, false) => {
+            let id = recorded.map_or_else(StoreId::generate, |record| record.id);
+            DirStore::create(&config.path, id)?
+        }
+        (true, true) => return Err(offline(&config.path, &stores)),
+        (false, _) => DirStore::open(&config.path)?,
+    };
+    let is_expected = |expected: &model::Store| expected.id == store.id();
+    let expected = recorded.or(stores.first().filter(|_| has_packs));
+    if let Some(expected) = expected
+        && !recorded.map_or_else(|| stores.iter().any(is_expected), is_expected)
+    {
+        return Err(Error::Config(format!(
+            "{path} contains store {}, but the catalog expects store {}; mount the correct disk",
+            store.id(),
+            expected.id
+        )));
+    }
+    // One that was made, and never used. Who gives packs up for lost leaves nothing there but a marker.
+    if has_packs
+        && config.path.join(Area::Packs.dir()).is_dir()
+        && store.list(Area::Packs, None, 1).await?.is_empty()
+    {
+        return Err(offline(&config.path, &stores));
+    }
+    let command = Command::AddStore {
+        store: store.id(),
+        site,
+        path,
+    };
+    catalog.propose(Actor::System, None, command).await?;
+    // A store that takes nothing still serves restores; `status` tells of it.
+    if let Err(error) = repair_keys(&view, &store).await {
+        tracing::warn!(%error, "cannot restore key objects");
+    }
+    Ok(Arc::new(store))
+}
+
+fn has_packs(view: &CatalogView) -> Result<bool> {
+    for vault in view.vaults()? {
+        if view.vault_use(vault.id)?.packs > 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Only people can know that a disk will not come back.
+fn offline(path: &Path, stores: &[model::Store]) -> Error {
+    let places: Vec<&str> = stores.iter().map(|store| store.path.as_str()).collect();
+    let text = format!(
+        "the store at {path} is offline: it contains no packs, but this cluster has backups (last stored at {}). \
+         Mount the correct disk or correct `path`; to move a store, copy all of it first (cp -a). If the store is permanently lost, \
+         mount an empty disk there, run `holdfast-controller replace-store {path}`, and start the controller again",
+        places.join(" or "),
+        path = path.display(),
+    );
+    Error::refused(ErrorKind::Unavailable, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data::fixture::{VAULT, World, tree};
+    use holdfast_core::HasKind as _;
+
+    fn config(path: &Path) -> StoreConfig {
+        StoreConfig {
+            site: "primary".into(),
+            path: path.to_owned(),
+            reserve: None,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_new_disk_becomes_a_store_with_all_keys_until_there_are_backups() {
+        let world = World::new().await;
+        let disk = |name: &str| world.dir.path().join(name);
+        std::fs::create_dir_all(disk("new/lost+found")).unwrap();
+        let store = open_store(&world.catalog, &config(&disk("new"))).await.unwrap();
+        let keys = store.list(Area::Keys, None, 10).await.unwrap();
+        assert_eq!(keys.len(), 2, "one for each vault");
+        assert_eq!(
+            store.get(&keys[0].name, 1 << 16).await.unwrap(),
+            world.catalog.view().key_objects(VAULT).unwrap()[0]
+        );
+        let id = store.id();
+        drop(store);
+        // It was made while its disk was not mounted.
+        std::fs::remove_dir_all(disk("new")).unwrap();
+        assert_eq!(
+            open_store(&world.catalog, &config(&disk("new")))
+                .await
+                .unwrap()
+                .id(),
+            id
+        );
+    }
+
+    #[tokio::test]
+    async fn a_cluster_with_backups_makes_no_store_by_itself() {
+        let world = World::new().await;
+        let disk = |name: &str| world.dir.path().join(name);
+        let id = open_store(&world.catalog, &config(&disk("first")))
+            .await
+            .unwrap()
+            .id();
+        let (pack, top, _) = tree("a", 2, 1000);
+        world.back_up(&[pack], &[top.id]).await;
+        std::fs::create_dir_all(disk("mounted/lost+found")).unwrap();
+        drop(DirStore::create(&disk("unused"), id).unwrap());
+        for place in ["missing", "mounted", "unused"] {
+            let error = open_store(&world.catalog, &config(&disk(place)))
+                .await
+                .err()
+                .unwrap();
+            assert_eq!(error.kind(), ErrorKind::Unavailable, "{place}: {error}");
+            assert!(error.to_string().contains("/first)"), "{error}");
+        }
+        // What that error says to do when the disk is lost.
+        replace_store(&disk("missing")).unwrap_err();
+        assert_eq!(
+            replace_store(&disk("store")).unwrap_err().kind(),
+            ErrorKind::Conflict
+        );
+        for place in ["mounted", "mounted", "unused"] {
+            replace_store(&disk(place)).unwrap();
+        }
+        // Earlier releases asked for this file.
+        std::fs::create_dir(disk("marked")).unwrap();
+        std::fs::write(
+            disk("marked").join(MARKER),
+            format!("version = 1\nid = \"{id}\"\n"),
+        )
+        .unwrap();
+        for place in ["mounted", "mounted", "unused", "marked"] {
+            let store = open_store(&world.catalog, &config(&disk(place))).await.unwrap();
+            assert_eq!(store.id(), id);
+            assert_eq!(store.list(Area::Keys, None, 10).await.unwrap().len(), 2);
+        }
+        drop(DirStore::create(&disk("other"), StoreId::generate()).unwrap());
+        let error = open_store(&world.catalog, &config(&disk("other")))
+            .await
+            .err()
+            .unwrap();
+        assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+    }
+}

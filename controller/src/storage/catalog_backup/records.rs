@@ -1,0 +1,337 @@
+//! What a copy of the catalog holds, and when a new one is due.
+
+use crate::{
+    catalog::{
+        CatalogView, Page, Queries as _, keys,
+        model::{
+            Agent, Findings, GroupRun, GroupSpec, Meta, PolicyRecord, ReplicaRecord, Snapshot, Source, Vault,
+            Verdict,
+        },
+        query::groups::GroupQueries as _,
+        recovery::{PlanRecord, RecoveryQueries as _},
+    },
+    error::{Error, Result, lift},
+};
+use holdfast_core::{Name, PackId, SnapshotId, SourceRef, UnixMillis, VaultId, limits::LIST_PAGE};
+use holdfast_net::catalog_copy::{self, pack_mark};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeSet,
+    convert::identity,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+};
+
+/// Audit records that are searched for a change of a snapshot.
+const AUDIT_SEARCHED: usize = 32;
+
+/// What a copy holds. Recovery reads some of the fields by their names (`common/restore/src/recover/inventory.rs`); version 1 ended
+/// with `snapshots`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CatalogCopy {
+    /// Version of this form.
+    pub version: u32,
+    /// Index of the last entry applied.
+    pub applied_index: u64,
+    /// The cluster.
+    pub meta: Option<Meta>,
+    /// All vaults.
+    pub vaults: Vec<Vault>,
+    /// All agents.
+    pub agents: Vec<Agent>,
+    /// All sources.
+    pub sources: Vec<Source>,
+    /// All snapshots.
+    pub snapshots: Vec<Snapshot>,
+    /// When it was made.
+    pub written_at: UnixMillis,
+    /// All policies.
+    pub policies: Vec<PolicyRecord>,
+    /// The policy of each source that has one.
+    pub plans: Vec<(SourceRef, Name)>,
+    /// All recovery plans, without their runs.
+    pub recovery_plans: Vec<PlanRecord>,
+    /// The further stores.
+    pub replicas: Vec<ReplicaRecord>,
+    /// What was found about each source's backups.
+    pub findings: Vec<(SourceRef, Findings)>,
+    /// The packs that were corrupt or missing in the primary store.
+    pub damaged_packs: Vec<PackId>,
+    /// All groups.
+    pub groups: Vec<GroupSpec>,
+    /// Their runs, and those of deleted groups.
+    pub group_runs: Vec<GroupRun>,
+    /// Pages that hold the archived WAL of each source.
+    pages: Vec<(SourceRef, Vec<SnapshotId>)>,
+    contents: Vec<VaultContent>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct VaultContent {
+    vault: VaultId,
+    key_objects: Vec<Vec<u8>>,
+    packs: Vec<u64>,
+}
+
+impl CatalogCopy {
+    pub(super) fn of(view: &CatalogView, now: UnixMillis) -> Result<Self> {
+        let mut copy = Self {
+            version: 2,
+            applied_index: view.applied_index(),
+            meta: view.meta()?,
+            // Before the snapshots, so that the copy has those that the runs name.
+            group_runs: collect(
+                |after| view.list::<GroupRun>(&[keys::GROUP_RUN], after, LIST_PAGE),
+                identity,
+            )?,
+            groups: view.groups()?.into_iter().map(|group| group.spec).collect(),
+            snapshots: collect(|after| view.snapshots(after, LIST_PAGE), identity)?,
+            sources: collect(|after| view.sources(after, LIST_PAGE), identity)?,
+            agents: collect(|after| view.agents(after, LIST_PAGE), identity)?,
+            vaults: view.vaults()?,
+            written_at: now,
+            policies: view.policies()?,
+            recovery_plans: view.recovery_plans()?,
+            replicas: view.replicas()?,
+            damaged_packs: damaged_packs(view)?,
+            ..Self::default()
+        };
+        for Source { source, journal, .. } in &copy.sources {
+            let (shortfall, plan) = (view.shortfall(source)?, view.source_plan(source)?);
+            copy.plans
+                .extend(plan.as_ref().map(|plan| (source.clone(), plan.policy.clone())));
+            copy.findings.push((source.clone(), Findings { shortfall, plan }));
+            if let Some(current) = journal {
+                let (closed, mut pages) = (view.closed_journals(source)?, Vec::new());
+                for journal in closed.iter().map(|closed| &closed.journal).chain([current]) {
+                    pages.extend(collect(
+                        |after| view.journal_files(source, journal.generation(), after, LIST_PAGE),
+                        |file| file.page,
+                    )?);
+                }
+                pages.sort_unstable();
+                pages.dedup();
+                copy.pages.push((source.clone(), pages));
+            }
+        }
+        // Last: all that the roots above need was registered before them.
+        for vault in &copy.vaults {
+            copy.contents.push(VaultContent {
+                vault: vault.id,
+                key_objects: view.key_objects(vault.id)?,
+                packs: collect(
+                    |after| view.packs_of(vault.id, after, LIST_PAGE),
+                    |pack| pack_mark(&pack.id, pack.len),
+                )?,
+            });
+        }
+        Ok(copy)
+    }
+
+    /// Without the snapshots, pages and packs of other vaults.
+    pub(super) fn only(mut self, view: &CatalogView, vaults: &BTreeSet<VaultId>) -> Result<Self> {
+        self.snapshots.retain(|snapshot| vaults.contains(&snapshot.vault));
+        for (source, pages) in std::mem::take(&mut self.pages) {
+            let newest = pages
+                .last()
+                .map(|id| view.journal_page(*id))
+                .transpose()?
+                .flatten();
+            if newest.is_some_and(|page| vaults.contains(&page.vault)) {
+                self.pages.push((source, pages));
+            }
+        }
+        for content in self
+            .contents
+            .iter_mut()
+            .filter(|content| !vaults.contains(&content.vault))
+        {
+            content.packs.clear();
+        }
+        Ok(self)
+    }
+
+    pub(super) fn seal(self) -> Result<Vec<u8>> {
+        let Some(meta) = &self.meta else {
+            return Err(Error::Unavailable("the cluster is not initialised".into()));
+        };
+        let recipient = meta.recovery_recipient.parse().map_err(lift)?;
+        let records = rmp_serde::to_vec_named(&self).map_err(|error| Error::Internal(error.to_string()))?;
+        drop(self);
+        catalog_copy::seal(&records, recipient).map_err(lift)
+    }
+}
+
+/// Differs when a copy would.
+#[derive(Default, PartialEq, Eq)]
+pub(super) struct Fingerprint {
+    /// Keys, settings and snapshots: copied at once.
+    pub urgent: u64,
+    /// Packs and WAL, which change all the time.
+    routine: u64,
+    /// The last audit record about snapshots, WAL or access, such as a hold or a revocation.
+    audited: u64,
+}
+
+impl Fingerprint {
+    pub(super) fn of(view: &CatalogView, before: &Self) -> Result<Self> {
+        let (mut urgent, mut routine) = (DefaultHasher::new(), DefaultHasher::new());
+        let audit = view.audit(None, AUDIT_SEARCHED)?.items;
+        let audited = audit.iter().find(|record| {
+            ["snapshot.", "retention.", "journal.", "user.", "approval."]
+                .iter()
+                .any(|kind| record.action.starts_with(kind))
+        });
+        let audited = audited.map_or(before.audited, |record| record.sequence);
+        audited.hash(&mut urgent);
+        audit.first().map(|record| record.sequence).hash(&mut routine);
+        for vault in view.vaults()? {
+            view.vault_use(vault.id)?.bytes.hash(&mut routine);
+        }
+        hash_settings(view, &mut urgent)?;
+        damaged_packs(view)?.hash(&mut urgent);
+        for source in collect(|after| view.sources(after, LIST_PAGE), identity)? {
+            let policy = view.source_plan(&source.source)?.map(|plan| plan.policy);
+            (source.changed_at, source.latest, source.snapshots, policy).hash(&mut urgent);
+            hash_findings(view, &source, &mut urgent)?;
+            if let Some(journal) = source.journal {
+                (journal.system_id, journal.tails.len()).hash(&mut urgent);
+                (journal.next_page, journal.files).hash(&mut routine);
+            }
+        }
+        Ok(Self {
+            urgent: urgent.finish(),
+            routine: routine.finish(),
+            audited,
+        })
+    }
+}
+
+/// Differs when the copy for a store with only some vaults would. Backups to other vaults do not change it.
+#[derive(PartialEq, Eq)]
+pub(super) struct PartialFingerprint {
+    /// Keys, settings and holds.
+    pub settings: u64,
+    /// Which snapshots exist, which are deleted, and the findings against their sources.
+    pub snapshots: u64,
+    /// Packs and WAL.
+    routine: u64,
+}
+
+impl PartialFingerprint {
+    pub(super) fn of(view: &CatalogView, vaults: &BTreeSet<VaultId>) -> Result<Self> {
+        let [mut settings, mut snapshots, mut routine] = [(); 3].map(|()| DefaultHasher::new());
+        vaults.hash(&mut settings);
+        hash_settings(view, &mut settings)?;
+        for vault in vaults {
+            let used = view.vault_use(*vault)?;
+            (used.packs, used.bytes, used.last_loss_index).hash(&mut routine);
+        }
+        let placed = |snapshot: Snapshot| {
+            let hold = (!snapshot.hold.is_empty()).then_some((snapshot.hold, snapshot.hold_until));
+            vaults
+                .contains(&snapshot.vault)
+                .then_some((snapshot.id, snapshot.deleted_at, hold))
+        };
+        for (id, deleted_at, hold) in collect(|after| view.snapshots(after, LIST_PAGE), placed)?
+            .into_iter()
+            .flatten()
+        {
+            (id, deleted_at).hash(&mut snapshots);
+            if let Some(hold) = hold {
+                (id, hold).hash(&mut settings);
+            }
+        }
+        for source in collect(|after| view.sources(after, LIST_PAGE), identity)? {
+            let policy = view.source_plan(&source.source)?.map(|plan| plan.policy);
+            (source.changed_at, policy).hash(&mut settings);
+            let host = &source.source.agent;
+            let agent = view.agent(host)?.or(view.deleted_agent(host)?);
+            if agent.is_some_and(|agent| !vaults.contains(&agent.vault)) {
+                continue;
+            }
+            hash_findings(view, &source, &mut snapshots)?;
+            if let Some(journal) = source.journal {
+                (journal.system_id, journal.tails.len()).hash(&mut settings);
+                (journal.next_page, journal.files).hash(&mut routine);
+            }
+        }
+        Ok(Self {
+            settings: settings.finish(),
+            snapshots: snapshots.finish(),
+            routine: routine.finish(),
+        })
+    }
+}
+
+/// Hashes the keys, stores, policies and hosts, which every copy has.
+fn hash_settings(view: &CatalogView, hasher: &mut DefaultHasher) -> Result<()> {
+    for vault in view.vaults()? {
+        vault.key_objects.hash(hasher);
+    }
+    for replica in view.replicas()? {
+        replica.document.hash(hasher);
+    }
+    for plan in view.recovery_plans()? {
+        plan.document.hash(hasher);
+    }
+    for group in view.groups()? {
+        group.spec.document.hash(hasher);
+    }
+    for policy in view.policies()? {
+        policy.changed_at.hash(hasher);
+    }
+    collect(|after| view.agents(after, LIST_PAGE), |agent| agent.signing_key)?.hash(hasher);
+    Ok(())
+}
+
+/// Hashes the findings that put a source at risk or pause its retention, and the last run of its group.
+fn hash_findings(view: &CatalogView, source: &Source, hasher: &mut DefaultHasher) -> Result<()> {
+    let (shortfall, plan) = (view.shortfall(&source.source)?, view.source_plan(&source.source)?);
+    shortfall
+        .deadline
+        .map(|deadline| (deadline.sequence, deadline.at))
+        .hash(hasher);
+    // A run ends after its last snapshot has become visible.
+    view.group_of(&source.source)?
+        .map(|group| group.last_number)
+        .hash(hasher);
+    for loss in &shortfall.losses {
+        loss.path.hash(hasher);
+    }
+    for incident in shortfall.anomalies.iter().flat_map(|found| &found.incidents) {
+        incident.since.hash(hasher);
+    }
+    plan.map(|plan| (plan.lost_since, plan.usual.surged_at))
+        .hash(hasher);
+    let has_failed_test = source
+        .last_test
+        .as_ref()
+        .is_some_and(|test| test.verdict != Verdict::Ok);
+    let refused = source
+        .journal
+        .as_ref()
+        .and_then(|journal| journal.refused.as_ref());
+    (has_failed_test, refused.map(|file| &file.name)).hash(hasher);
+    Ok(())
+}
+
+fn damaged_packs(view: &CatalogView) -> Result<Vec<PackId>> {
+    Ok(view.damaged_packs(None)?.iter().map(|damage| damage.id).collect())
+}
+
+/// A part of each record of a list.
+pub(super) fn collect<T, U>(
+    page: impl Fn(Option<&[u8]>) -> Result<Page<T>>,
+    part: impl Fn(T) -> U,
+) -> Result<Vec<U>> {
+    let (mut all, mut after) = (Vec::new(), None);
+    loop {
+        let next = page(after.as_deref())?;
+        all.extend(next.items.into_iter().map(&part));
+        after = next.next;
+        if after.is_none() {
+            return Ok(all);
+        }
+    }
+}

@@ -1,0 +1,443 @@
+//! Garbage collection: mark what snapshots reach, delete packs without any of it, copy what little is live out of mostly dead ones.
+//!
+//! While nothing writes, packs are deleted at once. Beside backups they are condemned first (`gc/condemn.rs`).
+//!
+//! **Architecture invariants.** Everything destructive is first a [`Plan`]. A pack is deleted only after the catalog
+//! has said so for ever; a copy is registered and indexed before its original is deleted. At every step a crash
+//! leaves a state from which [`Gc::resume`] ends the run; the next run does what was left.
+
+mod condemn;
+mod execute;
+mod forced;
+mod import;
+mod mark;
+mod pages;
+mod plan;
+mod reimport;
+mod takeover;
+mod tidy;
+mod unknown;
+mod unreadable;
+
+pub use plan::{PackPlan, Plan};
+pub use reimport::UnknownRoots;
+pub use takeover::{GenuineRoot, OldVault, TAKEOVER, Takeover};
+
+use crate::{
+    catalog::{
+        Actor, CatalogView, Command, Queries, Reply, keys,
+        model::{JournalMode, Now, SnapshotState, Source, Streaming, Vault},
+        split::Split,
+    },
+    error::{Error, Result},
+    index::{ChunkIndex, sync},
+    raft::Catalog,
+};
+use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, limits};
+use holdfast_store::Store;
+use mark::Live;
+use std::{collections::HashSet, sync::Arc, time::Duration};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use unknown::RootId;
+
+/// Packs or snapshots of one command.
+const BATCH: usize = 512;
+/// First and longest pause between tries to end a run whose end failed.
+const END_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+
+/// What was done, or, of a dry run, would be.
+#[derive(Debug, Default, Clone)]
+pub struct GcReport {
+    /// Deleted snapshots that are gone for good.
+    pub snapshots_forgotten: u64,
+    /// Packs that stay as they are.
+    pub packs_kept: u64,
+    /// Packs deleted whole.
+    pub packs_deleted: u64,
+    /// Packs whose live blobs were copied, and that were deleted then.
+    pub packs_rewritten: u64,
+    /// Bytes of deleted packs less bytes of new ones.
+    pub bytes_freed: u64,
+    /// Blobs that something reaches.
+    pub chunks_live: u64,
+    /// Blobs that nothing reaches.
+    pub chunks_dead: u64,
+    /// Snapshots and pages of journals that only the store knows. They stay, with all that they need.
+    pub unknown_roots: u64,
+    /// Snapshots that were deleted within the last day: they stay, whoever asks.
+    pub snapshots_too_new: u64,
+    /// When the last of them can go.
+    pub too_new_until: UnixMillis,
+    /// The plan of each vault.
+    pub plans: Vec<Plan>,
+}
+
+/// What the operator asks.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct GcOptions {
+    /// Only say what would be done.
+    pub dry_run: bool,
+    /// Room is needed: deleted snapshots go whatever their undo period says, save those of the last day, and so does what interrupted
+    /// runs left for the next ones.
+    pub ignore_undo: bool,
+    /// Snapshots and pages of journals that only the store knows go too. Only while nothing writes.
+    pub discard_unknown: bool,
+    /// Backups go on meanwhile, also where none runs yet. What interrupted uploads left stays.
+    pub beside: bool,
+}
+
+/// Collects garbage of one store.
+#[derive(Clone)]
+pub struct Gc {
+    catalog: Catalog,
+    store: Arc<dyn Store>,
+    index: Arc<ChunkIndex>,
+    /// A run of this process; one that the catalog knows without it is an interrupted one.
+    running: Arc<Mutex<()>>,
+    /// Held by an operator's run, also while it waits for the automatic one to end.
+    manual: Arc<Mutex<()>>,
+    /// Snapshots and pages that only the store knows, when it was last looked.
+    unknown: Arc<parking_lot::Mutex<UnknownRoots>>,
+}
+
+impl Gc {
+    /// A collector over these parts.
+    #[must_use]
+    pub fn new(catalog: Catalog, store: Arc<dyn Store>, index: Arc<ChunkIndex>) -> Self {
+        Self {
+            catalog,
+            store,
+            index,
+            running: Arc::default(),
+            manual: Arc::default(),
+            unknown: Arc::default(),
+        }
+    }
+
+    /// Runs to the end, in a task of its own: a caller that goes away does not leave half a run.
+    ///
+    /// # Errors
+    /// `Conflict` while sessions are open or another run goes on, except that an operator's run waits for the automatic one.
+    /// `Corrupt` when something that a snapshot reaches is missing; only packs that it cannot need are deleted from that vault.
+    pub async fn run(&self, actor: Actor, options: GcOptions) -> Result<GcReport> {
+        let this = self.clone();
+        tokio::spawn(async move {
+            if options.dry_run {
+                this.dry_run(options).await
+            } else {
+                this.collect(actor, options).await
+            }
+        })
+        .await
+        .map_err(|_| Error::Internal("garbage collection terminated abnormally".into()))?
+    }
+
+    /// Whether a run now would forget deleted snapshots.
+    ///
+    /// # Errors
+    /// When the catalog cannot be read.
+    pub fn has_forgettable(&self) -> Result<bool> {
+        let deleted = deleted(&self.catalog.view(), self.catalog.both_clocks()?, false)?;
+        Ok(!deleted.forgettable.is_empty())
+    }
+
+    /// Whether a collection or a takeover is running in this process.
+    pub(crate) fn is_running(&self) -> bool {
+        self.running.try_lock().is_err()
+    }
+
+    /// Ends a run that an earlier process began. Called at the start, after the index was synced.
+    ///
+    /// # Errors
+    /// Those of the catalog and the index.
+    pub async fn resume(&self) -> Result<()> {
+        let running = self.running.clone().lock_owned().await;
+        if let Some(run) = self.catalog.view().gc_run()? {
+            tracing::info!(fence = run.fence, "finishing an interrupted garbage collection");
+            self.end(run.fence).await?;
+        }
+        drop(running);
+        Ok(())
+    }
+
+    async fn collect(&self, actor: Actor, options: GcOptions) -> Result<GcReport> {
+        Split::refuse_while_open(&self.catalog.view(), "garbage collection")?;
+        let busy = |_| {
+            Error::refused(
+                ErrorKind::Conflict,
+                "a garbage collection is already running; wait for it to finish",
+            )
+        };
+        let (running, _manual) = if options.beside {
+            (self.running.clone().try_lock_owned().map_err(busy)?, None)
+        } else {
+            let manual = self.manual.try_lock().map_err(busy)?;
+            (self.running.clone().lock_owned().await, Some(manual))
+        };
+        if let Some(run) = self.catalog.read().await?.gc_run()? {
+            self.end(run.fence).await?;
+        }
+        let (fence, options) = self.begin(actor, options).await?;
+        let collected = self.collect_under(fence, options).await;
+        let ended = self.end(fence).await;
+        if let Err(error) = &ended {
+            tracing::error!(%error, "cannot finish garbage collection; backups are blocked until it finishes");
+            tokio::spawn(self.clone().end_later(fence, running));
+        }
+        let report = collected?;
+        ended?;
+        Ok(report)
+    }
+
+    /// Begins while nothing writes, or, where something does, beside it.
+    async fn begin(&self, actor: Actor, options: GcOptions) -> Result<(u64, GcOptions)> {
+        // An exclusive run stops all streams, which blocks synchronous commits and can force Redis to resynchronise.
+        let sources: Vec<Source> = self.catalog.view().all(&[keys::SOURCE])?;
+        let must_not_pause = sources
+            .iter()
+            .filter(|source| source.is_followed())
+            .any(|source| {
+                source.streaming() == Some(Streaming::Sync)
+                    || source.journal_mode() == Some(JournalMode::Continuous)
+            });
+        let mut beside = options.beside || (must_not_pause && !options.discard_unknown);
+        loop {
+            let command = if beside {
+                Command::GcBeginBeside
+            } else {
+                Command::GcBegin
+            };
+            match self.catalog.propose(actor.clone(), None, command).await {
+                Ok(Reply::Gc { fence }) => return Ok((fence, GcOptions { beside, ..options })),
+                Ok(other) => {
+                    return Err(Error::Internal(format!(
+                        "unexpected reply when starting garbage collection: {other:?}"
+                    )));
+                }
+                Err(Error::Refused(refusal))
+                    if refusal.kind == ErrorKind::Conflict && !beside && !options.discard_unknown =>
+                {
+                    beside = true;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Ends a run that could not be ended, for as long as it is the catalog's: until then every session would be refused.
+    async fn end_later(self, fence: u64, running: OwnedMutexGuard<()>) {
+        let mut pause = END_PAUSE.0;
+        loop {
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(END_PAUSE.1);
+            let is_ours = async {
+                let run = self.catalog.read().await?.gc_run()?;
+                Ok::<_, Error>(run.is_some_and(|run| run.fence == fence))
+            };
+            match is_ours.await {
+                Ok(false) => break,
+                Ok(true) => match self.end(fence).await {
+                    Ok(()) => {
+                        tracing::info!("garbage collection has finished");
+                        break;
+                    }
+                    Err(error) => tracing::warn!(%error, "cannot finish garbage collection; will retry"),
+                },
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read the state of garbage collection; will retry")
+                }
+            }
+        }
+        drop(running);
+    }
+
+    async fn collect_under(&self, fence: u64, options: GcOptions) -> Result<GcReport> {
+        let view = self.catalog.read().await?;
+        let deleted = deleted(&view, self.catalog.both_clocks()?, options.ignore_undo)?;
+        let mut report = GcReport::of(&deleted);
+        for snapshots in deleted.forgettable.chunks(BATCH) {
+            let command = Command::ForgetSnapshots {
+                fence,
+                snapshots: snapshots.to_vec(),
+                ignore_undo: options.ignore_undo,
+            };
+            // Some may be wanted again.
+            if let Reply::Count(count) = self.catalog.propose(Actor::System, None, command).await? {
+                report.snapshots_forgotten += count;
+            }
+        }
+        self.forget_pages(fence, &view).await?;
+        // After the forgetting: those roots are to be removed.
+        let gone = view.roots_gone()?;
+        let unknown = self.unknown_roots(&view, options).await?;
+        let mut failed = None;
+        let mut left_alone = HashSet::new();
+        for vault in view.vaults()? {
+            // A damaged vault must not keep the space of all others.
+            if let Err(error) = self
+                .collect_vault(fence, &vault, (&unknown.kept, options), &mut report)
+                .await
+            {
+                tracing::error!(vault = %vault.name, %error, "garbage collection failed for a vault");
+                left_alone.insert(vault.id);
+                failed.get_or_insert(error);
+            }
+        }
+        // What a damaged pack held may lie in one that nobody registered.
+        left_alone.extend(view.damaged_packs(None)?.iter().map(|damage| damage.vault));
+        self.remove_roots(&unknown.dead).await?;
+        for roots in gone.chunks(BATCH) {
+            let roots = roots.to_vec();
+            let command = Command::RootsRemoved { roots };
+            self.catalog.propose(Actor::System, None, command).await?;
+        }
+        self.tidy(&view, &left_alone, options.beside).await?;
+        report.unknown_roots = self.count_unknown(&view, &unknown.kept).await?;
+        if report.unknown_roots == 0 {
+            *self.unknown.lock() = UnknownRoots::default();
+        }
+        let index = self.index.blocking(ChunkIndex::sweep).await;
+        match failed {
+            Some(error) => Err(error),
+            None => index.map(|_| report),
+        }
+    }
+
+    async fn collect_vault(
+        &self,
+        fence: u64,
+        vault: &Vault,
+        (unknown, options): (&[RootId], GcOptions),
+        report: &mut GcReport,
+    ) -> Result<()> {
+        let view = self.catalog.view();
+        tracing::debug!(target: "holdfast::phase", phase = "gc-mark");
+        // Before the marking: what comes later may be reached by what is not marked.
+        let as_of = view.applied_index();
+        let mut live = Live::default();
+        self.mark_readable(&view, vault.id, &HashSet::new(), &mut live)
+            .await?;
+        self.mark_unknown(vault, unknown, &mut live).await?;
+        let when = (as_of, self.catalog.now());
+        let plan = self
+            .plan(&view, vault.id, &live, when, options.ignore_undo)
+            .await?;
+        tracing::info!(%plan, "garbage collection");
+        report.add(&plan);
+        let freed = if options.beside {
+            self.execute_beside(fence, &plan, &mut live).await?
+        } else {
+            self.execute(fence, &plan, &live).await?
+        };
+        report.bytes_freed += freed;
+        report.plans.push(plan);
+        live.unreadable
+            .map_or(Ok(()), |unreadable| Err(unreadable.error("freed", freed)))
+    }
+
+    async fn dry_run(&self, options: GcOptions) -> Result<GcReport> {
+        let view = self.catalog.read().await?;
+        let deleted = deleted(&view, self.catalog.both_clocks()?, options.ignore_undo)?;
+        let mut report = GcReport {
+            snapshots_forgotten: deleted.forgettable.len() as u64,
+            ..GcReport::of(&deleted)
+        };
+        let forget: HashSet<SnapshotId> = deleted.forgettable.into_iter().collect();
+        let unknown = self.unknown_roots(&view, options).await?;
+        for vault in view.vaults()? {
+            let as_of = view.applied_index();
+            let mut live = Live::default();
+            self.mark_readable(&view, vault.id, &forget, &mut live).await?;
+            self.mark_unknown(&vault, &unknown.kept, &mut live).await?;
+            let when = (as_of, self.catalog.now());
+            let plan = self
+                .plan(&view, vault.id, &live, when, options.ignore_undo)
+                .await?;
+            if let Some(unreadable) = live.unreadable {
+                return Err(unreadable.error("would free", plan.bytes_to_free()));
+            }
+            report.add(&plan);
+            report.bytes_freed += plan.bytes_to_free();
+            report.plans.push(plan);
+        }
+        report.unknown_roots = self.count_unknown(&view, &unknown.kept).await?;
+        Ok(report)
+    }
+
+    /// Ends a run. The index must have let go of deleted packs before sessions may open again: a commit check
+    /// would count on them.
+    async fn end(&self, fence: u64) -> Result<()> {
+        sync::drop_gone(&self.index, &self.catalog.view()).await?;
+        // Of a run that broke off.
+        let condemned = self.catalog.view().condemned_packs()?;
+        self.spare(fence, &condemned).await?;
+        self.catalog
+            .propose(Actor::System, None, Command::GcEnd { fence })
+            .await?;
+        Ok(())
+    }
+}
+
+impl GcReport {
+    fn of(deleted: &Deleted) -> Self {
+        Self {
+            snapshots_too_new: deleted.too_new,
+            too_new_until: deleted.too_new_until,
+            ..Self::default()
+        }
+    }
+
+    fn add(&mut self, plan: &Plan) {
+        self.packs_kept += plan.kept;
+        self.packs_deleted += plan.delete.len() as u64;
+        self.packs_rewritten += plan.rewrite.len() as u64;
+        self.chunks_live += plan.chunks_live;
+        self.chunks_dead += plan.chunks_dead;
+    }
+}
+
+/// What a run does with deleted snapshots.
+#[derive(Default)]
+struct Deleted {
+    /// Nobody can have them back any more.
+    forgettable: Vec<SnapshotId>,
+    /// How many stay although the operator does not want the undo period.
+    too_new: u64,
+    /// When the last of those can go.
+    too_new_until: UnixMillis,
+}
+
+/// Sorts deleted snapshots by whether their undo period is over, or, where that is not wanted, their first day. What open sessions
+/// build on stays.
+fn deleted(view: &CatalogView, now: Now, ignore_undo: bool) -> Result<Deleted> {
+    let pinned: HashSet<SnapshotId> = view
+        .open_sessions()?
+        .into_iter()
+        .filter_map(|s| s.parent)
+        .collect();
+    let mut deleted = Deleted::default();
+    let mut after = None;
+    loop {
+        let page = view.snapshots(after.as_deref(), limits::LIST_PAGE)?;
+        let candidates = page
+            .items
+            .iter()
+            .filter(|s| s.state == SnapshotState::Deleted && !s.is_held(now) && !pinned.contains(&s.id));
+        for snapshot in candidates {
+            let left = snapshot.undo_left(now, ignore_undo);
+            if left == 0 {
+                deleted.forgettable.push(snapshot.id);
+            } else if ignore_undo {
+                deleted.too_new += 1;
+                deleted.too_new_until = deleted.too_new_until.max(now.date.saturating_add(left));
+            }
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(deleted);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

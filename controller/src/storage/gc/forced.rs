@@ -1,0 +1,157 @@
+//! Reconciles the store with the catalog after a forced failover, and after the import of a former member.
+
+use super::{BATCH, Gc};
+use crate::{
+    blocking::blocking,
+    catalog::{
+        Actor, Command, Queries as _, keys,
+        model::{PolicyRecord, RootDamage, Snapshot, SnapshotState},
+        split::{Split, SplitChange},
+    },
+    error::Result,
+    storage::{catalog_backup::CatalogCopy, objects, root_damage, verify::Verify},
+};
+use holdfast_core::Name;
+use holdfast_policy::{Policy, STANDARD, retains_as_much};
+use holdfast_proto::v1::TakeOverResponse;
+use holdfast_store::ObjectKind;
+use std::{collections::HashMap, sync::Arc};
+
+/// Most holds, and most sources, that the answer to an import names.
+const LISTED_MAX: usize = 200;
+
+impl Gc {
+    /// The survivor may have lagged: its catalog then lists objects that never arrived, and has deleted packs that were to be
+    /// replaced by them. Registers those packs again, repairs from secondary stores, and records the rest as damaged, so that it
+    /// is never mistaken for absent. Runs before the controller serves.
+    pub(crate) async fn check_after_forced_failover(&self) -> Result<()> {
+        let view = self.catalog.view();
+        if view.roster()?.is_none_or(|roster| roster.members.len() > 1) || Split::read(&view)?.is_none() {
+            return Ok(());
+        }
+        let (inventory, catalog) = (objects::list(&*self.store).await?, view.clone());
+        let (missing, deleted) = blocking(move || {
+            let missing = objects::all(&catalog, |object| !object.is_in(&inventory))?;
+            let mut deleted = Vec::new();
+            for kind in inventory.keys() {
+                if let ObjectKind::Pack(id) = kind
+                    && catalog.pack_deleted_at(*id)?.is_some()
+                {
+                    deleted.push(*id);
+                }
+            }
+            Ok((missing, deleted))
+        })
+        .await?;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        tracing::warn!(
+            objects = missing.len(),
+            "the store is incomplete after the forced failover; repairing it"
+        );
+        for packs in deleted.chunks(BATCH) {
+            let lift = SplitChange::LiftTombstones {
+                packs: packs.to_vec(),
+            };
+            self.catalog
+                .propose(Actor::System, None, Command::Split(lift))
+                .await?;
+        }
+        // Indexing reads each missing pack from a secondary store, if one has it.
+        self.register_found_packs(&view).await?;
+        self.mend_packs(&view).await?;
+        let roots = missing.iter().filter_map(|object| match object.kind {
+            ObjectKind::Root(_, id) => Some(id),
+            _ => None,
+        });
+        root_damage::examine(&self.catalog, &*self.store, &roots.collect::<Vec<_>>()).await
+    }
+
+    /// The part of a takeover that applies only to a former member: clears the damage that its objects have repaired, and
+    /// copies its holds on the snapshots that both sides know.
+    pub(super) async fn merge_former_member(
+        &self,
+        snapshots: &[Snapshot],
+        report: &mut TakeOverResponse,
+    ) -> Result<()> {
+        let view = self.catalog.view();
+        if Split::read(&view)?.is_none() {
+            return Ok(());
+        }
+        let verify = Verify {
+            catalog: self.catalog.clone(),
+            store: Arc::clone(&self.store),
+            index: Arc::clone(&self.index),
+        };
+        for damage in view.damaged_packs(None)? {
+            if let Some(pack) = view.pack(damage.id)? {
+                report.repaired += u64::from(!verify.examine(&pack).await?);
+            }
+        }
+        let damaged = view.all::<RootDamage>(&[keys::ROOT_DAMAGE])?;
+        let roots: Vec<_> = damaged.iter().map(|damage| damage.id).collect();
+        root_damage::examine(&self.catalog, &*self.store, &roots).await?;
+        let remaining = view.all::<RootDamage>(&[keys::ROOT_DAMAGE])?.len();
+        report.repaired += roots.len().saturating_sub(remaining) as u64;
+
+        for old in snapshots.iter().filter(|old| !old.hold.is_empty()) {
+            let now = self.catalog.both_clocks()?;
+            let is_unprotected =
+                |known: Snapshot| known.state == SnapshotState::Visible && !known.is_held(now);
+            if (old.hold_until == 0 || old.hold_until > now.date)
+                && view.snapshot(old.id)?.is_some_and(is_unprotected)
+            {
+                let hold = Command::HoldSnapshot {
+                    snapshot: old.id,
+                    reason: old.hold.clone(),
+                    until: old.hold_until,
+                };
+                self.catalog.propose(Actor::System, None, hold).await?;
+                if report.holds.len() < LISTED_MAX {
+                    report.holds.push(format!("{}@{}", old.source, old.id));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Describes the sources of which retention would delete more than it did in a former member's catalog.
+    pub(super) fn weaker_policies(&self, old: &CatalogCopy) -> Result<Vec<String>> {
+        let (view, mut found) = (self.catalog.view(), Vec::new());
+        if Split::read(&view)?.is_none() {
+            return Ok(found);
+        }
+        let policies = view.policies()?;
+        let old_plans: HashMap<_, _> = old
+            .plans
+            .iter()
+            .map(|(source, policy)| (source, policy))
+            .collect();
+        for source in old.sources.iter().map(|record| &record.source) {
+            let Some(plan) = view.source_plan(source)? else {
+                continue;
+            };
+            let before = old_plans.get(source).and_then(|name| policy(&old.policies, name));
+            if found.len() < LISTED_MAX
+                && !retains_as_much(policy(&policies, &plan.policy).as_ref(), before.as_ref())
+            {
+                let before = before.and_then(|policy| policy.to_json().ok());
+                found.push(format!(
+                    "{source} has policy {} here, but had {}",
+                    plan.policy,
+                    before.as_deref().unwrap_or("no policy")
+                ));
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// The applied or built-in policy with that name.
+fn policy(records: &[PolicyRecord], name: &Name) -> Option<Policy> {
+    match records.iter().find(|record| record.name == *name) {
+        Some(record) => Policy::from_json(&record.document).ok(),
+        None => (name.as_str() == STANDARD).then(|| Policy::standard(name.clone())),
+    }
+}

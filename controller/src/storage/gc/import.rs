@@ -1,0 +1,151 @@
+//! Copies the snapshots that only a secondary store has into the primary store, so that a takeover can add them to the catalog.
+//!
+//! Roots are copied before their packs are registered. After an interruption they stop the collection of their vault, which would
+//! otherwise delete those packs for good, until the takeover is repeated.
+
+use super::{
+    Gc, GenuineRoot,
+    reimport::Found,
+    unknown::{RootId, has_record, name},
+};
+use crate::{
+    catalog::Queries as _,
+    error::{Error, Result},
+    storage::objects::{self, Content, Object},
+};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_core::{ErrorKind, VaultId, limits};
+use holdfast_repo::{
+    Root, RootClear,
+    pack::{HEADER_LEN, pack_vault},
+};
+use holdfast_store::{ObjectKind, Store};
+use std::collections::HashSet;
+
+/// Packs in memory at a time.
+const TRANSFERS: usize = 4;
+
+impl Gc {
+    /// Reads those of the roots that the catalog has never known.
+    pub(super) async fn find_importable<'t>(
+        &self,
+        from: &dyn Store,
+        roots: &'t [GenuineRoot],
+    ) -> Result<Vec<(Found, &'t GenuineRoot)>> {
+        let (view, mut wanted) = (self.catalog.view(), Vec::new());
+        for genuine in roots {
+            if has_record(&view, genuine.id)? || view.root_forgotten_at(genuine.id)?.is_some() {
+                continue;
+            }
+            let bytes = from
+                .get(&name(&(genuine.vault, genuine.id)), limits::ROOT_MAX)
+                .await?;
+            if Root::hash(&bytes) == genuine.hash {
+                let found = Found {
+                    root: RootClear::decode(&bytes)?,
+                    hash: genuine.hash,
+                    len: bytes.len() as u64,
+                };
+                wanted.push((found, genuine));
+            }
+        }
+        Ok(wanted)
+    }
+
+    /// Copies the roots after the unknown packs of their vaults, and returns those that the primary store lacked.
+    /// The caller keeps sessions and collections out until the packs are registered.
+    pub(super) async fn import(&self, from: &dyn Store, wanted: &[&Found]) -> Result<HashSet<RootId>> {
+        let mut copied = HashSet::new();
+        if wanted.is_empty() {
+            return Ok(copied);
+        }
+        self.import_packs(from, &wanted.iter().map(|found| found.root.vault).collect())
+            .await?;
+        for found in wanted {
+            let id = (found.root.vault, found.root.snapshot);
+            let bytes = from.get(&name(&id), limits::ROOT_MAX).await?;
+            if Root::hash(&bytes) == found.hash && self.store.head(&name(&id)).await?.is_none() {
+                self.store.put(&name(&id), bytes).await?;
+                copied.insert(id);
+            }
+        }
+        Ok(copied)
+    }
+
+    /// Removes the refused roots that this attempt copied, and incomplete ones of an earlier attempt, which would stop the collection
+    /// of their vault. The secondary store keeps them.
+    pub(super) async fn remove_refused(&self, wanted: &[&Found], copied: &HashSet<RootId>) -> Result<()> {
+        let view = self.catalog.read().await?;
+        for Found { root, .. } in wanted {
+            let id = (root.vault, root.snapshot);
+            if !has_record(&view, root.snapshot)?
+                && (copied.contains(&id)
+                    || (view.vault(root.vault)?.is_some() && !self.is_whole(root, None).await?))
+            {
+                self.store.delete(&name(&id)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn import_packs(&self, from: &dyn Store, vaults: &HashSet<VaultId>) -> Result<()> {
+        let (view, present, mut packs) = (
+            self.catalog.view(),
+            objects::list(&*self.store).await?,
+            Vec::new(),
+        );
+        for (kind, len) in objects::list(from).await? {
+            if let ObjectKind::Pack(id) = kind
+                && present.get(&kind) != Some(&len)
+                && !view.pack_exists(id)?
+                && view.pack_deleted_at(id)?.is_none()
+            {
+                packs.push((id, len));
+            }
+        }
+        let mut imports = stream::iter(packs)
+            .map(|(id, len)| async move {
+                let kind = ObjectKind::Pack(id);
+                let header = match from.get_range(&kind.into(), 0, HEADER_LEN).await {
+                    Err(error) if error.is_outage() => return Err(error.into()),
+                    header => header.unwrap_or_default(),
+                };
+                match pack_vault(&header) {
+                    Ok(vault) if vaults.contains(&vault) => {
+                        let pack = Object {
+                            kind,
+                            vault,
+                            len,
+                            hash: id.0,
+                            at: 0,
+                            index: None,
+                        };
+                        self.import_pack(from, pack).await
+                    }
+                    _ => Ok(()),
+                }
+            })
+            .buffer_unordered(TRANSFERS);
+        while imports.try_next().await?.is_some() {}
+        Ok(())
+    }
+
+    async fn import_pack(&self, from: &dyn Store, pack: Object) -> Result<()> {
+        let space = self.store.space().await?;
+        // The catalog may share the disk, and must be able to register what was copied.
+        if space.free < (2 * TRANSFERS * limits::PACK_MAX) as u64 {
+            return Err(Error::refused(
+                ErrorKind::NoSpace,
+                "the primary store is full; add space, then repeat the takeover to resume",
+            ));
+        }
+        match pack.read(from).await? {
+            Content::Whole(bytes) => objects::write(&*self.store, pack.kind, bytes).await,
+            // The snapshots that need it are reported as incomplete.
+            Content::Damaged(_) => {
+                tracing::warn!(pack = %pack.name(), "skipping a corrupt pack during the import");
+                Ok(())
+            }
+        }
+    }
+}

@@ -1,0 +1,364 @@
+//! What only the store knows, taken back into the catalog: a controller that was restored from yesterday's copy of its state lacks what was
+//! backed up since, and the packs into which a collection moved older content.
+//!
+//! **Architecture invariant.** A root comes back only if the agent of its source signed it and all that it reaches is stored.
+//! Nothing is written meanwhile: this runs before the controller serves.
+
+use super::{
+    Gc,
+    unknown::{RootId, has_record, name},
+};
+use crate::{
+    catalog::{
+        Actor, CatalogView, Command, Queries, RewrittenPack,
+        model::{RunStats, Snapshot, SnapshotState},
+    },
+    error::{Error, Result},
+    index::sync,
+    storage::{closure, links::LinkReader},
+};
+use holdfast_core::{ErrorKind, HasKind, JobId, PackId, SnapshotId, SourceRef, VaultId, limits};
+use holdfast_repo::{
+    Links, Root, RootClear,
+    pack::{HEADER_LEN, pack_vault},
+};
+use holdfast_store::{Area, ObjectKind};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+/// Most sources that are named with what stays unknown.
+const SOURCES_NAMED: usize = 5;
+
+/// Snapshots and pages of journals that the store has and the catalog does not know.
+#[derive(Debug, Clone, Default)]
+pub struct UnknownRoots {
+    /// How many.
+    pub count: u64,
+    /// Of which sources, some of them.
+    pub sources: Vec<SourceRef>,
+    /// Their vaults, where the catalog does not know those either.
+    pub vaults: BTreeSet<VaultId>,
+    /// The newest one of each vault.
+    pub newest: BTreeMap<VaultId, SnapshotId>,
+}
+
+/// A root as it lies in the store.
+pub(super) struct Found {
+    pub root: RootClear,
+    pub hash: [u8; 32],
+    pub len: u64,
+}
+
+impl Gc {
+    /// Compares the store with the catalog, and takes back what is whole. What stays unknown is told by `status`.
+    ///
+    /// # Errors
+    /// Those of the catalog, the index and the store as a whole.
+    pub async fn take_back(&self) -> Result<()> {
+        let view = self.catalog.read().await?;
+        let mut has_all_packs = self.mend_packs(&view).await?;
+        // Whoever holds an open session hands the same root in again.
+        let unknown = self.roots_to_take_back(&view).await?;
+        if unknown.is_empty() {
+            return Ok(());
+        }
+        let mut found = self.read_roots(&view, &unknown).await?;
+        found.sort_by(|a, b| (&a.root.source, a.root.sequence).cmp(&(&b.root.source, b.root.sequence)));
+        let mut left = BTreeSet::new();
+        let mut before: Option<Found> = None;
+        for found in found {
+            let parent = before
+                .as_ref()
+                .filter(|before| before.root.source == found.root.source);
+            let links = parent.map(|parent| &parent.root.links);
+            let mut is_whole = self.is_whole(&found.root, links).await?;
+            if !is_whole && !has_all_packs {
+                self.register_found_packs(&view).await?;
+                has_all_packs = true;
+                is_whole = self.is_whole(&found.root, links).await?;
+            }
+            if is_whole && !found.root.is_journal && self.propose(&found).await? {
+                before = Some(found);
+            } else {
+                left.insert(found.root.source.clone());
+            }
+        }
+        self.note_unknown(&view, &unknown, left).await
+    }
+
+    /// Remembers for `status` what is still unknown of these roots.
+    pub(super) async fn note_unknown(
+        &self,
+        view: &CatalogView,
+        unknown: &[RootId],
+        left: BTreeSet<SourceRef>,
+    ) -> Result<()> {
+        let mut vaults: BTreeSet<VaultId> = unknown.iter().map(|root| root.0).collect();
+        for known in view.vaults()? {
+            vaults.remove(&known.id);
+        }
+        let count = self.count_unknown(view, unknown).await?;
+        let mut newest = BTreeMap::new();
+        for (vault, id) in unknown {
+            if !has_record(view, *id)? && newest.get(vault) < Some(id) {
+                newest.insert(*vault, *id);
+            }
+        }
+        *self.unknown.lock() = UnknownRoots {
+            newest,
+            count,
+            vaults,
+            sources: left.into_iter().take(SOURCES_NAMED).collect(),
+        };
+        Ok(())
+    }
+
+    /// Snapshots and pages that the store had and the catalog did not know, when that was looked at last.
+    #[must_use]
+    pub fn unknown(&self) -> UnknownRoots {
+        self.unknown.lock().clone()
+    }
+
+    /// Where registered packs are gone from the store, a later collection than the catalog knows has moved their content: notes them as
+    /// damaged, and registers what the store has instead. Says whether it did.
+    pub(super) async fn mend_packs(&self, view: &CatalogView) -> Result<bool> {
+        let there = self.packs_there().await?;
+        let mut gone = Vec::new();
+        let mut after = None;
+        loop {
+            let page = view.packs(after.as_deref(), limits::LIST_PAGE)?;
+            gone.extend(
+                page.items
+                    .iter()
+                    .map(|pack| pack.id)
+                    .filter(|id| !there.contains(&half(id))),
+            );
+            after = page.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        let noted: HashSet<PackId> = view.damaged_packs(None)?.iter().map(|damage| damage.id).collect();
+        gone.retain(|pack| !noted.contains(pack));
+        if gone.is_empty() {
+            return Ok(false);
+        }
+        tracing::warn!(
+            count = gone.len(),
+            "registered packs are missing from the store; searching for replacements"
+        );
+        for damaged in gone.chunks(super::BATCH) {
+            let command = Command::RegisterPacks {
+                packs: Vec::new(),
+                damaged: damaged.to_vec(),
+                whole: Vec::new(),
+            };
+            self.catalog.propose(Actor::System, None, command).await?;
+        }
+        self.register_found_packs(view).await?;
+        Ok(true)
+    }
+
+    async fn packs_there(&self) -> Result<HashSet<[u8; 16]>> {
+        let mut there = HashSet::new();
+        let mut after = None;
+        loop {
+            let page = self
+                .store
+                .list(Area::Packs, after.as_ref(), limits::LIST_PAGE)
+                .await?;
+            let Some(last) = page.last() else { return Ok(there) };
+            after = Some(last.name.clone());
+            for listed in page {
+                if let Some(ObjectKind::Pack(id)) = listed.name.kind() {
+                    there.insert(half(&id));
+                }
+            }
+        }
+    }
+
+    /// Those that agents of this catalog signed.
+    async fn read_roots(&self, view: &CatalogView, roots: &[RootId]) -> Result<Vec<Found>> {
+        let mut found = Vec::new();
+        for id in roots {
+            // Those wait for a takeover.
+            if view.vault(id.0)?.is_none() {
+                continue;
+            }
+            let name = name(id);
+            let bytes = match self.store.get(&name, limits::ROOT_MAX).await {
+                Ok(bytes) => bytes,
+                Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
+                Err(error) => {
+                    tracing::warn!(%name, %error, "cannot read a root that is not in the catalog");
+                    continue;
+                }
+            };
+            match RootClear::decode(&bytes) {
+                Ok(root) if is_signed_here(view, &root)? => found.push(Found {
+                    root,
+                    hash: Root::hash(&bytes),
+                    len: bytes.len() as u64,
+                }),
+                Ok(root) => {
+                    tracing::warn!(%name, source = %root.source, "skipping a root that no agent of its source has signed");
+                }
+                Err(error) => {
+                    tracing::warn!(%name, %error, "a root that is not in the catalog is corrupt")
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    pub(super) async fn is_whole(&self, root: &RootClear, parent: Option<&Links>) -> Result<bool> {
+        let reader = LinkReader {
+            store: self.store.clone(),
+            index: self.index.clone(),
+            vault: root.vault,
+        };
+        Ok(closure::check(&reader, &root.links, parent).await?.count == 0)
+    }
+
+    /// Registers the packs of known vaults that only the store knows; garbage among them goes with the next collection.
+    pub(super) async fn register_found_packs(&self, view: &CatalogView) -> Result<()> {
+        let mut found = Vec::new();
+        let mut after = None;
+        loop {
+            let page = self
+                .store
+                .list(Area::Packs, after.as_ref(), limits::LIST_PAGE)
+                .await?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.name.clone());
+            for listed in &page {
+                let Some(ObjectKind::Pack(pack)) = listed.name.kind() else {
+                    continue;
+                };
+                if view.pack_exists(pack)? || view.pack_deleted_at(pack)?.is_some() {
+                    continue;
+                }
+                let Ok(header) = self.store.get_range(&listed.name, 0, HEADER_LEN).await else {
+                    continue;
+                };
+                let Ok(vault) = pack_vault(&header) else { continue };
+                let Some(len) = self.store.head(&listed.name).await? else {
+                    continue;
+                };
+                // One that does not read as a pack of that vault would only be found damaged.
+                if view.vault(vault)?.is_some()
+                    && sync::read_directory(&*self.store, pack, vault, len).await.is_ok()
+                {
+                    found.push(RewrittenPack { pack, vault, len });
+                }
+            }
+            if found.len() >= super::BATCH {
+                self.register_found(std::mem::take(&mut found)).await?;
+            }
+        }
+        self.register_found(found).await?;
+        sync::sync(&self.index, &self.catalog.view(), &*self.store).await?;
+        Ok(())
+    }
+
+    async fn register_found(&self, packs: Vec<RewrittenPack>) -> Result<()> {
+        for packs in packs.chunks(super::BATCH) {
+            tracing::info!(
+                count = packs.len(),
+                "importing packs from the store into the catalog"
+            );
+            let command = Command::TakeBackPacks {
+                packs: packs.to_vec(),
+            };
+            self.catalog.propose(Actor::System, None, command).await?;
+        }
+        Ok(())
+    }
+
+    /// The record of a snapshot of which only the root is known.
+    pub(super) fn record_of(&self, found: &Found) -> Result<Snapshot> {
+        let Found { root, hash, len } = found;
+        Ok(Snapshot {
+            id: root.snapshot,
+            source: root.source.clone(),
+            vault: root.vault,
+            sequence: root.sequence,
+            root_hash: *hash,
+            root_len: *len,
+            prev_root_hash: (root.previous != [0; 32]).then_some(root.previous),
+            started_at: root.started_at,
+            finished_at: root.finished_at,
+            // Only its agent knew.
+            stats: RunStats::default(),
+            partial: root.partial,
+            state: SnapshotState::Visible,
+            deleted_at: 0,
+            undo_until: 0,
+            hold: String::new(),
+            hold_until: 0,
+            held_at: None,
+            // Who asked for it, and whether it was held, only the newer catalog knew: no rule deletes it.
+            is_brought_back: true,
+            policy: None,
+            is_on_change: false,
+            finished_counted: 0,
+            committed_index: 0,
+            deleted_counted: 0,
+            job: JobId([0; 16]),
+            problems: Vec::new(),
+            left_out: Vec::new(),
+            unused_excludes: Vec::new(),
+            wal: None,
+            position: None,
+            last_test: None,
+            anomaly: None,
+            is_assessed: false,
+        })
+    }
+
+    /// Says whether the catalog took it.
+    async fn propose(&self, found: &Found) -> Result<bool> {
+        let (root, snapshot) = (&found.root, self.record_of(found)?);
+        let command = Command::TakeBackSnapshot {
+            as_of_index: self.catalog.view().applied_index(),
+            snapshot: Box::new(snapshot),
+        };
+        match self.catalog.propose(Actor::System, None, command).await {
+            Ok(_) => {
+                tracing::warn!(snapshot = %root.snapshot, source = %root.source, "imported a snapshot from the store into the catalog");
+                Ok(true)
+            }
+            Err(Error::Refused(refusal)) => {
+                tracing::warn!(snapshot = %root.snapshot, source = %root.source, why = refusal.text, "cannot import a snapshot from the store");
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Half of an id: enough to tell whether a pack is there, in half the memory.
+fn half(id: &PackId) -> [u8; 16] {
+    let mut half = [0; 16];
+    half.copy_from_slice(&id.0[..16]);
+    half
+}
+
+/// Whether an agent that serves the source, as the catalog knows it, has signed a root.
+fn is_signed_here(view: &CatalogView, root: &RootClear) -> Result<bool> {
+    let Some(source) = view.source(&root.source)? else {
+        return Ok(false);
+    };
+    let mut serving = HashSet::new();
+    for agent in source.agents() {
+        let known = match view.agent(agent)? {
+            Some(known) => Some(known),
+            None => view.deleted_agent(agent)?,
+        };
+        serving.extend(
+            known
+                .filter(|known| known.vault == root.vault)
+                .map(|known| known.signing_key),
+        );
+    }
+    Ok(serving.contains(&root.signer[..]))
+}

@@ -1,0 +1,529 @@
+//! Taking over the backups that an earlier controller left in the store.
+//!
+//! **Architecture invariants.** A root comes in only if the holder of the old recovery kit found it genuine and all that it reaches
+//! is stored. Which vault a host belongs to follows from such roots, never from the copy of the old catalog, which nobody signed.
+//! No session is open meanwhile, nothing is deleted, and a takeover that broke off is simply repeated.
+
+mod groups;
+
+use super::{Gc, reimport::Found, unknown::has_record};
+use crate::{
+    catalog::{
+        Actor, Command, NewFile, NewPage, Queries as _, Reply,
+        model::{Agent, FilesSpec, JournalMode, PostgresSpec, Snapshot, SnapshotState, Source, SourceSpec},
+        recovery::{RecoveryChange, RecoveryQueries as _},
+    },
+    error::{Error, Result},
+    storage::{
+        catalog_backup::{CatalogCopy, repair_keys},
+        verify::Verify,
+    },
+};
+use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, VaultId, count_of, limits};
+use holdfast_proto::v1::TakeOverResponse;
+use holdfast_repo::{Links, Root, RootClear};
+use holdfast_store::{ObjectName, Store, suspect_packs};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    sync::Arc,
+};
+
+/// What helps where a store holds vaults that the catalog does not know.
+pub const TAKEOVER: &str =
+    "import them with the old recovery kit: `holdfastctl takeover --from STORE --kit OLD_KIT`";
+/// Most reasons that an answer names.
+const REASONS_MAX: usize = 20;
+
+/// What the holder of the old recovery kit found.
+#[derive(Default)]
+pub struct Takeover {
+    /// The newest copy of the old catalog; empty without one.
+    pub copy: CatalogCopy,
+    /// The vaults.
+    pub vaults: Vec<OldVault>,
+    /// Their snapshots and pages.
+    pub roots: Vec<GenuineRoot>,
+    /// The secondary store in which they were found; none for the primary store.
+    pub from: Option<Arc<dyn Store>>,
+}
+
+/// A vault of the earlier controller.
+pub struct OldVault {
+    /// The vault.
+    pub id: VaultId,
+    /// Its name.
+    pub name: Name,
+    /// The old ones, then one for this cluster.
+    pub key_objects: Vec<Vec<u8>>,
+}
+
+/// A root that was opened with its vault's keys.
+pub struct GenuineRoot {
+    /// Its vault.
+    pub vault: VaultId,
+    /// The snapshot or page.
+    pub id: SnapshotId,
+    /// Of the root object.
+    pub hash: [u8; 32],
+    /// Whether its source is a PostgreSQL cluster.
+    pub is_postgres: bool,
+    /// The recorded source kind; `None` for files and PostgreSQL.
+    pub kind: Option<Name>,
+    /// Of a snapshot's trees.
+    pub paths: Vec<String>,
+    /// Of a page.
+    pub files: Vec<NewFile>,
+}
+
+impl Gc {
+    /// Runs to the end, in a task of its own, and keeps sessions out as a collection does.
+    ///
+    /// # Errors
+    /// `Conflict` while backups or a collection run; those of the catalog, the index and the store as a whole.
+    pub async fn take_over(&self, actor: Actor, takeover: Takeover) -> Result<TakeOverResponse> {
+        let this = self.clone();
+        let task = tokio::spawn(async move {
+            let running = this.running.clone().lock_owned().await;
+            let Reply::Gc { fence } = this
+                .catalog
+                .propose(Actor::System, None, Command::GcBegin)
+                .await?
+            else {
+                return Err(Error::Internal("cannot block sessions for the takeover".into()));
+            };
+            let snapshots = takeover
+                .copy
+                .snapshots
+                .iter()
+                .map(|record| (record.id, record))
+                .collect();
+            let run = Run {
+                gc: &this,
+                actor,
+                takeover: &takeover,
+                snapshots,
+                report: TakeOverResponse::default(),
+            };
+            let report = run.all().await;
+            if this.end(fence).await.is_err() {
+                tokio::spawn(this.end_later(fence, running));
+            }
+            report
+        });
+        task.await
+            .map_err(|_| Error::Internal("the takeover terminated abnormally".into()))?
+    }
+}
+
+/// The roots of one source: snapshots, then pages, each in their order.
+type History<'t> = Vec<(Found, &'t GenuineRoot)>;
+
+struct Run<'t> {
+    gc: &'t Gc,
+    actor: Actor,
+    takeover: &'t Takeover,
+    /// As the old catalog knew them.
+    snapshots: HashMap<SnapshotId, &'t Snapshot>,
+    report: TakeOverResponse,
+}
+
+impl<'t> Run<'t> {
+    async fn all(mut self) -> Result<TakeOverResponse> {
+        let (gc, takeover) = (self.gc, self.takeover);
+        let view = gc.catalog.read().await?;
+        for root in &takeover.roots {
+            self.report.known_snapshots += u64::from(view.snapshot(root.id)?.is_some());
+            self.report.known_pages += u64::from(view.journal_page(root.id)?.is_some());
+        }
+        let later = self.reserve_sequence_numbers().await?;
+        let wanted: Vec<&Found> = later.values().flatten().map(|(found, _)| found).collect();
+        let copied = match &takeover.from {
+            Some(from) => gc.import(&**from, &wanted).await?,
+            None => HashSet::new(),
+        };
+        let mut histories = self.histories().await?;
+        for vault in &takeover.vaults {
+            for key_object in vault.key_objects.iter().cloned() {
+                self.propose(Command::PutVault {
+                    vault: vault.id,
+                    name: vault.name.clone(),
+                    key_object,
+                })
+                .await?;
+            }
+        }
+        // The new kit opens the vaults before anything is added to them.
+        repair_keys(&view, &*gc.store).await?;
+        gc.register_found_packs(&view).await?;
+        gc.merge_former_member(&takeover.copy.snapshots, &mut self.report)
+            .await?;
+        for policy in &takeover.copy.policies {
+            if view.policy(&policy.name)?.is_none() {
+                self.propose(Command::PutPolicy {
+                    name: policy.name.clone(),
+                    document: policy.document.clone(),
+                    time_zone: policy.time_zone.clone(),
+                })
+                .await?;
+            }
+        }
+        self.recovery_plans().await?;
+        let mut vaults: HashMap<Name, VaultId> = takeover
+            .vaults
+            .iter()
+            .map(|vault| (vault.name.clone(), vault.id))
+            .collect();
+        for (source, history) in &histories {
+            vaults.extend(
+                history
+                    .last()
+                    .map(|(found, _)| (source.agent.clone(), found.root.vault)),
+            );
+        }
+        for source in &takeover.copy.sources {
+            histories.entry(source.source.clone()).or_default();
+        }
+        for (source, history) in &histories {
+            let Some(vault) = vaults.get(&source.agent) else {
+                self.note(format!(
+                    "{source} has no backups in this store; join its host and apply its document again"
+                ));
+                continue;
+            };
+            if self.source(source, *vault, history).await? {
+                self.roots(history).await?;
+            }
+        }
+        for root in &takeover.roots {
+            if let Some(snapshot) = view.snapshot(root.id)? {
+                self.report.deleted += u64::from(snapshot.state == SnapshotState::Deleted);
+                self.report.snapshots += 1;
+            } else if view.journal_page(root.id)?.is_some() {
+                self.report.pages += 1;
+            } else {
+                self.report.left += 1;
+            }
+        }
+        self.groups().await?;
+        self.report.weaker_policies = gc.weaker_policies(&takeover.copy)?;
+        gc.remove_refused(&wanted, &copied).await?;
+        // After the roots: a snapshot with a damaged pack would be refused, although most of it can be restored.
+        self.examine_suspect_packs().await?;
+        let unknown = gc.roots_to_take_back(&view).await?;
+        gc.note_unknown(&view, &unknown, BTreeSet::new()).await?;
+        Ok(self.report)
+    }
+
+    /// Returns the roots to import from a secondary store. Their numbers are reserved before the slow copy: if it is interrupted,
+    /// backups resume and would take them.
+    async fn reserve_sequence_numbers(&mut self) -> Result<BTreeMap<SourceRef, History<'t>>> {
+        let (gc, takeover) = (self.gc, self.takeover);
+        let mut later: BTreeMap<_, History<'t>> = BTreeMap::new();
+        let Some(from) = &takeover.from else {
+            return Ok(later);
+        };
+        for (found, genuine) in gc.find_importable(&**from, &takeover.roots).await? {
+            later
+                .entry(found.root.source.clone())
+                .or_default()
+                .push((found, genuine));
+        }
+        let view = gc.catalog.view();
+        for (source, history) in &mut later {
+            history.sort_by_key(|(found, _)| (found.root.is_journal, found.root.sequence));
+            if let Some(vault) = history.last().map(|(found, _)| found.root.vault)
+                && view.source(source)?.is_some()
+                && view.vault(vault)?.is_some()
+            {
+                self.source(source, vault, history).await?;
+            }
+        }
+        Ok(later)
+    }
+
+    /// Imports the recovery plans whose names are free.
+    async fn recovery_plans(&mut self) -> Result<()> {
+        let (view, takeover) = (self.gc.catalog.view(), self.takeover);
+        for record in &takeover.copy.recovery_plans {
+            match record.plan() {
+                Ok(plan) if view.recovery_plan(&plan.name)?.is_none() => {
+                    let (name, document) = (plan.name, record.document.clone());
+                    self.propose(Command::Recovery(RecoveryChange::Put { name, document }))
+                        .await?;
+                }
+                Ok(_) => {}
+                Err(error) => self.note(error.to_string()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the damage that the old catalog knew, and that `recover --rebuild` found while it filled the store.
+    async fn examine_suspect_packs(&mut self) -> Result<()> {
+        let gc = self.gc;
+        let mut suspects: BTreeSet<_> = self.takeover.copy.damaged_packs.iter().copied().collect();
+        if let Some(directory) = gc.store.directory() {
+            suspects.extend(suspect_packs(directory)?);
+        }
+        let verify = Verify {
+            catalog: gc.catalog.clone(),
+            store: Arc::clone(&gc.store),
+            index: Arc::clone(&gc.index),
+        };
+        let mut damaged = 0_u64;
+        for id in suspects {
+            let Some(pack) = gc.catalog.view().pack(id)? else {
+                continue;
+            };
+            damaged += u64::from(verify.examine(&pack).await?);
+        }
+        if damaged > 0 {
+            self.report.reasons.push(format!(
+                "the store has {}; `holdfastctl verify --read-data` lists the affected snapshots",
+                count_of(damaged, "corrupt pack")
+            ));
+        }
+        Ok(())
+    }
+
+    async fn histories(&mut self) -> Result<BTreeMap<SourceRef, History<'t>>> {
+        let mut histories: BTreeMap<_, History<'t>> = BTreeMap::new();
+        let view = self.gc.catalog.view();
+        let forgotten: BTreeSet<_> = view.roots_gone()?.into_iter().collect();
+        for genuine in &self.takeover.roots {
+            let name = ObjectName::root(&genuine.vault, &genuine.id);
+            match self.gc.store.get(&name, limits::ROOT_MAX).await {
+                _ if forgotten.contains(&(genuine.vault, genuine.id))
+                    || view.root_forgotten_at(genuine.id)?.is_some() =>
+                {
+                    self.note(format!("{name} was deleted in this cluster"))
+                }
+                Ok(bytes) if Root::hash(&bytes) == genuine.hash => {
+                    let found = Found {
+                        root: RootClear::decode(&bytes)?,
+                        hash: genuine.hash,
+                        len: bytes.len() as u64,
+                    };
+                    histories
+                        .entry(found.root.source.clone())
+                        .or_default()
+                        .push((found, genuine));
+                }
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
+                _ => self.note(format!(
+                    "{name} is missing from the primary store or differs from the one in --from"
+                )),
+            }
+        }
+        for history in histories.values_mut() {
+            history
+                .sort_by_key(|(found, _)| (found.root.is_journal, found.root.sequence, found.root.snapshot));
+        }
+        Ok(histories)
+    }
+
+    /// Makes a source and its host known; says whether they are.
+    async fn source(&mut self, name: &SourceRef, vault: VaultId, history: &History<'_>) -> Result<bool> {
+        let (copy, view, now) = (&self.takeover.copy, self.gc.catalog.view(), self.gc.catalog.now());
+        let copied = copy.sources.iter().find(|source| source.source == *name);
+        let mut source = copied.cloned().unwrap_or_else(|| bare_source(name, history, now));
+        // The copy is unsigned, so only genuine roots advance a known source.
+        if view.source(name)?.is_some() {
+            source.next_sequence = 0;
+        }
+        // Also the numbers of snapshots that stay out are not given out again.
+        let snapshots = history.iter().filter(|(found, _)| !found.root.is_journal);
+        source.next_sequence = snapshots
+            .map(|(found, _)| found.root.sequence.saturating_add(1))
+            .fold(source.next_sequence, u64::max);
+        let known = copy.agents.iter().find(|agent| agent.name == name.agent);
+        let is_retired = copied.is_some() && known.is_none();
+        let agent = Agent {
+            name: name.agent.clone(),
+            vault,
+            incarnation: known.map_or(1, |agent| agent.incarnation),
+            signing_key: Vec::new(),
+            sealing_key: Vec::new(),
+            keys_mac: Vec::new(),
+            joined_at: now,
+            allow: Vec::new(),
+            version: String::new(),
+            rotation: Default::default(),
+        };
+        let mut policy = copy
+            .plans
+            .iter()
+            .find(|plan| plan.0 == *name)
+            .map(|plan| plan.1.clone());
+        if let Some(old) = copy
+            .policies
+            .iter()
+            .find(|old| Some(&old.name) == policy.as_ref())
+            && view
+                .policy(&old.name)?
+                .is_some_and(|new| new.document != old.document)
+            && view.source(name)?.is_none()
+        {
+            self.note(format!(
+                "{name} has no policy, because policy {} has different settings in this cluster; assign one",
+                old.name
+            ));
+            policy = None;
+        }
+        let (had_agent, had_source) = (view.agent(&name.agent)?.is_some(), view.source(name)?.is_some());
+        let findings = copy.findings.iter().find(|(source, _)| source == name);
+        let findings = findings.map(|(_, findings)| findings.clone()).unwrap_or_default();
+        let is_taken = self
+            .propose(Command::TakeOverSource {
+                agent: Box::new(agent),
+                is_retired,
+                source: Box::new(source),
+                policy,
+                findings: Box::new(findings),
+            })
+            .await?;
+        if !had_agent && view.agent(&name.agent)?.is_some() {
+            self.report.agents.push(name.agent.to_string());
+        }
+        if is_taken && !had_source && copied.is_none() {
+            self.report.bare_sources.push(name.to_string());
+        }
+        Ok(is_taken)
+    }
+
+    async fn roots(&mut self, history: &History<'_>) -> Result<()> {
+        let view = self.gc.catalog.view();
+        let mut parent: Option<(VaultId, &Links)> = None;
+        for (found, genuine) in history {
+            let root = &found.root;
+            if has_record(&view, root.snapshot)? {
+                continue;
+            }
+            let as_of_index = view.applied_index();
+            let shared = parent
+                .filter(|(vault, _)| *vault == root.vault)
+                .map(|(_, links)| links);
+            if !self.gc.is_whole(root, shared).await? {
+                self.note(format!(
+                    "the store lacks some content of {}@{}",
+                    root.source, root.snapshot
+                ));
+                continue;
+            }
+            parent = Some((root.vault, &root.links));
+            let command = if root.is_journal {
+                let page = NewPage {
+                    id: root.snapshot,
+                    number: root.sequence,
+                    root_hash: found.hash,
+                    root_len: found.len,
+                    previous: root.previous,
+                    files: genuine.files.clone(),
+                };
+                Command::TakeOverPage {
+                    source: root.source.clone(),
+                    vault: root.vault,
+                    at: root.finished_at,
+                    page,
+                }
+            } else {
+                Command::TakeBackSnapshot {
+                    as_of_index,
+                    snapshot: Box::new(self.record(found)?),
+                }
+            };
+            self.propose_as(Actor::System, command).await?;
+        }
+        Ok(())
+    }
+
+    /// What the root says, with what only the old catalog knew. That one counted time by another clock: periods begin anew.
+    fn record(&self, found: &Found) -> Result<Snapshot> {
+        let bare = self.gc.record_of(found)?;
+        let is_same = |old: &&&Snapshot| {
+            (old.root_hash, old.root_len, old.vault, &old.source, old.sequence)
+                == (
+                    bare.root_hash,
+                    bare.root_len,
+                    bare.vault,
+                    &bare.source,
+                    bare.sequence,
+                )
+        };
+        let Some(old) = self.snapshots.get(&bare.id).filter(is_same) else {
+            return Ok(bare);
+        };
+        let now = self.gc.catalog.both_clocks()?;
+        let mut record = Snapshot {
+            finished_counted: 0,
+            committed_index: 0,
+            held_at: old.held_at.map(|_| now),
+            ..(*old).clone()
+        };
+        if record.state == SnapshotState::Deleted {
+            (record.deleted_at, record.deleted_counted) = (now.date, now.counted);
+            record.undo_until = now
+                .date
+                .saturating_add(u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX));
+        }
+        Ok(record)
+    }
+
+    async fn propose(&mut self, command: Command) -> Result<bool> {
+        self.propose_as(self.actor.clone(), command).await
+    }
+
+    /// Says whether the catalog took it; a refusal goes into the report.
+    async fn propose_as(&mut self, actor: Actor, command: Command) -> Result<bool> {
+        match self.gc.catalog.propose(actor, None, command).await {
+            Err(Error::Refused(refusal)) => {
+                self.note(refusal.text);
+                Ok(false)
+            }
+            outcome => outcome.map(|_| true),
+        }
+    }
+
+    fn note(&mut self, reason: String) {
+        tracing::warn!(reason, "the takeover skipped an item");
+        if self.report.reasons.len() < REASONS_MAX && !self.report.reasons.contains(&reason) {
+            self.report.reasons.push(reason);
+        }
+    }
+}
+
+/// A source of which only roots are left.
+fn bare_source(name: &SourceRef, history: &History<'_>, now: u64) -> Source {
+    let mut source = Source::new(name.clone(), now);
+    match history.last() {
+        Some((_, GenuineRoot { kind: Some(kind), .. })) => {
+            source.spec = Some(SourceSpec {
+                kind: kind.clone(),
+                settings: "{}".into(),
+                members: Vec::new(),
+                // Otherwise a restore would ignore the stream, and logs would look like a missed backup.
+                journal: match history.iter().filter(|(found, _)| found.root.is_journal).count() {
+                    0 => None,
+                    pages if pages == history.len() => Some(JournalMode::Only),
+                    _ => Some(JournalMode::Continuous),
+                },
+            })
+        }
+        Some((_, newest)) if !newest.is_postgres => {
+            source.files = Some(FilesSpec {
+                roots: newest.paths.clone(),
+                ..FilesSpec::default()
+            })
+        }
+        _ => {
+            source.postgres = Some(PostgresSpec {
+                cluster: name.source.clone(),
+                fast_checkpoint: false,
+                members: Vec::new(),
+                streaming: None,
+            })
+        }
+    }
+    source.document = "{}".into();
+    source
+}

@@ -1,0 +1,173 @@
+//! Copies in further stores. Backups arrive in the primary store; a reconciler for each further one copies what policies want there.
+//!
+//! **Architecture invariants.** What a store should hold is read from the catalog, never from the primary store; what it holds is
+//! read from its own listing. Keys are copied before packs, packs before roots, and only bytes whose hash the catalog knows. A copy
+//! is deleted only where the catalog has a tombstone for it or an operator says so. A damaged object is replaced, never removed.
+
+mod acknowledge;
+mod backlog;
+mod check;
+mod healing;
+mod keys;
+mod location;
+mod locks;
+mod members;
+mod ownership;
+mod placement;
+mod primary;
+mod protect;
+mod prune;
+mod reconcile;
+mod replica;
+mod report;
+pub(crate) mod rule;
+mod scrub;
+mod transfer;
+
+pub(crate) use acknowledge::Pending;
+pub(crate) use members::stream_sites;
+pub(crate) use placement::{Demand, Placement};
+pub(crate) use report::ReplicaReport;
+
+use crate::{
+    blocking::blocking,
+    catalog::{Actor, Command, Queries as _, model::ReplicaChange},
+    error::{Error, Result},
+    raft::Catalog,
+    storage::{objects, verify::Verify},
+};
+use holdfast_core::{ErrorKind, Name, PackId, VaultId};
+use holdfast_policy::StoreDocument;
+use holdfast_store::{ObjectKind, Store};
+use parking_lot::Mutex;
+use replica::Replica;
+use std::{
+    collections::{HashMap, HashSet},
+    sync::{Arc, atomic::AtomicU64},
+};
+use tokio::{sync::Notify, task::JoinSet};
+use tokio_util::sync::CancellationToken;
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+/// Objects in memory for one store at a time.
+const TRANSFERS: usize = 4;
+
+/// The primary store and all further ones.
+pub struct Sites {
+    catalog: Catalog,
+    primary: Arc<dyn Store>,
+    replicas: Mutex<Vec<Arc<Replica>>>,
+    reloaded: Notify,
+    /// A further store was listed: it may have what the primary one lacks.
+    listed: Notify,
+    healing: objects::Locks,
+    /// Objects that the primary store lacks and did not take back, and where they are read instead.
+    bypassed: Mutex<HashMap<ObjectKind, Arc<Replica>>>,
+    /// Packs of which no whole copy was found, until they are examined.
+    suspects: Mutex<HashSet<PackId>>,
+    /// Objects that were replaced from another store since the start.
+    healed: AtomicU64,
+    /// Objects that the primary store lacks, while it is filled again.
+    to_refill: Mutex<HashMap<VaultId, u64>>,
+}
+
+impl Sites {
+    /// The stores that the catalog knows; none of them is opened yet.
+    ///
+    /// # Errors
+    /// When the catalog cannot be read.
+    pub fn new(catalog: Catalog, primary: Arc<dyn Store>) -> Result<Arc<Self>> {
+        let sites = Self {
+            catalog,
+            primary,
+            replicas: Mutex::default(),
+            reloaded: Notify::new(),
+            listed: Notify::new(),
+            healing: objects::Locks::default(),
+            bypassed: Mutex::default(),
+            suspects: Mutex::default(),
+            healed: AtomicU64::new(0),
+            to_refill: Mutex::default(),
+        };
+        sites.reload()?;
+        Ok(Arc::new(sites))
+    }
+
+    /// The primary store, whose reads fall over to copies.
+    #[must_use]
+    pub fn store(self: &Arc<Self>) -> Arc<dyn Store> {
+        Arc::new(primary::Primary(Arc::clone(self)))
+    }
+
+    /// One secondary store, whose reads never fall back to another store.
+    pub(crate) async fn open_secondary(&self, name: &Name) -> Result<Arc<dyn Store>> {
+        self.replica(name)?.open().await
+    }
+
+    /// Keeps all stores filled until told to stop.
+    pub async fn run(self: Arc<Self>, verify: Verify, stop: CancellationToken) {
+        let reconcile = async {
+            loop {
+                let mut tasks = JoinSet::new();
+                for replica in self.replicas() {
+                    tasks.spawn(locks::keep_renewed(Arc::clone(&self), Arc::clone(&replica)));
+                    tasks.spawn(reconcile::run(Arc::clone(&self), replica, verify.clone()));
+                }
+                self.reloaded.notified().await;
+                tasks.shutdown().await;
+            }
+        };
+        stop.run_until_cancelled(futures::future::join(
+            reconcile,
+            self.keep_primary_filled(&verify),
+        ))
+        .await;
+    }
+
+    /// Follows a change of the stores' documents.
+    pub(crate) fn reload(&self) -> Result<()> {
+        let mut replicas = self.replicas.lock();
+        let (view, mut next) = (self.catalog.view(), Vec::new());
+        for record in view.replicas()? {
+            let document: StoreDocument = serde_json::from_str(&record.document).map_err(|error| {
+                Error::corrupt(
+                    format!("the document of store {}", record.name),
+                    error.to_string(),
+                )
+            })?;
+            next.push(match replicas.iter().find(|replica| replica.id == record.id) {
+                Some(known) if known.document == document => Arc::clone(known),
+                Some(known) => Arc::new(known.with_document(document)),
+                None => Arc::new(Replica::load(&view, record.id, document)?),
+            });
+        }
+        // Reads try the nearest first.
+        next.sort_by_key(|replica| (!replica.document.is_directory(), replica.document.offsite));
+        *replicas = next;
+        self.reloaded.notify_one();
+        Ok(())
+    }
+
+    fn replicas(&self) -> Vec<Arc<Replica>> {
+        self.replicas.lock().clone()
+    }
+
+    fn replica(&self, name: &Name) -> Result<Arc<Replica>> {
+        let found = self
+            .replicas()
+            .into_iter()
+            .find(|replica| replica.document.name == *name);
+        found.ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("store {name} does not exist")))
+    }
+
+    fn has_replicas(&self) -> bool {
+        !self.replicas.lock().is_empty()
+    }
+
+    async fn note(&self, change: ReplicaChange) -> Result<()> {
+        self.catalog
+            .propose(Actor::System, None, Command::Replica(change))
+            .await
+            .map(drop)
+    }
+}

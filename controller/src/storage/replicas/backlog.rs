@@ -1,0 +1,65 @@
+//! The data that one vault still has to copy to one store. Vaults take turns, so that a large one does not delay the others.
+
+use super::{objects::Object, transfer::Transfer};
+use crate::{catalog::model::Watermark, error::Result};
+use holdfast_core::VaultId;
+use std::time::Duration;
+
+/// Most roots that are copied in one turn.
+const ROOTS_PER_TURN: usize = 256;
+
+/// What a store lacked of a vault at one moment. Later data waits for the next backlog, so that this one always ends.
+pub(super) struct Backlog {
+    /// The store has everything below this once the backlog is copied.
+    pub mark: Watermark,
+    /// The roots need no pack that was registered after this entry.
+    pub as_of: u64,
+    /// Some objects have no intact copy in any store.
+    pub has_lost_objects: bool,
+    /// Both newest first.
+    packs: Vec<Object>,
+    roots: Vec<Object>,
+}
+
+impl Backlog {
+    /// `missing` was read after `mark` and before `as_of`.
+    pub fn new(missing: Vec<Object>, mark: Watermark, as_of: u64) -> Self {
+        let (packs, mut roots): (Vec<_>, Vec<_>) =
+            missing.into_iter().partition(|object| object.index.is_some());
+        roots.sort_by_key(|root| std::cmp::Reverse(root.at));
+        Self {
+            mark,
+            as_of,
+            has_lost_objects: false,
+            packs,
+            roots,
+        }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.packs
+            .iter()
+            .chain(&self.roots)
+            .map(|object| object.len)
+            .sum()
+    }
+
+    /// Copies for about that long, and returns whether the backlog is finished.
+    pub async fn take_turn(
+        &mut self,
+        transfer: &Transfer<'_>,
+        vault: VaultId,
+        duration: Duration,
+    ) -> Result<bool> {
+        transfer.keys().await?;
+        transfer.some_packs(&mut self.packs, duration).await?;
+        if !self.packs.is_empty() {
+            return Ok(false);
+        }
+        let roots = self
+            .roots
+            .split_off(self.roots.len().saturating_sub(ROOTS_PER_TURN));
+        self.has_lost_objects |= transfer.vault_as_of(vault, roots, u64::MAX, self.as_of).await? > 0;
+        Ok(self.roots.is_empty())
+    }
+}

@@ -1,0 +1,110 @@
+//! `verify` over all stores: what one of them lost is put back from another, and only what cannot be is a finding.
+
+use super::{
+    Sites, blocking,
+    objects::{self, Object},
+    replica::Replica,
+    report::describe_archived,
+    transfer::Transfer,
+};
+use crate::{error::Result, storage::verify::Verify};
+use futures::{StreamExt as _, stream, stream::BoxStream};
+use holdfast_proto::v1::{self, verify_stores_response::Body};
+use std::sync::Arc;
+
+impl Sites {
+    /// The primary store's findings, then those of the further ones, then the summary.
+    pub(crate) fn verify(
+        self: &Arc<Self>,
+        primary: Verify,
+        read_data: bool,
+    ) -> BoxStream<'static, Result<v1::VerifyStoresResponse>> {
+        let (sites, healed_before) = (Arc::clone(self), self.healed());
+        let messages = primary.run(read_data).then(move |message| {
+            let sites = Arc::clone(&sites);
+            async move {
+                let Ok(v1::VerifyStoresResponse {
+                    body: Some(Body::Summary(mut summary)),
+                }) = message
+                else {
+                    return vec![message];
+                };
+                let mut bodies = sites.verify_copies(read_data, &mut summary.notes).await;
+                summary.findings += bodies.len() as u64;
+                summary.healed = sites.healed() - healed_before;
+                bodies.push(Body::Summary(summary));
+                bodies
+                    .into_iter()
+                    .map(|body| Ok(v1::VerifyStoresResponse { body: Some(body) }))
+                    .collect()
+            }
+        });
+        messages.flat_map(stream::iter).boxed()
+    }
+
+    async fn verify_copies(&self, read_data: bool, notes: &mut Vec<String>) -> Vec<Body> {
+        let finding = |object, problem| {
+            Body::Finding(v1::Finding {
+                object,
+                problem,
+                snapshots: Vec::new(),
+            })
+        };
+        let mut findings = Vec::new();
+        for replica in self.replicas() {
+            let store = format!("store {}", replica.document.name);
+            let verified = self.verify_copy(&replica, read_data).await;
+            let archived = replica.state.lock().archived.len();
+            match self.record_damage(&replica).await.and(verified) {
+                Ok((_, 0)) if archived > 0 => findings.push(finding(store, describe_archived(archived))),
+                Ok((checked, 0)) => notes.push(format!("{store}: {checked} objects checked")),
+                Ok((_, lost)) => findings.push(finding(
+                    store,
+                    format!("{lost} objects are corrupt or missing, and no other store has an intact copy"),
+                )),
+                Err(_) if replica.document.removable && replica.state.lock().is_absent() => {
+                    notes.push(format!("{store}: offline, not checked"));
+                }
+                Err(error) => findings.push(finding(
+                    store,
+                    format!("cannot check or repair the store: {error}"),
+                )),
+            }
+        }
+        let bypassed = self.bypassed.lock().len();
+        if bypassed > 0 {
+            let problem = format!(
+                "{bypassed} objects are corrupt or missing and could not be repaired; they are read from secondary stores"
+            );
+            findings.push(finding("the primary store".into(), problem));
+        }
+        findings
+    }
+
+    /// How many objects the store is counted on for, and how many of them are lost.
+    async fn verify_copy(&self, replica: &Arc<Replica>, read_data: bool) -> Result<(usize, usize)> {
+        let before = {
+            let mut state = replica.state.lock();
+            state.listed_at = None;
+            state.inventory.clone().unwrap_or_default()
+        };
+        let transfer = Transfer::begin(self, replica).await?;
+        let (view, listed) = (self.catalog.view(), Arc::clone(replica));
+        let is_expected = move |object: &Object| {
+            object.is_in(&before) || listed.has(object) || listed.state.lock().damaged.contains(&object.kind)
+        };
+        let expected = blocking(move || objects::all(&view, is_expected)).await?;
+        let mut lost = 0;
+        for object in &expected {
+            if !replica.has(object) {
+                replica.state.lock().note_damage(object.kind);
+            } else if read_data {
+                replica.examine(&*transfer.store, *object).await?;
+            }
+            if !transfer.copy(*object).await? && Object::find(&self.catalog.view(), object.kind)?.is_some() {
+                lost += 1;
+            }
+        }
+        Ok((expected.len(), lost))
+    }
+}

@@ -1,0 +1,231 @@
+//! Puts back what the primary store lost: one object when a reader meets it, and all of them after a disk was replaced.
+
+use super::{
+    Sites, TRANSFERS, blocking,
+    objects::{self, Content, Object},
+    replica::Replica,
+};
+use crate::{
+    catalog::{Queries as _, keys, model::RootDamage},
+    error::Result,
+    storage::{root_damage, verify::Verify},
+};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use holdfast_core::VaultId;
+use holdfast_store::ObjectKind;
+use std::{
+    collections::HashMap,
+    ops::Range,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+/// Two damaged copies are compared in blocks of this length.
+const BLOCK: usize = 512;
+/// Most places in which they may differ: each doubles the hashing.
+const DIFFERENCES_MAX: usize = 6;
+/// How often it is tried again while the primary store lacks something.
+const REFILL_BACKOFF: Duration = Duration::from_secs(60);
+
+impl Sites {
+    /// An object's bytes from any store; none where it is whole nowhere. The primary store is healed on the way.
+    pub(super) async fn read_whole(&self, object: Object) -> Result<Option<Bytes>> {
+        let _alone = self.healing.lock(&object).await;
+        let own = match object.read(&*self.primary).await {
+            Ok(Content::Whole(bytes)) => {
+                self.bypassed.lock().remove(&object.kind);
+                return Ok(Some(bytes));
+            }
+            Ok(Content::Damaged(bytes)) => Ok(bytes),
+            Err(offline) => Err(offline),
+        };
+        let is_wanted = || Object::find(&self.catalog.view(), object.kind).map(|found| found.is_some());
+        if !is_wanted()? {
+            return Ok(None);
+        }
+        let damaged = own.as_ref().ok().cloned().unwrap_or_default();
+        let Some((bytes, from)) = self.read_copy(object, damaged).await? else {
+            return own.map(|_| None);
+        };
+        let (name, store) = (object.name(), &from.document.name);
+        let written = match own {
+            Ok(_) => objects::write(&*self.primary, object.kind, bytes.clone()).await,
+            Err(offline) => Err(offline),
+        };
+        match written {
+            // A collection came between.
+            Ok(()) if !is_wanted()? => self.primary.delete(&name).await?,
+            Ok(()) => {
+                tracing::warn!(object = %name, from = %store, "repaired a corrupt or missing object in the primary store");
+                self.bypassed.lock().remove(&object.kind);
+                self.healed.fetch_add(1, Ordering::Relaxed);
+            }
+            Err(error) => {
+                tracing::warn!(object = %name, from = %store, %error, "cannot repair an object; reading it from a secondary store");
+                self.bypassed.lock().insert(object.kind, Arc::clone(&from));
+            }
+        }
+        Ok(Some(bytes))
+    }
+
+    async fn read_copy(&self, object: Object, mut damaged: Bytes) -> Result<Option<(Bytes, Arc<Replica>)>> {
+        for replica in self.replicas() {
+            if replica.state.lock().is_unreachable() {
+                continue;
+            }
+            let Ok(store) = replica.open().await else { continue };
+            let other = match replica.examine(&*store, object).await {
+                Ok(Content::Whole(bytes)) => return Ok(Some((bytes, replica))),
+                Ok(Content::Damaged(bytes)) if bytes.len() as u64 == object.len => bytes,
+                Ok(Content::Damaged(_)) => continue,
+                Err(error) => {
+                    tracing::warn!(store = %replica.document.name, %error, "cannot read from a secondary store");
+                    continue;
+                }
+            };
+            let one = std::mem::replace(&mut damaged, other.clone());
+            if let Some(bytes) =
+                blocking(move || Ok(splice(&one, &other, |bytes| object.is_whole(bytes)))).await?
+            {
+                return Ok(Some((bytes.into(), replica)));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) async fn keep_primary_filled(&self, verify: &Verify) {
+        loop {
+            let is_listed = tokio::time::timeout(REFILL_BACKOFF, self.listed.notified())
+                .await
+                .is_ok();
+            if (is_listed || self.primary_lacks() > 0)
+                && let Err(error) = self.refill(verify).await
+            {
+                tracing::warn!(%error, "cannot refill the primary store from secondary stores");
+            }
+        }
+    }
+
+    async fn refill(&self, verify: &Verify) -> Result<()> {
+        let view = self.catalog.view();
+        let (began, there) = (view.catalog_time()?, objects::list(&*self.primary).await?);
+        let bypassed = std::mem::take(&mut *self.bypassed.lock());
+        let is_lacking = move |object: &Object| {
+            (object.at <= began && !object.is_in(&there)) || bypassed.contains_key(&object.kind)
+        };
+        let lacking = blocking(move || objects::all(&view, is_lacking)).await?;
+        let mut counts: HashMap<VaultId, u64> = HashMap::new();
+        for object in &lacking {
+            *counts.entry(object.vault).or_default() += 1;
+        }
+        *self.to_refill.lock() = counts;
+        let replicas = self.replicas();
+        let (packs, roots): (Vec<_>, Vec<_>) = lacking
+            .into_iter()
+            .filter(|object| replicas.iter().any(|replica| replica.has(object)))
+            .partition(|object| object.index.is_some());
+        for objects in [packs, roots] {
+            let mut reads = stream::iter(objects)
+                .map(|object| async move { (object.vault, self.read_whole(object).await) })
+                .buffer_unordered(TRANSFERS);
+            while let Some((vault, read)) = reads.next().await {
+                // It takes nothing: fetching the rest would be in vain.
+                if !self.bypassed.lock().is_empty() {
+                    return Ok(());
+                }
+                if read?.is_some() {
+                    self.to_refill
+                        .lock()
+                        .entry(vault)
+                        .and_modify(|count| *count = count.saturating_sub(1));
+                }
+            }
+        }
+        let view = self.catalog.view();
+        for damage in view.damaged_packs(None)? {
+            if let Some(pack) = view.pack(damage.id)?
+                && replicas.iter().any(|replica| replica.has(&pack.clone().into()))
+            {
+                verify.examine(&pack).await?;
+            }
+        }
+        let mut copied = Vec::new();
+        for damage in view.all::<RootDamage>(&[keys::ROOT_DAMAGE])? {
+            if let Some(root) = Object::find(&view, ObjectKind::Root(damage.vault, damage.id))?
+                && replicas.iter().any(|replica| replica.has(&root))
+            {
+                copied.push(damage.id);
+            }
+        }
+        root_damage::examine(&self.catalog, &*verify.store, &copied).await
+    }
+
+    /// Objects that the primary store is known to lack.
+    pub(crate) fn primary_lacks(&self) -> u64 {
+        let to_refill: u64 = self.to_refill.lock().values().sum();
+        to_refill.max(self.bypassed.lock().len() as u64)
+    }
+
+    /// The same for each vault. None while the primary store rejects repairs, which affects all vaults.
+    pub(crate) fn primary_lacks_by_vault(&self) -> Option<HashMap<VaultId, u64>> {
+        let accepts_repairs = self.bypassed.lock().is_empty();
+        accepts_repairs.then(|| self.to_refill.lock().clone())
+    }
+
+    /// Objects that were replaced from another store since the start.
+    pub(crate) fn healed(&self) -> u64 {
+        self.healed.load(Ordering::Relaxed)
+    }
+}
+
+/// The whole object out of two copies that are damaged in different places.
+fn splice(one: &[u8], other: &[u8], is_whole: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+    let mut places: Vec<Range<usize>> = Vec::new();
+    for (number, (a, b)) in one.chunks(BLOCK).zip(other.chunks(BLOCK)).enumerate() {
+        let start = number * BLOCK;
+        match places.last_mut() {
+            _ if a == b => {}
+            Some(last) if last.end == start => last.end += a.len(),
+            _ => places.push(start..start + a.len()),
+        }
+    }
+    if one.len() != other.len() || places.len() > DIFFERENCES_MAX {
+        return None;
+    }
+    let mut bytes = one.to_vec();
+    for choice in 1..1_usize << places.len() {
+        for (bit, place) in places.iter().enumerate() {
+            let from = if (choice >> bit) & 1 == 1 { other } else { one };
+            bytes[place.clone()].copy_from_slice(&from[place.clone()]);
+        }
+        if is_whole(&bytes) {
+            return Some(bytes);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copies_that_are_damaged_in_different_places_make_a_whole_one() {
+        let whole = vec![7; 10_000];
+        let damaged = |places: &[usize]| {
+            let mut bytes = whole.clone();
+            places.iter().for_each(|at| bytes[*at] = 0);
+            bytes
+        };
+        for (one, other, is_healed) in [
+            (&[0][..], &[9999][..], true),
+            (&[0, 600, 9999], &[3000, 6000], true),
+            (&[5, 3000], &[5], false),
+        ] {
+            let spliced = splice(&damaged(one), &damaged(other), |bytes| bytes == whole);
+            assert_eq!(spliced, is_healed.then(|| whole.clone()));
+        }
+        assert_eq!(splice(&whole[..700], &damaged(&[1]), |_| true), None);
+    }
+}

@@ -1,0 +1,207 @@
+//! From a store's document to the store. One is made only when its document is first applied: from then on an empty location is a
+//! disk that is not mounted.
+
+use super::{Sites, blocking, placement::primary_sites};
+use crate::{
+    catalog::Queries as _,
+    error::{Error, Result},
+    storage::catalog_backup::key_objects_in,
+    wire::invalid,
+};
+use holdfast_core::{ClusterId, ErrorKind, StoreId};
+use holdfast_policy::StoreDocument;
+use holdfast_store::{Area, BucketStore, DirStore, MARKER, Store, StoreError, marker_hint};
+use std::{
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+/// Opens the store of that id. Another store at its location is not touched, and the directory of
+/// another cluster is not locked.
+pub(super) async fn open(
+    document: &StoreDocument,
+    id: StoreId,
+    cluster: ClusterId,
+) -> Result<Arc<dyn Store>> {
+    let store = find(document, id).await?;
+    if document.is_directory() && store.owner().await?.admits(cluster) {
+        return Ok(Arc::new(lock_directory(document, id).await?));
+    }
+    Ok(store)
+}
+
+/// Writes the owner file of the store of that id.
+pub(super) async fn claim(document: &StoreDocument, id: StoreId, cluster: ClusterId) -> Result<()> {
+    match &document.credentials {
+        Some(file) => Ok(bucket(document, file, id).await?.set_owner(cluster).await?),
+        None => Ok(lock_directory(document, id).await?.set_owner(cluster).await?),
+    }
+}
+
+/// The store of that id; a directory only for reading.
+async fn find(document: &StoreDocument, id: StoreId) -> Result<Arc<dyn Store>> {
+    if let Some(file) = &document.credentials {
+        return Ok(Arc::new(bucket(document, file, id).await?));
+    }
+    let path = PathBuf::from(&document.location);
+    let found = blocking(move || match DirStore::open_read_only(&path) {
+        Err(error) if path.join(Area::Packs.dir()).is_dir() => Err(unusable(&error, id)),
+        store => expect(store?, id, &path),
+    });
+    Ok(Arc::new(found.await?))
+}
+
+/// `Corrupt`: a store is there, and must not pass for one that was carried away.
+fn unusable(error: &StoreError, id: StoreId) -> Error {
+    let hint = if error.is_outage() {
+        format!("; {}", marker_hint(id))
+    } else {
+        String::new()
+    };
+    Error::refused(ErrorKind::Corrupt, format!("{error}{hint}"))
+}
+
+async fn bucket(document: &StoreDocument, credentials: &str, id: StoreId) -> Result<BucketStore> {
+    let store =
+        BucketStore::open_locking(&document.location, Path::new(credentials), document.lock_period()).await;
+    match store {
+        Err(error @ StoreError::Unmarked { .. }) => Err(unusable(&error, id)),
+        store => expect(store?, id, Path::new(&document.location)),
+    }
+}
+
+async fn lock_directory(document: &StoreDocument, id: StoreId) -> Result<DirStore> {
+    let path = PathBuf::from(&document.location);
+    blocking(move || expect(DirStore::open(&path)?, id, &path)).await
+}
+
+fn expect<S: Store>(store: S, id: StoreId, path: &Path) -> Result<S> {
+    if store.id() == id {
+        return Ok(store);
+    }
+    let reason = format!("a different store ({}) is at this location", store.id());
+    Err(StoreError::Offline {
+        path: path.to_owned(),
+        reason,
+    }
+    .into())
+}
+
+/// The file system that a path is on.
+pub(super) fn device(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|metadata| metadata.dev())
+}
+
+impl Sites {
+    /// The id of the store that a document describes, which is made if it is new.
+    pub(crate) async fn prepare(&self, document: &StoreDocument) -> Result<StoreId> {
+        let (view, name) = (self.catalog.view(), &document.name);
+        if primary_sites(&view)?.contains(&document.site) {
+            return Err(invalid(format!(
+                "store {name}: site {} belongs to the primary store; choose another name, such as offsite",
+                document.site
+            )));
+        }
+        if let Some(known) = self
+            .replicas()
+            .iter()
+            .find(|replica| replica.document.name == *name)
+        {
+            if (&known.document.location, &known.document.credentials)
+                != (&document.location, &document.credentials)
+            {
+                find(document, known.id).await.map_err(|error| {
+                    invalid(format!(
+                        "{error}. To create a new store there, first run: holdfastctl delete store {name}"
+                    ))
+                })?;
+                probe(document, known.id, known.cluster).await?;
+            }
+            if let (Some(file), true) = (
+                &document.credentials,
+                document.object_lock
+                    && (!known.document.object_lock || known.document.location != document.location),
+            ) {
+                let checked =
+                    async { Ok::<_, Error>(bucket(document, file, known.id).await?.check_locks().await?) };
+                checked.await.map_err(|error| invalid(error.to_string()))?;
+            }
+            return Ok(known.id);
+        }
+        let store = create_or_open(document).await?;
+        let conflict = |why: &str| {
+            Error::refused(
+                ErrorKind::Conflict,
+                format!("{} {why}; choose an empty location", document.location),
+            )
+        };
+        if store.id() == self.primary.id() {
+            return Err(conflict("is the primary store, or has its marker"));
+        }
+        for vault in key_objects_in(&*store).await?.keys() {
+            if view.vault(*vault)?.is_none() {
+                return Err(conflict("holds backups of another cluster"));
+            }
+        }
+        if let Some(meta) = view.meta()? {
+            probe(document, store.id(), meta.cluster).await?;
+        }
+        Ok(store.id())
+    }
+}
+
+/// Checks that recovery could read a bucket. A bucket of another cluster is not written to.
+async fn probe(document: &StoreDocument, id: StoreId, cluster: ClusterId) -> Result<()> {
+    let Some(file) = &document.credentials else {
+        return Ok(());
+    };
+    let probed = async {
+        let store = bucket(document, file, id).await?;
+        if store.owner().await?.admits(cluster) {
+            store.probe().await?;
+        }
+        Ok::<_, Error>(())
+    };
+    probed.await.map_err(|error| invalid(error.to_string()))
+}
+
+async fn create_or_open(document: &StoreDocument) -> Result<Arc<dyn Store>> {
+    if let Some(file) = &document.credentials {
+        let store = BucketStore::open_or_create(
+            &document.location,
+            Path::new(file),
+            StoreId::generate(),
+            document.object_lock,
+        )
+        .await;
+        // Whoever applies the document is told at once, and does not try again.
+        return Ok(Arc::new(store.map_err(|error| invalid(error.to_string()))?));
+    }
+    let (path, is_removable) = (PathBuf::from(&document.location), document.removable);
+    Ok(Arc::new(blocking(move || directory(&path, is_removable)).await?))
+}
+
+fn directory(path: &Path, is_removable: bool) -> Result<DirStore> {
+    let refused = |why: &str| invalid(format!("{}: {why}", path.display()));
+    let real = path.canonicalize().map_err(|error| {
+        refused(&format!("{error}; mount the disk on the controller's host, and create this directory with the controller's user as its owner"))
+    })?;
+    if real.ancestors().skip(1).any(|above| above.join(MARKER).exists()) {
+        return Err(refused("it is inside another store"));
+    }
+    if real.join(MARKER).exists() {
+        return Ok(DirStore::open_read_only(path)?);
+    }
+    if is_removable && device(path) == device(Path::new("/")) {
+        return Err(refused(
+            "it is on the root file system; mount the removable disk first",
+        ));
+    }
+    DirStore::create(path, StoreId::generate()).map_err(|error| match error {
+        StoreError::Io { .. } => invalid(format!(
+            "{error}; the controller's user must own the directory, and its systemd unit needs it in ReadWritePaths="
+        )),
+        error => error.into(),
+    })
+}

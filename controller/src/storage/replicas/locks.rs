@@ -1,0 +1,238 @@
+//! Locks in buckets. With `lock_for`, each object is locked as it is uploaded, and all locks are renewed at half time. The catalog
+//! records a date only after every lock was read back.
+
+use super::{
+    Sites, TRANSFERS, blocking,
+    objects::{self, Object},
+    replica::Replica,
+};
+use crate::{
+    catalog::{Queries as _, keys, model::ReplicaChange},
+    error::{Error, Result},
+};
+use futures::{StreamExt as _, stream};
+use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId, limits};
+use holdfast_net::catalog_copy;
+use holdfast_store::{Area, BucketStore, ObjectKind, ObjectName, Store};
+use std::{
+    collections::{HashMap, HashSet},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+/// How often the catalog is asked whether a renewal is due; also the first backoff.
+const POLL: Duration = Duration::from_secs(2);
+/// Longest backoff after a failed renewal.
+const BACKOFF_MAX: Duration = Duration::from_secs(3600);
+
+/// Renews the locks of one store, apart from its reconciler: they must not lapse because copying is stuck.
+pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
+    if !replica.document.object_lock {
+        return;
+    }
+    let (mut pause, mut checked) = (POLL, None);
+    loop {
+        tokio::time::sleep(pause).await;
+        let listed_at = replica.state.lock().listed_at;
+        let mut outcome = Ok(());
+        if listed_at.is_some() && listed_at != checked {
+            outcome = sites.sample_locks(&replica).await;
+            checked = listed_at.filter(|_| outcome.is_ok());
+        }
+        let error = sites.renew_if_due(&replica).await.and(outcome).err();
+        pause = match &error {
+            Some(error) => {
+                tracing::warn!(store = %replica.document.name, %error, "locks could not be confirmed");
+                BACKOFF_MAX.min(pause * 2)
+            }
+            None => POLL,
+        };
+        replica.state.lock().lock_error = error.map(|error| error.to_string());
+    }
+}
+
+impl Sites {
+    /// Reads the locks of the oldest root and of protected ones: a bucket that was copied to another service has lost them all.
+    async fn sample_locks(&self, replica: &Arc<Replica>) -> Result<()> {
+        let (view, listed) = (self.catalog.view(), Arc::clone(replica));
+        let roots = blocking(move || objects::roots(&view, |root| listed.has(root))).await?;
+        let locker = Locker::open(self, replica, &*replica.open().await?).await?;
+        let (view, now) = (self.catalog.view(), locker.bucket.now());
+        if let Some(record) = replica.record(&view)?.filter(|record| record.locked_until > 0)
+            && let Some(oldest) = roots.iter().min_by_key(|root| root.at)
+            && !locker.is_locked(oldest, now).await?
+        {
+            self.note(ReplicaChange::Locked {
+                id: replica.id,
+                document: record.document,
+                until: 0,
+            })
+            .await?;
+        }
+        let protected: HashMap<SnapshotId, UnixMillis> = view.all(&[keys::PROTECTION])?.into_iter().collect();
+        for root in &roots {
+            if let ObjectKind::Root(_, id) = root.kind
+                && let Some(until) = protected.get(&id).filter(|until| **until > now)
+                && !locker.is_locked(root, *until).await?
+            {
+                let text = format!(
+                    "snapshot {id} is not locked until its protection date; run `holdfastctl snapshot protect` again"
+                );
+                return Err(Error::refused(ErrorKind::Findings, text));
+            }
+        }
+        Ok(())
+    }
+
+    async fn renew_if_due(&self, replica: &Arc<Replica>) -> Result<()> {
+        let Some(period) = replica.document.lock_period() else {
+            return Ok(());
+        };
+        let (view, began) = (self.catalog.view(), self.catalog.now());
+        let is_fresh = |until| (began + period / 2..=began + period).contains(&until);
+        let Some(record) = replica
+            .record(&view)?
+            .filter(|record| !is_fresh(record.locked_until))
+        else {
+            return Ok(());
+        };
+        let locker = Locker::open(self, replica, &*self.attach(replica).await?).await?;
+        let mut objects = blocking(move || objects::all(&view, |_| true)).await?;
+        // Also those that a delete marker hides.
+        objects.retain(|object| locker.bucket.version_count(&object.name()) > 0);
+        // By the service's clock: a controller that is years ahead would set locks that nobody can lift.
+        locker.lock(objects, locker.bucket.now() + period).await?;
+        self.note(ReplicaChange::Locked {
+            id: replica.id,
+            document: record.document,
+            until: began + period,
+        })
+        .await
+    }
+}
+
+/// The versions of a bucket's objects, as of one listing.
+pub(super) struct Locker<'a> {
+    sites: &'a Sites,
+    replica: &'a Replica,
+    bucket: BucketStore,
+    catalog_copies: Vec<ObjectName>,
+    /// Everything was locked at its upload, so that nobody could have replaced it.
+    is_renewal: bool,
+}
+
+impl<'a> Locker<'a> {
+    pub async fn open(sites: &'a Sites, replica: &'a Replica, store: &dyn Store) -> Result<Self> {
+        let listed = store.list(Area::Catalog, None, limits::LIST_PAGE).await?;
+        let document = &replica.document;
+        let credentials = Path::new(document.credentials.as_deref().unwrap_or_default());
+        Ok(Self {
+            sites,
+            replica,
+            is_renewal: replica
+                .record(&sites.catalog.view())?
+                .is_some_and(|record| record.locked_until > sites.catalog.now()),
+            bucket: BucketStore::open_versions(&document.location, credentials).await?,
+            catalog_copies: listed.into_iter().map(|copy| copy.name).collect(),
+        })
+    }
+
+    /// Locks these objects, their vaults' keys, the marker and the catalog's copies. A damaged object is an error, after all others
+    /// were locked.
+    pub async fn lock(&self, objects: Vec<Object>, until: UnixMillis) -> Result<()> {
+        self.bucket.lock(None, until).await?;
+        let without_key = self.lock_keys(&objects, until).await?;
+        let mut damaged = without_key.map(|vault| format!("a key object of vault {vault}"));
+        // No restore depends on these.
+        for name in &self.catalog_copies {
+            self.lock_genuine(name, catalog_copy::COPY_MAX, catalog_copy::is_whole, until)
+                .await?;
+        }
+        let mut locks = stream::iter(objects)
+            .map(|object| async move {
+                let (name, is_whole) = (object.name(), |bytes: &[u8]| object.is_whole(bytes));
+                (
+                    object,
+                    self.lock_genuine(&name, limits::PACK_MAX, is_whole, until).await,
+                )
+            })
+            .buffer_unordered(TRANSFERS);
+        while let Some((object, is_whole)) = locks.next().await {
+            if !is_whole? {
+                self.replica.state.lock().note_damage(object.kind);
+                damaged = Some(object.name().to_string());
+            }
+        }
+        if damaged.is_none() {
+            self.replica.state.lock().read_and_locked = HashSet::new();
+        }
+        damaged.map_or(Ok(()), |what| {
+            Err(Error::corrupt(
+                format!("{what} in store {}", self.replica.document.name),
+                "it was not locked; `holdfastctl verify --read-data` copies it again",
+            ))
+        })
+    }
+
+    async fn is_locked(&self, root: &Object, until: UnixMillis) -> Result<bool> {
+        let name = root.name();
+        Ok(self
+            .bucket
+            .choose(&name, limits::ROOT_MAX, |bytes| root.is_whole(bytes))
+            .await?
+            && self.bucket.lock_end(&name).await? >= Some(until))
+    }
+
+    /// Locks the keys of these objects' vaults, and returns a vault that lacks one.
+    async fn lock_keys(&self, objects: &[Object], until: UnixMillis) -> Result<Option<VaultId>> {
+        let mut wanted: HashMap<_, _> = objects.iter().map(|object| (object.vault, Vec::new())).collect();
+        for (vault, keys) in &mut wanted {
+            *keys = self.sites.catalog.view().key_objects(*vault)?;
+        }
+        for listed in self.bucket.list(Area::Keys, None, usize::MAX).await? {
+            if let Some(ObjectKind::Key(vault, _)) = listed.name.kind()
+                && let Some(keys) = wanted.get_mut(&vault)
+                && self
+                    .bucket
+                    .choose(&listed.name, limits::KEY_OBJECT_MAX, |bytes| {
+                        keys.iter().any(|key| key == bytes)
+                    })
+                    .await?
+            {
+                self.bucket.lock(Some(&listed.name), until).await?;
+                let locked = self.bucket.get(&listed.name, limits::KEY_OBJECT_MAX).await?;
+                keys.retain(|key| *key != locked);
+            }
+        }
+        Ok(wanted
+            .into_iter()
+            .find_map(|(vault, keys)| (!keys.is_empty()).then_some(vault)))
+    }
+
+    /// False where no version is genuine. A renewal does not read an only version again: downloads cost money.
+    async fn lock_genuine(
+        &self,
+        name: &ObjectName,
+        max: usize,
+        is_genuine: impl Fn(&[u8]) -> bool,
+        until: UnixMillis,
+    ) -> Result<bool> {
+        let was_read = name
+            .kind()
+            .is_some_and(|kind| self.replica.state.lock().read_and_locked.contains(&kind));
+        let is_known = (self.is_renewal || was_read)
+            && self.bucket.version_count(name) == 1
+            && self.bucket.lock_end(name).await?.is_some();
+        if !is_known && !self.bucket.choose(name, max, is_genuine).await? {
+            return Ok(false);
+        }
+        self.bucket.lock(Some(name), until).await?;
+        self.replica
+            .state
+            .lock()
+            .read_and_locked
+            .extend(name.kind().filter(|_| !is_known));
+        Ok(true)
+    }
+}

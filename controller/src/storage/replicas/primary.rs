@@ -1,0 +1,100 @@
+//! The primary store as the rest of the controller sees it: what cannot be read there is read from a copy and put back. Listings and
+//! lengths are the store's own, and without further stores so is everything.
+
+use super::{Sites, objects::Object};
+use async_trait::async_trait;
+use bytes::Bytes;
+use holdfast_core::StoreId;
+use holdfast_store::{Area, Listed, ObjectName, Space, Store, StoreError, Upload};
+use std::{path::Path, sync::Arc};
+
+pub(super) struct Primary(pub Arc<Sites>);
+
+impl Primary {
+    async fn whole(&self, name: &ObjectName) -> Option<Bytes> {
+        if !self.0.has_replicas() {
+            return None;
+        }
+        let object = Object::find(&self.0.catalog.view(), name.kind()?).ok()??;
+        self.0.read_whole(object).await.ok()?
+    }
+
+    async fn bypass(&self, name: &ObjectName, offset: u64, len: usize) -> Option<Bytes> {
+        let replica = {
+            let bypassed = self.0.bypassed.lock();
+            if bypassed.is_empty() {
+                return None;
+            }
+            Arc::clone(bypassed.get(&name.kind()?)?)
+        };
+        replica.open().await.ok()?.get_range(name, offset, len).await.ok()
+    }
+}
+
+#[async_trait]
+impl Store for Primary {
+    fn id(&self) -> StoreId {
+        self.0.primary.id()
+    }
+
+    fn directory(&self) -> Option<&Path> {
+        self.0.primary.directory()
+    }
+
+    async fn begin_upload(&self) -> Result<Box<dyn Upload>, StoreError> {
+        self.0.primary.begin_upload().await
+    }
+
+    async fn get_range(&self, name: &ObjectName, offset: u64, len: usize) -> Result<Bytes, StoreError> {
+        if let Some(bytes) = self.bypass(name, offset, len).await {
+            return Ok(bytes);
+        }
+        let error = match self.0.primary.get_range(name, offset, len).await {
+            Ok(bytes) => return Ok(bytes),
+            Err(error) => error,
+        };
+        let part = self.whole(name).await.and_then(|bytes| {
+            let part = bytes.get(usize::try_from(offset).ok()?..)?.get(..len)?;
+            Some(Bytes::copy_from_slice(part))
+        });
+        part.ok_or(error)
+    }
+
+    async fn get(&self, name: &ObjectName, max: usize) -> Result<Bytes, StoreError> {
+        match self.whole(name).await {
+            Some(bytes) if bytes.len() <= max => Ok(bytes),
+            _ => self.0.primary.get(name, max).await,
+        }
+    }
+
+    async fn heal(&self, name: &ObjectName) -> bool {
+        self.bypass(name, 0, 1).await.is_some()
+            || self.0.primary.heal(name).await
+            || self.whole(name).await.is_some()
+    }
+
+    async fn head(&self, name: &ObjectName) -> Result<Option<u64>, StoreError> {
+        self.0.primary.head(name).await
+    }
+
+    async fn list(
+        &self,
+        area: Area,
+        after: Option<&ObjectName>,
+        limit: usize,
+    ) -> Result<Vec<Listed>, StoreError> {
+        self.0.primary.list(area, after, limit).await
+    }
+
+    async fn strays(&self, limit: usize) -> Result<Vec<String>, StoreError> {
+        self.0.primary.strays(limit).await
+    }
+
+    async fn delete(&self, name: &ObjectName) -> Result<(), StoreError> {
+        self.0.primary.delete(name).await
+    }
+
+    async fn space(&self) -> Result<Space, StoreError> {
+        self.0.primary.space().await
+    }
+}

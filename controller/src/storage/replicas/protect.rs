@@ -1,0 +1,123 @@
+//! Protects a snapshot by locking all that its vault has at this moment. Locked versions outlive the deletion of their names, so that
+//! they restore the snapshot whatever garbage collection rewrites later, and no lock has to be renewed.
+
+use super::{
+    DAY_MS, Placement, Sites, blocking,
+    locks::Locker,
+    objects::{self, Object},
+    replica::Replica,
+    transfer::Transfer,
+};
+use crate::{
+    catalog::{
+        Actor, Command, Queries as _,
+        model::{ReplicaChange, Snapshot, SnapshotState},
+    },
+    error::{Error, Result},
+    wire::invalid,
+};
+use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId};
+use holdfast_proto::v1;
+use std::sync::Arc;
+
+/// A longer lock is taken for a mistyped year: it could never be lifted.
+const YEARS_MAX: u64 = 30;
+
+impl Sites {
+    /// Tells what would be locked, and locks it when somebody confirms.
+    pub(crate) async fn protect(
+        &self,
+        id: SnapshotId,
+        until: UnixMillis,
+        confirmed_by: Option<Actor>,
+    ) -> Result<v1::ProtectSnapshotResponse> {
+        let (view, now) = (self.catalog.read().await?, self.catalog.now());
+        if until <= now || until - now > YEARS_MAX * 366 * DAY_MS {
+            return Err(invalid(format!(
+                "--until must be within the next {YEARS_MAX} years"
+            )));
+        }
+        let Snapshot { vault, source, .. } = self.visible(id)?;
+        let (placement, mut replicas) = (Placement::read(&view)?, self.replicas());
+        replicas.retain(|replica| {
+            replica.document.object_lock && placement.vaults(&replica.document.site).contains(&vault)
+        });
+        if replicas.is_empty() {
+            return Err(invalid(format!(
+                "no store with `object_lock: true` holds {source}; apply one and add its site to the source's policy"
+            )));
+        }
+        let objects = blocking(move || objects::all(&view, |object| object.vault == vault)).await?;
+        let answer = v1::ProtectSnapshotResponse {
+            stores: replicas
+                .iter()
+                .map(|replica| replica.document.name.to_string())
+                .collect(),
+            bytes: objects.iter().map(|object| object.len).sum(),
+        };
+        let Some(actor) = confirmed_by else {
+            return Ok(answer);
+        };
+        for replica in &replicas {
+            self.lock_vault(replica, vault, objects.clone(), until).await?;
+        }
+        let protected = Command::Replica(ReplicaChange::Protected { snapshot: id, until });
+        self.catalog.propose(actor.clone(), None, protected).await?;
+        // Locks are checked again, which ends a warning about them.
+        self.reloaded.notify_one();
+        let Snapshot { hold, hold_until, .. } = self.visible(id)?;
+        if hold.is_empty() || (1..until).contains(&hold_until) {
+            let reason = if hold.is_empty() {
+                format!("locked in store {}", replicas[0].document.name)
+            } else {
+                hold
+            };
+            self.catalog
+                .propose(
+                    actor,
+                    None,
+                    Command::HoldSnapshot {
+                        snapshot: id,
+                        reason,
+                        until,
+                    },
+                )
+                .await?;
+        }
+        Ok(answer)
+    }
+
+    fn visible(&self, id: SnapshotId) -> Result<Snapshot> {
+        let snapshot = self
+            .catalog
+            .view()
+            .snapshot(id)?
+            .filter(|snapshot| snapshot.state == SnapshotState::Visible);
+        snapshot.ok_or_else(|| {
+            Error::refused(
+                ErrorKind::NotFound,
+                format!("snapshot {id} does not exist or is deleted"),
+            )
+        })
+    }
+
+    async fn lock_vault(
+        &self,
+        replica: &Arc<Replica>,
+        vault: VaultId,
+        objects: Vec<Object>,
+        until: UnixMillis,
+    ) -> Result<()> {
+        let transfer = Transfer::begin(self, replica).await?;
+        let roots = objects
+            .iter()
+            .filter(|object| object.index.is_none())
+            .copied()
+            .collect();
+        transfer.vault(vault, roots, u64::MAX).await?;
+        Locker::open(self, replica, &*transfer.store)
+            .await?
+            .lock(objects, until)
+            .await
+    }
+}

@@ -1,0 +1,286 @@
+//! Deletion in further stores. It follows tombstones of the catalog, and only while the store has all that replaced what was deleted
+//! and the primary store is sound. Deletions that gathered for more than a day wait for an operator: a disk that comes back may be
+//! wanted for just what was deleted.
+
+use super::{
+    DAY_MS, Placement, Sites, blocking,
+    objects::{self, Object},
+    replica::Replica,
+};
+use crate::{
+    catalog::{
+        Actor, CatalogView, Command, Queries as _,
+        model::{ReplicaChange, Watermark},
+        split::Split,
+    },
+    error::{Error, Result},
+};
+use holdfast_core::{ErrorKind, Name, UnixMillis, VaultId, limits};
+use holdfast_proto::v1;
+use holdfast_repo::{
+    RootClear,
+    pack::{HEADER_LEN, pack_vault},
+};
+use holdfast_store::{ObjectKind, Store};
+use std::{collections::BTreeSet, sync::Arc};
+
+/// Snapshots and pages that are named to the operator.
+const LISTED_MAX: usize = 200;
+const BEHIND: &str = "the store lacks snapshots or packs that replace the deleted ones; let it catch up first. If it is too full for that, \
+    add --make-room; it may then be unable to restore anything until it has caught up";
+const UNSOUND: &str = "the primary store lacks data; see `holdfastctl verify`";
+const SPLIT: &str = "deletion is paused after a forced failover; see `holdfastctl status`";
+const CONTESTED: &str = "another controller has used the store; see `holdfastctl status`";
+
+/// What a store holds of its vaults, and the catalog does not.
+#[derive(Default)]
+struct Surplus {
+    /// With the time of their tombstones; none where the catalog never knew them.
+    roots: Vec<(ObjectKind, Option<UnixMillis>)>,
+    packs: Vec<(ObjectKind, u64)>,
+}
+
+impl Surplus {
+    fn find(view: &CatalogView, replica: &Replica, vaults: &BTreeSet<VaultId>) -> Result<Self> {
+        let (inventory, early) = {
+            let state = replica.state.lock();
+            (state.inventory.clone().unwrap_or_default(), state.early.clone())
+        };
+        let mut surplus = Self::default();
+        // Packs first: a root is forgotten before the packs below it are deleted.
+        for (kind, len) in &inventory {
+            if let ObjectKind::Pack(id) = kind
+                && view.pack_deleted_at(*id)?.is_some()
+            {
+                surplus.packs.push((*kind, *len));
+            }
+        }
+        for kind in inventory.into_keys() {
+            if let ObjectKind::Root(vault, id) = kind
+                && vaults.contains(&vault)
+                && !early.contains(&kind)
+                && Object::find(view, kind)?.is_none()
+            {
+                surplus.roots.push((kind, view.root_forgotten_at(id)?));
+            }
+        }
+        surplus.roots.sort_by_key(|(_, at)| *at);
+        Ok(surplus)
+    }
+
+    fn needs_confirmation(&self, now: UnixMillis) -> bool {
+        self.roots
+            .iter()
+            .any(|(_, at)| at.is_none_or(|at| now.abs_diff(at) > DAY_MS))
+    }
+}
+
+impl Sites {
+    /// Stamps the owner file before a deletion, so that a clone lists the store again. Returns the epoch in which deleting is safe.
+    async fn announce_deletion(
+        &self,
+        replica: &Replica,
+        store: &dyn Store,
+        is_confirmed: bool,
+    ) -> Result<u64> {
+        let epoch = replica.state.lock().epoch;
+        match self.stamp(replica, store).await {
+            // An operator must be able to prune a store that is too full for the file.
+            Err(Error::Store(error)) if is_confirmed && !error.is_outage() => Ok(epoch),
+            outcome => outcome.map(|()| epoch),
+        }
+    }
+
+    async fn delete_surplus(
+        &self,
+        replica: &Replica,
+        store: &dyn Store,
+        surplus: Surplus,
+        is_confirmed: bool,
+    ) -> Result<()> {
+        let mut kinds: Vec<ObjectKind> = surplus.roots.iter().map(|(kind, _)| *kind).collect();
+        kinds.extend(surplus.packs.iter().map(|(kind, _)| *kind));
+        if !kinds.is_empty() {
+            let epoch = self.announce_deletion(replica, store, is_confirmed).await?;
+            for kind in kinds {
+                self.check_owner(replica, store).await?;
+                if replica.state.lock().epoch != epoch || self.is_contested(replica)? {
+                    return Err(Error::refused(
+                        ErrorKind::Interrupted,
+                        "the store changed during the deletion; try again",
+                    ));
+                }
+                store.delete(&kind.into()).await?;
+                replica.state.lock().remove(kind);
+            }
+            // Again for a store that was too full, and for a clone that listed the store meanwhile.
+            self.announce_deletion(replica, store, is_confirmed).await?;
+        }
+        let mut state = replica.state.lock();
+        (state.deletions_waiting, state.prune_error) = (0, None);
+        Ok(())
+    }
+
+    /// Deletes what needs no confirmation; false when that has to be tried again.
+    pub(super) async fn follow_deletions(
+        &self,
+        replica: &Arc<Replica>,
+        store: &dyn Store,
+        vaults: &BTreeSet<VaultId>,
+    ) -> Result<bool> {
+        let surplus = self.surplus(replica, store, vaults).await?;
+        if surplus.needs_confirmation(self.catalog.now()) {
+            replica.state.lock().deletions_waiting = surplus.roots.len() as u64;
+            return Ok(true);
+        }
+        let is_empty = surplus.roots.is_empty() && surplus.packs.is_empty();
+        if !is_empty && self.obstacle(replica, store, vaults, &surplus).await?.is_some() {
+            return Ok(false);
+        }
+        self.delete_surplus(replica, store, surplus, false).await?;
+        Ok(true)
+    }
+
+    /// Tells what waits to be deleted in a store, and deletes it when somebody confirms. With `makes_room` that does not wait for
+    /// the store to catch up, which a full one never would.
+    pub(crate) async fn prune(
+        &self,
+        name: &Name,
+        confirmed_by: Option<Actor>,
+        makes_room: bool,
+    ) -> Result<v1::PruneStoreResponse> {
+        let replica = self.replica(name)?;
+        let store = self.attach(&replica).await?;
+        let vaults = Placement::read(&self.catalog.read().await?)?.vaults(&replica.document.site);
+        let surplus = self.surplus(&replica, &*store, &vaults).await?;
+        let mut answer = v1::PruneStoreResponse {
+            listed: Vec::new(),
+            roots: surplus.roots.len() as u64,
+            packs: surplus.packs.len() as u64,
+            bytes: surplus.packs.iter().map(|(_, len)| len).sum(),
+        };
+        for (kind, forgotten_at) in surplus.roots.iter().take(LISTED_MAX) {
+            let note = if forgotten_at.is_some() {
+                ""
+            } else {
+                " (not in the catalog; this may be the only copy)"
+            };
+            answer.listed.push(describe(&*store, *kind).await + note);
+        }
+        if let Some(actor) = confirmed_by {
+            let obstacle = if self.is_contested(&replica)? {
+                Some(CONTESTED)
+            } else if Split::read(&self.catalog.view())?.is_some() {
+                Some(SPLIT)
+            } else if makes_room {
+                (!self.is_primary_sound().await?).then_some(UNSOUND)
+            } else {
+                self.obstacle(&replica, &*store, &vaults, &surplus).await?
+            };
+            if let Some(why) = obstacle {
+                return Err(Error::refused(
+                    ErrorKind::Conflict,
+                    format!("cannot prune store {name}: {why}"),
+                ));
+            }
+            let command = Command::Replica(ReplicaChange::Prune { name: name.clone() });
+            self.catalog.propose(actor, None, command).await?;
+            self.delete_surplus(&replica, &*store, surplus, true).await?;
+        }
+        Ok(answer)
+    }
+
+    async fn surplus(
+        &self,
+        replica: &Arc<Replica>,
+        store: &dyn Store,
+        vaults: &BTreeSet<VaultId>,
+    ) -> Result<Surplus> {
+        let (view, replica, placed) = (self.catalog.view(), Arc::clone(replica), vaults.clone());
+        let mut surplus = blocking(move || Surplus::find(&view, &replica, &placed)).await?;
+        // A vault that no policy places here any more gets no rewritten packs, so that it must keep the old ones.
+        for (kind, len) in std::mem::take(&mut surplus.packs) {
+            let header = match store.get_range(&kind.into(), 0, HEADER_LEN).await {
+                Err(error) if error.is_outage() => return Err(error.into()),
+                header => header.unwrap_or_default(),
+            };
+            if pack_vault(&header).is_ok_and(|vault| vaults.contains(&vault)) {
+                surplus.packs.push((kind, len));
+            }
+        }
+        Ok(surplus)
+    }
+
+    /// Whether the primary store lists all that the catalog knows, and has no known damage.
+    async fn is_primary_sound(&self) -> Result<bool> {
+        let view = self.catalog.view();
+        if !view.damaged_packs(None)?.is_empty() {
+            return Ok(false);
+        }
+        let mark = Watermark {
+            time: view.catalog_time()?,
+            index: view.applied_index(),
+        };
+        let Ok(primary) = objects::list(&*self.primary).await else {
+            return Ok(false);
+        };
+        let is_lacking = move |object: &Object| object.is_below(&mark) && !object.is_in(&primary);
+        Ok(blocking(move || objects::all(&view, is_lacking))
+            .await?
+            .is_empty())
+    }
+
+    /// Why nothing may be deleted now.
+    async fn obstacle(
+        &self,
+        replica: &Arc<Replica>,
+        store: &dyn Store,
+        vaults: &BTreeSet<VaultId>,
+        surplus: &Surplus,
+    ) -> Result<Option<&'static str>> {
+        let view = self.catalog.view();
+        if Split::read(&view)?.is_some() {
+            return Ok(Some(SPLIT));
+        }
+        // What replaces a pack was registered before that was deleted.
+        let mut last = 0;
+        for (kind, _) in &surplus.packs {
+            if let ObjectKind::Pack(id) = kind {
+                last = last.max(view.pack_deleted_at(*id)?.unwrap_or(0));
+            }
+        }
+        // What replaces a snapshot was finished before that was forgotten.
+        let now = view.catalog_time()?;
+        let forgotten = surplus.roots.iter().map(|(_, at)| at.unwrap_or(now)).max();
+        let is_needed = move |object: &Object| {
+            object.index.is_some_and(|index| index <= last) || forgotten.is_some_and(|at| object.at <= at)
+        };
+        if self.missing(replica, vaults).await?.iter().any(is_needed) {
+            return Ok(Some(BEHIND));
+        }
+        if !self.is_primary_sound().await? {
+            return Ok(Some(UNSOUND));
+        }
+        // The inventory may be a day old. This comes last, since listing a bucket costs money.
+        let listed = objects::list(store).await?;
+        let (view, vaults) = (self.catalog.view(), vaults.clone());
+        let is_gone = move |object: &Object| {
+            vaults.contains(&object.vault) && is_needed(object) && !object.is_in(&listed)
+        };
+        if blocking(move || objects::all(&view, is_gone)).await?.is_empty() {
+            return Ok(None);
+        }
+        replica.state.lock().listed_at = None;
+        Ok(Some(BEHIND))
+    }
+}
+
+async fn describe(store: &dyn Store, kind: ObjectKind) -> String {
+    let name = kind.into();
+    let bytes = store.get(&name, limits::ROOT_MAX).await.unwrap_or_default();
+    match RootClear::decode(&bytes) {
+        Ok(root) if root.is_journal => format!("WAL page {} of {}", root.sequence, root.source),
+        Ok(root) => format!("snapshot {}@{}", root.source, root.snapshot),
+        Err(_) => name.to_string(),
+    }
+}

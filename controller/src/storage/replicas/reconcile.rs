@@ -1,0 +1,507 @@
+//! The reconciler of one store: the difference between the catalog and the store's listing is its work, so that it needs no queue and
+//! goes on anywhere after a crash.
+
+use super::{
+    DAY_MS, Placement, Sites,
+    backlog::Backlog,
+    objects::Object,
+    replica::Replica,
+    scrub::Scrub,
+    transfer::{Transfer, key_count},
+};
+use crate::{
+    catalog::{
+        Queries as _, keys,
+        kv::Read as _,
+        model::{ReplicaChange, Watermark},
+    },
+    error::{Error, Result},
+    storage::{
+        catalog_backup::{PartialCopies, Prepared},
+        verify::Verify,
+    },
+};
+use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, VaultId};
+use holdfast_store::Store;
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Time between rounds while the catalog does not change. A bucket gets no request in a round that has no work for it.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How often an idle bucket is checked, with one request.
+pub(super) const PROBE_INTERVAL_MS: u64 = 10 * 60 * 1000;
+/// How often that check also looks for the newest object.
+const ATTACH_INTERVAL_MS: u64 = 3600 * 1000;
+/// First and longest backoff after a failure.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// First and longest wait after a failed deletion. Keys may lack that permission on purpose.
+const PRUNE_BACKOFF_MS: (u64, u64) = (2000, DAY_MS);
+/// Shortest pause between rounds, and how much longer it is than reading the catalog took.
+const REST: (Duration, u32) = (Duration::from_millis(200), 10);
+/// How long one vault copies before the next one does, unless the pause between rounds would be longer.
+const TURN: Duration = Duration::from_secs(5);
+
+struct Reconciler<'a> {
+    sites: &'a Sites,
+    replica: &'a Arc<Replica>,
+    catalog_copies: PartialCopies,
+    /// Epoch and applied index of the last round that left nothing to do.
+    done: Option<(u64, u64)>,
+    /// When a postponed catalog copy is due.
+    copy_due_at: Option<UnixMillis>,
+    progress: Progress,
+    /// Epoch and last deletion for which surplus objects were looked for.
+    pruned: Option<(u64, u64)>,
+    /// After a failed deletion: when to try again, and the backoff.
+    prune_retry: Option<(UnixMillis, u64)>,
+    scrub: Scrub,
+    scan_time: Duration,
+    /// Keeps the connections of a store that is no directory. With the time at which it was last attached.
+    connected: Option<(Arc<dyn Store>, UnixMillis)>,
+}
+
+/// Copying that spans several rounds of one epoch.
+#[derive(Default)]
+struct Progress {
+    epoch: u64,
+    backlogs: HashMap<VaultId, Backlog>,
+    /// A catalog copy, the index after it was made, and the vaults that have not finished a later backlog.
+    catalog_copy: Option<(Prepared, u64, BTreeSet<VaultId>)>,
+    /// See [`Transfer::throttled`].
+    idle_since: Option<Instant>,
+}
+
+pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify) {
+    let is_directory = replica.document.is_directory();
+    let mut reconciler = Reconciler {
+        sites: &sites,
+        replica: &replica,
+        catalog_copies: PartialCopies::new(!is_directory),
+        done: None,
+        copy_due_at: None,
+        progress: Progress::default(),
+        pruned: None,
+        prune_retry: None,
+        scrub: Scrub::default(),
+        scan_time: Duration::ZERO,
+        connected: None,
+    };
+    let (mut applied, mut backoff) = (sites.catalog.subscribe(), BACKOFF.0);
+    loop {
+        applied.borrow_and_update();
+        let outcome = reconciler.round().await;
+        let outcome = outcome.and(sites.record_damage(&replica).await);
+        let suspects = std::mem::take(&mut *sites.suspects.lock());
+        suspects.into_iter().for_each(|pack| verify.index.suspect(pack));
+        let (is_away, is_unreachable) = {
+            let state = replica.state.lock();
+            (state.away.is_some(), state.is_unreachable())
+        };
+        let error = outcome
+            .as_ref()
+            .err()
+            .filter(|error| !is_away && error.kind() != ErrorKind::Interrupted);
+        if !is_away {
+            replica.state.lock().error = error.map(ToString::to_string);
+        }
+        if let Some(error) = error {
+            tracing::warn!(store = %replica.document.name, %error, "copying failed; will retry");
+        }
+        let scan_time = std::mem::take(&mut reconciler.scan_time);
+        // Corrupt data in one vault does not slow down the others.
+        if outcome
+            .as_ref()
+            .err()
+            .is_some_and(|error| error.kind() != ErrorKind::Corrupt)
+        {
+            reconciler.progress = Progress::default();
+        }
+        if !reconciler.progress.backlogs.is_empty() {
+            if outcome.is_err() {
+                tokio::time::sleep(BACKOFF.0).await;
+            }
+            continue;
+        }
+        reconciler.progress = Progress::default();
+        tokio::time::sleep(REST.0.max(scan_time * REST.1)).await;
+        if outcome.is_err() {
+            reconciler.connected = None;
+            let longest = match (is_directory, is_away) {
+                (true, true) => POLL_INTERVAL,
+                // Backups may be waiting for an unreachable bucket. One that responds charges for each attempt.
+                (false, _) if !is_unreachable => Duration::from_millis(PROBE_INTERVAL_MS),
+                _ => BACKOFF.1,
+            };
+            backoff = backoff.min(longest);
+            tokio::time::sleep(backoff).await;
+            backoff *= 2;
+            continue;
+        }
+        backoff = BACKOFF.0;
+        if !reconciler.scrub.is_running()
+            && matches!(
+                tokio::time::timeout(POLL_INTERVAL, applied.changed()).await,
+                Ok(Err(_))
+            )
+        {
+            return;
+        }
+    }
+}
+
+impl Reconciler<'_> {
+    async fn round(&mut self) -> Result<()> {
+        if self.is_idle_bucket().await? {
+            return Ok(());
+        }
+        // Not continued if the store cannot be attached.
+        let mut progress = std::mem::take(&mut self.progress);
+        let transfer = Transfer::begin(self.sites, self.replica).await?;
+        let transfer = transfer.throttled(progress.idle_since.unwrap_or_else(Instant::now));
+        self.connected = (!self.replica.document.is_directory())
+            .then(|| (Arc::clone(&transfer.store), self.sites.catalog.now()));
+        let position = self.position();
+        if progress.epoch != position.0 {
+            progress = Progress {
+                epoch: position.0,
+                ..Progress::default()
+            };
+        }
+        self.progress = progress;
+        if self.done != Some(position) || self.is_retry_due() {
+            self.done = None;
+            let outcome = self.catch_up(&transfer).await;
+            if !matches!(outcome, Ok(true)) {
+                self.progress.idle_since = transfer.idle_since();
+                return outcome.map(drop);
+            }
+            self.done = Some(position);
+        }
+        self.replica.state.lock().is_settled = true;
+        self.scrub.step(self.sites, self.replica, &transfer).await
+    }
+
+    /// The store's epoch and the catalog's index.
+    fn position(&self) -> (u64, u64) {
+        let epoch = self.replica.state.lock().epoch;
+        (epoch, self.sites.catalog.view().applied_index())
+    }
+
+    fn is_retry_due(&self) -> bool {
+        let times = [self.copy_due_at, self.prune_retry.map(|(at, _)| at)];
+        times
+            .into_iter()
+            .flatten()
+            .any(|at| at <= self.sites.catalog.now())
+    }
+
+    /// Whether this round needs nothing of a bucket but the periodic probe, which is made here.
+    async fn is_idle_bucket(&mut self) -> Result<bool> {
+        let (Some((store, attached_at)), true) = (self.connected.clone(), self.done.is_some()) else {
+            return Ok(false);
+        };
+        let (now, position) = (self.sites.catalog.now(), self.position());
+        let (is_current, contact) = {
+            let state = self.replica.state.lock();
+            (state.is_settled && !state.needs_listing(now), state.contact)
+        };
+        if !is_current
+            || now.abs_diff(attached_at) >= ATTACH_INTERVAL_MS
+            || self.is_retry_due()
+            || self.scrub.is_due(self.sites, self.replica)?
+            || (self.done != Some(position) && self.has_work(position.0).await?)
+        {
+            return Ok(false);
+        }
+        self.done = Some(position);
+        if contact.is_none_or(|(at, _)| now.abs_diff(at) >= PROBE_INTERVAL_MS) {
+            let checked = self.sites.check_owner(self.replica, &*store).await;
+            checked.inspect_err(|error| self.replica.note_away(error))?;
+        }
+        Ok(self.position().0 == position.0)
+    }
+
+    /// Whether [`Self::catch_up`] would do anything. Decided without a request to the store.
+    async fn has_work(&mut self, epoch: u64) -> Result<bool> {
+        let (view, began, site) = (
+            self.sites.catalog.view(),
+            Instant::now(),
+            &self.replica.document.site,
+        );
+        let vaults = Placement::read(&view)?.vaults(site);
+        if vaults.is_empty() {
+            return Ok(false);
+        }
+        let (last_deletion, keys) = (self.last_deletion(&vaults)?, self.replica.state.lock().keys);
+        self.copy_due_at = self
+            .catalog_copies
+            .due_at(&self.sites.catalog, &vaults, (epoch, last_deletion))
+            .await?;
+        let is_degraded = view
+            .degraded()?
+            .iter()
+            .any(|degraded| degraded.site == *site && vaults.contains(&degraded.vault));
+        let has_work = is_degraded
+            || self.is_retry_due()
+            || keys != key_count(&view)?
+            || self.prune_target(epoch, last_deletion)?.is_some()
+            || !self.sites.missing(self.replica, &vaults).await?.is_empty();
+        self.scan_time = began.elapsed();
+        Ok(has_work)
+    }
+
+    /// Gives each vault one turn. Returns whether the store now has everything that the catalog had when this call began.
+    async fn catch_up(&mut self, transfer: &Transfer<'_>) -> Result<bool> {
+        let (view, began, epoch) = (self.sites.catalog.view(), Instant::now(), self.progress.epoch);
+        let placement = Placement::read(&view)?;
+        let vaults = placement.vaults(&self.replica.document.site);
+        let is_resumed = !self.progress.backlogs.is_empty();
+        self.progress.backlogs.retain(|vault, _| vaults.contains(vault));
+        if vaults.is_empty() {
+            (self.copy_due_at, self.prune_retry) = (None, None);
+            return Ok(true);
+        }
+        let last_deletion = self.last_deletion(&vaults)?;
+        // Before the backlogs, so that it names nothing that the store lacks after them.
+        if self.progress.catalog_copy.is_none() {
+            let (catalog, copies, occasion) = (
+                &self.sites.catalog,
+                &mut self.catalog_copies,
+                (epoch, last_deletion),
+            );
+            copies.check(&transfer.store, epoch).await;
+            self.copy_due_at = copies.due_at(catalog, &vaults, occasion).await?;
+            if self.copy_due_at.take_if(|at| *at <= catalog.now()).is_some() {
+                let copy = PartialCopies::prepare(catalog, &vaults, occasion).await?;
+                self.progress.catalog_copy = Some((copy, view.applied_index(), vaults.clone()));
+            }
+        }
+        self.plan(&vaults).await?;
+        self.scan_time = began.elapsed();
+        let lost = self.take_turns(transfer, &placement).await?;
+        let is_ready =
+            |(_, _, waiting): &mut (Prepared, u64, BTreeSet<VaultId>)| waiting.is_disjoint(&vaults);
+        if let Some((copy, ..)) = self.progress.catalog_copy.take_if(is_ready) {
+            self.write_catalog_copy(transfer, copy).await?;
+        }
+        self.replica
+            .state
+            .lock()
+            .early
+            .retain(|kind| !matches!(Object::find(&view, *kind), Ok(Some(_))));
+        if lost {
+            let text = "some objects have no intact copy in any store and cannot be copied; see `holdfastctl verify`";
+            return Err(Error::refused(ErrorKind::Corrupt, text));
+        }
+        if is_resumed || !self.progress.backlogs.is_empty() {
+            return Ok(false);
+        }
+        self.prune(transfer, &vaults, last_deletion).await?;
+        Ok(true)
+    }
+
+    /// Starts a backlog for each vault that has none.
+    async fn plan(&mut self, vaults: &BTreeSet<VaultId>) -> Result<()> {
+        let (view, mut fresh) = (self.sites.catalog.view(), BTreeSet::new());
+        for vault in vaults {
+            // A collection may have replaced the packs of an earlier backlog.
+            let loss = view.vault_use(*vault)?.last_loss_index;
+            if self
+                .progress
+                .backlogs
+                .get(vault)
+                .is_none_or(|backlog| backlog.as_of < loss)
+            {
+                fresh.insert(*vault);
+            }
+        }
+        let mark = Watermark {
+            time: view.catalog_time()?,
+            index: view.applied_index(),
+        };
+        let missing = self.sites.missing(self.replica, &fresh).await?;
+        let as_of = view.applied_index();
+        self.withdraw_marks(&missing).await?;
+        let mut by_vault: HashMap<VaultId, Vec<Object>> = HashMap::new();
+        for object in missing {
+            by_vault.entry(object.vault).or_default().push(object);
+        }
+        for vault in fresh {
+            let backlog = Backlog::new(by_vault.remove(&vault).unwrap_or_default(), mark, as_of);
+            self.progress.backlogs.insert(vault, backlog);
+        }
+        Ok(())
+    }
+
+    /// The most urgent vault goes first, and among equals the smallest backlog.
+    /// Returns whether one ended with objects that are intact in no store.
+    async fn take_turns(&mut self, transfer: &Transfer<'_>, placement: &Placement) -> Result<bool> {
+        let mut backlogs: Vec<_> = self.progress.backlogs.drain().collect();
+        let replica = self.replica;
+        let priority = |vault| placement.priority(&replica.document.site, vault);
+        backlogs.sort_by_cached_key(|(vault, backlog)| (priority(*vault), backlog.bytes()));
+        // Every vault has a backlog in every round, but most are empty.
+        let highest = backlogs.iter().find(|(_, backlog)| backlog.bytes() > 0);
+        let highest = highest.map(|(vault, _)| priority(*vault)).unwrap_or_default();
+        let (duration, mut lost, mut damage) = (TURN.max(self.scan_time * REST.1), false, None);
+        for (vault, mut backlog) in backlogs {
+            match backlog
+                .take_turn(transfer, vault, priority(vault).turn(highest, duration))
+                .await
+            {
+                Ok(false) => {
+                    self.progress.backlogs.insert(vault, backlog);
+                }
+                Ok(true) if self.position().0 == self.progress.epoch => {
+                    if let Some((_, index, waiting)) = &mut self.progress.catalog_copy
+                        && backlog.mark.index >= *index
+                    {
+                        waiting.remove(&vault);
+                    }
+                    lost |= backlog.has_lost_objects;
+                    if !backlog.has_lost_objects {
+                        self.record(vault, backlog.mark).await?;
+                    }
+                }
+                // The store may have lost objects, so the next round starts again.
+                Ok(true) => {}
+                // One vault's damage holds no other back.
+                Err(error) if error.kind() == ErrorKind::Corrupt => damage = Some(error),
+                Err(error) => return Err(error),
+            }
+        }
+        damage.map_or(Ok(lost), Err)
+    }
+
+    async fn write_catalog_copy(&mut self, transfer: &Transfer<'_>, copy: Prepared) -> Result<()> {
+        let (sites, store) = (self.sites, &transfer.store);
+        self.catalog_copies.write(&sites.catalog, store, copy).await?;
+        // A clone that was made before this copy must not delete the packs of its snapshots.
+        match sites.stamp(self.replica, &**store).await {
+            Err(Error::Store(error)) => {
+                tracing::warn!(store = %self.replica.document.name, %error, "cannot write the owner file");
+            }
+            outcome => outcome?,
+        }
+        if !sites.is_contested(self.replica)? {
+            let error = self.catalog_copies.remove_old(&sites.catalog, store).await.err();
+            if let Some(error) = &error {
+                tracing::warn!(store = %self.replica.document.name, %error, "cannot delete old catalog copies");
+            }
+            self.replica.state.lock().cleanup_error = error.map(|error| error.to_string());
+        }
+        Ok(())
+    }
+
+    /// The next value of `pruned`, if deletions should be followed now.
+    fn prune_target(&self, epoch: u64, last_deletion: Option<u64>) -> Result<Option<(u64, u64)>> {
+        let is_postponed = self
+            .prune_retry
+            .is_some_and(|(at, _)| at > self.sites.catalog.now());
+        if is_postponed || self.sites.is_contested(self.replica)? {
+            return Ok(None);
+        }
+        Ok(last_deletion
+            .map(|last| (epoch, last))
+            .filter(|target| self.pruned != Some(*target)))
+    }
+
+    /// Follows the catalog's deletions. A store that refuses them still receives copies.
+    async fn prune(
+        &mut self,
+        transfer: &Transfer<'_>,
+        vaults: &BTreeSet<VaultId>,
+        last_deletion: Option<u64>,
+    ) -> Result<()> {
+        let target = self.prune_target(self.progress.epoch, last_deletion)?;
+        let now = self.sites.catalog.now();
+        let failed = self.prune_retry.take_if(|(at, _)| *at <= now);
+        if target.is_none() || self.position().0 != self.progress.epoch {
+            return Ok(());
+        }
+        match self
+            .sites
+            .follow_deletions(self.replica, &*transfer.store, vaults)
+            .await
+        {
+            Ok(true) => self.pruned = target,
+            Ok(false) => {}
+            Err(Error::Store(error)) => {
+                tracing::warn!(store = %self.replica.document.name, %error, "cannot delete expired data; will retry");
+                let backoff = failed.map_or(PRUNE_BACKOFF_MS.0, |(_, last)| PRUNE_BACKOFF_MS.1.min(last * 4));
+                self.prune_retry = Some((self.sites.catalog.now() + backoff, backoff));
+                self.replica.state.lock().prune_error = Some(error.to_string());
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Differs after a collection deleted something; none while one runs.
+    fn last_deletion(&self, vaults: &BTreeSet<VaultId>) -> Result<Option<u64>> {
+        let view = self.sites.catalog.view();
+        let mut last: u64 = view.record(&[keys::LAST_FORGOTTEN])?.unwrap_or(0);
+        for vault in vaults {
+            last = last.max(view.vault_use(*vault)?.last_loss_index);
+        }
+        Ok(view.gc_run()?.is_none().then_some(last))
+    }
+
+    /// A watermark above something that is missing would understate the lag after a restart.
+    async fn withdraw_marks(&self, missing: &[Object]) -> Result<()> {
+        let record = self.replica.record(&self.sites.catalog.view())?;
+        for (vault, mark) in record.map(|record| record.marks).unwrap_or_default() {
+            if missing
+                .iter()
+                .any(|object| object.vault == vault && object.is_below(&mark))
+            {
+                self.sites
+                    .note(ReplicaChange::Mark {
+                        id: self.replica.id,
+                        vault,
+                        mark: None,
+                    })
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that the store has all of a vault up to a moment.
+    async fn record(&self, vault: VaultId, mark: Watermark) -> Result<()> {
+        let view = self.sites.catalog.view();
+        let before = self
+            .replica
+            .record(&view)?
+            .and_then(|record| record.marks.get(&vault).copied());
+        let written_at = self.replica.state.lock().written_at.get(&vault).copied();
+        // Not in every round: the entry itself begins the next one.
+        if before.is_none_or(|before| written_at.is_some_and(|at| at >= before.time)) {
+            self.sites
+                .note(ReplicaChange::Mark {
+                    id: self.replica.id,
+                    vault,
+                    mark: Some(mark),
+                })
+                .await?;
+        }
+        for degraded in view.degraded()? {
+            if degraded.site == self.replica.document.site
+                && degraded.vault == vault
+                && degraded.since <= mark.time
+            {
+                self.sites
+                    .note(ReplicaChange::CaughtUp {
+                        site: degraded.site,
+                        source: degraded.source,
+                    })
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,380 @@
+//! One further store: opened while it is used, and listed before anything is believed of it.
+
+use super::{
+    DAY_MS, Sites, TRANSFERS, blocking, location,
+    objects::{self, Content, Inventory, Locks, Object},
+};
+use crate::{
+    catalog::{
+        CatalogView, Queries as _, keys,
+        model::{ReplicaChange, ReplicaRecord},
+    },
+    error::{Error, Result},
+};
+use holdfast_core::{
+    ClusterId, ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId,
+};
+use holdfast_policy::StoreDocument;
+use holdfast_store::{ObjectKind, ObjectName, Owner, Store};
+use parking_lot::Mutex;
+use std::{
+    collections::{HashMap, HashSet},
+    path::Path,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+use tokio::{sync::Semaphore, time::Instant};
+
+/// A store that does not open within this time is away.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+/// The last user of a directory may hold its lock for a moment longer.
+const LOCK_BACKOFF: Duration = Duration::from_millis(500);
+/// Damaged objects in one entry of the catalog.
+const DAMAGE_BATCH: usize = 512;
+
+pub(super) struct Replica {
+    pub id: StoreId,
+    /// The cluster of this controller.
+    pub cluster: ClusterId,
+    pub document: StoreDocument,
+    pub state: Mutex<State>,
+    pub locks: Locks,
+    pub transfers: Semaphore,
+    /// Held while the store is listed, gets keys, or has its owner file checked or written.
+    pub maintenance: Arc<tokio::sync::Mutex<()>>,
+    /// When these settings took effect in this tenure.
+    pub loaded_at: Instant,
+    /// Weak, so that a disk can be unmounted whenever nothing is copied.
+    store: Arc<tokio::sync::Mutex<Option<Weak<dyn Store>>>>,
+}
+
+/// What this process knows of a store.
+#[derive(Default)]
+pub(super) struct State {
+    /// None before the first listing.
+    pub inventory: Option<Inventory>,
+    pub bytes: u64,
+    /// None when it has to be listed before it is used.
+    pub listed_at: Option<UnixMillis>,
+    /// The owner file under which the inventory is valid.
+    pub owner: Option<Owner>,
+    /// When it last responded, by catalog time and by the monotonic clock.
+    pub contact: Option<(UnixMillis, Instant)>,
+    /// The newest object. A store without it was emptied, or set back to an older state.
+    sentinel: Option<ObjectKind>,
+    /// Listed, but not whole.
+    pub damaged: HashSet<ObjectKind>,
+    /// Needed, but listed in an archive tier.
+    pub archived: HashSet<ObjectKind>,
+    /// Grows whenever objects may have been lost; the next three fields begin anew then.
+    pub epoch: u64,
+    /// It has each vault's packs up to this entry.
+    pub cursors: HashMap<VaultId, u64>,
+    /// Sources of which it has all earlier roots.
+    pub in_step: HashSet<SourceRef>,
+    /// It has this many key objects of the catalog.
+    pub keys: u64,
+    /// When each vault last got something.
+    pub written_at: HashMap<VaultId, UnixMillis>,
+    /// It has all, the copy of the catalog too, but for what came since the reconciler last looked.
+    pub is_settled: bool,
+    /// Roots that it got before the catalog did.
+    pub early: HashSet<ObjectKind>,
+    /// Why it cannot be reached.
+    pub away: Option<String>,
+    /// It counts as away because another cluster owns it; it can be read.
+    pub is_foreign: bool,
+    /// It counts as away although it is there: its marker cannot be read.
+    pub is_unusable: bool,
+    /// The newest root of each vault that the catalog has never known.
+    pub newest_unknown: HashMap<VaultId, SnapshotId>,
+    /// Why the last renewal of locks failed.
+    pub lock_error: Option<String>,
+    /// Objects that an unfinished pass has read and locked, so that the next attempt does not download them again.
+    pub read_and_locked: HashSet<ObjectKind>,
+    /// Why the reconciler's last round failed, of those in which it was there.
+    pub error: Option<String>,
+    pub deletions_waiting: u64,
+    /// Why deleted data could not be removed there.
+    pub prune_error: Option<String>,
+    /// Why old copies of the catalog could not be removed there.
+    pub cleanup_error: Option<String>,
+    /// Its file system is that of the primary store.
+    pub shares_disk: bool,
+    /// The last measured size and free space of its file system; none for a bucket.
+    pub space: Option<holdfast_store::Space>,
+}
+
+impl State {
+    pub fn is_unreachable(&self) -> bool {
+        self.away.is_some() && !self.is_foreign
+    }
+
+    pub fn is_absent(&self) -> bool {
+        self.is_unreachable() && !self.is_unusable
+    }
+
+    pub fn add(&mut self, kind: ObjectKind, vault: VaultId, len: u64, now: UnixMillis) {
+        let before = self.inventory.as_mut().and_then(|all| all.insert(kind, len));
+        self.bytes = (self.bytes + len).saturating_sub(before.unwrap_or(0));
+        self.archived.remove(&kind);
+        self.sentinel = Some(kind);
+        self.damaged.remove(&kind);
+        self.written_at.insert(vault, now);
+        self.is_settled = false;
+        self.note_contact(now);
+    }
+
+    pub fn note_contact(&mut self, now: UnixMillis) {
+        self.contact = Some((now, Instant::now()));
+    }
+
+    /// Requires a new listing, and voids the transfers that relied on the last one.
+    pub fn invalidate(&mut self) {
+        self.listed_at = None;
+        self.next_epoch();
+    }
+
+    pub fn needs_listing(&self, now: UnixMillis) -> bool {
+        self.listed_at.is_none_or(|at| now.abs_diff(at) >= DAY_MS)
+    }
+
+    pub fn remove(&mut self, kind: ObjectKind) {
+        self.newest_unknown
+            .retain(|vault, id| kind != ObjectKind::Root(*vault, *id));
+        self.archived.remove(&kind);
+        let len = self.inventory.as_mut().and_then(|all| all.remove(&kind));
+        self.bytes = self.bytes.saturating_sub(len.unwrap_or(0));
+    }
+
+    pub fn note_damage(&mut self, kind: ObjectKind) {
+        if self.damaged.insert(kind) {
+            self.remove(kind);
+            self.next_epoch();
+        }
+    }
+
+    fn next_epoch(&mut self) {
+        self.epoch += 1;
+        self.cursors.clear();
+        self.in_step.clear();
+        self.keys = 0;
+        self.is_settled = false;
+    }
+}
+
+impl Replica {
+    /// A store with the damage that the catalog has recorded of it.
+    pub fn load(view: &CatalogView, id: StoreId, document: StoreDocument) -> Result<Self> {
+        let meta = view
+            .meta()?
+            .ok_or_else(|| Error::Unavailable("the cluster is not initialised".into()))?;
+        Ok(Self::new(id, meta.cluster, document, recorded_damage(view, id)?))
+    }
+
+    fn new(id: StoreId, cluster: ClusterId, document: StoreDocument, damaged: HashSet<ObjectKind>) -> Self {
+        Self {
+            id,
+            cluster,
+            document,
+            state: Mutex::new(State {
+                damaged,
+                ..State::default()
+            }),
+            locks: Locks::default(),
+            transfers: Semaphore::new(TRANSFERS),
+            maintenance: Arc::default(),
+            loaded_at: Instant::now(),
+            store: Arc::default(),
+        }
+    }
+
+    /// The same store with other settings. Its damage stays known: no listing would show it again.
+    pub fn with_document(&self, document: StoreDocument) -> Self {
+        Self {
+            // Transfers under the old settings may still write the owner file.
+            maintenance: Arc::clone(&self.maintenance),
+            ..Self::new(self.id, self.cluster, document, self.state.lock().damaged.clone())
+        }
+    }
+
+    pub fn has(&self, object: &Object) -> bool {
+        self.state
+            .lock()
+            .inventory
+            .as_ref()
+            .is_some_and(|all| object.is_in(all))
+    }
+
+    pub fn record(&self, view: &CatalogView) -> Result<Option<ReplicaRecord>> {
+        Ok(view.replicas()?.into_iter().find(|record| record.id == self.id))
+    }
+
+    /// Reads an object. One that is not whole counts as missing from then on, so that it is copied again.
+    pub async fn examine(&self, store: &dyn Store, object: Object) -> Result<Content> {
+        let is_expected = self.has(&object);
+        let content = object.read(store).await?;
+        if is_expected && matches!(content, Content::Damaged(_)) {
+            self.state.lock().note_damage(object.kind);
+        }
+        Ok(content)
+    }
+
+    pub fn note_away(&self, error: &Error) {
+        let mut state = self.state.lock();
+        state.listed_at = None;
+        if state.away.replace(error.to_string()).is_none() {
+            tracing::warn!(store = %self.document.name, %error, "the store is unavailable");
+        }
+    }
+
+    /// The next user opens it anew.
+    pub async fn close(&self) {
+        *self.store.lock().await = None;
+    }
+
+    pub async fn open(&self) -> Result<Arc<dyn Store>> {
+        let opened = async {
+            let mut slot = Arc::clone(&self.store).lock_owned().await;
+            if let Some(store) = slot.as_ref().and_then(Weak::upgrade) {
+                return Ok(store);
+            }
+            let (document, id, cluster) = (self.document.clone(), self.id, self.cluster);
+            // The task keeps the lock: a file server that hangs costs one thread, not one for each attempt.
+            let task = tokio::spawn(async move {
+                let store = match location::open(&document, id, cluster).await {
+                    Err(error) if error.kind() == ErrorKind::Conflict => {
+                        tokio::time::sleep(LOCK_BACKOFF).await;
+                        location::open(&document, id, cluster).await?
+                    }
+                    store => store?,
+                };
+                *slot = Some(Arc::downgrade(&store));
+                Ok(store)
+            });
+            task.await.map_err(|error| Error::Internal(error.to_string()))?
+        };
+        tokio::time::timeout(OPEN_TIMEOUT, opened)
+            .await
+            .unwrap_or_else(|_| {
+                Err(Error::refused(
+                    ErrorKind::Unavailable,
+                    format!("{} is not responding", self.document.location),
+                ))
+            })
+            .inspect_err(|error| {
+                {
+                    let mut state = self.state.lock();
+                    (state.is_foreign, state.is_unusable) = (false, error.kind() == ErrorKind::Corrupt);
+                }
+                self.note_away(error);
+            })
+    }
+}
+
+fn recorded_damage(view: &CatalogView, id: StoreId) -> Result<HashSet<ObjectKind>> {
+    let names: Vec<String> = view.all(&keys::replica_damage(id, ""))?;
+    Ok(names
+        .iter()
+        .filter_map(|name| name.parse::<ObjectName>().ok()?.kind())
+        .collect())
+}
+
+impl Sites {
+    /// Records which objects of a store are damaged, since no listing after a restart would show that.
+    pub(super) async fn record_damage(&self, replica: &Replica) -> Result<()> {
+        let view = self.catalog.view();
+        let recorded = recorded_damage(&view, replica.id)?;
+        let known = {
+            let damaged = &mut replica.state.lock().damaged;
+            damaged.retain(|kind| !matches!(Object::find(&view, *kind), Ok(None)));
+            damaged.clone()
+        };
+        for (kinds, is_damaged) in [(&known - &recorded, true), (&recorded - &known, false)] {
+            let names: Vec<_> = kinds
+                .into_iter()
+                .map(|kind| ObjectName::from(kind).to_string())
+                .collect();
+            for objects in names.chunks(DAMAGE_BATCH) {
+                self.note(ReplicaChange::Damage {
+                    id: replica.id,
+                    objects: objects.to_vec(),
+                    is_damaged,
+                })
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a store, and lists it if it was away, lacks its newest object, or was last listed a day ago.
+    pub(super) async fn attach(&self, replica: &Replica) -> Result<Arc<dyn Store>> {
+        let store = replica.open().await?;
+        self.refresh(replica, &*store)
+            .await
+            .inspect_err(|error| replica.note_away(error))?;
+        Ok(store)
+    }
+
+    async fn refresh(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
+        let _alone = replica.maintenance.lock().await;
+        let owned = self.check_owner_locked(replica, store).await;
+        // That of another cluster is listed once: it may have later backups than the catalog.
+        let is_wanted = {
+            let state = replica.state.lock();
+            owned.is_ok() || (state.is_foreign && state.inventory.is_none())
+        };
+        if !is_wanted {
+            return owned;
+        }
+
+        let now = self.catalog.now();
+        let (needs_listing, sentinel) = {
+            let state = replica.state.lock();
+            (state.needs_listing(now), state.sentinel)
+        };
+        if store.directory().is_some()
+            && let Ok(space) = store.space().await
+        {
+            replica.state.lock().space = Some(space);
+        }
+        let is_intact = match sentinel {
+            Some(kind) => store.head(&kind.into()).await?.is_some(),
+            None => store.space().await.is_ok(),
+        };
+        if is_intact && !needs_listing {
+            return Ok(());
+        }
+        let ((inventory, mut archived), view) =
+            (objects::list_with_archived(store).await?, self.catalog.view());
+        let places = [store, &*self.primary].map(|store| store.directory().map(Path::to_owned));
+        let (unknown, mut inventory, archived, sentinel, shares_disk) = blocking(move || {
+            archived.retain(|kind| !matches!(Object::find(&view, *kind), Ok(None)));
+            let newest = objects::roots(&view, |root| root.is_in(&inventory))?
+                .into_iter()
+                .max_by_key(|root| root.at);
+            let sentinel = newest.map(|root| root.kind).or(inventory.keys().next().copied());
+            let [own, primary] = places.map(|place| location::device(&place?));
+            Ok((
+                objects::newest_unknown(&view, &inventory)?,
+                inventory,
+                archived,
+                sentinel,
+                own.is_some() && own == primary,
+            ))
+        })
+        .await?;
+        let mut state = replica.state.lock();
+        inventory.retain(|kind, _| !state.damaged.contains(kind));
+        state.bytes = inventory.values().sum();
+        state.inventory = Some(inventory);
+        state.archived = archived;
+        state.newest_unknown = unknown;
+        owned?;
+        (state.listed_at, state.sentinel, state.away, state.is_unusable) = (Some(now), sentinel, None, false);
+        state.shares_disk = shares_disk;
+        state.next_epoch();
+        self.listed.notify_one();
+        Ok(())
+    }
+}

@@ -1,0 +1,213 @@
+//! What each further store lacks. It is counted from the catalog whenever somebody asks, so that a reconciler that hangs hides nothing.
+
+use super::{
+    DAY_MS, Placement, Sites, blocking,
+    objects::{self, Object},
+    reconcile::PROBE_INTERVAL_MS,
+    replica::Replica,
+};
+use crate::{
+    catalog::{CatalogView, Queries as _},
+    error::Result,
+};
+use holdfast_core::{SnapshotId, UnixMillis, VaultId};
+use holdfast_policy::StoreDocument;
+use holdfast_proto::v1;
+use holdfast_store::ObjectKind;
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+/// A store that has not responded for this long is reported as offline, even if no request has failed yet.
+const SILENCE_MAX: Duration = Duration::from_secs(3600);
+
+/// The state of one further store.
+pub(crate) struct ReplicaReport {
+    pub document: StoreDocument,
+    pub status: v1::CopyStatus,
+    /// For each of its vaults, the age in milliseconds of the oldest thing that it lacks.
+    pub lags: BTreeMap<VaultId, u64>,
+    /// Snapshots and pages that it lacks.
+    pub missing_roots: HashSet<ObjectKind>,
+    pub is_away: bool,
+    /// It is there, belongs to this cluster, and was listed.
+    pub is_listed: bool,
+    /// Why copying failed when it was last there.
+    pub last_failure: Option<String>,
+    /// Why its locks are not renewed.
+    pub lock_error: Option<String>,
+    /// Its file system is that of the primary store.
+    pub shares_disk: bool,
+    /// Since when a clone of this controller is known to have used it; 0 if none has.
+    pub contested_at: UnixMillis,
+    /// Whether its last listing had snapshots or WAL pages that the catalog lacks.
+    pub has_unknown_roots: bool,
+    /// Why the last deletion there failed.
+    pub delete_error: Option<String>,
+}
+
+impl Sites {
+    /// What a store lacks of these vaults: by its listing, or, where it was not seen since the start, by its watermarks.
+    pub(super) async fn missing(
+        &self,
+        replica: &Arc<Replica>,
+        vaults: &BTreeSet<VaultId>,
+    ) -> Result<Vec<Object>> {
+        let (view, replica, vaults) = (self.catalog.view(), Arc::clone(replica), vaults.clone());
+        blocking(move || {
+            let marks = replica
+                .record(&view)?
+                .map(|record| record.marks)
+                .unwrap_or_default();
+            let is_listed = replica.state.lock().inventory.is_some();
+            let lacks = |object: &Object| {
+                if is_listed {
+                    !replica.has(object)
+                } else {
+                    !marks.get(&object.vault).is_some_and(|mark| object.is_below(mark))
+                }
+            };
+            let mut missing = objects::roots(&view, |root| vaults.contains(&root.vault) && lacks(root))?;
+            for vault in &vaults {
+                let cursor = if is_listed {
+                    replica.state.lock().cursors.get(vault).copied()
+                } else {
+                    marks.get(vault).map(|mark| mark.index)
+                };
+                missing.extend(objects::packs(&view, *vault, cursor.unwrap_or(0), lacks)?);
+            }
+            Ok(missing)
+        })
+        .await
+    }
+
+    /// For each store's location, the newest root of a vault that the catalog did not know at its last listing.
+    pub(crate) fn newest_unknown(
+        &self,
+        vault: VaultId,
+        of_primary: &BTreeMap<VaultId, SnapshotId>,
+    ) -> Vec<(String, SnapshotId)> {
+        let primary = self.primary.directory().map(|path| path.display().to_string());
+        let further = self.replicas().into_iter().filter_map(|replica| {
+            let id = *replica.state.lock().newest_unknown.get(&vault)?;
+            Some((replica.document.location.clone(), id))
+        });
+        further
+            .chain(primary.zip(of_primary.get(&vault).copied()))
+            .collect()
+    }
+
+    pub(crate) async fn reports(&self, placement: &Placement) -> Result<Vec<ReplicaReport>> {
+        let mut reports = Vec::new();
+        for replica in self.replicas() {
+            let Some(record) = replica.record(&self.catalog.view())? else {
+                continue;
+            };
+            let document = replica.document.clone();
+            let vaults = placement.vaults(&document.site);
+            let (missing, now) = (self.missing(&replica, &vaults).await?, self.catalog.now());
+            let mut lags: BTreeMap<VaultId, u64> = vaults.iter().map(|vault| (*vault, 0)).collect();
+            for object in &missing {
+                let lag = lags.entry(object.vault).or_default();
+                *lag = now.saturating_sub(object.at).max(*lag).max(1);
+            }
+            let state = replica.state.lock();
+            let is_silent = state.contact.map_or(replica.loaded_at, |(_, at)| at).elapsed() > SILENCE_MAX;
+            let is_overdue = state
+                .contact
+                .is_none_or(|(at, _)| now.abs_diff(at) > 2 * PROBE_INTERVAL_MS);
+            let archived = (!state.archived.is_empty()).then(|| describe_archived(state.archived.len()));
+            let (word, error) = match (&state.away, state.error.as_ref().or(archived.as_ref())) {
+                (Some(why), _) if state.is_foreign => ("foreign", why.as_str()),
+                (Some(why), _) if state.is_unusable => ("failing", why.as_str()),
+                (Some(why), _) => ("away", why.as_str()),
+                (None, Some(why)) => ("failing", why.as_str()),
+                // A throttled copy can be silent for long; its lag is reported instead.
+                _ if is_silent && missing.is_empty() => {
+                    ("away", "the store has not responded for over an hour")
+                }
+                _ if state.listed_at.is_none() || (is_overdue && missing.is_empty()) => ("checking", ""),
+                _ if vaults.is_empty() => ("unused", ""),
+                _ if !missing.is_empty() || !state.is_settled => ("copying", ""),
+                _ if document.is_scrubbed() && record.scrubbed_day + 1 < now / DAY_MS => ("scrubbing", ""),
+                _ => ("ok", ""),
+            };
+            let missing_bytes: u64 = missing.iter().map(|object| object.len).sum();
+            let space = state.space.filter(|_| state.away.is_none());
+            let status = v1::CopyStatus {
+                free_bytes: space.map_or(0, |space| space.free),
+                total_bytes: space.map_or(0, |space| space.total),
+                full_at: match space {
+                    Some(space) => full_at(
+                        &self.catalog.view(),
+                        &vaults,
+                        space.free.saturating_sub(missing_bytes),
+                        now,
+                    )?,
+                    None => 0,
+                },
+                id: replica.id.as_bytes().to_vec().into(),
+                name: document.name.to_string(),
+                site: document.site.to_string(),
+                location: document.location.clone(),
+                document: record.document,
+                state: word.into(),
+                error: error.into(),
+                missing_objects: missing.len() as u64,
+                missing_bytes,
+                lag_ms: lags.values().copied().max().unwrap_or(0),
+                deletions_waiting: state.deletions_waiting,
+                locked_until: if record.locked_until > now {
+                    record.locked_until
+                } else {
+                    0
+                },
+            };
+            let missing_roots = missing
+                .iter()
+                .filter(|object| object.index.is_none())
+                .map(|root| root.kind)
+                .collect();
+            reports.push(ReplicaReport {
+                document,
+                status,
+                lags,
+                missing_roots,
+                is_away: state.is_absent(),
+                is_listed: state.listed_at.is_some(),
+                last_failure: state.error.clone(),
+                lock_error: state.lock_error.clone().filter(|_| !state.is_foreign),
+                shares_disk: state.shares_disk,
+                contested_at: record.contested_at,
+                has_unknown_roots: !state.newest_unknown.is_empty(),
+                delete_error: state.prune_error.clone().or(state.cleanup_error.clone()),
+            });
+        }
+        Ok(reports)
+    }
+}
+
+/// When a store that receives these vaults will be full; 0 without a forecast. It is assumed to grow like the primary store,
+/// in proportion to its share of the data.
+fn full_at(view: &CatalogView, vaults: &BTreeSet<VaultId>, free: u64, now: UnixMillis) -> Result<UnixMillis> {
+    let (mut own, mut all) = (0, 0);
+    for vault in view.vaults()? {
+        let bytes = u128::from(view.vault_use(vault.id)?.bytes);
+        all += bytes;
+        own += if vaults.contains(&vault.id) { bytes } else { 0 };
+    }
+    let Some(scaled) = u128::from(free).saturating_mul(all).checked_div(own) else {
+        return Ok(0);
+    };
+    let left = view.room(u64::try_from(scaled).unwrap_or(u64::MAX), now)?;
+    Ok(left.and_then(|left| now.checked_add(left)).unwrap_or(0))
+}
+
+pub(super) fn describe_archived(count: usize) -> String {
+    format!(
+        "objects in an archive tier cannot be restored ({count} found); remove the lifecycle rule, then run \
+         `holdfastctl verify --read-data` to upload them again"
+    )
+}

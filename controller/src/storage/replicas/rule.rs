@@ -1,0 +1,141 @@
+//! The rule 3-2-1-1-0, judged from what is known: what is not known is not met.
+
+use super::{Placement, ReplicaReport};
+use crate::{
+    catalog::{CatalogView, Queries as _, keys, model::Source, query::ranges::RangeQueries as _},
+    error::Result,
+};
+use holdfast_core::{UnixMillis, limits};
+use holdfast_proto::v1;
+use holdfast_store::ObjectKind;
+
+/// The parts with what meets them, the cheapest step first.
+const PARTS: [(&str, &str); 5] = [
+    (
+        "0 errors",
+        "verify the data and test a restore: holdfastctl verify SOURCE --test-restore --wait",
+    ),
+    (
+        "3 copies",
+        "copy SOURCE to another disk: apply a Store document and add its site to the policy's `sites`",
+    ),
+    (
+        "2 media",
+        "copy SOURCE to another type of medium, such as a removable disk or a bucket",
+    ),
+    (
+        "1 offline",
+        "copy SOURCE to a bucket with `lock_for`, or to a store with `removable: true` and unplug it",
+    ),
+    (
+        "1 offsite",
+        "copy SOURCE to another location, using a store with `offsite: true`",
+    ),
+];
+
+/// Each part over all sources; none while there is no source.
+pub(crate) fn judge(
+    view: &CatalogView,
+    placement: &Placement,
+    stores: &[ReplicaReport],
+    is_primary_sound: bool,
+    now: UnixMillis,
+) -> Result<Vec<v1::RulePart>> {
+    let mut sources: Vec<Source> = view.all(&[keys::SOURCE])?;
+    sources.retain(|source| !source.is_deleted());
+    if sources.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut parts = PARTS.map(|(part, _)| v1::RulePart {
+        part: part.into(),
+        is_met: true,
+        ..v1::RulePart::default()
+    });
+    for source in sources {
+        let mut copies = Vec::new();
+        for store in stores {
+            if is_copy(view, placement, store, &source)? {
+                copies.push(store);
+            }
+        }
+        // A source without snapshots has no test restore.
+        let is_tested = source.is_journal_only() || source.is_tested(now);
+        // The data on its host is the first.
+        let count = 1 + usize::from(is_primary_sound) + copies.len();
+        let shortfalls = [
+            if is_primary_sound {
+                "recent test restore"
+            } else {
+                "intact primary store"
+            }
+            .into(),
+            format!("copies ({count} of 3)"),
+            "media types (1 of 2)".into(),
+            "offline copy".into(),
+            "offsite copy".into(),
+        ];
+        let met = [
+            is_tested && is_primary_sound,
+            count >= 3,
+            copies.iter().any(|store| store.document.is_other_medium()),
+            copies
+                .iter()
+                .any(|store| store.is_away || store.status.locked_until > now),
+            // A disk that is plugged in is here, wherever it is kept otherwise.
+            copies
+                .iter()
+                .any(|store| store.document.offsite && store.is_away == store.document.removable),
+        ];
+        for (((part, (_, step)), is_met), shortfall) in parts.iter_mut().zip(PARTS).zip(met).zip(shortfalls) {
+            if part.is_met && !is_met {
+                part.is_met = false;
+                part.shortfall = shortfall;
+                part.next_step = step.replace("SOURCE", &source.source.to_string());
+            }
+        }
+    }
+    Ok(parts.into())
+}
+
+/// Whether a store has a snapshot of the source, lags no more than tolerated, and does not fail together with the primary store.
+pub(crate) fn is_copy(
+    view: &CatalogView,
+    placement: &Placement,
+    store: &ReplicaReport,
+    source: &Source,
+) -> Result<bool> {
+    let Some(demand) = placement.sites.get(&store.document.site) else {
+        return Ok(false);
+    };
+    if store.shares_disk || !(store.is_listed || (store.is_away && store.document.removable)) {
+        return Ok(false);
+    }
+    if source.is_journal_only() {
+        let page = view.first_range_page(source)?.map(|id| view.journal_page(id));
+        return Ok(page.transpose()?.flatten().is_some_and(|page| {
+            let lags = store.lags.get(&page.vault).zip(demand.vaults.get(&page.vault));
+            lags.is_some_and(|(lag, tolerated)| lag <= tolerated)
+                && !store
+                    .missing_roots
+                    .contains(&ObjectKind::Root(page.vault, page.id))
+        }));
+    }
+    for limit in [1, limits::LIST_PAGE] {
+        for snapshot in view.snapshots_of(&source.source, None, limit)?.items {
+            let lags = store
+                .lags
+                .get(&snapshot.vault)
+                .zip(demand.vaults.get(&snapshot.vault));
+            if lags.is_none_or(|(lag, tolerated)| lag > tolerated) {
+                return Ok(false);
+            }
+            if !store
+                .missing_roots
+                .contains(&ObjectKind::Root(snapshot.vault, snapshot.id))
+            {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,83 @@
+//! Rereads a daily share of a secondary store, so that corruption is found and repaired within a month.
+
+use super::{
+    DAY_MS, Sites, TRANSFERS, blocking,
+    objects::{self, Object},
+    replica::Replica,
+    transfer::Transfer,
+};
+use crate::{catalog::model::ReplicaChange, error::Result};
+use std::sync::Arc;
+
+/// Days within which everything is read again.
+const SCRUB_DAYS: u64 = 30;
+/// The shares of several days are taken together while they have no more objects than this.
+const SCRUB_AT_ONCE: usize = 64;
+
+/// The last day of the shares that are being read, and what is left of them.
+#[derive(Default)]
+pub(super) struct Scrub(Option<(u64, Vec<Object>)>);
+
+/// The last day that was scrubbed, if another is due.
+fn outdated_day(sites: &Sites, replica: &Replica, today: u64) -> Result<Option<u64>> {
+    let last = replica
+        .record(&sites.catalog.view())?
+        .map(|record| record.scrubbed_day);
+    Ok(last.filter(|last| *last != today && replica.document.is_scrubbed()))
+}
+
+impl Scrub {
+    pub fn is_running(&self) -> bool {
+        self.0.is_some()
+    }
+
+    pub fn is_due(&self, sites: &Sites, replica: &Replica) -> Result<bool> {
+        Ok(self.is_running() || outdated_day(sites, replica, sites.catalog.now() / DAY_MS)?.is_some())
+    }
+
+    /// Reads a few objects of the shares that are due.
+    pub async fn step(
+        &mut self,
+        sites: &Sites,
+        replica: &Arc<Replica>,
+        transfer: &Transfer<'_>,
+    ) -> Result<()> {
+        let (view, today) = (sites.catalog.view(), sites.catalog.now() / DAY_MS);
+        if !self.is_running()
+            && let Some(last) = outdated_day(sites, replica, today)?
+        {
+            let day = (last + 1).clamp((today + 1).saturating_sub(SCRUB_DAYS), today);
+            let replica = Arc::clone(replica);
+            // The first day from `day` on whose share has the object.
+            let day_of = move |object: &Object| {
+                day + (u64::from(object.hash[1]) + SCRUB_DAYS - day % SCRUB_DAYS) % SCRUB_DAYS
+            };
+            let mut due = blocking(move || {
+                objects::all(&view, |object| day_of(object) <= today && replica.has(object))
+            })
+            .await?;
+            let through = if due.len() <= SCRUB_AT_ONCE { today } else { day };
+            due.retain(|object| day_of(object) <= through);
+            self.0 = Some((through, due));
+        }
+        let Some((day, left)) = &mut self.0 else {
+            return Ok(());
+        };
+        for _ in 0..TRANSFERS {
+            let Some(object) = left.last().copied() else { break };
+            transfer.pace(object.len).await?;
+            replica.examine(&*transfer.store, object).await?;
+            left.pop();
+        }
+        if left.is_empty() {
+            sites
+                .note(ReplicaChange::Scrubbed {
+                    id: replica.id,
+                    day: *day,
+                })
+                .await?;
+            self.0 = None;
+        }
+        Ok(())
+    }
+}

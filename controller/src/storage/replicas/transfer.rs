@@ -1,0 +1,306 @@
+//! Copies a vault to a store in the order that keeps the store restorable: keys, packs, roots.
+
+use super::{
+    Sites, TRANSFERS, blocking,
+    objects::{self, Content, Object},
+    replica::Replica,
+};
+use crate::{
+    catalog::{CatalogView, Queries as _},
+    error::{Error, Result},
+    policies::default_zone,
+    storage::catalog_backup::repair_keys,
+};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, VaultId, limits};
+use holdfast_store::{Finished, ObjectKind, Store};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::{sync::Mutex, time::Instant};
+
+/// How often packs are looked for anew because a collection or a listing came between.
+const ATTEMPTS: usize = 8;
+
+/// Work on a store that is attached.
+pub(super) struct Transfer<'a> {
+    sites: &'a Sites,
+    replica: &'a Arc<Replica>,
+    pub store: Arc<dyn Store>,
+    /// When the next object may begin; none where an acknowledgement waits, which neither bandwidth nor window delays.
+    throttle: Option<Mutex<Instant>>,
+}
+
+/// Objects that were not copied.
+#[derive(Default)]
+struct Skipped {
+    /// The catalog deleted some meanwhile.
+    has_deleted: bool,
+    /// Whole in no store.
+    lost: Vec<Object>,
+}
+
+/// The number of key objects that every store should have.
+pub(super) fn key_count(view: &CatalogView) -> Result<u64> {
+    Ok(view
+        .vaults()?
+        .iter()
+        .map(|vault| u64::from(vault.key_objects))
+        .sum())
+}
+
+impl<'a> Transfer<'a> {
+    pub async fn begin(sites: &'a Sites, replica: &'a Arc<Replica>) -> Result<Self> {
+        Ok(Self {
+            sites,
+            replica,
+            store: sites.attach(replica).await?,
+            throttle: None,
+        })
+    }
+
+    /// Keeps to the store's bandwidth and window; `Interrupted` says that the window has closed.
+    /// The bandwidth is unused since `idle_since`.
+    pub fn throttled(self, idle_since: Instant) -> Self {
+        Self {
+            throttle: Some(Mutex::new(idle_since)),
+            ..self
+        }
+    }
+
+    /// The value of `idle_since` for a transfer that continues this one.
+    pub fn idle_since(self) -> Option<Instant> {
+        self.throttle.map(Mutex::into_inner)
+    }
+
+    /// Copies packs from the end of the list for about that long, and at least one. [`Self::vault_as_of`] reports those that failed.
+    pub async fn some_packs(&self, packs: &mut Vec<Object>, duration: Duration) -> Result<()> {
+        let rate = self.replica.document.bandwidth();
+        let mut budget = rate.map_or(u64::MAX, |rate| rate.saturating_mul(duration.as_secs()).max(1));
+        let deadline = Instant::now() + duration;
+        let turn = std::iter::from_fn(move || {
+            let pack = packs.pop_if(|_| budget > 0 && Instant::now() < deadline)?;
+            budget = budget.saturating_sub(pack.len);
+            Some(pack)
+        });
+        self.copy_all(turn).await.map(drop)
+    }
+
+    /// Copies all packs that the vault has now, then these roots, and counts what is whole nowhere. A pack that was known to be
+    /// damaged before `checked_at` holds no root back: nothing checked since then relies on it.
+    pub async fn vault(&self, vault: VaultId, roots: Vec<Object>, checked_at: UnixMillis) -> Result<usize> {
+        self.vault_as_of(vault, roots, checked_at, u64::MAX).await
+    }
+
+    /// The same for roots that need only the packs registered up to the entry `as_of`.
+    pub async fn vault_as_of(
+        &self,
+        vault: VaultId,
+        roots: Vec<Object>,
+        checked_at: UnixMillis,
+        as_of: u64,
+    ) -> Result<usize> {
+        self.keys().await?;
+        let lost = self.packs(vault, as_of).await?;
+        let view = self.sites.catalog.view();
+        let mut unexpected = Vec::new();
+        for pack in &lost {
+            if let ObjectKind::Pack(id) = pack.kind
+                && view
+                    .pack_damage(vault, id)?
+                    .is_none_or(|damage| damage.noted_at >= checked_at)
+            {
+                unexpected.push(id);
+            }
+        }
+        if let Some(first) = unexpected.first() {
+            self.sites
+                .suspects
+                .lock()
+                .extend(unexpected.iter().take(limits::SUSPECTED_PACKS_MAX));
+            return Err(Error::corrupt(
+                format!("pack {first}"),
+                "no store has an intact copy; see `holdfastctl verify`",
+            ));
+        }
+        Ok(lost.len() + self.copy_all(roots.into_iter()).await?.lost.len())
+    }
+
+    pub async fn keys(&self) -> Result<()> {
+        let view = self.sites.catalog.view();
+        let count = key_count(&view)?;
+        if self.replica.state.lock().keys != count {
+            let _alone = self.replica.maintenance.lock().await;
+            repair_keys(&view, &*self.store).await?;
+            self.replica.state.lock().keys = count;
+        }
+        Ok(())
+    }
+
+    /// Returns the packs that are whole nowhere.
+    async fn packs(&self, vault: VaultId, as_of: u64) -> Result<Vec<Object>> {
+        for _ in 0..ATTEMPTS {
+            let (view, replica) = (self.sites.catalog.view(), Arc::clone(self.replica));
+            let (applied, loss) = (view.applied_index(), view.vault_use(vault)?.last_loss_index);
+            // After a collection, later packs may hold the data of earlier roots.
+            let index = if loss <= as_of {
+                as_of.min(applied)
+            } else {
+                applied
+            };
+            let (epoch, cursor) = {
+                let state = replica.state.lock();
+                (state.epoch, state.cursors.get(&vault).copied().unwrap_or(0))
+            };
+            let is_wanted =
+                move |pack: &Object| (loss > as_of || pack.index <= Some(as_of)) && !replica.has(pack);
+            let missing = blocking(move || objects::packs(&view, vault, cursor, is_wanted)).await?;
+            let skipped = self.copy_all(missing.into_iter()).await?;
+            let is_outdated =
+                loss <= as_of && self.sites.catalog.view().vault_use(vault)?.last_loss_index > as_of;
+            let mut state = self.replica.state.lock();
+            // What was live in a deleted pack is in a newer one now.
+            if skipped.has_deleted || is_outdated || state.epoch != epoch {
+                continue;
+            }
+            let first_lost = skipped.lost.iter().filter_map(|pack| pack.index).min();
+            state.cursors.insert(
+                vault,
+                first_lost.map_or(index, |lost| index.min(lost.saturating_sub(1))),
+            );
+            return Ok(skipped.lost);
+        }
+        Err(Error::refused(
+            ErrorKind::Unavailable,
+            "packs were repeatedly replaced during the copy",
+        ))
+    }
+
+    async fn copy_all(&self, objects: impl Iterator<Item = Object> + Send) -> Result<Skipped> {
+        let mut copies = stream::iter(objects)
+            .map(|object| async move { (object, self.copy(object).await) })
+            .buffer_unordered(TRANSFERS);
+        let mut skipped = Skipped::default();
+        while let Some((object, copied)) = copies.next().await {
+            if !copied? {
+                match Object::find(&self.sites.catalog.view(), object.kind)? {
+                    Some(_) => skipped.lost.push(object),
+                    None => skipped.has_deleted = true,
+                }
+            }
+        }
+        Ok(skipped)
+    }
+
+    /// False where no store has it whole.
+    pub async fn copy(&self, object: Object) -> Result<bool> {
+        if self.replica.has(&object) {
+            return Ok(true);
+        }
+        self.pace(object.len).await?;
+        let _alone = self.replica.locks.lock(&object).await;
+        if self.replica.has(&object) {
+            return Ok(true);
+        }
+        let _permit = self.replica.transfers.acquire().await;
+        let Some(bytes) = self.sites.read_whole(object).await? else {
+            return Ok(false);
+        };
+        let was_damaged = self.replica.state.lock().damaged.contains(&object.kind);
+        self.write(object.kind, object.vault, bytes).await?;
+        if was_damaged {
+            // An upload does not repair an object that the service refuses to return.
+            if let Content::Damaged(_) = self.replica.examine(&*self.store, object).await? {
+                let text = format!(
+                    "{} is still unreadable after it was uploaded again",
+                    object.name()
+                );
+                return Err(Error::refused(ErrorKind::Unavailable, text));
+            }
+            tracing::warn!(store = %self.replica.document.name, object = %object.name(), "repaired a corrupt copy");
+            self.sites.healed.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(true)
+    }
+
+    pub async fn write(&self, kind: ObjectKind, vault: VaultId, bytes: Bytes) -> Result<()> {
+        let len = bytes.len() as u64;
+        let used = self.replica.state.lock().bytes;
+        if self
+            .replica
+            .document
+            .capacity()
+            .is_some_and(|capacity| used + len > capacity)
+        {
+            return Err(Error::refused(
+                ErrorKind::NoSpace,
+                "the store has reached its `capacity`; raise it, or see `holdfastctl store prune`",
+            ));
+        }
+        objects::write(&*self.store, kind, bytes)
+            .await
+            .map_err(|error| match error.kind() {
+                // Deleting snapshots, which helps the primary store, frees nothing in a store that is behind.
+                ErrorKind::NoSpace => Error::refused(
+                    ErrorKind::NoSpace,
+                    "the store is full; add space, or see `holdfastctl store prune`",
+                ),
+                _ => error,
+            })?;
+        self.replica
+            .state
+            .lock()
+            .add(kind, vault, len, self.sites.catalog.now());
+        Ok(())
+    }
+
+    /// Writes a root that the catalog has not accepted yet, and so in the place of no other.
+    pub async fn write_early(&self, kind: ObjectKind, vault: VaultId, root: &Bytes) -> Result<()> {
+        let (name, catalog) = (kind.into(), &self.sites.catalog);
+        let conflict = || {
+            Error::refused(
+                ErrorKind::Conflict,
+                "a different root with this ID already exists",
+            )
+        };
+        if Object::find(&catalog.view(), kind)?.is_some_and(|known| !known.is_whole(root)) {
+            return Err(conflict());
+        }
+        self.replica.state.lock().early.insert(kind);
+        if self.store.put(&name, root.clone()).await? == Finished::AlreadyThere
+            && self.store.get(&name, limits::ROOT_MAX).await? != *root
+        {
+            return Err(conflict());
+        }
+        self.replica
+            .state
+            .lock()
+            .add(kind, vault, root.len() as u64, catalog.now());
+        Ok(())
+    }
+
+    /// Waits until so many bytes may be moved.
+    pub async fn pace(&self, len: u64) -> Result<()> {
+        let Some(throttle) = &self.throttle else {
+            return Ok(());
+        };
+        let document = &self.replica.document;
+        if !document.is_open(
+            self.sites.catalog.now(),
+            &default_zone(&self.sites.catalog.view())?,
+        ) {
+            return Err(Error::refused(
+                ErrorKind::Interrupted,
+                "the copy window is closed",
+            ));
+        }
+        if let Some(rate) = document.bandwidth() {
+            let mut next = throttle.lock().await;
+            *next = Instant::now().max(*next + Duration::from_micros(len * 1_000_000 / rate));
+            tokio::time::sleep_until(*next).await;
+        }
+        Ok(())
+    }
+}

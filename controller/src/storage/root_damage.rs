@@ -1,0 +1,62 @@
+//! Records in the catalog which root objects of snapshots and WAL pages have no intact copy.
+//!
+//! Health and retention act on the record. It is removed when the root is found intact, or with its snapshot or page.
+
+use crate::{
+    catalog::{Actor, Command, Queries as _},
+    error::Result,
+    raft::Catalog,
+    storage::objects::{Content, Object},
+};
+use holdfast_core::{SnapshotId, limits};
+use holdfast_store::Store;
+
+/// Reads the roots of these snapshots or pages and records what changed. `store` repairs from other copies as it reads.
+///
+/// # Errors
+/// When the store or the catalog is unavailable.
+pub(crate) async fn examine(catalog: &Catalog, store: &dyn Store, ids: &[SnapshotId]) -> Result<()> {
+    let view = catalog.view();
+    for ids in ids.chunks(limits::LIST_PAGE) {
+        let (mut damaged, mut intact) = (Vec::new(), Vec::new());
+        for &id in ids {
+            let (source, root) = match (view.snapshot(id)?, view.journal_page(id)?) {
+                (Some(snapshot), _) => (snapshot.source.clone(), Object::from(snapshot)),
+                (None, Some(page)) => (page.source.clone(), Object::from(page)),
+                (None, None) => continue,
+            };
+            match (
+                view.root_damage(&source, id)?.is_some(),
+                is_damaged(store, root).await?,
+            ) {
+                (false, true) => {
+                    tracing::error!(%source, object = %root.name(), "a root object is corrupt or missing");
+                    damaged.push(id);
+                }
+                (true, false) => intact.push((root.vault, id)),
+                _ => {}
+            }
+        }
+        if !damaged.is_empty() || !intact.is_empty() {
+            let command = Command::NoteRootDamage { damaged, intact };
+            catalog.propose(Actor::System, None, command).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Examines a root that a reader could not use. The reader reports its own error, so a failure is only logged.
+pub(crate) async fn suspect(catalog: &Catalog, store: &dyn Store, id: SnapshotId) {
+    if let Err(error) = examine(catalog, store, &[id]).await {
+        tracing::warn!(root = %id, %error, "cannot examine a possibly damaged root; run `holdfastctl verify`");
+    }
+}
+
+/// Reads twice, because neither a transient error nor an unavailable store is damage.
+async fn is_damaged(store: &dyn Store, root: Object) -> Result<bool> {
+    if let Content::Whole(_) = root.read(store).await? {
+        return Ok(false);
+    }
+    store.space().await?;
+    Ok(matches!(root.read(store).await?, Content::Damaged(_)))
+}

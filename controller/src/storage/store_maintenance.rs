@@ -1,0 +1,218 @@
+//! The stores of this node as operators see them: free room, key objects, garbage, verification.
+
+use crate::{
+    catalog::{Actor, Queries as _},
+    error::{Error, Result},
+    index::ChunkIndex,
+    raft::Catalog,
+    storage::{
+        catalog_backup::{Copies, check_key_objects, key_objects_in},
+        gc::{Gc, GcOptions, TAKEOVER, Takeover, UnknownRoots},
+        ingest::{Ingest, is_in_reserve},
+        maintenance::Maintenance,
+        replicas::Sites,
+        verify::Verify,
+    },
+};
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use holdfast_core::{ErrorKind, Name, RequestId, VaultId, limits};
+use holdfast_net::sealed;
+use holdfast_proto::v1;
+use holdfast_store::{Finished, ObjectName, Store, StoreError};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// Names tried for a key object before something is wrong.
+const KEY_NAMES_TRIED: u32 = 64;
+
+/// What upkeep works on.
+pub struct Upkeep {
+    /// The catalog.
+    pub catalog: Catalog,
+    /// The store that is served.
+    pub store: Arc<dyn Store>,
+    /// It and the further ones.
+    pub sites: Arc<Sites>,
+    /// Its index.
+    pub index: Arc<ChunkIndex>,
+    /// Collects garbage.
+    pub gc: Gc,
+    /// Keeps keys and copies of the catalog in the store.
+    pub copies: Arc<Copies>,
+    /// Knows the reserve.
+    pub ingest: Arc<Ingest>,
+}
+
+#[async_trait::async_trait]
+impl Maintenance for Upkeep {
+    fn unknown_roots(&self) -> UnknownRoots {
+        self.gc.unknown()
+    }
+
+    fn stored_epochs(&self) -> BTreeMap<VaultId, u32> {
+        self.copies.stored_epochs()
+    }
+
+    async fn stores(&self) -> Vec<v1::StoreStatus> {
+        match self.status().await {
+            Ok(status) => vec![status],
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the store's state");
+                let id = self.store.id().as_bytes().to_vec().into();
+                let stores = self.catalog.view().stores().unwrap_or_default();
+                let record = stores.into_iter().find(|record| record.id == self.store.id());
+                vec![v1::StoreStatus {
+                    id,
+                    site: record
+                        .as_ref()
+                        .map(|record| record.site.to_string())
+                        .unwrap_or_default(),
+                    location: record.map(|record| record.path).unwrap_or_default(),
+                    state: match error {
+                        Error::Store(StoreError::NotWritable { .. }) => "not writable",
+                        _ => "unreachable",
+                    }
+                    .into(),
+                    ..v1::StoreStatus::default()
+                }]
+            }
+        }
+    }
+
+    async fn keep_key_object(&self, vault: VaultId, object: &Bytes) -> Result<()> {
+        let view = self.catalog.read().await?;
+        let first = u32::try_from(view.key_objects(vault)?.len()).unwrap_or(u32::MAX);
+        for number in first..first.saturating_add(KEY_NAMES_TRIED) {
+            let name = ObjectName::key(&vault, number);
+            if self.store.put(&name, object.clone()).await? == Finished::Created
+                || self.store.get(&name, limits::KEY_OBJECT_MAX).await? == *object
+            {
+                return Ok(());
+            }
+        }
+        Err(Error::refused(
+            ErrorKind::Conflict,
+            format!("the store has key objects for vault {vault} that are not in the catalog"),
+        ))
+    }
+
+    async fn store_key_objects(&self, vault: VaultId) -> Result<()> {
+        let wanted = self.catalog.read().await?.key_objects(vault)?;
+        if check_key_objects(&*self.store, vault, &wanted).await.is_ok() {
+            return Ok(());
+        }
+        self.copies.update(true).await?;
+        check_key_objects(&*self.store, vault, &wanted).await
+    }
+
+    async fn check_vault_name(&self, vault: VaultId, name: &Name) -> Result<()> {
+        let waiting = self.gc.unknown().vaults;
+        if waiting.is_empty() || waiting.contains(&vault) || self.catalog.view().vault(vault)?.is_some() {
+            return Ok(());
+        }
+        for (other, objects) in key_objects_in(&*self.store).await? {
+            let name_in =
+                |object: &Bytes| sealed::newest_keys(&[object], &[sealed::signer(object, other)?], other)?.1;
+            if waiting.contains(&other) && objects.values().filter_map(name_in).any(|signed| signed == *name)
+            {
+                return Err(Error::refused(
+                    ErrorKind::Conflict,
+                    format!(
+                        "the store holds backups of an earlier controller in vault {name}; {TAKEOVER}. To \
+                         continue without them, choose another vault: --vault NAME"
+                    ),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn copies_error(&self) -> Option<String> {
+        self.copies.error()
+    }
+
+    async fn check_recovery(&self) -> Result<v1::CheckRecoveryResponse> {
+        self.copies.check().await
+    }
+
+    async fn take_over(&self, actor: Actor, takeover: Takeover) -> Result<v1::TakeOverResponse> {
+        let taken = self.gc.take_over(actor, takeover).await?;
+        self.copies.update(true).await?;
+        Ok(taken)
+    }
+
+    /// A retry runs once more, which finds nothing left to do: the request's id is not needed.
+    async fn gc(
+        &self,
+        actor: Actor,
+        _request: Option<RequestId>,
+        options: &v1::GcRequest,
+    ) -> Result<v1::GcResponse> {
+        let options = GcOptions {
+            dry_run: options.dry_run,
+            ignore_undo: options.ignore_undo_period,
+            discard_unknown: options.discard_unknown,
+            beside: false,
+        };
+        let report = self.gc.run(actor, options).await?;
+        Ok(v1::GcResponse {
+            snapshots_forgotten: report.snapshots_forgotten,
+            packs_kept: report.packs_kept,
+            packs_deleted: report.packs_deleted,
+            packs_rewritten: report.packs_rewritten,
+            bytes_freed: report.bytes_freed,
+            chunks_live: report.chunks_live,
+            chunks_dead: report.chunks_dead,
+            unknown_roots: report.unknown_roots,
+            snapshots_too_new: report.snapshots_too_new,
+            too_new_until: report.too_new_until,
+        })
+    }
+
+    fn verify(&self, read_data: bool) -> BoxStream<'static, Result<v1::VerifyStoresResponse>> {
+        let verify = Verify {
+            catalog: self.catalog.clone(),
+            store: Arc::clone(&self.store),
+            index: Arc::clone(&self.index),
+        };
+        self.sites.verify(verify, read_data)
+    }
+}
+
+impl Upkeep {
+    async fn status(&self) -> Result<v1::StoreStatus> {
+        let space = self.store.space().await?;
+        let reserve = self.ingest.reserve_of(space.total);
+        let view = self.catalog.view();
+        let record = view
+            .stores()?
+            .into_iter()
+            .find(|record| record.id == self.store.id());
+        let (mut packs, mut pack_bytes) = (0, 0);
+        for vault in view.vaults()? {
+            let used = view.vault_use(vault.id)?;
+            packs += used.packs;
+            pack_bytes += used.bytes;
+        }
+        Ok(v1::StoreStatus {
+            id: self.store.id().as_bytes().to_vec().into(),
+            site: record
+                .as_ref()
+                .map(|record| record.site.to_string())
+                .unwrap_or_default(),
+            location: record.map(|record| record.path).unwrap_or_default(),
+            state: if is_in_reserve(space.free, reserve) {
+                "reserve"
+            } else {
+                "ok"
+            }
+            .into(),
+            packs,
+            pack_bytes,
+            free_bytes: space.free,
+            total_bytes: space.total,
+            reserve_bytes: reserve,
+            full_at: 0,
+        })
+    }
+}

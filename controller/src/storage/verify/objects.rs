@@ -1,0 +1,319 @@
+//! Roots, key objects, catalog copies, and what does not belong in a store.
+
+use super::{Report, Verify};
+use crate::{
+    catalog::{
+        CatalogView, Queries,
+        model::{JournalPage, Snapshot, SnapshotState},
+    },
+    data::{page_object, root_object},
+    error::{Error, Result},
+    storage::{gc::TAKEOVER, root_damage},
+};
+use holdfast_core::{ErrorKind, HasKind, VaultId, limits};
+use holdfast_net::{
+    catalog_copy::{self, COPY_MAX},
+    keys::PublicKey,
+    sealed::verify_signature_only,
+};
+use holdfast_repo::{
+    RepoError, RootClear,
+    pack::{HEADER_LEN, pack_vault},
+};
+use holdfast_store::{Area, ObjectKind, ObjectName};
+
+/// How often, and at what pause, it is looked whether a page is appended that lies in the store already.
+const PENDING_LOOKS: usize = 20;
+const PENDING_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
+/// Strays named in one run.
+const STRAYS_MAX: usize = 1000;
+
+/// Whose signatures on key objects count.
+pub(crate) fn admins(view: &CatalogView) -> Result<Vec<PublicKey>> {
+    let keys = view.meta()?.map(|meta| meta.admin_keys).unwrap_or_default();
+    let keys = keys.iter().map(|key| <[u8; 32]>::try_from(key.0.as_slice()));
+    Ok(keys.filter_map(|key| key.ok().map(PublicKey)).collect())
+}
+
+impl Verify {
+    /// Every snapshot's root is there and is the one that was committed; roots without a snapshot are named.
+    pub(super) async fn check_roots(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
+        let mut after = None;
+        loop {
+            let page = view.snapshots(after.as_deref(), limits::LIST_PAGE)?;
+            let mut changed = Vec::new();
+            for snapshot in &page.items {
+                report.summary.objects += 1;
+                let problem = self.root_problem(snapshot).await?;
+                if problem.is_some() != view.root_damage(&snapshot.source, snapshot.id)?.is_some() {
+                    changed.push(snapshot.id);
+                }
+                if let Some(problem) = problem {
+                    let name = ObjectName::root(&snapshot.vault, &snapshot.id);
+                    let text = match snapshot.state {
+                        SnapshotState::Visible => problem,
+                        SnapshotState::Deleted => {
+                            format!("{problem} (its snapshot is deleted and can be undeleted)")
+                        }
+                    };
+                    // Gone meanwhile: garbage collection ran beside this.
+                    if view.snapshot(snapshot.id)?.is_some() {
+                        report.finding(name.as_str(), &text, &[snapshot.id]).await?;
+                    }
+                }
+            }
+            root_damage::examine(&self.catalog, &*self.store, &changed).await?;
+            after = page.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        self.check_pages(view, report).await?;
+        self.unknown(Area::Roots, report, |kind| match kind {
+            ObjectKind::Root(_, id) => {
+                // Stored just before its commit.
+                let pending = view.open_sessions()?.iter().any(|session| session.snapshot == id);
+                // So is a page, before it is appended.
+                Ok(pending || view.snapshot(id)?.is_some() || view.journal_page(id)?.is_some())
+            }
+            _ => Ok(false),
+        })
+        .await
+    }
+
+    /// Every page of every journal is there and is the one that was appended.
+    async fn check_pages(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
+        let mut after = None;
+        loop {
+            let pages = view.journal_pages(after.as_deref(), limits::LIST_PAGE)?;
+            let mut changed = Vec::new();
+            for page in &pages.items {
+                report.summary.objects += 1;
+                let problem = self.page_problem(page).await?;
+                if problem.is_some() != view.root_damage(&page.source, page.id)?.is_some() {
+                    changed.push(page.id);
+                }
+                if let Some(problem) = problem {
+                    let name = ObjectName::root(&page.vault, &page.id);
+                    let text = format!("{problem} (a page of the journal of {})", page.source);
+                    report.finding(name.as_str(), &text, &[]).await?;
+                }
+            }
+            root_damage::examine(&self.catalog, &*self.store, &changed).await?;
+            after = pages.next;
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn page_problem(&self, page: &JournalPage) -> Result<Option<String>> {
+        let bytes = match page_object(&*self.store, page).await {
+            Ok(bytes) => bytes,
+            Err(error) => return problem(error).map(Some),
+        };
+        let clear = match RootClear::decode(&bytes) {
+            Ok(clear) => clear,
+            Err(error) => return Ok(Some(error.to_string())),
+        };
+        let same = clear.is_journal
+            && clear.vault == page.vault
+            && clear.snapshot == page.id
+            && clear.source == page.source
+            && clear.sequence == page.number;
+        Ok((!same).then(|| "it is the root of a different page".to_owned()))
+    }
+
+    async fn root_problem(&self, snapshot: &Snapshot) -> Result<Option<String>> {
+        let bytes = match root_object(&*self.store, snapshot).await {
+            Ok(bytes) => bytes,
+            Err(error) => return problem(error).map(Some),
+        };
+        let clear = match RootClear::decode(&bytes) {
+            Ok(clear) => clear,
+            Err(error) => return Ok(Some(error.to_string())),
+        };
+        let same = clear.vault == snapshot.vault
+            && clear.snapshot == snapshot.id
+            && clear.source == snapshot.source
+            && clear.sequence == snapshot.sequence;
+        Ok((!same).then(|| "it is the root of a different snapshot".to_owned()))
+    }
+
+    /// Every key object that the catalog holds lies in the store too, signed by an admin.
+    pub(super) async fn check_keys(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
+        let admins = admins(view)?;
+        for vault in view.vaults()? {
+            let wanted = view.key_objects(vault.id)?;
+            let mut found = vec![false; wanted.len()];
+            for name in self.key_names(vault.id).await? {
+                report.summary.objects += 1;
+                let bytes = match self.store.get(&name, limits::KEY_OBJECT_MAX).await {
+                    Ok(bytes) => bytes,
+                    Err(error) => {
+                        let text = problem(error.into())?;
+                        report.finding(name.as_str(), &text, &[]).await?;
+                        continue;
+                    }
+                };
+                // The catalog also has those from before a takeover, which other admins signed.
+                if !wanted.iter().any(|object| *object == bytes)
+                    && let Err(error) = verify_signature_only(&bytes, &admins, vault.id)
+                {
+                    report.finding(name.as_str(), &error.to_string(), &[]).await?;
+                }
+                if let Some(at) = wanted.iter().position(|object| *object == bytes) {
+                    found[at] = true;
+                }
+            }
+            for (number, _) in found.iter().enumerate().filter(|(_, found)| !**found) {
+                let name = format!("keys/{}/{number}", vault.id);
+                let text = "this key object is in the catalog but not in the store; `holdfastctl doctor` restores it";
+                report.finding(&name, text, &[]).await?;
+            }
+        }
+        self.unknown(Area::Keys, report, |kind| match kind {
+            ObjectKind::Key(vault, _) => Ok(view.vault(vault)?.is_some()),
+            _ => Ok(false),
+        })
+        .await
+    }
+
+    async fn key_names(&self, vault: VaultId) -> Result<Vec<ObjectName>> {
+        let mut names = Vec::new();
+        let mut after = None;
+        loop {
+            let page = self
+                .store
+                .list(Area::Keys, after.as_ref(), limits::LIST_PAGE)
+                .await?;
+            let Some(last) = page.last() else { return Ok(names) };
+            after = Some(last.name.clone());
+            names.extend(
+                page.into_iter()
+                    .map(|listed| listed.name)
+                    .filter(|name| matches!(name.kind(), Some(ObjectKind::Key(of, _)) if of == vault)),
+            );
+        }
+    }
+
+    /// Every sealed copy of the catalog is whole.
+    pub(super) async fn check_catalog_copies(&self, report: &mut Report) -> Result<()> {
+        let mut after = None;
+        loop {
+            let page = self
+                .store
+                .list(Area::Catalog, after.as_ref(), limits::LIST_PAGE)
+                .await?;
+            let Some(last) = page.last() else { return Ok(()) };
+            after = Some(last.name.clone());
+            for listed in page {
+                report.summary.objects += 1;
+                let text = match self.store.get(&listed.name, COPY_MAX).await {
+                    Ok(bytes) if catalog_copy::is_whole(&bytes) => continue,
+                    Ok(_) => "it is damaged: its hash is wrong; `holdfastctl doctor` replaces it".to_owned(),
+                    // Older copies are removed as new ones are written.
+                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                    Err(error) => problem(error.into())?,
+                };
+                report.finding(listed.name.as_str(), &text, &[]).await?;
+            }
+        }
+    }
+
+    /// Whatever lies in the store and is no object of its layout.
+    pub(super) async fn check_strays(&self, report: &mut Report) -> Result<()> {
+        for stray in self.store.strays(STRAYS_MAX).await? {
+            report
+                .finding(
+                    &stray,
+                    "it does not belong in a store; Holdfast did not write it",
+                    &[],
+                )
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the catalog knows an object, or does so in a moment: a page of a journal is stored just before it is appended, or
+    /// removed again when it is refused.
+    async fn is_known_soon(
+        &self,
+        name: &ObjectName,
+        is_known: &impl Fn(ObjectKind) -> Result<bool>,
+    ) -> Result<bool> {
+        for _ in 0..PENDING_LOOKS {
+            if name.kind().map(is_known).transpose()?.unwrap_or(false) {
+                return Ok(true);
+            }
+            if name.area() != Area::Roots {
+                return Ok(false);
+            }
+            match self.store.get(name, limits::ROOT_MAX).await {
+                Ok(bytes) if RootClear::decode(&bytes).is_ok_and(|clear| clear.is_journal) => {}
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
+                _ => return Ok(false),
+            }
+            tokio::time::sleep(PENDING_PAUSE).await;
+        }
+        Ok(false)
+    }
+
+    /// The vault of an object, if the catalog does not know it.
+    async fn foreign_vault(&self, name: &ObjectName) -> Result<Option<VaultId>> {
+        let view = self.catalog.view();
+        let vault = match name.kind() {
+            Some(ObjectKind::Root(vault, _) | ObjectKind::Key(vault, _)) => Some(vault),
+            Some(ObjectKind::Pack(id)) if !view.pack_exists(id)? => {
+                let header = self.store.get_range(name, 0, HEADER_LEN).await;
+                header.ok().and_then(|header| pack_vault(&header).ok())
+            }
+            _ => None,
+        };
+        Ok(match vault {
+            Some(vault) if view.vault(vault)?.is_none() => Some(vault),
+            _ => None,
+        })
+    }
+
+    /// Names objects of an area that nothing refers to.
+    pub(super) async fn unknown(
+        &self,
+        area: Area,
+        report: &mut Report,
+        is_known: impl Fn(ObjectKind) -> Result<bool>,
+    ) -> Result<()> {
+        let mut after = None;
+        loop {
+            let page = self.store.list(area, after.as_ref(), limits::LIST_PAGE).await?;
+            let Some(last) = page.last() else { return Ok(()) };
+            after = Some(last.name.clone());
+            for listed in page {
+                if let Some(vault) = self.foreign_vault(&listed.name).await? {
+                    if report.foreign.insert(vault) {
+                        let text =
+                            format!("it belongs to vault {vault} of an earlier controller; {TAKEOVER}");
+                        report.finding(listed.name.as_str(), &text, &[]).await?;
+                    }
+                } else if !self.is_known_soon(&listed.name, &is_known).await? {
+                    let text = if area == Area::Roots {
+                        "it is not in the catalog: it was left by an interrupted run, or is a snapshot or WAL \
+                         written before the controller's state was rolled back; see `holdfastctl status`"
+                    } else {
+                        "it is not in the catalog; `holdfastctl gc` removes data left by interrupted runs"
+                    };
+                    report.finding(listed.name.as_str(), text, &[]).await?;
+                }
+            }
+        }
+    }
+}
+
+/// The text of a finding, unless the error is about the store as a whole.
+pub(super) fn problem(error: Error) -> Result<String> {
+    match &error {
+        Error::Repo(RepoError::Primitive(_)) | Error::Internal(_) => Err(error),
+        _ if error.kind() == ErrorKind::Unavailable => Err(error),
+        _ => Ok(error.to_string()),
+    }
+}

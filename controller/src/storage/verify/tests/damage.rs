@@ -1,0 +1,124 @@
+//! Tests of what becomes of damage: it is not inherited, and ends when the content is there again.
+
+use super::{super::Verify, *};
+use crate::{data::fixture::until, storage::gc::GcOptions};
+use holdfast_proto::v1 as pb;
+use holdfast_store::fault::{Fault, Step};
+use tokio_util::sync::CancellationToken;
+
+fn verify(world: &World) -> Verify {
+    Verify {
+        catalog: world.catalog.clone(),
+        store: world.store.clone(),
+        index: world.index.clone(),
+    }
+}
+
+fn damaged(world: &World) -> Vec<PackId> {
+    let damaged = world.catalog.view().damaged_packs(None).unwrap();
+    damaged.into_iter().map(|damage| damage.id).collect()
+}
+
+async fn gc(world: &World) -> crate::storage::gc::GcReport {
+    let admin = crate::catalog::Actor::Admin("alice".parse().unwrap());
+    world.gc.run(admin, GcOptions::default()).await.unwrap()
+}
+
+#[tokio::test]
+async fn content_of_a_damaged_pack_is_asked_for_again_which_mends_older_snapshots() {
+    let world = World::new().await;
+    let (pack, top, _) = tree("one", 20, 2_000);
+    let id = pack.0;
+    world.back_up(&[pack], &[top.id]).await;
+    flip(&world.pack_file(&id), 3_000);
+    assert_eq!(world.findings(true).await.len(), 1);
+    assert_eq!(damaged(&world), [id]);
+    assert_eq!(gc(&world).await.packs_deleted, 0, "most of it can still be read");
+
+    let world = world.restart(|_| {}).await;
+    assert_eq!(world.index.contains(VAULT, &[top.id]).unwrap(), [false]);
+    assert_eq!(world.index.locate(VAULT, &[top.id]).unwrap()[0].len(), 1);
+    let (opened, session) = world.open("web1").await;
+    let root = world.root(&session, &opened, &[top.id]);
+    let answer = world.commit(&session, root.clone()).await.unwrap();
+    assert_eq!(answer.missing_count, 21, "all at once: a directory and its files");
+    let (again, ..) = tree("one", 20, 2_000);
+    let good = again.0;
+    world.send(&session, &again).await.unwrap();
+    assert_eq!(world.commit(&session, root).await.unwrap().missing_count, 0);
+    world.finish(&session).await;
+
+    let findings = world.findings(false).await;
+    assert_eq!(findings.len(), 1, "told until it is gone: {findings:?}");
+    assert!(findings[0].snapshots.is_empty(), "{findings:?}");
+    assert_eq!(world.index.locate(VAULT, &[top.id]).unwrap()[0][0].pack, good);
+    assert_eq!(gc(&world).await.packs_deleted, 1);
+    assert_eq!((damaged(&world), world.pack_ids()), (vec![], vec![good]));
+    world.assert_clean().await;
+}
+
+#[tokio::test]
+async fn a_damaged_pack_stays_while_what_stands_for_it_is_not_whole() {
+    let (world, packs, _) = world().await;
+    let (_, session) = world.open("web1").await;
+    let (again, ..) = tree("one", 20, 2_000);
+    world.send(&session, &again).await.unwrap();
+    world.finish(&session).await;
+    flip(&world.pack_file(&packs[0]), 3_000);
+    world.findings(true).await;
+    flip(&world.pack_file(&again.0), 9_000);
+    assert_eq!(gc(&world).await.packs_deleted, 0);
+    assert_eq!(damaged(&world).len(), 2, "the collection found the other one");
+}
+
+#[tokio::test]
+async fn damage_ends_when_the_pack_is_whole_again() {
+    let (world, packs, _) = world().await;
+    let path = world.pack_file(&packs[0]);
+    let good = std::fs::read(&path).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    assert_eq!(world.findings(false).await.len(), 1);
+    assert_eq!(damaged(&world), [packs[0]]);
+    std::fs::write(&path, &good).unwrap();
+    assert_eq!(world.findings(false).await, []);
+    assert!(damaged(&world).is_empty());
+    let (_, _, files) = tree("one", 20, 2_000);
+    assert_eq!(world.index.contains(VAULT, &[files[0].id]).unwrap(), [true]);
+}
+
+#[tokio::test]
+async fn an_error_of_the_moment_is_told_and_is_no_damage() {
+    let (world, ..) = world().await;
+    let before = world.faults.count(Step::Read);
+    assert_eq!(world.findings(true).await, []);
+    let reads = world.faults.count(Step::Read) - before;
+    // The last pack: all of it, then its header, trailer and directory.
+    world.faults.at(Step::Read, reads - 3, Fault::Fails);
+    let findings = world.findings(true).await;
+    assert_eq!(findings.len(), 1, "{findings:?}");
+    assert!(
+        findings[0].problem.contains("intact on a second read"),
+        "{findings:?}"
+    );
+    assert!(damaged(&world).is_empty());
+}
+
+#[tokio::test]
+async fn what_a_reader_finds_damaged_is_examined_and_noted() {
+    let (world, packs, _) = world().await;
+    flip(&world.pack_file(&packs[0]), 3_000);
+    let stop = CancellationToken::new();
+    let task = tokio::spawn(verify(&world).examine_suspected(stop.clone()));
+    let (_, top, _) = tree("one", 20, 2_000);
+    let request = pb::FetchRequest {
+        vault: VAULT.0.to_vec().into(),
+        ids: top.id.0.to_vec().into(),
+        avoid: [top.id.0, packs[0].0].concat().into(),
+        ..pb::FetchRequest::default()
+    };
+    world.fetch(request).await;
+    until(|| !damaged(&world).is_empty()).await;
+    assert_eq!(damaged(&world), [packs[0]]);
+    stop.cancel();
+    task.await.unwrap();
+}
