@@ -10,7 +10,7 @@ mod load;
 use crate::{
     Client, DumpError, Result,
     client::QUERY_TIMEOUT,
-    failure::{self, Failure},
+    error::failure::{self, Failure},
     manifest::Database,
     sql::{self, Statement, identifier, literal, position},
     table,

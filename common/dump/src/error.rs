@@ -1,6 +1,8 @@
 //! Errors. Their text reaches the controllers, so it contains no rows, addresses or passwords.
 
-use crate::failure::Failure;
+mod failure;
+
+use crate::error::failure::Failure;
 use holdfast_core::{ErrorKind, HasKind};
 use std::{
     io::{self, Read, Write as _},

@@ -18,7 +18,6 @@ pub mod backup;
 mod client;
 pub mod database;
 mod error;
-mod failure;
 pub mod manifest;
 mod process;
 pub mod roles;

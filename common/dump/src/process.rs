@@ -1,6 +1,9 @@
 //! Runs a client program, stops it on cancellation, and turns its failure into an error.
 
-use crate::{DumpError, Result, error::STDERR_MAX, failure::Failure};
+use crate::{
+    DumpError, Result,
+    error::{STDERR_MAX, failure::Failure},
+};
 use holdfast_core::ErrorKind;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::{

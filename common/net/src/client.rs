@@ -14,6 +14,7 @@ use crate::{
     address::with_port,
     error::{NetError, Result},
     identity::{CONTROLLER_DNS_NAME, Identity},
+    observability::trace::TraceInterceptor,
     pki::{
         Fingerprint, TlsIdentity,
         peer::{OneKey, PeerRule},
@@ -21,7 +22,6 @@ use crate::{
     },
     read_ahead::ReadAhead,
     relay::PEER_MARKER,
-    trace::TraceInterceptor,
 };
 use holdfast_core::{ClusterId, Name, limits};
 use hyper_util::rt::TokioIo;

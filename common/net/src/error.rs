@@ -1,6 +1,6 @@
 //! What can go wrong between the wire and the domain.
 
-use crate::access;
+use crate::host::access;
 use holdfast_core::{ErrorKind, HasKind};
 use std::{io, path::Path};
 

@@ -12,37 +12,28 @@
     )
 )]
 
-mod access;
 mod address;
-pub mod audit;
-pub mod catalog_copy;
 pub mod client;
-pub mod drill_report;
-pub mod durable;
+mod credentials;
 mod error;
+mod host;
 pub mod host_limits;
 mod identity;
 pub mod keys;
-pub mod kit;
-pub mod metrics;
-pub mod notify;
+mod observability;
 pub mod pem;
 pub mod pki;
-pub mod preflight;
 mod read_ahead;
+mod records;
 pub mod relay;
 pub mod retry;
-pub mod sealed;
-pub mod seed;
 pub mod server;
-pub mod settings;
-pub mod shutdown;
-pub mod signed_file;
 pub mod status;
-pub mod telemetry;
-pub mod token;
-pub mod trace;
 
+pub use credentials::{kit, sealed, seed, token};
 pub use error::{NetError, Result};
+pub use host::{durable, notify, preflight, settings, shutdown};
 pub use identity::{CONTROLLER_DNS_NAME, Identity, Role};
+pub use observability::{metrics, telemetry, trace};
+pub use records::{audit, catalog_copy, drill_report, signed_file};
 pub use status::Fault;

@@ -1,8 +1,8 @@
 //! An interval between backups that follows the rate at which a source changes.
 
 use crate::{
+    duration,
     error::{PolicyError, setting},
-    length,
     schedule::{EVERY_MAX_MS, EVERY_MIN_MS},
 };
 use holdfast_core::{Size, UnixMillis, format_size};
@@ -71,7 +71,7 @@ enum Limit {
 impl Adaptive {
     pub(crate) fn bounds(&self) -> Result<Bounds, PolicyError> {
         let interval = |name, text: &str| {
-            length::millis(text)
+            duration::millis(text)
                 .filter(|millis| (EVERY_MIN_MS..=EVERY_MAX_MS).contains(millis))
                 .ok_or_else(|| {
                     setting(

@@ -1,8 +1,8 @@
 //! The document of a group: sources that are backed up in order, as one recovery point.
 
 use crate::{
+    duration,
     error::{PolicyError, setting},
-    length,
 };
 use holdfast_core::{Name, SourceRef};
 use serde::{Deserialize, Serialize};
@@ -65,7 +65,7 @@ impl GroupDocument {
         let Some(text) = &self.max_spread else {
             return Ok(SPREAD_DEFAULT_MS);
         };
-        length::millis(text)
+        duration::millis(text)
             .filter(|millis| SPREAD_MS.contains(millis))
             .ok_or_else(|| {
                 setting(

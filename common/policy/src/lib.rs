@@ -13,9 +13,10 @@
 
 mod adaptive;
 mod anomaly;
+mod duration;
 mod error;
 mod group;
-mod length;
+mod local_time;
 mod lost;
 mod policy;
 mod priority;
@@ -29,14 +30,13 @@ mod surge;
 #[cfg(test)]
 mod testing;
 mod timetable;
-mod wall;
 mod window;
 
 pub use adaptive::{Adaptive, Bounds, Interval, Sample};
 pub use anomaly::{Anomaly, Assessment, Backup, DENSITY_PERCENT, DataKind, History, Measures, Tally, Unit};
+pub use duration::{millis, words};
 pub use error::PolicyError;
 pub use group::GroupDocument;
-pub use length::{millis, words};
 pub use lost::{Known, lost_most};
 pub use policy::{Keep, OnUnavailable, Policy, STANDARD};
 pub use priority::{Priority, admit};

@@ -2,8 +2,8 @@
 
 use crate::{
     adaptive::Adaptive,
+    duration,
     error::{PolicyError, setting},
-    length,
     priority::Priority,
     retention::Rules,
     schedule::{Schedule, ScheduleError},
@@ -250,7 +250,7 @@ impl Policy {
             ));
         }
         match &self.max_lag {
-            Some(text) if length::millis(text).is_none() => Err(setting(
+            Some(text) if duration::millis(text).is_none() => Err(setting(
                 "max_lag",
                 text,
                 "is not a valid duration, such as 30m, 6h or 8d",
@@ -272,7 +272,7 @@ impl Policy {
     pub fn max_lag_ms(&self) -> u64 {
         self.max_lag
             .as_deref()
-            .and_then(length::millis)
+            .and_then(duration::millis)
             .unwrap_or(MAX_LAG_MS)
     }
 
@@ -288,7 +288,7 @@ impl Policy {
             None => bounds.map(|bounds| Schedule::every(bounds.max, 0)),
         };
         let spread = match &self.spread {
-            Some(text) => length::millis(text)
+            Some(text) => duration::millis(text)
                 .filter(|spread| *spread <= SPREAD_MAX_MS)
                 .ok_or_else(|| {
                     setting(
@@ -403,8 +403,8 @@ impl Policy {
 
 /// An age in milliseconds. In other programs `6m` is half a year: what is below an hour is a mistake.
 fn age(name: &'static str, text: &str) -> Result<u64, PolicyError> {
-    match length::millis(text) {
-        Some(millis) if length::has_only_long_units(text) => Ok(millis),
+    match duration::millis(text) {
+        Some(millis) if duration::has_only_long_units(text) => Ok(millis),
         Some(_) => Err(setting(
             name,
             text,

@@ -6,7 +6,7 @@
 //! **Architecture invariants.** Who applies the plan after each backup ends with what one look at a history without any deletion would
 //! keep; only `at_least` takes what is still there. The newest whole snapshot stays, whatever the rules say.
 
-use crate::wall::zoned;
+use crate::local_time::zoned;
 use holdfast_core::UnixMillis;
 use jiff::{Zoned, tz::TimeZone};
 use std::{

@@ -4,8 +4,8 @@
 //! that hour is skipped, in the first one where there are two. Runs of any hour (`0 * * * *`, `0 */6 * * *`) go by what the clock shows.
 
 use crate::{
-    length::millis,
-    wall::{first, zoned},
+    duration::millis,
+    local_time::{first, zoned},
 };
 use croner::{
     Cron,

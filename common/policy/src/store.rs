@@ -1,8 +1,8 @@
 //! A further store as people describe it: where it is, and when and how fast it is filled.
 
 use crate::{
+    duration,
     error::{PolicyError, setting},
-    length,
     window::Window,
 };
 use holdfast_core::{Name, Size, UnixMillis, parse_rate};
@@ -156,13 +156,13 @@ impl StoreDocument {
     /// Milliseconds for which everything in it is locked.
     #[must_use]
     pub fn lock_period(&self) -> Option<u64> {
-        length::millis(self.lock_for.as_deref()?).filter(|period| LOCK_DAYS.contains(&(period / DAY_MS)))
+        duration::millis(self.lock_for.as_deref()?).filter(|period| LOCK_DAYS.contains(&(period / DAY_MS)))
     }
 
     /// How far it may be behind, whatever the other stores of its site have.
     #[must_use]
     pub fn max_lag_ms(&self) -> Option<u64> {
-        length::millis(self.max_lag.as_deref()?)
+        duration::millis(self.max_lag.as_deref()?)
     }
 
     /// Most bytes that it is given.

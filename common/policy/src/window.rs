@@ -1,6 +1,6 @@
 //! Hours of the day in which runs may begin.
 
-use crate::wall::{first, zoned};
+use crate::local_time::{first, zoned};
 use holdfast_core::UnixMillis;
 use jiff::{ToSpan as _, civil, tz::TimeZone};
 

@@ -1,11 +1,14 @@
 //! One directory entry: what a snapshot knows about a file, directory, link or device.
 
+mod attributes;
+mod left_out;
+mod tree_attributes;
+
 use crate::{
-    attributes::Attributes,
     blob::Link,
     codec::{Reader, put_bytes, put_signed, put_varint},
+    entry::{attributes::Attributes, tree_attributes::TreeAttributes},
     error::{RepoError, malformed},
-    tree_attributes::TreeAttributes,
 };
 use holdfast_core::{
     ChunkId,

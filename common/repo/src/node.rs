@@ -1,12 +1,15 @@
 //! What directory and file nodes have in common: a draft to be sealed, and the payload's head.
 
+mod directory;
+mod file;
+mod search;
+
 use crate::{
     blob::{Kind, Links},
     codec::{Reader, put_varint},
-    dir_node::DirNode,
     error::RepoError,
-    file_node::FileNode,
     keys::VaultKeys,
+    node::{directory::DirNode, file::FileNode},
 };
 use holdfast_core::{ChunkId, limits::NODE_LINKS_MAX};
 

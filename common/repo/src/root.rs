@@ -6,11 +6,13 @@ mod owners;
 use crate::{
     blob::{Link, Links, NONCE_LEN, TAG_LEN},
     codec::{Reader, put_bytes, put_varint},
-    entry::Entry,
+    entry::{
+        Entry,
+        tree_attributes::{put_owners, read_root_owners},
+    },
     error::{RepoError, malformed},
     keys::VaultKeys,
     seal::cipher,
-    tree_attributes::{put_owners, read_root_owners},
 };
 use aws_lc_rs::{
     aead::{Aad, Nonce},

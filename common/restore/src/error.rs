@@ -2,8 +2,10 @@
 
 mod cause;
 mod command;
+mod postgres;
+mod stream;
 
-use crate::{path::shown, postgres::PostgresError};
+use crate::{error::postgres::PostgresError, path::shown};
 use holdfast_core::{ChunkId, ErrorKind, HasKind, PackId, SnapshotId};
 use holdfast_net::{Fault, NetError};
 use holdfast_repo::RepoError;

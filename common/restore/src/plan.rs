@@ -1,9 +1,9 @@
 //! What a restore of files will do, known before its first write. Nothing here touches a disk: `place/survey.rs` gathers the facts.
 
-mod room;
+mod disk_space;
 mod step;
 
-pub use room::Room;
+pub use disk_space::Room;
 pub use step::IfExists;
 pub(crate) use step::{Conflict, Rules, Step, There, ThereKind, decide};
 

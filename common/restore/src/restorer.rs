@@ -2,9 +2,9 @@
 
 use crate::{
     BlobOpener, RestoreError, RestoreOptions, Result, Snapshot,
-    place::{self, Destination},
+    files::{self, Destination},
+    read::verify::CancelOnDrop,
     shown, target_dir,
-    verify::CancelOnDrop,
 };
 use holdfast_core::{ErrorKind, count_of};
 use serde::Serialize;
@@ -61,7 +61,7 @@ impl RestoreJob<'_> {
             ..RestoreOptions::default()
         };
         let nowhere = Destination::path(&self.dir.join(ABSENT_DIR));
-        let problems = place::run(self.opener, &self.snapshot, &nowhere, &options)?.problems;
+        let problems = files::run(self.opener, &self.snapshot, &nowhere, &options)?.problems;
         let Some(first) = problems
             .listed
             .iter()

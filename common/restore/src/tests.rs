@@ -3,19 +3,19 @@
 mod comparing;
 mod damage;
 mod deletion;
+mod files;
 mod finding;
 mod hostile;
 mod hostile_generated;
 mod in_place;
 mod metadata;
+mod offline;
 mod owners;
 mod patterns;
-mod place;
 mod planning;
 mod postgres;
 mod privileges;
 mod reading;
-mod recovery;
 mod streams;
 
 mod wire;

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     Client, DumpError, Result,
     client::QUERY_TIMEOUT,
-    failure::{self, Failure},
+    error::failure::{self, Failure},
     process::Process,
     sql::{self, literal},
     table::Table,

@@ -4,8 +4,8 @@
 //! certificate. A client that has seen one generation closes and refuses connections to all earlier ones.
 
 use crate::{
-    durable,
     error::{NetError, Result},
+    host::durable,
 };
 use holdfast_core::ClusterId;
 use std::{

@@ -2,8 +2,8 @@
 
 use super::{ca::check_key_belongs, host_names::HostNames};
 use crate::{
-    durable,
     error::{NetError, Result},
+    host::durable,
     identity::Identity,
     keys::TlsKey,
     pem,

@@ -3,10 +3,10 @@
 use super::{Live, OPEN_CALLS, PeerAddress, PeerIdentity, Shared, strangers::Place};
 use crate::{
     identity::{Identity, Role},
+    observability::trace,
     pki::validity,
     read_ahead::ReadAhead,
     status::to_status_with,
-    trace,
 };
 use axum::body::to_bytes;
 use holdfast_core::{ErrorKind, limits};

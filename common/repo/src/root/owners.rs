@@ -1,8 +1,8 @@
 //! The owner names and the source kind that a root records in the attributes of its trees.
 
 use crate::{
+    entry::tree_attributes::{OWNERS_MAX, Owners, TreeAttributes},
     root::RootSealed,
-    tree_attributes::{OWNERS_MAX, Owners, TreeAttributes},
 };
 use holdfast_core::{Name, limits::ROOT_OWNERS_LEN_MAX};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! `find` over several snapshots.
 
 use crate::{
-    find::{Query, find},
+    read::find::{Query, find},
     shown,
     testing::*,
 };

@@ -2,7 +2,8 @@
 
 use crate::{
     AllowedTargets, RestoreError, RestoreOptions, Snapshot,
-    postgres::{Backup, Begin, PostgresError, PostgresReport, Request, restore},
+    error::postgres::PostgresError,
+    kinds::postgres::{Backup, Begin, PostgresReport, Request, restore},
     testing::*,
 };
 use holdfast_core::{ErrorKind, HasKind as _};

@@ -1,6 +1,6 @@
 //! Reading streams from a store directory: overlaps, gaps, limits, and a missing or damaged tail.
 
-use super::recovery::Cluster;
+use super::offline::Cluster;
 use crate::{
     ExpiredRanges, Journal, Recovery, RestoreError, StreamError, StreamReader, StreamRecords, StreamTail,
     TailState,

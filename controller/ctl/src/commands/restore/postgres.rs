@@ -8,7 +8,8 @@ use holdfast_core::{ErrorKind, message};
 use holdfast_proto::v1;
 use holdfast_restore::{
     RestoreError,
-    postgres::{self, Note, PostgresError, Start},
+    error::postgres::PostgresError,
+    postgres::{self, Note, Start},
     shown,
 };
 use std::{

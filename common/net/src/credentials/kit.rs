@@ -1,0 +1,357 @@
+//! The recovery kit: what brings everything back when every controller is gone. Printed once by `init`.
+//!
+//! A text of `key: value` lines; a line that is indented or has no key goes on with the value above it; `#` begins a
+//! comment. The last line is a checksum over all others, so that a copy typed from paper is known to be right. A comment
+//! after it has a short check for each line, which only serves to find a mistake.
+
+mod typed;
+
+use crate::{
+    error::{NetError, Result},
+    host::durable,
+    keys::{PublicKey, SealingKey, SigningKey, TlsKey},
+    pki::{Fingerprint, RootCa},
+};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use holdfast_core::{ClusterId, Name};
+use rustls_pki_types::CertificateDer;
+use std::{fmt, path::Path};
+use typed::Typed;
+use zeroize::Zeroizing;
+
+/// The administrator under whose name commands connect with the kit alone.
+pub const KIT_ADMIN: &str = "recovery-kit";
+
+const VERSION: &str = "1";
+const KIT_MAX: usize = 64 * 1024;
+/// Width of wrapped values: fits a page and a terminal.
+const LINE_LEN: usize = 64;
+
+/// Everything that recovery needs.
+#[derive(Clone)]
+pub struct RecoveryKit {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// Its name, for people.
+    pub cluster_name: Name,
+    /// Opens the vaults' key objects.
+    pub recovery_key: SealingKey,
+    /// The admins whose signatures on key objects count.
+    pub admin_keys: Vec<PublicKey>,
+    /// The offline root, certificate and private key.
+    pub root: RootCa,
+}
+
+impl RecoveryKit {
+    /// The fingerprint of the root.
+    #[must_use]
+    pub fn ca_fingerprint(&self) -> Fingerprint {
+        Fingerprint::of(self.root.certificate())
+    }
+
+    /// The signing key of an admin whose own was lost: it follows from the kit, so that printed kits know it.
+    ///
+    /// # Errors
+    /// `Internal` when the library cannot make it.
+    pub fn replacement_signing_key(&self) -> Result<SigningKey> {
+        let context = "holdfast v1 signing key of an admin whose own was lost";
+        let seed = Zeroizing::new(blake3::derive_key(context, self.root.key().pkcs8()));
+        SigningKey::from_seed(&seed)
+    }
+
+    /// Whose signatures on key objects count: those that the kit names, and its own replacement for them.
+    ///
+    /// # Errors
+    /// As [`Self::replacement_signing_key`].
+    pub fn trusted_signers(&self) -> Result<Vec<PublicKey>> {
+        let mut keys = self.admin_keys.clone();
+        let replacement = self.replacement_signing_key()?.public();
+        if !keys.contains(&replacement) {
+            keys.push(replacement);
+        }
+        Ok(keys)
+    }
+
+    /// The kit as text, secrets included.
+    #[must_use]
+    pub fn to_text(&self) -> Zeroizing<String> {
+        let mut text = Zeroizing::new(String::with_capacity(4096));
+        text.push_str(&format!(
+            "# Holdfast recovery kit of cluster {}.\n\
+             # Anyone with this file can read every backup and create administrators. Keep it offline, in two \
+             places.\n\
+             # Once a year, or if an administrator's files are lost: holdfastctl admin renew --kit THIS_FILE\n\
+             # To restore without a controller: holdfastctl recover --from STORE --kit THIS_FILE --list\n\
+             # Objects encrypted to this kit also open with age: age -d -i <(grep -o 'AGE-SECRET-KEY-.*' \
+             THIS_FILE) FILE\n",
+            self.cluster_name
+        ));
+        push(&mut text, "holdfast-recovery-kit", VERSION);
+        push(&mut text, "cluster", &self.cluster.to_string());
+        push(&mut text, "cluster-name", self.cluster_name.as_str());
+        // In one line, as age wants it.
+        text.push_str("recovery-key:\n  ");
+        text.push_str(&self.recovery_key.to_text());
+        text.push('\n');
+        for key in &self.admin_keys {
+            push(&mut text, "admin-public-key", &key.to_string());
+        }
+        push(&mut text, "ca-fingerprint", &self.ca_fingerprint().to_string());
+        push(
+            &mut text,
+            "root-certificate",
+            &STANDARD.encode(self.root.certificate()),
+        );
+        push(
+            &mut text,
+            "root-key",
+            &Zeroizing::new(STANDARD.encode(self.root.key().pkcs8())),
+        );
+        let check = Typed::read(&text).checksum();
+        push(&mut text, "check", &check);
+        let line_checks = Typed::read(&text).line_checks();
+        text.push_str(&line_checks);
+        text
+    }
+
+    /// Reads [`RecoveryKit::to_text`].
+    ///
+    /// # Errors
+    /// `Corrupt` when the checksum is wrong or parts are missing; `Unsupported` for a newer form.
+    pub fn from_text(text: &str) -> Result<Self> {
+        let broken = |what: &str| NetError::Corrupt(format!("the recovery kit is damaged: {what}"));
+        if text.len() > KIT_MAX {
+            return Err(broken("it is too long"));
+        }
+        let typed = Typed::read(text);
+        let lines = typed.fields();
+        match lines.first() {
+            None => {
+                return Err(NetError::Invalid(
+                    "this file is not a recovery kit: it has no line `holdfast-recovery-kit: 1`".into(),
+                ));
+            }
+            Some((_, version)) if version.parse::<u8>().is_ok() && version.as_str() != VERSION => {
+                return Err(NetError::Unsupported(format!(
+                    "the recovery kit has version {}, which this version of Holdfast does not support",
+                    version.as_str()
+                ))
+                .with_hint("upgrade Holdfast"));
+            }
+            Some(_) => {}
+        }
+        if let Some(mistake) = typed.mistake() {
+            return Err(NetError::Corrupt(format!("the recovery kit is mistyped or incomplete: {mistake}")).with_hint("compare it with the printout or another copy; root-certificate and root-key are case-sensitive"));
+        }
+        let one = |key: &str| {
+            let mut values = lines.iter().filter(|(k, _)| *k == key).map(|(_, v)| v.as_str());
+            match (values.next(), values.next()) {
+                (Some(value), None) => Ok(value),
+                _ => Err(broken(&format!("{key} must appear exactly once"))),
+            }
+        };
+        let binary = |key: &str| {
+            STANDARD
+                .decode(one(key)?)
+                .map(Zeroizing::new)
+                .map_err(|_| broken(&format!("{key} is not base64")))
+        };
+        let root = RootCa::from_parts(
+            CertificateDer::from(binary("root-certificate")?.to_vec()),
+            TlsKey::from_pkcs8(&binary("root-key")?)?,
+        )?;
+        let admin_keys = lines
+            .iter()
+            .filter(|(k, _)| *k == "admin-public-key")
+            .map(|(_, v)| v.parse())
+            .collect::<Result<Vec<_>>>()?;
+        let kit = Self {
+            cluster: one("cluster")?.parse().map_err(|_| broken("the cluster id"))?,
+            cluster_name: one("cluster-name")?
+                .parse()
+                .map_err(|_| broken("the cluster's name"))?,
+            recovery_key: one("recovery-key")?.parse()?,
+            admin_keys,
+            root,
+        };
+        if kit.admin_keys.is_empty() {
+            return Err(broken("it lists no admin"));
+        }
+        if kit.ca_fingerprint() != one("ca-fingerprint")?.parse()? {
+            return Err(broken("the root certificate does not match the fingerprint"));
+        }
+        Ok(kit)
+    }
+
+    /// Writes the kit to a new file, mode 0600.
+    ///
+    /// # Errors
+    /// `Conflict` when the file exists; `Io` or `NoSpace`.
+    pub fn save(&self, path: &Path) -> Result<()> {
+        durable::create(path, self.to_text().as_bytes(), durable::PRIVATE_FILE)
+    }
+
+    /// Reads a kit from a file.
+    ///
+    /// # Errors
+    /// As [`RecoveryKit::from_text`]; `NotFound` or `Io`.
+    pub fn load(path: &Path) -> Result<Self> {
+        Self::from_text(&durable::read_text(path, KIT_MAX)?).map_err(|error| match error {
+            NetError::Invalid(why) => NetError::Invalid(format!("{}: {why}", path.display())),
+            error => error,
+        })
+    }
+}
+
+impl fmt::Debug for RecoveryKit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "RecoveryKit({} {}, {})",
+            self.cluster_name,
+            self.cluster,
+            self.ca_fingerprint()
+        )
+    }
+}
+
+fn push(text: &mut String, key: &str, value: &str) {
+    text.push_str(key);
+    text.push(':');
+    let mut rest = value;
+    while !rest.is_empty() {
+        let (line, tail) = rest.split_at(rest.len().min(LINE_LEN));
+        // A value that fits stays beside its key; a longer one goes below it.
+        text.push_str(if value.len() > LINE_LEN { "\n  " } else { " " });
+        text.push_str(line);
+        rest = tail;
+    }
+    text.push('\n');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::{ErrorKind, HasKind as _};
+    use std::os::unix::fs::PermissionsExt as _;
+
+    fn kit() -> RecoveryKit {
+        let cluster = ClusterId::generate();
+        RecoveryKit {
+            cluster,
+            cluster_name: "prod".parse().unwrap(),
+            recovery_key: SealingKey::generate(),
+            admin_keys: vec![
+                SigningKey::generate().unwrap().public(),
+                SigningKey::generate().unwrap().public(),
+            ],
+            root: RootCa::generate(cluster, holdfast_core::now()).unwrap(),
+        }
+    }
+
+    #[test]
+    fn kits_round_trip_through_text_and_rough_typing() {
+        let kit = kit();
+        let text = kit.to_text();
+        let check = |again: RecoveryKit| {
+            assert_eq!(again.cluster, kit.cluster);
+            assert_eq!(again.admin_keys, kit.admin_keys);
+            assert_eq!(*again.recovery_key.to_text(), *kit.recovery_key.to_text());
+            assert_eq!(again.root.key().pkcs8(), kit.root.key().pkcs8());
+        };
+        check(RecoveryKit::from_text(&text).unwrap());
+        for roughly in [
+            text.replace("\n  ", "\n\t ").replace('\n', "  \r\n"),
+            text.replace("\n  ", "\n"),
+            text.replace(' ', "\u{a0}"),
+            text.replace('\n', "\n\n"),
+            text.replace('\n', "\n> "),
+            text.replace('\n', "\n    "),
+            text.replace("\nr", "\nR").replace("\nc", "\nC"),
+            text.replace(
+                &*kit.recovery_key.to_text(),
+                &kit.recovery_key.to_text().to_lowercase(),
+            ),
+            text.replace("kit: 1", "kit: l"),
+            format!("Subject: the kit\n{}\nSecond copy: safe 3\n", *text),
+        ] {
+            check(RecoveryKit::from_text(&roughly).unwrap());
+        }
+        // `grep -o` takes an identity of age out of it.
+        let key = kit.recovery_key.to_text();
+        assert!(text.lines().any(|line| line.trim_start() == key.as_str()));
+    }
+
+    #[test]
+    fn released_kits_stay_good() {
+        let kit = RecoveryKit::from_text(include_str!("../../../restore/tests/released/kit.txt")).unwrap();
+        assert_eq!(kit.cluster_name.as_str(), "fixture");
+    }
+
+    #[test]
+    fn mistakes_are_located_without_showing_a_key() {
+        let (new, old) = (
+            kit().to_text(),
+            include_str!("../../../restore/tests/released/kit.txt"),
+        );
+        // What takes the place of which characters of a line.
+        for (text, range, with) in [
+            (&**new, 20..23, "?"),
+            (old, 20..21, "?"),
+            (old, 20..21, ""),
+            (old, 20..20, "Q"),
+        ] {
+            for entry in ["recovery-key", "root-key"] {
+                let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+                let at = lines.iter().position(|line| line.starts_with(entry)).unwrap() + 1;
+                lines[at].replace_range(range.clone(), with);
+                let error = RecoveryKit::from_text(&lines.join("\n")).unwrap_err().to_string();
+                assert!(error.contains(&format!("line {} ({entry})", at + 1)), "{error}");
+                assert!(!error.contains(&lines[at][24..32]), "{error}");
+            }
+        }
+    }
+
+    #[test]
+    fn any_changed_character_is_found() {
+        let text = kit().to_text();
+        for (index, byte) in text.bytes().enumerate() {
+            let in_comment = text[..index].rsplit('\n').next().unwrap().starts_with('#');
+            if in_comment || !byte.is_ascii_alphanumeric() {
+                continue;
+            }
+            let mut changed = text.as_bytes().to_vec();
+            changed[index] = if byte.eq_ignore_ascii_case(&b'x') {
+                b'y'
+            } else {
+                b'x'
+            };
+            assert!(
+                RecoveryKit::from_text(std::str::from_utf8(&changed).unwrap()).is_err(),
+                "byte {index}"
+            );
+        }
+        assert_eq!(
+            RecoveryKit::from_text("hello").unwrap_err().kind(),
+            ErrorKind::Invalid
+        );
+    }
+
+    #[test]
+    fn the_file_is_private_and_never_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("kit.txt");
+        let kit = kit();
+        kit.save(&path).unwrap();
+        assert_eq!(
+            std::fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+        assert_eq!(kit.save(&path).unwrap_err().kind(), ErrorKind::Conflict);
+        assert_eq!(RecoveryKit::load(&path).unwrap().cluster, kit.cluster);
+        let debug = format!("{kit:?}");
+        assert!(
+            !debug.contains("SECRET") && !debug.contains(&STANDARD.encode(&kit.root.key().pkcs8()[40..60]))
+        );
+    }
+}

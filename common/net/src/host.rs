@@ -1,0 +1,8 @@
+//! What a service needs from its host: configuration files, durable writes, permissions, signals and systemd.
+
+mod access;
+pub mod durable;
+pub mod notify;
+pub mod preflight;
+pub mod settings;
+pub mod shutdown;

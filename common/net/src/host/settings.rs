@@ -1,0 +1,114 @@
+//! Configuration files: TOML, however a person saved it, and errors that say what to write instead.
+
+use crate::{
+    error::{NetError, Result},
+    host::durable,
+};
+use holdfast_core::{nearest_in, text};
+use serde::de::DeserializeOwned;
+use std::path::Path;
+
+/// Longest configuration file: a thousand times what anybody writes.
+const FILE_MAX: usize = 1 << 20;
+
+/// Reads a configuration file.
+///
+/// # Errors
+/// `Invalid` with file, line and what is wrong; `NotFound`, `TooLarge` or `Io`.
+pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T> {
+    let text = durable::read_text(path, FILE_MAX)?;
+    parse(&text).map_err(|why| NetError::Invalid(format!("{}: {why}", path.display())))
+}
+
+fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    let error = match toml::from_str(text) {
+        Ok(read) => return Ok(read),
+        Err(error) => error,
+    };
+    let fails_at = |text: &str| {
+        let error = toml::from_str::<T>(text).err()?;
+        let at = error.span().map_or(text.len(), |span| span.start);
+        Some(text::line_at(text.as_bytes().get(..at).unwrap_or_default()))
+    };
+    let why = reason(&error, text);
+    Err(match (text::misprint(text, fails_at), nearest_in(&why)) {
+        (Some(misprint), _) => format!("{misprint}: retype it"),
+        (None, Some(known)) => format!("{why}; did you mean `{known}`?"),
+        (None, None) => why,
+    })
+}
+
+/// What is wrong, and where. The library would show the whole line, and the value that has the wrong type: both may hold a password, or an
+/// address that is one.
+fn reason(error: &toml::de::Error, text: &str) -> String {
+    let mut why = String::new();
+    if let Some(before) = error.span().and_then(|span| text.get(..span.start)) {
+        let column = 1 + before.chars().rev().take_while(|char| *char != '\n').count();
+        why = format!("line {}, column {column}: ", text::line_at(before.as_bytes()));
+        // The setting whose value begins there.
+        let line = before.rsplit('\n').next().unwrap_or_default();
+        let is_name = |char: char| char.is_ascii_alphanumeric() || "_-.".contains(char);
+        if let Some((name, "")) = line
+            .split_once('=')
+            .map(|(name, rest)| (name.trim(), rest.trim()))
+            && !name.is_empty()
+            && name.chars().all(is_name)
+        {
+            why.push_str(&format!("{name}: "));
+        }
+    }
+    let mut parts = error.message().trim_end().split("string \"");
+    why.push_str(parts.next().unwrap_or_default());
+    for part in parts {
+        let mut is_escaped = false;
+        let end = part.find(|char| {
+            let ends = char == '"' && !is_escaped;
+            is_escaped = char == '\\' && !is_escaped;
+            ends
+        });
+        why.push_str("string");
+        why.push_str(end.map_or("", |end| &part[end + 1..]));
+    }
+    why
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde::Deserialize;
+
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Settings {
+        name: String,
+        #[serde(default)]
+        allow: Vec<String>,
+    }
+
+    #[test]
+    fn mistakes_are_told_with_line_and_remedy() {
+        let good = "name = 'a'\r\nallow = [\"/srv\"]\r\n";
+        assert_eq!(parse::<Settings>(good).unwrap().allow, ["/srv"]);
+        for (text, told) in [
+            (
+                "name = 'a'\nalow = []\n",
+                &["line 2", "did you mean `allow`?"][..],
+            ),
+            ("name\u{a0}= 'a'\n", &["line 1", "no-break space"]),
+            (
+                "name = 'ä–ö'\nallow = [“/srv”]\n",
+                &["line 2", "quotation mark (U+201C)", "plain \""],
+            ),
+            ("name = 'a'\nallow = [/srv]\n", &["line 2"]),
+            (
+                "name = 'a'\n allow = 'https://a/hid\"den'\n",
+                &["line 2, column 10: allow: invalid type: string, expected a sequence"],
+            ),
+            ("name = 'a'\nallow = ['hidden'\n", &["line "]),
+        ] {
+            let why = parse::<Settings>(text).unwrap_err();
+            assert!(told.iter().all(|told| why.contains(told)), "{why}");
+            assert!(!why.contains("hid") && !why.contains("den"), "{why}");
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! What an archive holds of each timeline, and what is missing in between: for people who look whether it is whole.
+
+use crate::{
+    archive::gaps::{ArchivedSegments, Run},
+    error::PgError,
+    lsn::TimelineId,
+    wal::{
+        file_name::WalFile,
+        segment::{Segment, SegmentSize},
+    },
+};
+use std::collections::BTreeMap;
+
+/// One timeline of an archive.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TimelineContents {
+    /// The timeline.
+    pub timeline: TimelineId,
+    /// The first and the last segment; none where only its history is there.
+    pub ends: Option<(Segment, Segment)>,
+    /// How many segments there are.
+    pub segments: u64,
+    /// What is missing between them: first and last of each gap.
+    pub gaps: Vec<(Segment, Segment)>,
+    /// What was deleted between them because nobody wants it any more.
+    pub deleted: Vec<(Segment, Segment)>,
+    /// The timeline's history is there. The first one has none.
+    pub has_history: bool,
+    /// Where the timeline ended in the middle of a segment.
+    pub partial: Option<Segment>,
+}
+
+/// What files of these names and lengths hold, by timeline. What no server archives is passed over. `deleted` has the first and last name of
+/// what was there once: it is not missing.
+///
+/// # Errors
+/// `TooLarge` for more separate runs than are kept.
+pub fn contents<'a>(
+    files: impl Iterator<Item = (&'a str, u64)> + Clone,
+    deleted: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Result<Vec<TimelineContents>, PgError> {
+    // All segments of a cluster are of one size, which their own length tells.
+    let size = files.clone().find_map(|(name, len)| {
+        let size = SegmentSize::new(len).ok()?;
+        Segment::parse(name, size).is_ok().then_some(size)
+    });
+    let size = size.unwrap_or(SegmentSize::MIN);
+    let mut segments = ArchivedSegments::new(size);
+    let mut timelines: BTreeMap<TimelineId, TimelineContents> = BTreeMap::new();
+    for (name, _) in files {
+        let Ok(file) = WalFile::parse(name, size) else {
+            continue;
+        };
+        let timeline = file.timeline();
+        let contents = timelines.entry(timeline).or_insert(TimelineContents {
+            timeline,
+            ends: None,
+            segments: 0,
+            gaps: Vec::new(),
+            deleted: Vec::new(),
+            has_history: false,
+            partial: None,
+        });
+        match file {
+            WalFile::Segment(segment) => segments.insert(segment)?,
+            WalFile::Partial(segment) => contents.partial = Some(segment),
+            WalFile::History(_) => contents.has_history = true,
+            WalFile::Backup { .. } => {}
+        }
+    }
+    let ends = |run: Run| {
+        let segment = |number| Segment::new(run.timeline, number, size);
+        segment(run.first).zip(segment(run.last))
+    };
+    for run in segments.runs() {
+        if let (Some(contents), Some((first, last))) = (timelines.get_mut(&run.timeline), ends(run)) {
+            contents.segments += run.last - run.first + 1;
+            contents.ends = Some((contents.ends.map_or(first, |(first, _)| first), last));
+        }
+    }
+    let number = |name| {
+        Segment::parse(name, size)
+            .ok()
+            .map(|of| (of.timeline(), of.number()))
+    };
+    let deleted: BTreeMap<TimelineId, Run> = deleted
+        .filter_map(|(first, last)| {
+            let ((timeline, first), (_, last)) = number(first).zip(number(last))?;
+            Some((
+                timeline,
+                Run {
+                    timeline,
+                    first,
+                    last,
+                },
+            ))
+        })
+        .collect();
+    for gap in segments.gaps() {
+        let Some(contents) = timelines.get_mut(&gap.timeline) else {
+            continue;
+        };
+        let [before, gone, after] = cut(gap, deleted.get(&gap.timeline));
+        contents
+            .gaps
+            .extend([before, after].into_iter().flatten().filter_map(ends));
+        contents.deleted.extend(gone.and_then(ends));
+    }
+    Ok(timelines.into_values().collect())
+}
+
+/// A gap's part before what was deleted, in it, and behind it.
+fn cut(gap: Run, deleted: Option<&Run>) -> [Option<Run>; 3] {
+    let Some(deleted) = deleted.filter(|run| run.first <= gap.last && gap.first <= run.last) else {
+        return [Some(gap), None, None];
+    };
+    let run = |first, last| {
+        (first <= last).then_some(Run {
+            timeline: gap.timeline,
+            first,
+            last,
+        })
+    };
+    let before = deleted.first.checked_sub(1).and_then(|last| run(gap.first, last));
+    let gone = run(gap.first.max(deleted.first), gap.last.min(deleted.last));
+    let after = deleted.last.checked_add(1).and_then(|first| run(first, gap.last));
+    [before, gone, after]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn shown(files: &[(&str, u64)]) -> Vec<String> {
+        let name = |segment: Segment| segment.to_string();
+        let line = |of: TimelineContents| {
+            let ends = of.ends.map(|(first, last)| (name(first), name(last)));
+            let gaps: Vec<_> = of
+                .gaps
+                .iter()
+                .map(|(first, last)| format!("{first}-{last}"))
+                .collect();
+            format!(
+                "{} {ends:?} {} [{}] {} {:?}",
+                of.timeline.get(),
+                of.segments,
+                gaps.join(" "),
+                of.has_history,
+                of.partial.map(name)
+            )
+        };
+        contents(files.iter().copied(), std::iter::empty())
+            .unwrap()
+            .into_iter()
+            .map(line)
+            .collect()
+    }
+
+    #[test]
+    fn gaps_are_named_for_each_timeline() {
+        let found = shown(&[
+            ("000000010000000000000003", 16 * MIB),
+            ("000000010000000000000001", 16 * MIB),
+            ("0000000100000000000000FF", 16 * MIB),
+            ("000000010000000100000000.partial", 16 * MIB),
+            ("00000002.history", 40),
+            ("000000020000000100000000", 16 * MIB),
+            ("000000020000000100000001", 16 * MIB),
+            ("000000020000000100000001.00000028.backup", 300),
+            ("00000003.history", 80),
+            ("postgresql.conf", 5),
+        ]);
+        assert_eq!(
+            found,
+            [
+                "1 Some((\"000000010000000000000001\", \"0000000100000000000000FF\")) 3 \
+                 [000000010000000000000002-000000010000000000000002 \
+                 000000010000000000000004-0000000100000000000000FE] false Some(\"000000010000000100000000\")",
+                "2 Some((\"000000020000000100000000\", \"000000020000000100000001\")) 2 [] true None",
+                "3 None 0 [] true None",
+            ]
+        );
+    }
+
+    #[test]
+    fn what_was_deleted_is_not_missing() {
+        let files = ["000000010000000000000003", "00000001000000000000000A"].map(|name| (name, 16 * MIB));
+        let shown = |first, last| {
+            let found = contents(files.into_iter(), [(first, last)].into_iter()).unwrap();
+            let text = |gaps: &[(Segment, Segment)]| {
+                let ends =
+                    |(first, last): &(Segment, Segment)| format!("{}-{}", first.number(), last.number());
+                gaps.iter().map(ends).collect::<Vec<_>>().join(" ")
+            };
+            (text(&found[0].gaps), text(&found[0].deleted))
+        };
+        let names = [
+            "000000010000000000000001",
+            "000000010000000000000006",
+            "00000001000000000000000C",
+        ];
+        let pair = |gaps: &str, deleted: &str| (gaps.to_owned(), deleted.to_owned());
+        assert_eq!(shown(names[0], names[2]), pair("", "4-9"));
+        assert_eq!(shown(names[0], names[1]), pair("7-9", "4-6"));
+        assert_eq!(shown(names[1], names[1]), pair("4-5 7-9", "6-6"));
+        assert_eq!(shown(names[2], names[2]), pair("4-9", ""));
+    }
+
+    #[test]
+    fn an_archive_of_other_segments_has_gaps_where_they_are() {
+        // With segments of 64 MiB, 3F is the last of its 4 GiB, and 00 of the next follows.
+        let found = shown(&[
+            ("00000001000000000000003F", 64 * MIB),
+            ("000000010000000100000000", 64 * MIB),
+        ]);
+        assert!(found[0].contains(" 2 [] "), "{found:?}");
+        assert_eq!(shown(&[]), [""; 0]);
+    }
+}

@@ -1,0 +1,234 @@
+//! A configuration file with all that it includes, as one text.
+//!
+//! Sources: the documentation, "Managing Configuration File Contents" and "The pg_hba.conf File".
+
+use crate::config::settings::{split_name, value};
+use holdfast_core::limits::PG_SETTINGS_MAX;
+use std::{
+    ffi::{OsStr, OsString},
+    io,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+};
+
+/// Deepest nesting that servers accept.
+const DEPTH_MAX: usize = 10;
+/// Most files and directories that are opened for one configuration.
+const OPENED_MAX: usize = 1000;
+
+/// Where configuration files come from.
+pub trait ConfigFiles {
+    /// The content of a file.
+    ///
+    /// # Errors
+    /// When it is absent, or may not be read.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+
+    /// The names in a directory.
+    ///
+    /// # Errors
+    /// When it is absent, or may not be read.
+    fn list(&self, dir: &Path) -> io::Result<Vec<OsString>>;
+}
+
+/// How a file names the files that it includes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConfigSyntax {
+    /// As `postgresql.conf` does.
+    Settings,
+    /// As `pg_hba.conf` and `pg_ident.conf` do.
+    Access,
+}
+
+/// A file in which each include directive is replaced by what it includes.
+#[derive(Debug, Default)]
+pub struct FlatConfig {
+    /// The text. A directive that cannot be followed stays, so that a server reports it.
+    pub text: Vec<u8>,
+    /// The files that it was made of.
+    pub files: Vec<PathBuf>,
+    /// Files that could not be read, each with the reason.
+    pub unread: Vec<String>,
+    /// A directive has an absolute path: a copy of the file would read the origin's.
+    pub has_absolute_path: bool,
+    opened: usize,
+    bytes: usize,
+}
+
+impl FlatConfig {
+    /// Reads a file and all that it includes.
+    #[must_use]
+    pub fn read(path: &Path, syntax: ConfigSyntax, from: &impl ConfigFiles) -> Self {
+        let mut this = Self::default();
+        if let Err(error) = this.file(path, syntax, from, 0) {
+            this.unread.push(format!("{}: {error}", path.display()));
+        }
+        this
+    }
+
+    fn count(&mut self, depth: usize) -> io::Result<()> {
+        self.opened += 1;
+        if depth > DEPTH_MAX || self.opened > OPENED_MAX {
+            return Err(io::Error::other("too many nested includes"));
+        }
+        Ok(())
+    }
+
+    fn file(
+        &mut self,
+        path: &Path,
+        syntax: ConfigSyntax,
+        from: &impl ConfigFiles,
+        depth: usize,
+    ) -> io::Result<()> {
+        self.count(depth)?;
+        let text = from.read(path)?;
+        self.bytes += text.len() + 1;
+        if self.bytes > PG_SETTINGS_MAX {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.files.push(path.to_owned());
+        for line in text.split_inclusive(|byte| *byte == b'\n') {
+            if let Some((kind, name)) = directive(line, syntax) {
+                self.has_absolute_path |= name.is_absolute();
+                let named = path.parent().unwrap_or(path).join(name);
+                let outcome = match kind {
+                    Include::Dir => self.dir(&named, syntax, from, depth + 1),
+                    Include::File | Include::IfExists => self.file(&named, syntax, from, depth + 1),
+                };
+                match outcome {
+                    Ok(()) => continue,
+                    Err(error) if kind == Include::IfExists && error.kind() == io::ErrorKind::NotFound => {
+                        continue;
+                    }
+                    Err(error) if self.unread.len() < OPENED_MAX => {
+                        self.unread.push(format!("{}: {error}", named.display()))
+                    }
+                    Err(_) => {}
+                }
+            }
+            self.text
+                .extend_from_slice(line.strip_suffix(b"\n").unwrap_or(line));
+            self.text.push(b'\n');
+        }
+        Ok(())
+    }
+
+    fn dir(
+        &mut self,
+        dir: &Path,
+        syntax: ConfigSyntax,
+        from: &impl ConfigFiles,
+        depth: usize,
+    ) -> io::Result<()> {
+        self.count(depth)?;
+        let mut names = from.list(dir)?;
+        names.retain(|name| name.as_bytes().ends_with(b".conf") && !name.as_bytes().starts_with(b"."));
+        names.sort();
+        let mut outcome = Ok(());
+        for name in names {
+            match self.file(&dir.join(&name), syntax, from, depth) {
+                Err(error) if error.kind() != io::ErrorKind::IsADirectory => {
+                    outcome = Err(io::Error::other(format!("{}: {error}", name.display())));
+                }
+                _ => {}
+            }
+        }
+        outcome
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Include {
+    File,
+    IfExists,
+    Dir,
+}
+
+fn directive(line: &[u8], syntax: ConfigSyntax) -> Option<(Include, PathBuf)> {
+    let (word, rest) = split_name(line)?;
+    let kind = match &word.to_ascii_lowercase()[..] {
+        b"include" => Include::File,
+        b"include_if_exists" => Include::IfExists,
+        b"include_dir" => Include::Dir,
+        _ => return None,
+    };
+    let name = match syntax {
+        ConfigSyntax::Settings => value(rest)?,
+        ConfigSyntax::Access => only_field(rest)?.to_vec(),
+    };
+    Some((kind, OsStr::from_bytes(&name).into()))
+}
+
+/// The one field that follows. With more fields the line is a user map that is called "include".
+fn only_field(rest: &[u8]) -> Option<&[u8]> {
+    let rest = rest.trim_ascii();
+    let (field, after) = match rest.strip_prefix(b"\"") {
+        Some(quoted) => {
+            let end = quoted.iter().position(|byte| *byte == b'"')?;
+            (&quoted[..end], &quoted[end + 1..])
+        }
+        None => {
+            let end = rest
+                .iter()
+                .position(|byte| byte.is_ascii_whitespace() || *byte == b'#');
+            rest.split_at(end.unwrap_or(rest.len()))
+        }
+    };
+    matches!(after.trim_ascii().first(), None | Some(b'#')).then_some(field)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ConfigSyntax::*, *};
+
+    struct Files(Vec<(&'static str, &'static str)>);
+
+    impl ConfigFiles for Files {
+        fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+            let found = self.0.iter().find(|(name, _)| Path::new(name) == path);
+            Ok(found.ok_or(io::ErrorKind::NotFound)?.1.into())
+        }
+
+        fn list(&self, dir: &Path) -> io::Result<Vec<OsString>> {
+            let below = self
+                .0
+                .iter()
+                .filter_map(|(name, _)| Path::new(name).strip_prefix(dir).ok());
+            Ok(below.map(Into::into).collect())
+        }
+    }
+
+    #[test]
+    fn includes_are_read_in_the_servers_order() {
+        for (syntax, main, text, unread) in [
+            (Settings, "a\nINCLUDE = 'x y' # why\nz", "a\nx\nz\n", 0),
+            (
+                Settings,
+                "include_dir 'd'\n#include 'x y'",
+                "1\nnear\n2\n#include 'x y'\n",
+                0,
+            ),
+            (Settings, "include_if_exists 'no'\ninclude '/c/x y'", "x\n", 0),
+            (Settings, "include 'no'", "include 'no'\n", 1),
+            (Settings, "include 'main'", "include 'main'\n", 1),
+            (Access, "include \"x y\" # why\ninclude d/near", "x\nnear\n", 0),
+            (Access, "include root postgres", "include root postgres\n", 0),
+        ] {
+            let files = Files(vec![
+                ("/c/main", main),
+                ("/c/x y", "x"),
+                ("/c/d/2.conf", "2"),
+                ("/c/d/1.conf", "1\ninclude 'near'"),
+                ("/c/d/.hidden.conf", "no"),
+                ("/c/d/near", "near"),
+            ]);
+            let flat = FlatConfig::read(Path::new("/c/main"), syntax, &files);
+            assert_eq!(
+                (&*String::from_utf8_lossy(&flat.text), flat.unread.len()),
+                (text, unread),
+                "{main}"
+            );
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Finds where replay would end although the WAL goes on.
+//!
+//! A server takes the first record that it cannot read for the end of the WAL: one with a wrong checksum, or one that does not name
+//! the record before it. The true end looks the same. So it counts as damage only if an intact record follows. A power cut
+//! tears the segment that is being written: within that one, and without a target, only a record of a transaction's end counts.
+
+use crate::{
+    lsn::Lsn,
+    wal::{
+        records::{Record, RecordKind, begins_with_record, may_end_transaction, previous, timeline_of},
+        segment::Segment,
+    },
+};
+
+/// The record that ends a segment early.
+const SWITCH: RecordKind = RecordKind {
+    manager: 0,
+    info: 0x40,
+};
+
+/// A place that replay does not pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WalBreak {
+    /// Where the last record begins that is replayed; the start of replay if there is none.
+    pub last: Lsn,
+    /// The segment in which replay fails.
+    pub segment: Segment,
+}
+
+/// Follows the chain of records as a server does.
+#[derive(Debug, Default)]
+pub(crate) struct WalCheck {
+    from: u64,
+    /// Records that begin behind it are not needed.
+    until: Option<Lsn>,
+    segment: Option<Segment>,
+    /// Begin and end of the last record that is replayed.
+    last: Option<(u64, u64)>,
+    /// Of the last page that is replayed.
+    timeline: u32,
+    is_switched: bool,
+    /// Where the chain has ended.
+    ended_in: Option<Segment>,
+    goes_on: bool,
+    /// The page before, and its position: a wrong length shows only on the next one.
+    before: (Vec<u8>, u64),
+}
+
+impl WalCheck {
+    pub(crate) fn new(from: u64, until: Option<Lsn>) -> Self {
+        Self {
+            from,
+            until,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn begin(&mut self, segment: Segment) {
+        (self.segment, self.is_switched) = (Some(segment), false);
+    }
+
+    pub(crate) fn found(&self) -> Option<WalBreak> {
+        Some(WalBreak {
+            last: Lsn(self.last_begin()),
+            segment: self.ended_in.filter(|_| self.goes_on)?,
+        })
+    }
+
+    fn last_begin(&self) -> u64 {
+        self.last.map_or(self.from, |(begin, _)| begin)
+    }
+
+    /// Whether the rest of the segment cannot change the result.
+    fn is_done(&self) -> bool {
+        let is_reached = self
+            .last
+            .zip(self.until)
+            .is_some_and(|((_, end), until)| end > until.0);
+        is_reached || self.is_switched || self.goes_on
+    }
+
+    fn end(&mut self) {
+        self.ended_in = self.ended_in.or(self.segment);
+    }
+
+    /// Takes each record that ends in a page, before [`Self::page`].
+    pub(crate) fn record(&mut self, record: &Record) {
+        if record.at < self.from || self.ended_in.is_some() || self.is_done() {
+            return;
+        }
+        let follows = match self.last {
+            Some((last, _)) => record.previous() == Some(last),
+            None => record.previous() < Some(self.from),
+        };
+        if follows && record.is_intact() {
+            self.last = Some((record.at, record.end));
+            self.is_switched = record.kind() == Some(SWITCH);
+        } else {
+            self.end();
+        }
+    }
+
+    /// Takes a page; `is_full` if records fill it. False: no more of the segment is needed.
+    pub(crate) fn page(&mut self, page: &[u8], position: u64, is_full: bool) -> bool {
+        if self.is_done() {
+            return false;
+        }
+        let timeline = timeline_of(page, position);
+        let newest = self.segment.map_or(0, |segment| segment.timeline().get());
+        match timeline.filter(|timeline| (self.timeline..=newest).contains(timeline)) {
+            Some(timeline) if self.ended_in.is_none() => self.timeline = timeline,
+            _ => self.end(),
+        }
+        if !is_full {
+            self.end();
+        }
+        if self.ended_in.is_none() {
+            page.clone_into(&mut self.before.0);
+            self.before.1 = position;
+            return true;
+        }
+        // A promotion recycles the segments that it leaves behind, perhaps for the very same positions.
+        let is_leftover = timeline.is_some_and(|timeline| timeline < self.timeline);
+        let (before, at) = std::mem::take(&mut self.before);
+        self.goes_on = self.has_later(&before, at) || !is_leftover && self.has_later(page, position);
+        !self.goes_on
+    }
+
+    /// Whether a page has an intact record behind the last one. Leftovers in a recycled segment name older predecessors.
+    fn has_later(&self, page: &[u8], position: u64) -> bool {
+        let last = self.last_begin();
+        let counts = if self.until.is_none() && self.ended_in == self.segment {
+            may_end_transaction
+        } else {
+            begins_with_record
+        };
+        (0..page.len()).step_by(8).any(|at| {
+            let between = last..position.saturating_add(at as u64);
+            previous(&page[at..]).is_some_and(|previous| between.contains(&previous)) && counts(&page[at..])
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        SegmentSize, TimelineId, WalSurvey,
+        wal::records::made::{PAGE, START, pages, record},
+    };
+    use std::io::Write as _;
+
+    /// Data bytes of each record, and where it begins. The header of the third lies in two pages.
+    const RECORDS: [(usize, usize); 8] = [
+        (6, 40),
+        (8083, 72),
+        (6, 8184),
+        (16_355, 8240),
+        (6, 24_672),
+        (6, 24_704),
+        (6, 24_736),
+        (6, 24_768),
+    ];
+
+    fn at(index: usize) -> usize {
+        RECORDS[index].1
+    }
+
+    fn lsn(index: usize) -> Lsn {
+        Lsn(START + at(index) as u64)
+    }
+
+    fn seal(record: &mut [u8], previous: Lsn) {
+        record[8..16].copy_from_slice(&previous.0.to_le_bytes());
+        let crc = crc32c::crc32c(&[&record[24..], &record[..20]].concat());
+        record[20..24].copy_from_slice(&crc.to_le_bytes());
+    }
+
+    /// Five pages of timeline 2, the last one empty.
+    fn wal() -> Vec<u8> {
+        let mut records = RECORDS.map(|(len, _)| record(1, 0, &vec![7; len]));
+        for (index, record) in records.iter_mut().enumerate() {
+            seal(record, index.checked_sub(1).map_or(Lsn(8), lsn));
+        }
+        let mut wal = pages(&records).concat();
+        wal.chunks_mut(PAGE).for_each(|page| page[4] = 2);
+        wal[32..36].copy_from_slice(&SegmentSize::MIN.bytes().to_le_bytes());
+        wal[36..40].copy_from_slice(&(PAGE as u32).to_le_bytes());
+        wal.resize(5 * PAGE, 0);
+        wal
+    }
+
+    #[test]
+    fn an_unreadable_record_is_damage_if_it_is_needed_and_wal_follows() {
+        type Change = fn(&mut [u8]);
+        #[rustfmt::skip]
+        let cases: [(&str, Change, Option<usize>, Option<usize>); 14] = [
+            ("whole", |_| {}, None, None),
+            ("a bit of data", |wal| wal[at(3) + 9000] ^= 1, None, Some(2)),
+            ("a bit of a split header", |wal| wal[at(2) + 4] ^= 1, None, Some(1)),
+            ("a page of zeros", |wal| wal[2 * PAGE..3 * PAGE].fill(0), None, Some(2)),
+            ("the last page's header", |wal| wal[3 * PAGE] = 0, None, Some(2)),
+            ("no length", |wal| wal[at(5)] = 0, None, Some(4)),
+            ("a length beyond the page", |wal| wal[at(5) + 2] = 1, None, Some(4)),
+            ("another server's WAL", |wal| seal(&mut wal[at(5)..at(6)], Lsn(START)), None, Some(4)),
+            ("at the target", |wal| wal[at(5) + 30] ^= 1, Some(5), Some(4)),
+            ("behind the target", |wal| wal[at(5) + 30] ^= 1, Some(4), None),
+            ("a hole before no commit", |wal| { wal[at(6)] = 0; wal[at(7) + 17] = 10; seal(&mut wal[at(7)..at(7) + 32], lsn(6)) }, None, None),
+            ("a torn end", |wal| wal[at(3) + 9000..].fill(0), None, None),
+            ("leftovers of an old segment", |wal| seal(&mut wal[at(7)..at(7) + 32], Lsn(8)), None, None),
+            ("leftovers of an old timeline", |wal| { wal[at(3)..3 * PAGE].fill(0); wal[3 * PAGE + 4] = 1 }, None, None),
+        ];
+        for (case, change, until, last) in cases {
+            let mut wal = wal();
+            change(&mut wal);
+            let mut survey = WalSurvey::replayed_from(lsn(0)).checking(until.map(lsn));
+            survey.begin(SegmentSize::MIN.segment_at(TimelineId::new(2).unwrap(), lsn(0)));
+            survey.write_all(&wal).unwrap();
+            assert_eq!(
+                survey.wal_break().map(|found| found.last),
+                last.map(lsn),
+                "{case}"
+            );
+        }
+    }
+}

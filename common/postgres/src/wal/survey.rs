@@ -1,0 +1,380 @@
+//! What a stretch of WAL holds that matters before it is replayed: damage, tablespaces, raised limits, its first and last commit.
+//!
+//! A server that replays the making of a tablespace makes and fills the directory that stands in the record, whatever lies
+//! there. On the host that the WAL comes from that is the directory of the origin itself. So whoever replays WAL beside its
+//! origin looks for such records first.
+
+use crate::{
+    control_file::StandbyLimits,
+    lsn::Lsn,
+    wal::{
+        check::{WalBreak, WalCheck},
+        pages::Pages,
+        records::{Record, RecordKind, Records, TRANSACTIONS, u32_at},
+        segment::Segment,
+    },
+};
+use holdfast_core::UnixMillis;
+use std::io::{self, Write};
+
+/// The record that a server writes when it starts with other limits (`xl_parameter_change`).
+const PARAMETER_CHANGE: RecordKind = RecordKind {
+    manager: 0,
+    info: 0x60,
+};
+/// Records that commit a transaction, or a prepared one.
+const COMMITS: [u8; 2] = [0x00, 0x30];
+/// Bytes of those records that are kept.
+const KEPT_SHORT: usize = 64;
+/// The record that makes a tablespace.
+const CREATE: RecordKind = RecordKind { manager: 5, info: 0 };
+/// Bytes of such a record that are kept: a path has at most 1024.
+const KEPT: usize = 2048;
+
+/// A tablespace that the WAL makes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MadeTablespace {
+    /// Its OID.
+    pub oid: u32,
+    /// Where it makes it; empty for one within the data directory. None: the record could not be read.
+    pub location: Option<Vec<u8>>,
+}
+
+/// A committed transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Commit {
+    /// Where its record begins.
+    pub lsn: Lsn,
+    /// When, by its server's clock.
+    pub at: UnixMillis,
+}
+
+/// Looks through segments, one after the other, each of which is written to it.
+#[derive(Debug, Default)]
+pub struct WalSurvey {
+    /// Records that begin before, or behind, are not replayed.
+    from: u64,
+    until: Option<Lsn>,
+    pages: Pages,
+    records: Records,
+    /// The records of this segment have ended.
+    has_ended: bool,
+    check: Option<WalCheck>,
+    /// Where the last record begins that was seen.
+    previous: Option<u64>,
+    is_chained: Option<bool>,
+    tablespaces: Vec<MadeTablespace>,
+    limits: Option<StandbyLimits>,
+    commits: Option<(Commit, Commit)>,
+    last_chained_commit: Option<Lsn>,
+}
+
+impl WalSurvey {
+    /// Of what is replayed from that position on: where a recovery begins, most often in the middle of a segment.
+    #[must_use]
+    pub fn replayed_from(position: Lsn) -> Self {
+        Self {
+            from: position.0,
+            ..Self::default()
+        }
+    }
+
+    /// The same, without records that begin behind a position.
+    #[must_use]
+    pub fn until(self, until: Option<Lsn>) -> Self {
+        Self { until, ..self }
+    }
+
+    /// The same, checking that replay gets past the last record that begins at or before a position; none: past all.
+    #[must_use]
+    pub fn checking(self, until: Option<Lsn>) -> Self {
+        Self {
+            records: Records::with_checksums(),
+            check: Some(WalCheck::new(self.from, until)),
+            ..self
+        }
+    }
+
+    /// Where replay would end early, if that is checked.
+    #[must_use]
+    pub fn wal_break(&self) -> Option<WalBreak> {
+        self.check.as_ref()?.found()
+    }
+
+    /// Goes on with another segment.
+    pub fn begin(&mut self, segment: Segment) {
+        self.pages = Pages::of(segment);
+        self.has_ended = false;
+        if let Some(check) = &mut self.check {
+            check.begin(segment);
+        }
+    }
+
+    /// Whether no more WAL follows in the segment.
+    #[must_use]
+    pub fn is_at_end(&self) -> bool {
+        self.pages.is_over()
+    }
+
+    /// The tablespaces that it makes.
+    #[must_use]
+    pub fn tablespaces(&self) -> &[MadeTablespace] {
+        &self.tablespaces
+    }
+
+    /// The highest limits with which the server was restarted; none if it never changed them.
+    #[must_use]
+    pub fn limits(&self) -> Option<StandbyLimits> {
+        self.limits
+    }
+
+    /// The first and the last commit.
+    #[must_use]
+    pub fn commits(&self) -> Option<(Commit, Commit)> {
+        self.commits
+    }
+
+    /// The last commit that names the record before it as its predecessor, which leftovers in a recycled segment do not.
+    #[must_use]
+    pub fn last_chained_commit(&self) -> Option<Lsn> {
+        self.last_chained_commit
+    }
+
+    /// Whether the first replayed record names the record before it as its predecessor.
+    #[must_use]
+    pub fn is_chained(&self) -> bool {
+        self.is_chained == Some(true)
+    }
+
+    /// False: no WAL follows in this segment.
+    fn page(&mut self, page: &[u8], position: u64) -> bool {
+        let kept = |kind| match kind {
+            CREATE => KEPT,
+            kind if kind == PARAMETER_CHANGE || is_commit(kind) => KEPT_SHORT,
+            _ => 0,
+        };
+        // A server does not read these pages, so damage in them does not count.
+        if self.check.is_some() && position.saturating_add(page.len() as u64) <= self.from {
+            return true;
+        }
+        let mut records = std::mem::take(&mut self.records);
+        let goes_on = !self.has_ended && records.page(page, position, kept, |record| self.record(record));
+        self.records = records;
+        self.has_ended = !goes_on;
+        self.check
+            .as_mut()
+            .is_some_and(|check| check.page(page, position, goes_on))
+            || goes_on
+    }
+
+    fn record(&mut self, record: &Record) {
+        if let Some(check) = &mut self.check {
+            check.record(record);
+        }
+        let previous = self.previous.replace(record.at);
+        if record.at < self.from || self.until.is_some_and(|until| record.at > until.0) {
+            return;
+        }
+        self.is_chained
+            .get_or_insert_with(|| record.previous() == previous);
+        match record.kind() {
+            Some(CREATE) => self.tablespaces.push(made(record)),
+            Some(PARAMETER_CHANGE) => {
+                self.limits = self
+                    .limits
+                    .into_iter()
+                    .chain(limits(record))
+                    .reduce(StandbyLimits::highest);
+            }
+            Some(kind) if is_commit(kind) => {
+                if record.previous() == previous {
+                    self.last_chained_commit = Some(Lsn(record.at));
+                }
+                if let Some(at) = record
+                    .time_at(0)
+                    .and_then(|micros| UnixMillis::try_from(micros / 1000).ok())
+                {
+                    let commit = Commit {
+                        lsn: Lsn(record.at),
+                        at,
+                    };
+                    self.commits = Some((self.commits.map_or(commit, |(first, _)| first), commit));
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Never fails: in what is no WAL there is nothing to find.
+impl Write for WalSurvey {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut pages = std::mem::take(&mut self.pages);
+        pages.feed(bytes, |page, position| self.page(page, position));
+        self.pages = pages;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn is_commit(kind: RecordKind) -> bool {
+    kind.manager == TRANSACTIONS && COMMITS.contains(&(kind.info & 0x70))
+}
+
+fn limits(record: &Record) -> Option<StandbyLimits> {
+    let data = record.data()?;
+    Some(StandbyLimits {
+        max_connections: u32_at(data, 0)?,
+        max_worker_processes: u32_at(data, 4)?,
+        max_wal_senders: u32_at(data, 8)?,
+        max_prepared_transactions: u32_at(data, 12)?,
+        max_locks_per_transaction: u32_at(data, 16)?,
+    })
+}
+
+fn made(record: &Record) -> MadeTablespace {
+    let data = record.data().unwrap_or_default();
+    let location = data.get(4..).and_then(|text| {
+        let end = text.iter().position(|byte| *byte == 0)?;
+        Some(text[..end].to_vec())
+    });
+    MadeTablespace {
+        oid: u32_at(data, 0).unwrap_or(0),
+        location,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wal::records::{
+        LONG_PAGE_HEADER,
+        made::{PAGE, START, pages, record},
+    };
+    use proptest::prelude::*;
+
+    const TABLESPACES: u8 = CREATE.manager;
+
+    fn create(oid: u32, path: &str) -> Vec<u8> {
+        let mut data = oid.to_le_bytes().to_vec();
+        data.extend(path.as_bytes());
+        data.push(0);
+        record(TABLESPACES, 0, &data)
+    }
+
+    fn scan(pages: &[Vec<u8>]) -> Vec<MadeTablespace> {
+        let mut scan = WalSurvey::default();
+        for (number, page) in pages.iter().enumerate() {
+            if !scan.page(page, START + (number * PAGE) as u64) {
+                break;
+            }
+        }
+        scan.tablespaces().to_vec()
+    }
+
+    fn made(oid: u32, path: &str) -> MadeTablespace {
+        MadeTablespace {
+            oid,
+            location: Some(path.into()),
+        }
+    }
+
+    #[test]
+    fn only_records_that_make_tablespaces_are_found() {
+        let records = [
+            record(10, 0, b"heap"),
+            create(16384, "/srv/a"),
+            record(TABLESPACES, 0x10, &16384_u32.to_le_bytes()),
+            create(16385, ""),
+            record(4, 0, b"/srv/database"),
+        ];
+        assert_eq!(scan(&pages(&records)), [made(16384, "/srv/a"), made(16385, "")]);
+    }
+
+    #[test]
+    fn what_was_made_before_the_recovery_begins_is_not_replayed() {
+        let records = [create(1, "/srv/before"), create(2, "/srv/behind")];
+        let second = START + (LONG_PAGE_HEADER + records[0].len().next_multiple_of(8)) as u64;
+        let found = |from| {
+            let mut scan = WalSurvey::replayed_from(Lsn(from));
+            assert!(!scan.page(&pages(&records)[0], START));
+            scan.tablespaces().to_vec()
+        };
+        assert_eq!(found(second), [made(2, "/srv/behind")]);
+        assert_eq!(found(second - 8), [made(2, "/srv/behind")]);
+        assert_eq!(found(second + 8), []);
+        assert_eq!(found(START).len(), 2);
+    }
+
+    #[test]
+    fn the_highest_of_each_limit_up_to_the_target_counts() {
+        let change = |values: [u32; 5]| record(0, 0x60, &values.map(u32::to_le_bytes).concat());
+        let page = pages(&[change([300, 8, 10, 0, 64]), change([100, 9, 10, 5, 64])]).remove(0);
+        for (until, highest) in [
+            (None, [300, 9, 10, 5, 64]),
+            (Some(Lsn(START + 40)), [300, 8, 10, 0, 64]),
+        ] {
+            let mut survey = WalSurvey::default().until(until);
+            survey.page(&page, START);
+            assert_eq!(
+                survey.limits().unwrap().by_name().map(|(_, value)| value),
+                highest
+            );
+        }
+    }
+
+    #[test]
+    fn wal_goes_on_where_a_record_names_the_one_before() {
+        for (previous, from, is_chained) in
+            [(40, 41, true), (48, 41, false), (40, 0, false), (40, 999, false)]
+        {
+            let mut second = record(10, 0, b"second");
+            second[8..16].copy_from_slice(&(START + previous).to_le_bytes());
+            let mut survey = WalSurvey::replayed_from(Lsn(START + from));
+            survey.page(&pages(&[record(10, 0, b"first"), second])[0], START);
+            assert_eq!(survey.is_chained(), is_chained, "{previous} {from}");
+        }
+    }
+
+    #[test]
+    fn what_lies_behind_the_end_of_the_wal_is_not_read() {
+        let mut all = pages(&[record(10, 0, &vec![1; 9000]), create(1, "/srv/a")]);
+        assert_eq!(scan(&all), [made(1, "/srv/a")]);
+        // The second page is what an older segment left.
+        all[1][8] ^= 1;
+        assert_eq!(scan(&all), []);
+        let zeros = pages(&[record(0, 0x40, b"")]);
+        assert_eq!(scan(&zeros), []);
+    }
+
+    #[test]
+    fn a_location_that_cannot_be_read_is_told_as_unknown() {
+        let broken = record(TABLESPACES, 0, &[1, 0, 0, 0, b'/', b'x']);
+        let found = scan(&pages(&[broken]));
+        assert_eq!((found[0].oid, found[0].location.clone()), (1, None));
+    }
+
+    proptest! {
+        #[test]
+        fn records_are_found_wherever_pages_end(lens in proptest::collection::vec(0..20_000_usize, 0..8), long in 1..1000_usize) {
+            let path = format!("/{}", "x".repeat(long));
+            let mut records: Vec<Vec<u8>> = lens.iter().map(|len| record(10, 0, &vec![7; *len])).collect();
+            records.push(create(5, &path));
+            records.push(record(10, 0, b"after"));
+            records.push(create(6, "/b"));
+            prop_assert_eq!(scan(&pages(&records)), [made(5, &path), made(6, "/b")]);
+        }
+
+        #[test]
+        fn any_bytes_are_read_without_panic(bytes: Vec<u8>, page in proptest::collection::vec(any::<u8>(), 0..100)) {
+            let mut scan = WalSurvey::default();
+            let _ = scan.page(&bytes, 0);
+            let mut whole = pages(&[create(1, "/a")]).remove(0);
+            whole[40..40 + page.len()].copy_from_slice(&page);
+            let _ = scan.page(&whole, START);
+        }
+    }
+}

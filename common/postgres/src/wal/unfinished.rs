@@ -1,0 +1,87 @@
+//! Recognises a segment that its primary had not finished: it is neither full nor ended by a switch record.
+
+use crate::{
+    data_dir::page::PAGE_LEN,
+    wal::{
+        records::{RecordKind, Records, timeline_of},
+        segment::Segment,
+    },
+};
+
+/// The record that ends a segment early.
+const SWITCH: RecordKind = RecordKind {
+    manager: 0,
+    info: 0x40,
+};
+
+/// Whether a segment's WAL ends before the segment does. `read` fills a page from an offset; about a dozen are read.
+///
+/// # Errors
+/// Those of `read`.
+pub fn is_unfinished<E>(
+    segment: Segment,
+    mut read: impl FnMut(&mut [u8], u64) -> Result<(), E>,
+) -> Result<bool, E> {
+    let (page_len, start) = (PAGE_LEN as u64, segment.start().0);
+    let pages = u64::from(segment.size().bytes()) / page_len;
+    let mut page = vec![0; PAGE_LEN];
+    // Written pages form a prefix. The rest are zeros, or have the positions of the file's previous use.
+    let (mut written, mut unwritten) = (0, pages);
+    while written + 1 < unwritten {
+        let middle = written + (unwritten - written) / 2;
+        read(&mut page, middle * page_len)?;
+        if timeline_of(&page, start + middle * page_len).is_some() {
+            written = middle;
+        } else {
+            unwritten = middle;
+        }
+    }
+    let (mut records, mut is_switched, mut is_full) = (Records::default(), false, false);
+    // The switch record may begin on the preceding page.
+    for number in written.saturating_sub(1)..=written {
+        read(&mut page, number * page_len)?;
+        is_full = records.page(
+            &page,
+            start + number * page_len,
+            |_| 0,
+            |record| is_switched |= record.kind() == Some(SWITCH),
+        );
+    }
+    let is_finished = is_switched || (is_full && unwritten == pages);
+    Ok(!is_finished)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        lsn::{Lsn, TimelineId},
+        wal::{
+            records::made::{START, pages, record},
+            segment::SegmentSize,
+        },
+    };
+
+    fn judge(records: &[Vec<u8>]) -> bool {
+        let size = SegmentSize::MIN;
+        let mut bytes = pages(records).concat();
+        bytes.resize(size.bytes() as usize, 0);
+        let read = |page: &mut [u8], at: u64| {
+            page.copy_from_slice(&bytes[at as usize..][..PAGE_LEN]);
+            Ok::<_, ()>(())
+        };
+        is_unfinished(size.segment_at(TimelineId::FIRST, Lsn(START)), read).unwrap()
+    }
+
+    #[test]
+    fn only_a_switch_or_a_full_last_page_finishes_a_segment() {
+        let some = |count| vec![record(10, 0, &[7; 1000]); count];
+        for count in [1, 8, 500] {
+            let mut records = some(count);
+            assert!(judge(&records), "{count}");
+            records.push(record(0, 0x40, &[]));
+            assert!(!judge(&records), "{count}");
+        }
+        assert!(!judge(&some(1100)));
+    }
+}

@@ -1,0 +1,529 @@
+//! What an entry has besides owner, mode and times: extended attributes, hard links, file flags.
+//!
+//! Stored as (tag, value) pairs in the order of their tags. A reader refuses an odd tag that it does not
+//! know and passes over an even one.
+
+use crate::{
+    codec::{Reader, put_bytes, put_varint},
+    entry::{
+        left_out::{self, LeftOut},
+        tree_attributes::TreeAttributes,
+    },
+    error::{RepoError, malformed},
+};
+use holdfast_core::limits::{ATTRIBUTES_LEN_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, XATTRS_MAX};
+use std::{borrow::Cow, collections::BTreeMap};
+
+/// Most pairs of one entry: room for what later versions record.
+const PAIRS_MAX: usize = 256;
+
+/// Odd: who passes over an access control list gives rights that nobody granted.
+const TAG_XATTRS: u64 = 1;
+/// Even: without it the content comes back as well, only not shared.
+const TAG_HARD_LINK: u64 = 2;
+const TAG_FLAGS: u64 = 4;
+/// Even: without it the directory is an empty one.
+const TAG_LEFT_OUT: u64 = 6;
+const TAG_EXCLUDES: u64 = 8;
+/// Even: of a tree's own entry only, where restores can do without.
+const TAG_ABOVE: u64 = 10;
+const TAG_OWNERS: u64 = 12;
+/// Even: without it the snapshot is restored as plain files.
+const TAG_SOURCE_KIND: u64 = 14;
+
+/// One name of a file that has several.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct HardLink {
+    /// Tells file systems of one snapshot apart. With the entry's inode it names the file.
+    pub device: u64,
+    /// Names that the file had, in the snapshot or not: at least 2.
+    pub names: u64,
+}
+
+/// Extended attributes by their whole names, in order. Held as they are stored: on hosts that label every
+/// file, a directory of a million files has a million of these in memory.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Xattrs(Box<[u8]>);
+
+impl Xattrs {
+    /// Whether there is none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Bytes that they take in memory and in a node.
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Names and values in the order of names.
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let mut reader = Reader::new("extended attributes", &self.0);
+        let count = if self.is_empty() {
+            0
+        } else {
+            reader.varint().unwrap_or(0)
+        };
+        // They were checked, or made here.
+        (0..count).map_while(move |_| Some((reader.bytes(usize::MAX).ok()?, reader.bytes(usize::MAX).ok()?)))
+    }
+
+    /// The value of a name.
+    #[must_use]
+    pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
+        self.iter()
+            .find(|(other, _)| *other == name)
+            .map(|(_, value)| value)
+    }
+
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, RepoError> {
+        let mut reader = Reader::new("an attribute of a directory entry", bytes);
+        let count = reader.count(2, XATTRS_MAX)?;
+        if count == 0 {
+            return Err(reader.bad("its list of extended attributes is empty"));
+        }
+        let mut last: Option<&[u8]> = None;
+        for _ in 0..count {
+            let name = reader.bytes(XATTR_NAME_MAX)?;
+            if !is_xattr_name(name) {
+                return Err(reader.bad("an extended attribute name is invalid"));
+            }
+            if last.replace(name).is_some_and(|last| last >= name) {
+                return Err(reader.bad("its extended attributes are not in order"));
+            }
+            reader.bytes(XATTR_VALUE_MAX)?;
+        }
+        reader.end()?;
+        Ok(Self(bytes.into()))
+    }
+}
+
+impl FromIterator<(Vec<u8>, Vec<u8>)> for Xattrs {
+    fn from_iter<I: IntoIterator<Item = (Vec<u8>, Vec<u8>)>>(pairs: I) -> Self {
+        let pairs: BTreeMap<_, _> = pairs.into_iter().collect();
+        if pairs.is_empty() {
+            return Self::default();
+        }
+        let mut bytes = Vec::new();
+        put_varint(&mut bytes, pairs.len() as u64);
+        for (name, value) in &pairs {
+            put_bytes(&mut bytes, name);
+            put_bytes(&mut bytes, value);
+        }
+        Self(bytes.into())
+    }
+}
+
+impl<const N: usize> From<[(Vec<u8>, Vec<u8>); N]> for Xattrs {
+    fn from(pairs: [(Vec<u8>, Vec<u8>); N]) -> Self {
+        pairs.into_iter().collect()
+    }
+}
+
+/// What few entries have.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Attributes {
+    /// Extended attributes of every namespace: access control lists and capabilities are among them.
+    pub xattrs: Xattrs,
+    /// Set when the file has further names; never for a directory.
+    pub hard_link: Option<HardLink>,
+    /// `FS_*_FL` of Linux: immutable, append-only and the like.
+    pub flags: u32,
+    /// Set for a directory whose content was left out on purpose.
+    pub left_out: Option<LeftOut>,
+    /// Of a tree's own directory: the rules in gitignore's form that left out what they fit below it. None where an agent
+    /// did not record them, nor marked what it left out.
+    pub excludes: Option<Vec<String>>,
+    /// Of a tree's own entry only.
+    pub of_tree: Option<Box<TreeAttributes>>,
+}
+
+impl Attributes {
+    /// Whether there is nothing.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.xattrs.is_empty()
+            && self.hard_link.is_none()
+            && self.flags == 0
+            && self.left_out.is_none()
+            && self.excludes.is_none()
+            && self
+                .of_tree
+                .as_deref()
+                .is_none_or(|more| *more == TreeAttributes::default())
+    }
+
+    /// As entries hold them: nothing for nothing.
+    #[must_use]
+    pub fn boxed(self) -> Option<Box<Self>> {
+        (!self.is_empty()).then(|| Box::new(self))
+    }
+
+    /// Bytes that an extended attribute takes, at most, in what `limits::ATTRIBUTES_LEN_MAX` bounds.
+    #[must_use]
+    pub fn xattr_len(name: &[u8], value: &[u8]) -> usize {
+        // Each length is a varint of at most 3 bytes.
+        name.len() + value.len() + 6
+    }
+
+    /// Whether a reader would take them back.
+    pub(crate) fn check(&self, is_dir: bool) -> Result<(), RepoError> {
+        let bad = |why| Err(malformed("a directory entry", why));
+        if self.xattrs.iter().count() > XATTRS_MAX {
+            return bad("it has too many extended attributes");
+        }
+        if !self
+            .xattrs
+            .iter()
+            .all(|(name, value)| is_xattr_name(name) && value.len() <= XATTR_VALUE_MAX)
+        {
+            return bad("an extended attribute is invalid");
+        }
+        if !is_dir && (self.left_out.is_some() || self.excludes.is_some()) {
+            return bad("a non-directory has exclusions");
+        }
+        if self.left_out == Some(LeftOut::Other(0))
+            || !self.excludes.iter().all(|rules| left_out::are_rules(rules))
+        {
+            return bad("its exclusion list is invalid");
+        }
+        let len = || self.pairs().iter().map(|(_, value)| value.len()).sum::<usize>();
+        let may_be_long = self.excludes.is_some() || self.xattrs.encoded_len() > ATTRIBUTES_LEN_MAX / 2;
+        if may_be_long && len() > ATTRIBUTES_LEN_MAX {
+            return bad("its attributes are too long");
+        }
+        if self.of_tree.is_some() {
+            return bad("it has an attribute that is valid only for a tree root");
+        }
+        match self.hard_link {
+            Some(_) if is_dir => bad("a directory has hard links"),
+            Some(link) if link.names < 2 => bad("a hard link has no second name"),
+            _ => Ok(()),
+        }
+    }
+
+    fn pairs(&self) -> Vec<(u64, Cow<'_, [u8]>)> {
+        let mut pairs = Vec::new();
+        if !self.xattrs.is_empty() {
+            pairs.push((TAG_XATTRS, Cow::from(&self.xattrs.0[..])));
+        }
+        if let Some(HardLink { device, names }) = self.hard_link {
+            let mut value = Vec::new();
+            put_varint(&mut value, device);
+            put_varint(&mut value, names);
+            pairs.push((TAG_HARD_LINK, value.into()));
+        }
+        if self.flags != 0 {
+            let mut value = Vec::new();
+            put_varint(&mut value, self.flags.into());
+            pairs.push((TAG_FLAGS, value.into()));
+        }
+        if let Some(why) = self.left_out {
+            let mut value = Vec::new();
+            put_varint(&mut value, why.number());
+            pairs.push((TAG_LEFT_OUT, value.into()));
+        }
+        if let Some(rules) = &self.excludes {
+            pairs.push((TAG_EXCLUDES, left_out::encode_rules(rules).into()));
+        }
+        if let Some(more) = &self.of_tree {
+            pairs.extend(more.encode_above().map(|value| (TAG_ABOVE, value.into())));
+            pairs.extend(more.encode_owners().map(|value| (TAG_OWNERS, value.into())));
+            pairs.extend(
+                more.encode_source_kind()
+                    .map(|value| (TAG_SOURCE_KIND, value.into())),
+            );
+        }
+        pairs
+    }
+
+    pub(crate) fn encode_into(attributes: Option<&Self>, out: &mut Vec<u8>) {
+        let pairs = attributes.map(Self::pairs).unwrap_or_default();
+        put_varint(out, pairs.len() as u64);
+        for (tag, value) in &pairs {
+            put_varint(out, *tag);
+            put_bytes(out, value);
+        }
+    }
+
+    /// Reads them; `is_tree` says that the entry is a tree's own.
+    pub(crate) fn decode(
+        reader: &mut Reader<'_>,
+        is_dir: bool,
+        is_tree: bool,
+    ) -> Result<Option<Box<Self>>, RepoError> {
+        let mut found = Self::default();
+        let mut last = None;
+        let mut room = ATTRIBUTES_LEN_MAX;
+        for _ in 0..reader.count(2, PAIRS_MAX)? {
+            let tag = reader.varint()?;
+            if last.replace(tag).is_some_and(|last| last >= tag) {
+                return Err(reader.bad("its attributes are not in order"));
+            }
+            let value = reader.bytes(room)?;
+            room -= value.len();
+            if tag == TAG_XATTRS {
+                found.xattrs = Xattrs::decode(value)?;
+                continue;
+            }
+            let mut value = Reader::new("an attribute of a directory entry", value);
+            match tag {
+                TAG_HARD_LINK => {
+                    let link = HardLink {
+                        device: value.varint()?,
+                        names: value.varint()?,
+                    };
+                    if is_dir || link.names < 2 {
+                        return Err(value.bad("it is not a hard link"));
+                    }
+                    found.hard_link = Some(link);
+                }
+                TAG_FLAGS => {
+                    found.flags = value.varint_u32()?;
+                    if found.flags == 0 {
+                        return Err(value.bad("its flags attribute is empty"));
+                    }
+                }
+                TAG_LEFT_OUT | TAG_EXCLUDES if !is_dir => {
+                    return Err(value.bad("a non-directory has exclusions"));
+                }
+                TAG_LEFT_OUT => found.left_out = Some(LeftOut::decode(&mut value)?),
+                TAG_EXCLUDES => found.excludes = Some(left_out::decode_rules(&mut value)?),
+                TAG_ABOVE if is_tree => {
+                    found.of_tree.get_or_insert_default().above = TreeAttributes::decode_above(&mut value)?;
+                }
+                TAG_OWNERS if is_tree => {
+                    let of_tree = found.of_tree.get_or_insert_default();
+                    (of_tree.users, of_tree.groups) = TreeAttributes::decode_owners(&mut value)?;
+                }
+                TAG_SOURCE_KIND if is_tree => {
+                    found.of_tree.get_or_insert_default().source_kind =
+                        Some(TreeAttributes::decode_source_kind(&mut value)?);
+                }
+                unknown if unknown & 1 == 1 => {
+                    return Err(RepoError::TooNew {
+                        what: "a directory entry",
+                        version: 1,
+                        flags: tag as u16,
+                    });
+                }
+                _ => continue,
+            }
+            value.end()?;
+        }
+        Ok(found.boxed())
+    }
+}
+
+fn is_xattr_name(name: &[u8]) -> bool {
+    (1..=XATTR_NAME_MAX).contains(&name.len()) && !name.contains(&0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::limits::EXCLUDE_RULES_MAX;
+    use proptest::{collection, option, prelude::*};
+
+    fn encoded(attributes: &Attributes) -> Vec<u8> {
+        let mut out = Vec::new();
+        Attributes::encode_into(Some(attributes), &mut out);
+        out
+    }
+
+    fn decoded(bytes: &[u8], is_dir: bool) -> Result<Option<Box<Attributes>>, RepoError> {
+        let mut reader = Reader::new("test", bytes);
+        let found = Attributes::decode(&mut reader, is_dir, false)?;
+        reader.end()?;
+        Ok(found)
+    }
+
+    fn any_attributes() -> impl Strategy<Value = Attributes> {
+        let name = collection::vec(1_u8.., 1..=255);
+        let value = collection::vec(any::<u8>(), 0..200);
+        let link = (any::<u64>(), 2_u64..).prop_map(|(device, names)| HardLink { device, names });
+        (
+            collection::vec((name, value), 0..20).prop_map(|pairs| pairs.into_iter().collect()),
+            option::of(link),
+            any::<u32>(),
+        )
+            .prop_map(|(xattrs, hard_link, flags)| Attributes {
+                xattrs,
+                hard_link,
+                flags,
+                ..Attributes::default()
+            })
+    }
+
+    proptest! {
+        #[test]
+        fn any_attributes_come_back(attributes in any_attributes()) {
+            prop_assert!(attributes.check(false).is_ok());
+            let back = decoded(&encoded(&attributes), false).unwrap();
+            prop_assert_eq!(back, attributes.boxed());
+        }
+
+        #[test]
+        fn any_bytes_are_read_without_panic_and_have_one_encoding(bytes: Vec<u8>) {
+            if let Ok(Some(found)) = decoded(&bytes, false) {
+                prop_assert!(found.check(false).is_ok());
+            }
+        }
+
+        #[test]
+        fn damaged_attributes_are_sound_or_refused(
+            attributes in any_attributes(), at: prop::sample::Index, bit in 0..8,
+        ) {
+            let mut bytes = encoded(&attributes);
+            let at = at.index(bytes.len());
+            bytes[at] ^= 1_u8 << bit;
+            if let Ok(found) = decoded(&bytes, false) {
+                let found = found.map(|found| *found).unwrap_or_default();
+                prop_assert!(found.check(false).is_ok());
+                prop_assert_eq!(decoded(&encoded(&found), false).unwrap(), found.boxed());
+            }
+        }
+    }
+
+    #[test]
+    fn every_prefix_is_refused() {
+        let attributes = Attributes {
+            xattrs: [
+                (b"user.a".to_vec(), b"value".to_vec()),
+                (b"user.b".to_vec(), Vec::new()),
+            ]
+            .into(),
+            hard_link: Some(HardLink {
+                device: 300,
+                names: 2,
+            }),
+            flags: 0x10,
+            ..Attributes::default()
+        };
+        let bytes = encoded(&attributes);
+        assert_eq!(decoded(&bytes, false).unwrap(), attributes.clone().boxed());
+        for len in 0..bytes.len() {
+            assert!(decoded(&bytes[..len], false).is_err(), "{len}");
+        }
+        assert!(decoded(&bytes, true).is_err(), "a directory has no hard links");
+        assert!(attributes.check(true).is_err());
+    }
+
+    #[test]
+    fn hostile_attributes_are_refused() {
+        let pairs = |pairs: &[(u8, &[u8])]| {
+            let mut out = vec![pairs.len() as u8];
+            for (tag, value) in pairs {
+                out.push(*tag);
+                put_bytes(&mut out, value);
+            }
+            decoded(&out, false)
+        };
+        // What is known, what is not known and may be passed over, and what must be understood.
+        let xattr: &[u8] = b"\x01\x01a\x00";
+        assert!(
+            pairs(&[(1, xattr), (2, &[7, 2]), (4, &[16]), (126, b"later")])
+                .unwrap()
+                .is_some()
+        );
+        assert_eq!(pairs(&[(126, b"later")]).unwrap(), None);
+        assert!(matches!(
+            pairs(&[(3, b"x")]),
+            Err(RepoError::TooNew { flags: 3, .. })
+        ));
+        let bad: [&[(u8, &[u8])]; 16] = [
+            &[(2, &[7, 2]), (1, xattr)],
+            &[(1, xattr), (1, xattr)],
+            &[(1, b"")],
+            &[(1, b"\x00")],
+            &[(1, b"\x01\x00\x00")],
+            &[(1, b"\x01\x02a\0\x00")],
+            &[(1, b"\x02\x01b\x00\x01a\x00")],
+            &[(1, b"\x02\x01a\x00\x01a\x00")],
+            &[(1, b"\x01\x01a\x00more")],
+            &[(1, b"\xff\xff\x03\x01a\x00")],
+            &[(2, &[7])],
+            &[(2, &[7, 1])],
+            &[(2, &[7, 2, 0])],
+            &[(4, &[])],
+            &[(4, &[0])],
+            &[(4, &[0xff, 0xff, 0xff, 0xff, 0x1f])],
+        ];
+        for pairs_of in bad {
+            assert!(pairs(pairs_of).is_err(), "{pairs_of:02x?}");
+        }
+    }
+
+    #[test]
+    fn what_was_left_out_comes_back_and_only_of_directories() {
+        for (left_out, excludes) in [
+            (Some(LeftOut::Mount), None),
+            (Some(LeftOut::Other(900)), None),
+            (None, Some(Vec::new())),
+            (
+                Some(LeftOut::Own),
+                Some(vec!["/cache/".to_owned(), "!\u{e4}".to_owned()]),
+            ),
+        ] {
+            let attributes = Attributes {
+                left_out,
+                excludes,
+                ..Attributes::default()
+            };
+            let bytes = encoded(&attributes);
+            assert!(attributes.check(true).is_ok() && attributes.check(false).is_err());
+            assert_eq!(decoded(&bytes, true).unwrap(), attributes.boxed());
+            assert!(decoded(&bytes, false).is_err());
+        }
+        // One pair each: no reason, something behind it, a rule that is not UTF-8, one that is cut.
+        for bad in [
+            &[1, 6, 1, 0][..],
+            &[1, 6, 2, 1, 0],
+            &[1, 8, 3, 1, 1, 0xff],
+            &[1, 8, 2, 1, 1],
+        ] {
+            assert!(decoded(bad, true).is_err(), "{bad:02x?}");
+        }
+        let too_many = Attributes {
+            excludes: Some(vec![String::new(); EXCLUDE_RULES_MAX + 1]),
+            ..Attributes::default()
+        };
+        assert!(too_many.check(true).is_err() && decoded(&encoded(&too_many), true).is_err());
+    }
+
+    #[test]
+    fn what_passes_a_bound_is_refused_both_ways() {
+        let of = |count: usize, name: usize, value: usize| Attributes {
+            xattrs: (0..count)
+                .map(|n| (format!("{n:0name$}").into_bytes(), vec![1; value]))
+                .collect(),
+            ..Attributes::default()
+        };
+        for (attributes, fits) in [
+            (of(1, 255, XATTR_VALUE_MAX), true),
+            (of(1, 256, 0), false),
+            (of(1, 5, XATTR_VALUE_MAX + 1), false),
+            (of(XATTRS_MAX, 5, 10), true),
+            (of(XATTRS_MAX + 1, 5, 10), false),
+            (of(3, 5, XATTR_VALUE_MAX), true),
+            (of(4, 5, XATTR_VALUE_MAX), false),
+        ] {
+            assert_eq!(attributes.check(false).is_ok(), fits);
+            assert_eq!(decoded(&encoded(&attributes), false).is_ok(), fits);
+        }
+        // A sum that passes the bound, although no single value does.
+        let pair = vec![0; ATTRIBUTES_LEN_MAX / 2 + 1];
+        let mut out = vec![2];
+        for tag in [124, 126] {
+            out.push(tag);
+            put_bytes(&mut out, &pair);
+        }
+        assert!(decoded(&out, false).is_err());
+    }
+}

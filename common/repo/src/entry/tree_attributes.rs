@@ -1,0 +1,297 @@
+//! What the entry of a whole tree has besides: the directories above it, and names of owners for which the root itself has
+//! no room. Earlier versions pass over both.
+
+use crate::{
+    codec::{Reader, put_bytes, put_signed, put_varint},
+    entry::{MODE_MAX, NANOS_MAX, Timestamp, attributes::Xattrs},
+    error::RepoError,
+    root::RootSealed,
+};
+use holdfast_core::{
+    Name,
+    limits::{ATTRIBUTES_LEN_MAX, DIR_DEPTH_MAX, ROOT_OWNERS_LEN_MAX},
+};
+use std::collections::BTreeMap;
+
+/// Longest name of an owner.
+const NAME_MAX: usize = 4096;
+/// Most owners in the table of a root.
+const OWNERS_MAX: usize = 2048;
+/// Most in the one of a tree: more than a root object can hold.
+const MORE_OWNERS_MAX: usize = 64 * 1024;
+
+/// Names of users or groups by their numbers.
+pub(crate) type Owners = BTreeMap<u32, Vec<u8>>;
+
+/// A directory above a tree. It is no part of the snapshot, but a restore to another host may have to make it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DirAbove {
+    /// Permission bits, with set-uid, set-gid and sticky.
+    pub mode: u32,
+    /// Owner.
+    pub uid: u32,
+    /// Group.
+    pub gid: u32,
+    /// Last change.
+    pub mtime: Timestamp,
+    /// All of its extended attributes.
+    pub xattrs: Xattrs,
+}
+
+/// What only a tree's own entry has.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TreeAttributes {
+    /// The last of the directories that lead from `/` to the tree, its parent being the last one. Those above them stand with
+    /// an earlier tree, or are not known.
+    pub above: Vec<DirAbove>,
+    /// Names of users beyond those of the root's own table.
+    pub users: Owners,
+    /// Names of groups, likewise.
+    pub groups: Owners,
+    /// On a root's first tree: the source kind, unless it is files or PostgreSQL.
+    pub source_kind: Option<Name>,
+}
+
+impl TreeAttributes {
+    pub(crate) fn encode_source_kind(&self) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
+        put_bytes(&mut out, self.source_kind.as_ref()?.as_str().as_bytes());
+        Some(out)
+    }
+
+    pub(crate) fn decode_source_kind(reader: &mut Reader<'_>) -> Result<Name, RepoError> {
+        let kind = String::from_utf8_lossy(reader.bytes(NAME_MAX)?).parse();
+        kind.map_err(|_| reader.bad("its source kind is not a valid name"))
+    }
+
+    /// The directories above, encoded; nothing for none.
+    pub(crate) fn encode_above(&self) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
+        put_varint(&mut out, self.above.len() as u64);
+        for dir in &self.above {
+            put_varint(&mut out, dir.mode.into());
+            put_varint(&mut out, dir.uid.into());
+            put_varint(&mut out, dir.gid.into());
+            put_signed(&mut out, dir.mtime.secs);
+            put_varint(&mut out, dir.mtime.nanos.into());
+            put_bytes(&mut out, dir.xattrs.as_bytes());
+        }
+        (!self.above.is_empty()).then_some(out)
+    }
+
+    /// Reads what [`Self::encode_above`] wrote.
+    pub(crate) fn decode_above(reader: &mut Reader<'_>) -> Result<Vec<DirAbove>, RepoError> {
+        let mut above = Vec::new();
+        for _ in 0..reader.count(6, DIR_DEPTH_MAX)? {
+            let dir = DirAbove {
+                mode: reader.varint_u32()?,
+                uid: reader.varint_u32()?,
+                gid: reader.varint_u32()?,
+                mtime: Timestamp {
+                    secs: reader.signed()?,
+                    nanos: reader.varint_u32()?,
+                },
+                xattrs: match reader.bytes(ATTRIBUTES_LEN_MAX)? {
+                    [] => Xattrs::default(),
+                    bytes => Xattrs::decode(bytes)?,
+                },
+            };
+            if dir.mode > MODE_MAX || dir.mtime.nanos > NANOS_MAX {
+                return Err(reader.bad("a parent directory has an invalid mode or time"));
+            }
+            above.push(dir);
+        }
+        if above.is_empty() {
+            return Err(reader.bad("its list of parent directories is empty"));
+        }
+        Ok(above)
+    }
+
+    /// Further names of owners, encoded; nothing for none.
+    pub(crate) fn encode_owners(&self) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
+        put_owners(&mut out, &self.users);
+        put_owners(&mut out, &self.groups);
+        (!self.users.is_empty() || !self.groups.is_empty()).then_some(out)
+    }
+
+    /// Reads what [`Self::encode_owners`] wrote: users and groups.
+    pub(crate) fn decode_owners(reader: &mut Reader<'_>) -> Result<(Owners, Owners), RepoError> {
+        let (users, groups) = (
+            read_owners(reader, MORE_OWNERS_MAX)?,
+            read_owners(reader, MORE_OWNERS_MAX)?,
+        );
+        if users.is_empty() && groups.is_empty() {
+            return Err(reader.bad("its list of owner names is empty"));
+        }
+        Ok((users, groups))
+    }
+}
+
+/// Appends a table of names.
+pub(crate) fn put_owners(out: &mut Vec<u8>, owners: &Owners) {
+    put_varint(out, owners.len() as u64);
+    for (id, name) in owners {
+        put_varint(out, u64::from(*id));
+        put_bytes(out, name);
+    }
+}
+
+/// Reads the table of a root.
+pub(crate) fn read_root_owners(reader: &mut Reader<'_>) -> Result<Owners, RepoError> {
+    read_owners(reader, OWNERS_MAX)
+}
+
+fn read_owners(reader: &mut Reader<'_>, max: usize) -> Result<Owners, RepoError> {
+    let mut owners = BTreeMap::new();
+    for _ in 0..reader.count(2, max)? {
+        let id = reader.varint_u32()?;
+        if owners.last_key_value().is_some_and(|(last, _)| *last >= id) {
+            return Err(reader.bad("its owners are not in order"));
+        }
+        owners.insert(id, reader.bytes(NAME_MAX)?.to_vec());
+    }
+    Ok(owners)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Attributes, Links,
+        entry::{Entry, EntryKind},
+        keys::VaultKeys,
+        root::{Root, RootClear, RootTree, SigningKey},
+    };
+    use holdfast_core::{SnapshotId, VaultId};
+    use proptest::{collection, prelude::*};
+
+    fn tree(path: &str, of_tree: TreeAttributes) -> RootTree {
+        let attributes = Attributes {
+            of_tree: Some(Box::new(of_tree)),
+            ..Attributes::default()
+        };
+        RootTree {
+            path: path.as_bytes().to_vec(),
+            entry: Entry {
+                name: Vec::new(),
+                mode: 0o700,
+                uid: 1,
+                gid: 1,
+                mtime: Timestamp::default(),
+                ctime: Timestamp::default(),
+                inode: 1,
+                changed_while_read: false,
+                is_sparse: false,
+                attributes: attributes.boxed(),
+                kind: EntryKind::Fifo,
+            },
+        }
+    }
+
+    /// What comes back of a root's private part.
+    fn through_a_root(sealed: &RootSealed) -> Result<RootSealed, RepoError> {
+        let keys = VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [3; 32]);
+        let clear = RootClear {
+            vault: keys.vault(),
+            snapshot: SnapshotId([4; 16]),
+            source: "web1/uploads".parse().unwrap(),
+            sequence: 1,
+            previous: [0; 32],
+            started_at: 1,
+            finished_at: 2,
+            partial: false,
+            is_journal: false,
+            signer: [0; 32],
+            epoch: 0,
+            links: Links::default(),
+        };
+        let sealed = sealed.clone();
+        let bytes = Root { clear, sealed }.encode(&keys, &SigningKey::generate()?)?;
+        Ok(Root::open(&bytes, &keys)?.sealed)
+    }
+
+    fn any_dir() -> impl Strategy<Value = DirAbove> {
+        let xattr = (
+            collection::vec(1_u8.., 1..20),
+            collection::vec(any::<u8>(), 0..40),
+        );
+        let time = (any::<i64>(), 0..=NANOS_MAX);
+        let xattrs = collection::vec(xattr, 0..3);
+        (0..=MODE_MAX, any::<u32>(), any::<u32>(), time, xattrs).prop_map(
+            |(mode, uid, gid, (secs, nanos), xattrs)| DirAbove {
+                mode,
+                uid,
+                gid,
+                mtime: Timestamp { secs, nanos },
+                xattrs: xattrs.into_iter().collect(),
+            },
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn whatever_a_tree_has_comes_back(
+            above in collection::vec(any_dir(), 0..6),
+            users in collection::btree_map(any::<u32>(), collection::vec(any::<u8>(), 0..20), 0..5),
+            groups in collection::btree_map(any::<u32>(), collection::vec(any::<u8>(), 0..20), 0..5),
+        ) {
+            let of_tree = TreeAttributes { above, users, groups, source_kind: None };
+            let sealed = RootSealed { trees: vec![tree("/srv/a", of_tree)], ..RootSealed::default() };
+            prop_assert_eq!(through_a_root(&sealed).unwrap(), sealed);
+        }
+
+        #[test]
+        fn any_bytes_are_read_without_panic_and_have_one_encoding(bytes: Vec<u8>) {
+            let mut reader = Reader::new("test", &bytes);
+            if let Ok(above) = TreeAttributes::decode_above(&mut reader) {
+                let read = bytes.len() - reader.remaining();
+                let again = TreeAttributes { above, ..TreeAttributes::default() };
+                prop_assert_eq!(again.encode_above().unwrap(), &bytes[..read]);
+            }
+            let _ = TreeAttributes::decode_owners(&mut Reader::new("test", &bytes));
+        }
+    }
+
+    #[test]
+    fn names_beyond_a_roots_table_stand_with_its_first_tree() {
+        let names =
+            |count: u32| -> Owners { (0..count).map(|id| (id, format!("u{id}").into_bytes())).collect() };
+        let mut sealed = RootSealed {
+            trees: vec![tree("/a", TreeAttributes::default())],
+            ..RootSealed::default()
+        };
+        assert_eq!(sealed.set_owners(names(5000), names(10)), 0);
+        assert_eq!((sealed.users.len(), sealed.groups.len()), (OWNERS_MAX, 10));
+        let back = through_a_root(&sealed).unwrap();
+        let all: Owners = back.all_users().map(|(id, name)| (id, name.to_vec())).collect();
+        assert_eq!((all, back.all_groups().count()), (names(5000), 10));
+        // Beyond all room it is said how many are missing, and what is there still makes a root.
+        let left_out = sealed.set_owners(names(20_000), names(20_000));
+        assert!(left_out > 0);
+        let back = through_a_root(&sealed).unwrap();
+        assert_eq!(
+            back.all_users().count() + back.all_groups().count() + left_out,
+            40_000
+        );
+        sealed.shorten();
+        assert_eq!(sealed.all_users().count(), OWNERS_MAX);
+        assert_eq!(sealed.trees[0].entry.attributes, None);
+    }
+
+    #[test]
+    fn hostile_directories_above_are_refused() {
+        let read = |bytes: &[u8]| TreeAttributes::decode_above(&mut Reader::new("test", bytes));
+        assert_eq!(read(&[1, 0, 0, 0, 0, 0, 0]).unwrap(), [DirAbove::default()]);
+        for bad in [
+            &[][..],
+            &[0],
+            &[2, 0, 0, 0, 0, 0, 0],
+            &[1, 0x80, 0x20, 0, 0, 0, 0, 0],
+            &[1, 0, 0, 0, 0, 0x80, 0x94, 0xeb, 0xdc, 0x03, 0],
+            &[1, 0, 0, 0, 0, 0, 1, 0],
+        ] {
+            assert!(read(bad).is_err(), "{bad:02x?}");
+        }
+    }
+}

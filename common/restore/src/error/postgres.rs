@@ -1,0 +1,528 @@
+//! Why a PostgreSQL backup is not restored, or what was restored does not run.
+
+mod failure_log;
+mod space_shortfall;
+
+use crate::kinds::postgres::plan::space;
+use failure_log::last_words;
+use holdfast_core::{ErrorKind, HasKind};
+use holdfast_postgres::{Lsn, PgError, SystemId, TimelineId, WalBreak};
+use space_shortfall::Lack;
+use std::path::PathBuf;
+
+/// What a server says when its WAL ends before it has seen that its target is behind it.
+const QUIET: &str = "recovery ended before configured recovery target was reached";
+
+/// Refusals and contradictions; nothing was written when one of them is returned, but for those about a server that is
+/// started.
+#[derive(Debug, thiserror::Error)]
+pub enum PostgresError {
+    /// The backup contradicts itself, or is not what an agent writes.
+    #[error("this PostgreSQL backup cannot be used: {0}")]
+    Bad(String),
+    /// A part of the cluster is not in it.
+    #[error(
+        "the backup contains {path} only as a symbolic link to {target}: the link's content is missing, and a \
+         server started from the backup would write there"
+    )]
+    MovedPart {
+        /// The link, below its tree.
+        path: String,
+        /// Where it leads.
+        target: String,
+    },
+    /// A newer version made it.
+    #[error("this PostgreSQL backup has format version {0}, which this version of Holdfast does not support")]
+    Newer(u64),
+    /// A file of the backup or of the target is not PostgreSQL's.
+    #[error("{what}: {source}")]
+    File {
+        /// Which file.
+        what: String,
+        /// What is wrong with it.
+        source: PgError,
+    },
+    /// What was written for a tablespace makes no sense.
+    #[error("{0}")]
+    Mapping(String),
+    /// Two targets would lie in each other.
+    #[error("{inner} is inside {outer}: the data directory and tablespaces must not overlap")]
+    Nested {
+        /// What lies within.
+        inner: String,
+        /// What it lies in, or the same.
+        outer: String,
+    },
+    /// The data directory is not empty.
+    #[error("cannot restore into {dir}: it is not empty")]
+    NotEmpty {
+        /// Its path.
+        dir: String,
+    },
+    /// It holds what is no cluster and no unfinished restore.
+    #[error("cannot restore into {dir}: it contains neither a cluster nor an unfinished restore")]
+    Foreign {
+        /// Its path.
+        dir: String,
+    },
+    /// It holds another cluster.
+    #[error("cannot restore into {dir}: it belongs to cluster {theirs}, but the backup is of cluster {ours}")]
+    OtherCluster {
+        /// Its path.
+        dir: String,
+        /// Whose it is.
+        theirs: SystemId,
+        /// Whose backup it is.
+        ours: SystemId,
+    },
+    /// A server runs there.
+    #[error("cannot restore into {dir}: a server is running there (process {pid})")]
+    Running {
+        /// Its path.
+        dir: String,
+        /// The process.
+        pid: i32,
+    },
+    /// Sessions outlived their server.
+    #[error(
+        "cannot restore into {dir}: its server was killed, but some sessions are still running and may write"
+    )]
+    Sessions {
+        /// Its path.
+        dir: String,
+    },
+    /// A server ran there while the restore was prepared.
+    #[error(
+        "{dir} has changed since this restore started: a server ran there in the meantime; nothing was written"
+    )]
+    Changed {
+        /// Its path.
+        dir: String,
+    },
+    /// Another cluster has its WAL or a tablespace where a link leads.
+    #[error("{link} points to the files of {user}")]
+    LinkInUse {
+        /// Its path.
+        link: String,
+        /// The other cluster, in words.
+        user: String,
+    },
+    /// A server was promoted before the end of its WAL.
+    #[error(
+        "the restored server is missing committed transactions: replay ended at {at}, but the WAL has commits up \
+         to {commit}; the WAL is damaged where replay ended, or belongs to a different history from the backup"
+    )]
+    EndedEarly {
+        /// Where replay ended.
+        at: Lsn,
+        /// The last commit.
+        commit: Lsn,
+    },
+    /// A server would be promoted before the end of its WAL.
+    #[error(
+        "replay would end after the record at {}, although later WAL follows: segment {} is damaged, or another server wrote it",
+        .0.last, .0.segment
+    )]
+    BrokenWal(WalBreak),
+    /// The newest streamed WAL cannot be read.
+    #[error("the journal tail is damaged, so the newest commits may be missing: {0}")]
+    DamagedTail(String),
+    /// Two servers took one number for their timelines.
+    #[error(
+        "timeline {0} in the archive is not the timeline of this backup: two recoveries or promotions used that \
+         number"
+    )]
+    SharedTimeline(TimelineId),
+    /// Only the operator knows which of two timelines is production.
+    #[error("two timelines have been active in parallel since {since}: {older} and {younger}")]
+    SideBySide {
+        /// When the younger one began.
+        since: String,
+        /// The one that went on, in words.
+        older: String,
+        /// The other one.
+        younger: String,
+    },
+    /// Nobody here has the owner's name.
+    #[error(
+        "the cluster belongs to {name}, who has no account on this host; ID {id} belongs to {other} here"
+    )]
+    NoAccount {
+        /// The owner.
+        name: String,
+        /// The owner's number where the cluster was.
+        id: u32,
+        /// Who has it here.
+        other: String,
+    },
+    /// Another restore works there.
+    #[error("cannot restore into {dir}: another restore is running there; wait for it to finish")]
+    Busy {
+        /// Its path.
+        dir: String,
+    },
+    /// Where the target is, and what is archived, do not fit.
+    #[error("the archived WAL does not reach the target: {0}")]
+    Way(PgError),
+    /// Some of the WAL on the way is not archived.
+    #[error(
+        "WAL needed to reach the target is not archived: {missing} (it can be replayed {})",
+        until(reaches)
+    )]
+    WalMissing {
+        /// Which segments.
+        missing: String,
+        /// The last segment before them.
+        reaches: Option<String>,
+    },
+    /// The cluster that is replaced has more WAL, which does not connect with the archive.
+    #[error(
+        "{dir} has unarchived WAL after a gap: {segments}; the preceding WAL is missing, so this recovery would \
+         end before it"
+    )]
+    WouldLose {
+        /// Its data directory.
+        dir: String,
+        /// Which segments.
+        segments: String,
+    },
+    /// The cluster that is replaced has these segments of another past than the archive.
+    #[error(
+        "the existing cluster wrote WAL that differs from the archive, and this recovery would omit it: {0}"
+    )]
+    Diverged(String),
+    /// The cluster that is replaced went on along a timeline that is not archived.
+    #[error(
+        "{dir} continued on timeline {timeline}, but this recovery follows timeline {follows} and would omit \
+         unarchived WAL: {segments}"
+    )]
+    OtherTimeline {
+        /// Its data directory.
+        dir: String,
+        /// The newest timeline there.
+        timeline: TimelineId,
+        /// The one that would be followed.
+        follows: TimelineId,
+        /// Which segments.
+        segments: String,
+    },
+    /// It would not fit.
+    #[error(
+        "there is not enough free space; nothing was written: {}",
+        space_shortfall::told(lacks)
+    )]
+    NoRoom {
+        /// Where.
+        lacks: Vec<Lack>,
+    },
+    /// What a timeline goes on from is not known.
+    #[error(
+        "WAL of timeline {timeline} is archived, but its history is not: without {:08X}.history this recovery \
+         would end before that timeline",
+        timeline.get()
+    )]
+    NoHistory {
+        /// The newest one.
+        timeline: TimelineId,
+    },
+    /// Nothing that was written since the target is archived.
+    #[error("no WAL is archived for that time: {}", newest_text(newest))]
+    NotThatFar {
+        /// When the newest was written.
+        newest: Option<jiff::Timestamp>,
+    },
+    /// A server takes a time for reached only when a later transaction ends.
+    #[error("no transaction that ended after the target is archived; {}", last_text(last))]
+    NothingLater {
+        /// When the last one ended.
+        last: Option<jiff::Timestamp>,
+    },
+    /// No server stops before its files are consistent.
+    #[error("the target is before the end of the selected backup")]
+    TooEarly,
+    /// The target itself is nowhere.
+    #[error("{what} is not in the WAL archived after the backup")]
+    NoSuchTarget {
+        /// What was looked for.
+        what: String,
+    },
+    /// There are no programs of the server's version on this machine.
+    #[error(
+        "PostgreSQL {major} is not installed on this host, so the restored server was not started (searched for \
+         postgres and pg_ctl in {} and on PATH)", crate::kinds::postgres::server::packaged(*major).join(", ")
+    )]
+    NoPrograms {
+        /// The major version.
+        major: u32,
+    },
+    /// A server that was started ended before it had recovered. What it printed names files, settings and more: it stays on its host.
+    #[error(
+        "the restored server in {dir} exited before recovery finished{}; see {} for its full log",
+        in_brackets(last_words(said)),
+        log.display()
+    )]
+    NotRecovered {
+        /// Its data directory.
+        dir: String,
+        /// Its log.
+        log: PathBuf,
+        /// The end of that: for whoever is on the same host.
+        said: String,
+    },
+    /// Its directory could become another one before the server is there.
+    #[error(
+        "the restored server in {dir} was not started: anyone with write access to {above} could substitute \
+         another cluster"
+    )]
+    Replaceable {
+        /// Its data directory.
+        dir: String,
+        /// A directory above it.
+        above: String,
+    },
+    /// Something in a data directory that its server did not write.
+    #[error("{file} was not read: it does not belong to the cluster's owner")]
+    NotTheirs {
+        /// The file.
+        file: String,
+    },
+    /// A server would write over somebody else's tablespace.
+    #[error(
+        "the WAL to be replayed creates tablespace {oid} in {place}, which is not empty and would be \
+         overwritten; nothing was restored to {dir}"
+    )]
+    MakesTablespace {
+        /// Its number.
+        oid: u32,
+        /// Where.
+        place: String,
+        /// The data directory.
+        dir: String,
+    },
+    /// This host's configuration does not allow it.
+    #[error("{what} would be written to {place}, which is not a restore target on this host")]
+    NotAllowed {
+        /// Which part of the cluster.
+        what: String,
+        /// Where it would go.
+        place: String,
+    },
+    /// A tablespace's place is in use.
+    #[error("tablespace {name} cannot be restored to {dir}: it is not empty")]
+    TablespaceNotEmpty {
+        /// The tablespace.
+        name: String,
+        /// Where it would go.
+        dir: String,
+    },
+}
+
+fn in_brackets(words: Option<String>) -> String {
+    words.map_or_else(String::new, |words| format!(" ({words})"))
+}
+
+fn until(reaches: &Option<String>) -> String {
+    reaches
+        .as_ref()
+        .map_or_else(|| "nowhere".into(), |name| format!("up to the end of {name}"))
+}
+
+fn newest_text(newest: &Option<jiff::Timestamp>) -> String {
+    newest.as_ref().map_or_else(
+        || "there is none after the backup".into(),
+        |at| format!("the newest was written at {at}"),
+    )
+}
+
+fn last_text(last: &Option<jiff::Timestamp>) -> String {
+    last.as_ref().map_or_else(
+        || "none ended since the backup".into(),
+        |at| format!("the last archived one ended at {at}"),
+    )
+}
+
+impl PostgresError {
+    pub(crate) fn bad(why: impl Into<String>) -> Self {
+        Self::Bad(why.into())
+    }
+
+    /// The same error where the log is gone or elsewhere: with nothing in it but how the server ended.
+    #[must_use]
+    pub fn without_log(&self) -> String {
+        match self {
+            Self::NotRecovered { said, .. } => format!(
+                "the restored server exited before recovery finished{}",
+                in_brackets(last_words(said))
+            ),
+            other => other.to_string(),
+        }
+    }
+
+    /// What to do about it, in terms of `holdfastctl restore`; none where the error says so itself.
+    #[must_use]
+    pub fn hint(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::NotEmpty { .. } => {
+                "choose an empty directory, or use --in-place to resume an interrupted restore or to restore \
+                 over the same cluster or its pg_wal"
+            }
+            Self::Foreign { .. } | Self::OtherCluster { .. } => {
+                "choose an empty directory: --in-place overwrites only the same cluster"
+            }
+            Self::Running { .. } => {
+                "stop that server first; if no server is running there, remove postmaster.pid"
+            }
+            Self::Sessions { .. } => {
+                "terminate them first (ps -fu postgres lists them); if there are none, remove postmaster.pid"
+            }
+            Self::Changed { .. } => "to replace it anyway, run the same command again",
+            Self::LinkInUse { .. } => {
+                "remove that link, or point it to a directory used only by this cluster; relocate a tablespace \
+                 with --tablespace NAME=DIR"
+            }
+            Self::EndedEarly { .. } => {
+                "the server is running and accepts writes: stop it unless this state is acceptable. Its log \
+                 shows the record that it could not read; try another snapshot: SOURCE@SNAPSHOT --latest"
+            }
+            Self::BrokenWal(_) => {
+                "choose a snapshot that starts after that segment, or take a backup if the original server is \
+                 running; or recover only up to that point, using --lsn with that position or --accept-loss"
+            }
+            Self::DamagedTail(_) => {
+                "recover from another controller's store (holdfastctl recover --from STORE --kit KIT), or use \
+                 --accept-loss to recover the WAL that is readable"
+            }
+            Self::SharedTimeline(_) => {
+                "--immediate restores this backup without later WAL; an earlier snapshot (SOURCE@SNAPSHOT \
+                 --latest) follows the archive. If this backup is of the production server, run: holdfastctl \
+                 journal reset SOURCE"
+            }
+            Self::SideBySide { .. } => {
+                "select the production timeline with --timeline NUMBER (the lower one if a standby was promoted \
+                 for a test, the higher one if the old primary kept running after a failover), or with `timeline` in \
+                 a plan's step"
+            }
+            Self::NoAccount { .. } => {
+                "create that account (PostgreSQL packages do so), and run the same command again"
+            }
+            Self::TablespaceNotEmpty { .. } | Self::Nested { .. } => {
+                "relocate the tablespace: --tablespace NAME=DIR"
+            }
+            Self::NotAllowed { .. } => {
+                "choose another location (--to, --tablespace NAME=DIR), or add this one to `restore_targets` in \
+                 agent.toml on that host and restart the agent"
+            }
+            Self::MakesTablespace { .. } => {
+                "restore on another host, or from a backup that started after the tablespace was created; or, if \
+                 the existing files are not needed, move them away and run the same command again"
+            }
+            Self::MovedPart { .. } => {
+                "--layout files restores the available data as files; in the source cluster, move that directory \
+                 back (or use a tablespace) and take a backup"
+            }
+            Self::Bad(_) | Self::File { .. } => "choose another snapshot",
+            Self::Way(_) => "choose another snapshot (SOURCE@SNAPSHOT), target or --timeline",
+            Self::WalMissing { .. } => {
+                "recover to a target before the gap, or choose a snapshot after it; `holdfastctl get journal` \
+                 lists the archived WAL. If the controller's state was rolled back, later WAL is still in the \
+                 store: holdfastctl recover --from STORE --kit KIT"
+            }
+            Self::NoRoom { .. } => {
+                "free space there, choose another directory, or relocate tablespaces (--tablespace NAME=DIR); on \
+                 a compressing file system, use --no-space-check"
+            }
+            Self::WouldLose { .. } => {
+                "start that server and let it archive the segments, or archive the missing WAL before them \
+                 (holdfast-agent wal push); to recover without them, use --accept-loss, which moves them aside"
+            }
+            Self::Diverged(_) => {
+                "it was rolled back, or a copy of it also archived. To keep its state, start it and run \
+                 `holdfastctl journal reset SOURCE`. To get the archived state, restore to another directory, or \
+                 add --accept-loss, which moves that WAL aside"
+            }
+            Self::OtherTimeline { .. } => {
+                "to recover along that timeline as far as its WAL is available, pass its number to --timeline; \
+                 to recover without that WAL, use --accept-loss, which moves it aside"
+            }
+            Self::NoHistory { .. } => {
+                "in the server's data directory, run: holdfast-agent wal push --source NAME pg_wal/THAT.history; \
+                 or recover along an older timeline: --timeline NUMBER"
+            }
+            Self::NotThatFar { .. } => {
+                "if the server is running, make it archive its current WAL (SELECT pg_switch_wal()); --latest \
+                 recovers all available WAL. For an in-place restore, a timeline that was never archived needs \
+                 --timeline NUMBER"
+            }
+            Self::NothingLater { .. } => {
+                "if nothing was written since, use --latest instead of the time; if the original server is \
+                 running, commit a transaction and switch segments (SELECT txid_current(); then SELECT \
+                 pg_switch_wal();), and try again"
+            }
+            Self::TooEarly => "choose an earlier snapshot: SOURCE@SNAPSHOT or SOURCE@TIME",
+            Self::NoSuchTarget { .. } => {
+                "choose another target, --timeline, or an earlier snapshot (SOURCE@SNAPSHOT); if the original \
+                 server is running, it may not have archived that WAL yet: SELECT pg_switch_wal()"
+            }
+            Self::Newer(_) => "upgrade Holdfast on the host that runs the restore",
+            Self::NoPrograms { .. } => {
+                "the restored files are complete; start the server on a host with that version, or install it \
+                 and run its pg_ctl start. If the programs are in another directory, add it to PATH"
+            }
+            Self::NotRecovered { said, .. } if said.contains(QUIET) => {
+                "no transaction that ended after the target is archived, so the server cannot confirm that the \
+                 target was reached: write something on the original server and switch segments (SELECT \
+                 pg_switch_wal()); or, if nothing was written since, restore without the target"
+            }
+            Self::NotRecovered { .. } => {
+                "the restored files are complete; fix the error that the server reports, and start it with \
+                 pg_ctl start"
+            }
+            Self::Replaceable { .. } => {
+                "the restored files are complete; start the server with pg_ctl start, or restore below a \
+                 directory owned by root"
+            }
+            Self::Mapping(_) | Self::Busy { .. } | Self::NotTheirs { .. } => return None,
+        })
+    }
+}
+
+impl HasKind for PostgresError {
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Bad(_)
+            | Self::File { .. }
+            | Self::EndedEarly { .. }
+            | Self::BrokenWal(_)
+            | Self::DamagedTail(_) => ErrorKind::Corrupt,
+            Self::MovedPart { .. } => ErrorKind::Partial,
+            Self::Way(error) => error.kind(),
+            Self::WalMissing { .. }
+            | Self::NotThatFar { .. }
+            | Self::NothingLater { .. }
+            | Self::TooEarly
+            | Self::NoSuchTarget { .. } => ErrorKind::NotFound,
+            Self::Newer(_) | Self::NoPrograms { .. } => ErrorKind::Unsupported,
+            Self::NoRoom { .. } => ErrorKind::NoSpace,
+            Self::NotAllowed { .. } | Self::Replaceable { .. } | Self::NotTheirs { .. } => ErrorKind::Denied,
+            Self::NotRecovered { .. } => ErrorKind::Unavailable,
+            Self::Mapping(_) | Self::Nested { .. } => ErrorKind::Invalid,
+            Self::NotEmpty { .. }
+            | Self::Foreign { .. }
+            | Self::OtherCluster { .. }
+            | Self::Running { .. }
+            | Self::Sessions { .. }
+            | Self::Changed { .. }
+            | Self::LinkInUse { .. }
+            | Self::SharedTimeline(_)
+            | Self::SideBySide { .. }
+            | Self::NoAccount { .. }
+            | Self::Busy { .. }
+            | Self::WouldLose { .. }
+            | Self::Diverged(_)
+            | Self::OtherTimeline { .. }
+            | Self::NoHistory { .. }
+            | Self::MakesTablespace { .. }
+            | Self::TablespaceNotEmpty { .. } => ErrorKind::Conflict,
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! What lies at a file's place already: compared with the snapshot by hashing, so that nothing that is
+//! equal is fetched or written.
+
+use crate::files::{
+    dir::Dir,
+    metadata::{attributes::Attributes, unlocked::Unlocked},
+    target::Target,
+};
+use holdfast_fs::open_below;
+use holdfast_repo::{Entry, Segment, VaultKeys};
+use rustix::{
+    fs::{self, AtFlags, FileType, Mode, OFlags, SeekFrom, Stat},
+    io::Errno,
+};
+use std::{
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
+
+/// Piece in which places that should hold zeros are read.
+const ZERO_PIECE: usize = 1024 * 1024;
+
+/// A regular file that was there before.
+pub(super) struct Existing {
+    pub(super) file: OwnedFd,
+    stat: Stat,
+}
+
+impl Existing {
+    /// Opens it for reading; `None` for whatever is no regular file or cannot be read.
+    pub(super) fn open(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Self> {
+        Self::open_for(dir, name, OFlags::RDONLY)
+    }
+
+    /// Opens it for being rewritten: only if nothing else shares it, and if nobody can read or write it
+    /// who may not do that with the restored file.
+    pub(super) fn open_to_rewrite(dir: &Dir, name: &[u8], attributes: &Attributes) -> Option<Self> {
+        let found = Self::open_for(dir.fd(), name, OFlags::RDWR)?;
+        found.is_ours(attributes, &dir.target).then_some(found)
+    }
+
+    fn open_for(dir: BorrowedFd<'_>, name: &[u8], flags: OFlags) -> Option<Self> {
+        // Looked at first: opening a device or a pipe has effects. NONBLOCK, should it become one meanwhile.
+        let before = fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+        if !is_regular(&before) {
+            return None;
+        }
+        let file = open_below(dir, name, flags | OFlags::NONBLOCK, Mode::empty()).ok()?;
+        let stat = fs::fstat(&file).ok()?;
+        let same = (stat.st_dev, stat.st_ino) == (before.st_dev, before.st_ino);
+        (same && is_regular(&stat)).then_some(Self { file, stat })
+    }
+
+    /// As it was when it was opened.
+    pub(super) fn stat(&self) -> &Stat {
+        &self.stat
+    }
+
+    /// Has the file system set room aside for these ranges, so that writing them does not end half way. The content stays as it is.
+    pub(super) fn reserve(&self, ranges: &[(u64, u64)]) -> rustix::io::Result<()> {
+        let file = self.file.as_fd();
+        let stored = |(start, end): (u64, u64)| -> u64 {
+            let data = std::iter::successors(next_data(file, start, end), |(_, stop)| {
+                next_data(file, *stop, end)
+            });
+            data.map(|(start, stop)| stop - start).sum()
+        };
+        let needed: u64 = ranges
+            .iter()
+            .map(|range| range.1 - range.0 - stored(*range))
+            .sum();
+        if needed == 0 {
+            return Ok(());
+        }
+        // Asked first, since a reservation that fails keeps what it got.
+        if needed > crate::files::survey::room_of(file, b"").free {
+            return Err(Errno::NOSPC);
+        }
+        for (start, end) in ranges {
+            match fs::fallocate(file, fs::FallocateFlags::KEEP_SIZE, *start, end - start) {
+                Err(Errno::OPNOTSUPP | Errno::NOSYS) => break,
+                outcome => outcome.inspect_err(|_| _ = fs::ftruncate(file, self.len()))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Bytes when it was opened.
+    pub(super) fn len(&self) -> u64 {
+        u64::try_from(self.stat.st_size).unwrap_or(0)
+    }
+
+    /// Whether it may stay as an inode. Another name could change it later, or someone who holds it open.
+    fn is_ours(&self, attributes: &Attributes, target: &Target) -> bool {
+        self.stat.st_nlink == 1 && attributes.are_as_wide_as(&self.stat, target)
+    }
+
+    /// Gives it the attributes that it should have, if it may stay as it is otherwise.
+    fn settle(&self, attributes: &Attributes, target: &Target) -> bool {
+        if self.has(attributes, target) {
+            return true;
+        }
+        if !self.is_ours(attributes, target) {
+            return false;
+        }
+        let file = self.file.as_fd();
+        Unlocked::flags(file, target.trusted(attributes.flags));
+        let is_set = matches!(attributes.set(file, target), Ok(None));
+        if attributes.link.is_none() {
+            attributes.set_flags(file, target);
+        }
+        is_set
+    }
+
+    /// Counts it as the restored file, whose content it has, if it may stay.
+    pub(super) fn adopt(&self, dir: &Arc<Dir>, entry: &Entry) -> bool {
+        let (attributes, target) = (entry.into(), &dir.target);
+        let stays = self.settle(&attributes, target);
+        if stays {
+            target.links.made(dir, &entry.name, &attributes, Ok(self.stat));
+            target.count_file(entry.size());
+            target.counts.bytes_kept.fetch_add(entry.size(), Relaxed);
+        }
+        stays
+    }
+
+    /// Whether its attributes were right when it was opened.
+    pub(super) fn has(&self, attributes: &Attributes, target: &Target) -> bool {
+        attributes.are_set(self.file.as_fd(), &self.stat, target)
+    }
+
+    /// Whether it holds the content of that segment at that place; `raw` then holds it too, unless it is
+    /// a hole. What cannot be read differs.
+    pub(super) fn holds(&self, offset: u64, segment: &Segment, keys: &VaultKeys, raw: &mut Vec<u8>) -> bool {
+        match segment.hash() {
+            // A whole chunk's id is the hash of its content, and a segment of parts has the same recorded.
+            Some(id) => self.read(offset, segment.len(), raw) && keys.is_content(&id, raw),
+            None => self.is_zero(offset, segment.len(), raw),
+        }
+    }
+
+    fn read(&self, offset: u64, len: u64, raw: &mut Vec<u8>) -> bool {
+        raw.clear();
+        // Most that differs is found here: nothing is reserved for what cannot be there.
+        if offset.checked_add(len).is_none_or(|end| end > self.len()) {
+            return false;
+        }
+        raw.resize(usize::try_from(len).unwrap_or(0), 0);
+        let mut done = 0;
+        while done < raw.len() {
+            match rustix::io::pread(&self.file, &mut raw[done..], offset + done as u64) {
+                Err(Errno::INTR) => {}
+                Ok(0) | Err(_) => return false,
+                Ok(read) => done += read,
+            }
+        }
+        raw.len() as u64 == len
+    }
+
+    /// Reads what is stored between two places only, which a hole of any length has little of.
+    fn is_zero(&self, offset: u64, len: u64, raw: &mut Vec<u8>) -> bool {
+        let end = offset.saturating_add(len).min(self.len());
+        let mut at = offset;
+        while let Some((start, stop)) = next_data(self.file.as_fd(), at, end) {
+            let mut from = start;
+            while from < stop {
+                let piece = (stop - from).min(ZERO_PIECE as u64);
+                if !self.read(from, piece, raw) || raw.iter().any(|byte| *byte != 0) {
+                    return false;
+                }
+                from += piece;
+            }
+            at = stop;
+        }
+        true
+    }
+}
+
+fn is_regular(stat: &Stat) -> bool {
+    FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile
+}
+
+/// The next range between `at` and `end` that the file system stores; all of it where that is not told.
+pub(super) fn next_data(file: BorrowedFd<'_>, at: u64, end: u64) -> Option<(u64, u64)> {
+    if at >= end {
+        return None;
+    }
+    let start = match fs::seek(file, SeekFrom::Data(at)) {
+        Ok(start) => start,
+        Err(Errno::NXIO) => return None,
+        Err(_) => return Some((at, end)),
+    };
+    if start >= end {
+        return None;
+    }
+    let stop = fs::seek(file, SeekFrom::Hole(start)).unwrap_or(end);
+    Some((start.max(at), stop.clamp(start.max(at) + 1, end)))
+}

@@ -1,0 +1,350 @@
+//! From the walk over the trees to pieces of work: directories, links and devices are made at once, small
+//! files are gathered, large ones are cut.
+
+use super::{
+    content::{big_file::BigFile, existing::Existing},
+    dir::Dir,
+    metadata::{hard_links::LinkKey, privileges},
+    target::Target,
+    worker::Task,
+};
+use crate::{
+    BlobOpener, RestoreError, Result,
+    bounds::{
+        BATCH_BYTES, BATCH_DIRS, BATCH_FILES, PART_CHUNK, REGION_BYTES, REGION_PART_CHUNKS, REWRITE_MIN,
+    },
+    pool::Pool,
+    read::{content::SegmentReader, file_segments, tree::in_memory, walk::Visitor},
+};
+use holdfast_core::{ChunkId, limits::IDS_PER_QUERY};
+use holdfast_repo::{Content, Entry, EntryKind, Segment};
+use std::{
+    collections::HashSet,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
+
+pub(super) struct Dispatcher<'p> {
+    pool: &'p Pool<'p, Task>,
+    target: Arc<Target>,
+    batch: Batch,
+    dirs_max: usize,
+}
+
+#[derive(Default)]
+struct Batch {
+    files: Vec<(Arc<Dir>, Entry)>,
+    bytes: usize,
+    chunks: usize,
+    dirs: usize,
+}
+
+impl<'p> Dispatcher<'p> {
+    /// `tasks` may be under way at once, each of which holds the directories of its files.
+    pub(super) fn new(pool: &'p Pool<'p, Task>, target: &Arc<Target>, tasks: usize) -> Self {
+        let dirs_max = (target.open_dirs_max / tasks.max(1)).clamp(1, BATCH_DIRS);
+        Self {
+            pool,
+            target: Arc::clone(target),
+            batch: Batch::default(),
+            dirs_max,
+        }
+    }
+
+    /// Hands out what was gathered.
+    pub(super) fn flush(&mut self) -> Result<()> {
+        let Batch { files, bytes, .. } = std::mem::take(&mut self.batch);
+        if files.is_empty() {
+            Ok(())
+        } else {
+            self.pool.push(Task::Files { files, bytes })
+        }
+    }
+
+    /// Adds a small file to what is gathered.
+    fn gather(&mut self, dir: &Arc<Dir>, entry: Entry, chunks: usize) -> Result<()> {
+        let size = entry.size() as usize;
+        let is_other_dir = self
+            .batch
+            .files
+            .last()
+            .is_none_or(|(last, _)| !Arc::ptr_eq(last, dir));
+        let batch = &self.batch;
+        if batch.bytes + size > BATCH_BYTES
+            || batch.files.len() >= BATCH_FILES
+            || batch.chunks + chunks > IDS_PER_QUERY
+            || (is_other_dir && batch.dirs >= self.dirs_max)
+        {
+            self.flush()?;
+        }
+        let batch = &mut self.batch;
+        batch.dirs += usize::from(is_other_dir || batch.files.is_empty());
+        batch.bytes += size;
+        batch.chunks += chunks;
+        batch.files.push((Arc::clone(dir), entry));
+        Ok(())
+    }
+
+    /// Hands a file out as one piece, to be compared with what is there before anything is made. Whether that
+    /// was done: not for one that is large or in very many pieces.
+    fn compare(
+        &mut self,
+        opener: &mut BlobOpener,
+        dir: &Arc<Dir>,
+        entry: &Entry,
+        content: &Content,
+    ) -> Result<bool> {
+        if !self.target.rewrite || entry.size() > REWRITE_MIN {
+            return Ok(false);
+        }
+        let mut segments: Vec<Segment> = Vec::new();
+        let (mut bytes, mut count) = (0, 0);
+        let outcome = file_segments::visit(opener, content, entry.size(), &mut |_, segment: Segment| {
+            count += 1;
+            if count <= IDS_PER_QUERY {
+                bytes += in_memory(&segment);
+                segments.push(segment);
+            }
+            Ok(())
+        });
+        match outcome {
+            Ok(()) if count > IDS_PER_QUERY => return Ok(false),
+            Ok(()) => self.pool.push(Task::Replace {
+                dir: Arc::clone(dir),
+                entry: entry.clone(),
+                segments,
+                bytes,
+            })?,
+            Err(error) => dir.give_up(entry, error)?,
+        }
+        Ok(true)
+    }
+
+    /// Begins a file that is cut into regions; none where it is there already.
+    fn begin(
+        &self,
+        opener: &mut BlobOpener,
+        dir: &Arc<Dir>,
+        entry: &Entry,
+        content: &Content,
+    ) -> Result<Option<Arc<BigFile>>> {
+        let target = &self.target;
+
+        if target.rewrite && entry.size() > REWRITE_MIN {
+            if target.is_cluster && LinkKey::of(entry).is_none() {
+                return BigFile::over(dir, entry).map(Some);
+            }
+            match Existing::open(dir.fd(), &entry.name) {
+                Some(there) if target.large.is_same(there.stat(), entry) && there.adopt(dir, entry) => {
+                    return Ok(None);
+                }
+                Some(there) if target.large.is_overwritten(there.stat()) => {
+                    if let Some(there) = Existing::open_to_rewrite(dir, &entry.name, &entry.into()) {
+                        let lacking = self.prove(opener, &there, content, entry.size())?;
+                        there
+                            .reserve(&lacking)
+                            .map_err(|errno| dir.failed("allocate space for", &entry.name, errno))?;
+                        return BigFile::over(dir, entry).map(Some);
+                    }
+                }
+                _ => {}
+            }
+        }
+        BigFile::beside(dir, entry).map(Some)
+    }
+
+    /// Fetches and checks all that a file lacks, and keeps none of it: damage shows before the file is written over. Returns
+    /// where content will be written.
+    fn prove(
+        &self,
+        opener: &mut BlobOpener,
+        there: &Existing,
+        content: &Content,
+        size: u64,
+    ) -> Result<Vec<(u64, u64)>> {
+        let mut ranges: Vec<(u64, u64)> = Vec::new();
+        let keys = Arc::clone(opener.reader().keys());
+        let mut reader = SegmentReader::new(opener.reader(), Arc::default())?;
+        let (mut region, mut raw) = (Region::default(), Vec::new());
+        let mut read = |region: Region, raw: &mut Vec<u8>| {
+            let fetched = reader.fetch(&region.segments)?;
+            region
+                .segments
+                .iter()
+                .try_for_each(|segment| reader.read(segment, &fetched, raw))
+        };
+        file_segments::visit(opener, content, size, &mut |offset, segment: Segment| {
+            if !matches!(segment, Segment::Hole(_)) && !there.holds(offset, &segment, &keys, &mut raw) {
+                match ranges.last_mut() {
+                    Some((_, end)) if *end == offset => *end += segment.len(),
+                    _ => ranges.push((offset, offset + segment.len())),
+                }
+                if !region.has_room(&segment) {
+                    read(std::mem::take(&mut region), &mut raw)?;
+                }
+                region.add(offset, segment);
+            }
+            self.pool.check()
+        })?;
+        read(region, &mut raw).map(|()| ranges)
+    }
+
+    /// Ends: hands out what was gathered, and makes the names whose first one could not be made.
+    pub(super) fn finish(&mut self, opener: &mut BlobOpener) -> Result<()> {
+        loop {
+            self.flush()?;
+            let again = self.target.links.settle(|| self.pool.check())?;
+            if again.is_empty() {
+                return Ok(());
+            }
+            for (dir, entry) in again {
+                self.entry(opener, &dir, entry)?;
+            }
+        }
+    }
+
+    /// Cuts a large file into regions.
+    fn cut(
+        &mut self,
+        opener: &mut BlobOpener,
+        dir: &Arc<Dir>,
+        entry: &Entry,
+        content: &Content,
+    ) -> Result<()> {
+        if self.compare(opener, dir, entry, content)? {
+            return Ok(());
+        }
+        let file = match self.begin(opener, dir, entry, content) {
+            Ok(Some(file)) => file,
+            Ok(None) => return Ok(()),
+            Err(error) => return dir.give_up(entry, error),
+        };
+        let mut region = Region::default();
+        let pool = self.pool;
+        let push = |region: &mut Region| {
+            let Region {
+                segments,
+                start,
+                bytes,
+                parts,
+            } = std::mem::take(region);
+            pool.push(Task::Region {
+                file: Arc::clone(&file),
+                offset: start,
+                segments,
+                bytes: bytes + parts.len() * PART_CHUNK,
+            })
+        };
+        let outcome = file_segments::visit(opener, content, entry.size(), &mut |offset, segment: Segment| {
+            if !region.has_room(&segment) {
+                push(&mut region)?;
+            }
+            region.add(offset, segment);
+            Ok(())
+        });
+        match outcome {
+            Ok(()) if region.segments.is_empty() => Ok(()),
+            Ok(()) => push(&mut region),
+            Err(error) => file.fail(error),
+        }
+    }
+}
+
+/// Consecutive segments that one worker fetches and writes.
+#[derive(Default)]
+struct Region {
+    segments: Vec<Segment>,
+    start: u64,
+    bytes: usize,
+    /// Chunks of which segments take parts.
+    parts: HashSet<ChunkId>,
+}
+
+impl Region {
+    fn has_room(&self, segment: &Segment) -> bool {
+        let parts = parts_of(segment).filter(|id| !self.parts.contains(id)).count();
+        self.segments.is_empty()
+            || (self.bytes + in_memory(segment) <= REGION_BYTES
+                && self.segments.len() < IDS_PER_QUERY
+                && self.parts.len() + parts <= REGION_PART_CHUNKS)
+    }
+
+    fn add(&mut self, offset: u64, segment: Segment) {
+        if self.segments.is_empty() {
+            self.start = offset;
+        }
+        self.bytes += in_memory(&segment);
+        self.parts.extend(parts_of(&segment));
+        self.segments.push(segment);
+    }
+}
+
+fn parts_of(segment: &Segment) -> impl Iterator<Item = ChunkId> {
+    let parts = match segment {
+        Segment::Parts(parts) => parts.chunks(),
+        Segment::Whole(_) | Segment::Hole(_) => Vec::new(),
+    };
+    parts.into_iter()
+}
+
+impl Visitor for Dispatcher<'_> {
+    type Dir = Arc<Dir>;
+
+    fn wants(&mut self, above: &Arc<Dir>, entry: &Entry) -> Result<bool> {
+        // Whatever is there now of what was left out, the snapshot knows nothing better.
+        Ok(!(entry.left_out().is_some() && above.has(&entry.name)) && above.admits(entry))
+    }
+
+    fn enter(&mut self, above: &Arc<Dir>, entry: &Entry, is_whole: bool) -> Result<Option<Arc<Dir>>> {
+        match above.enter(entry, above.path.below(&entry.name), is_whole) {
+            Ok(dir) => Ok(Some(dir)),
+            Err(error) => above.problem(&entry.name, error).map(|()| None),
+        }
+    }
+
+    fn entry(&mut self, opener: &mut BlobOpener, dir: &Arc<Dir>, entry: Entry) -> Result<()> {
+        if !dir.admits(&entry) {
+            return Ok(());
+        }
+        let Some(entry) = privileges::admit(dir, entry) else {
+            return Ok(());
+        };
+        if LinkKey::of(&entry).is_some() && !self.target.links.has_room() {
+            self.flush()?;
+            self.target.links.make_room(|| self.pool.check())?;
+        }
+        let Some(entry) = self.target.links.admit(dir, entry) else {
+            return Ok(());
+        };
+        match &entry.kind {
+            EntryKind::File {
+                size,
+                content: Content::Inline(chunks),
+                ..
+            } if *size <= BATCH_BYTES as u64 => {
+                let chunks = chunks.len();
+                self.gather(dir, entry, chunks)
+            }
+            EntryKind::File { content, .. } => {
+                let content = content.clone();
+                self.cut(opener, dir, &entry, &content)
+            }
+            _ => match dir.make_special(&entry) {
+                Ok(()) => Ok(()),
+                Err(error) => dir.give_up(&entry, error),
+            },
+        }
+    }
+
+    fn damaged(&mut self, dir: &Arc<Dir>, _node: ChunkId, error: RestoreError) -> Result<()> {
+        self.target.problems.add(dir.path.path(), &error);
+        Ok(())
+    }
+
+    fn is_crowded(&self) -> bool {
+        self.target.open_dirs.load(Relaxed) > self.target.open_dirs_max
+    }
+
+    fn check(&self) -> Result<()> {
+        self.pool.check()
+    }
+}

@@ -1,0 +1,94 @@
+//! Temporary files of restores that were killed: the next restore in place removes those that it meets, and goes on with large ones.
+
+use super::{dir::Dir, metadata::deferred::Waiting};
+use rustix::fs::{self, AtFlags};
+use std::{
+    hash::{DefaultHasher, Hasher as _},
+    os::fd::BorrowedFd,
+};
+
+/// Beginning of every temporary name.
+pub(super) const PREFIX: &str = ".holdfast-";
+/// Length of a ULID as text.
+const ULID_LEN: usize = 26;
+
+/// Removes what earlier restores left in a directory, but for the parts of large files, which it returns. The target is locked, so none
+/// of those restores is running.
+pub(super) fn remove(dir: &Dir) -> Vec<Vec<u8>> {
+    let own = dir.target.temporary_prefix();
+    let mut partials = Vec::new();
+    for name in left_in(dir.fd())
+        .into_iter()
+        .filter(|name| !name.starts_with(own.as_bytes()))
+    {
+        if name.contains(&b'_') && dir.target.deferred.add(dir, &name, &name, Waiting::Partial) {
+            partials.push(name);
+            continue;
+        }
+        tracing::info!(name = %crate::shown(&name), "removing a temporary file of an earlier restore");
+        // One that cannot be removed is only untidy.
+        let _ = fs::unlinkat(dir.fd(), &name[..], AtFlags::empty());
+    }
+    partials
+}
+
+/// How the temporary name of a large file ends. A hint alone: what is found by it is compared before it is used.
+pub(super) fn suffix(name: &[u8]) -> Vec<u8> {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(name);
+    format!("_{}", hasher.finish()).into_bytes()
+}
+
+/// Which of these temporary files was to get that name.
+pub(super) fn partial_of<'l>(left: &'l [Vec<u8>], name: &[u8]) -> Option<&'l [u8]> {
+    let suffix = suffix(name);
+    left.iter()
+        .find(|left| left.ends_with(&suffix))
+        .map(Vec::as_slice)
+}
+
+/// The temporary files in a directory.
+pub(super) fn left_in(dir: BorrowedFd<'_>) -> Vec<Vec<u8>> {
+    let Ok(entries) = fs::Dir::read_from(dir) else {
+        return Vec::new();
+    };
+    let names = entries
+        .map_while(Result::ok)
+        .map(|entry| entry.file_name().to_bytes().to_vec());
+    names.filter(|name| is_temporary(name)).collect()
+}
+
+/// Whether a name has the form `.holdfast-ULID-NUMBER`, perhaps with a [`suffix`].
+pub(super) fn is_temporary(name: &[u8]) -> bool {
+    let Some(rest) = name.strip_prefix(PREFIX.as_bytes()) else {
+        return false;
+    };
+    let Some((ulid, rest)) = rest.split_at_checked(ULID_LEN) else {
+        return false;
+    };
+    let number = rest.strip_prefix(b"-").unwrap_or_default();
+    ulid.iter()
+        .all(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase())
+        && !number.is_empty()
+        && number.iter().all(|byte| byte.is_ascii_digit() || *byte == b'_')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_our_own_temporary_names_are_meant() {
+        assert!(is_temporary(b".holdfast-01ARZ3NDEKTSV4RRFFQ69G5FAV-0"));
+        for other in [
+            &b".holdfast-01ARZ3NDEKTSV4RRFFQ69G5FAV"[..],
+            b".holdfast-01ARZ3NDEKTSV4RRFFQ69G5FAV-",
+            b".holdfast-01ARZ3NDEKTSV4RRFFQ69G5FAV-x",
+            b".holdfast-short-0",
+            b".holdfast-config",
+            b"holdfast-01ARZ3NDEKTSV4RRFFQ69G5FAV-0",
+        ] {
+            assert!(!is_temporary(other), "{}", crate::shown(other));
+        }
+    }
+}

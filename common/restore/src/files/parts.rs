@@ -1,0 +1,168 @@
+//! What is wanted of each tree, and where it goes.
+
+use super::{Layout, RestoreOptions};
+use crate::{
+    BlobOpener, RestoreError, Result, Snapshot,
+    path::{join_path, names},
+    pattern,
+    read::{
+        tree::descend,
+        wanted::{Wanted, totals},
+    },
+};
+use holdfast_repo::{Entry, EntryKind, RootTree};
+use std::collections::BTreeMap;
+
+/// What is wanted of one tree.
+pub(super) struct Part<'s> {
+    pub(super) tree: &'s RootTree,
+    /// The tree's own entry, or that of the directory in it whose path is stripped; under its name in the target.
+    pub(super) entry: Entry,
+    /// Its path in the snapshot.
+    pub(super) path: Vec<u8>,
+    /// The path in the snapshot that the target stands for.
+    pub(super) base: Vec<u8>,
+    pub(super) wanted: Wanted,
+    /// Names of directories that only lead to its place.
+    pub(super) way: Vec<Vec<u8>>,
+    pub(super) place: Place,
+}
+
+/// Where a tree goes at the end of its way.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Place {
+    /// It is an entry in the directory there.
+    Under,
+    /// It is the target itself, with its attributes; its way is empty.
+    Target,
+    /// Its content goes into what is there, which keeps its attributes.
+    Within,
+}
+
+impl<'s> Part<'s> {
+    fn new(opener: &mut BlobOpener, tree: &'s RootTree, mut wanted: Wanted, layout: &Layout) -> Result<Self> {
+        let (mut path, mut entry) = (names(&tree.path), tree.entry.clone());
+        let stripped = match layout {
+            Layout::Paths => 0,
+            Layout::Content | Layout::Tree { .. } => path.len(),
+            Layout::Below(prefix) => {
+                let outside =
+                    || RestoreError::Invalid("--path specifies a path that is not below --strip-prefix");
+                let prefix = names(prefix);
+                if let Some(below) = prefix.strip_prefix(&path[..]) {
+                    for name in below {
+                        wanted = wanted.only(name).ok_or_else(outside)?;
+                    }
+                    entry = descend(opener, entry, below)?.ok_or_else(outside)?;
+                    path.clone_from(&prefix);
+                } else if !path.starts_with(&prefix) {
+                    return Err(outside());
+                }
+                prefix.len()
+            }
+        };
+        let is_dir = matches!(entry.kind, EntryKind::Dir { .. });
+        // What is no directory keeps its name.
+        let (mut base, rest) = path.split_at(if is_dir {
+            stripped
+        } else {
+            stripped.min(path.len().saturating_sub(1))
+        });
+        let (way, place) = match (layout, rest.split_last()) {
+            (Layout::Tree { .. }, _) if !is_dir => {
+                return Err(RestoreError::BadTree("found a file instead of a directory tree"));
+            }
+            (Layout::Tree { below, .. }, _) if !below.is_empty() => {
+                base = &[];
+                (below.clone(), Place::Within)
+            }
+            (_, Some((last, above))) => {
+                entry.name.clone_from(last);
+                (above.to_vec(), Place::Under)
+            }
+            (_, None) if !is_dir => (Vec::new(), Place::Under),
+            (_, None) => (Vec::new(), Place::Target),
+        };
+        let absolute = |names: &[Vec<u8>]| join_path(b"/", &names.join(&b'/'));
+        Ok(Self {
+            tree,
+            entry,
+            path: absolute(&path),
+            base: absolute(base),
+            wanted,
+            way,
+            place,
+        })
+    }
+}
+
+/// Finds everything that is asked for before anything is written, and counts its regular files and their bytes.
+pub(super) fn choose<'s>(
+    opener: &mut BlobOpener,
+    snapshot: &'s Snapshot,
+    options: &RestoreOptions,
+) -> Result<(Vec<Part<'s>>, (u64, u64))> {
+    let trees = &snapshot.root().sealed.trees;
+    if options.layout == Layout::Content && trees.len() != 1 {
+        return Err(RestoreError::Invalid(
+            "only a snapshot with a single root can be restored without its path",
+        ));
+    }
+    if !options.paths.is_empty() && !options.except.is_empty() {
+        return Err(RestoreError::Invalid("exceptions apply only to complete trees"));
+    }
+    let is_meant = |tree: &RootTree| match &options.layout {
+        Layout::Tree { path, .. } => tree.path == *path,
+        Layout::Paths | Layout::Content | Layout::Below(_) => true,
+    };
+    let mut wanted: BTreeMap<usize, Wanted> = BTreeMap::new();
+    let mut all = (0_u64, 0_u64);
+    let mut count = |files, bytes| all = (all.0.saturating_add(files), all.1.saturating_add(bytes));
+    let paths = match &options.layout {
+        Layout::Below(prefix) if options.paths.is_empty() => std::slice::from_ref(prefix),
+        _ => &options.paths[..],
+    };
+    let mut add = |tree: usize, below: &[Vec<u8>], (files, bytes): (u64, u64)| {
+        wanted.entry(tree).or_insert_with(Wanted::nothing).add(below);
+        count(files, bytes);
+    };
+    let mut patterns = Vec::new();
+    let mut plain = Vec::new();
+    for path in paths {
+        match snapshot.choose(opener, path) {
+            // A name may hold a star.
+            Err(RestoreError::NoSuchPath(_)) if pattern::is_pattern(path) => patterns.push(path),
+            outcome => plain.extend(outcome?),
+        }
+    }
+    plain.sort_by(|a, b| (a.tree, &a.below).cmp(&(b.tree, &b.below)));
+    // What lies below something chosen comes with it.
+    plain.dedup_by(|next, first| next.tree == first.tree && next.below.starts_with(&first.below));
+    for chosen in &plain {
+        add(chosen.tree, &chosen.below, totals(&chosen.entry));
+    }
+    if paths.is_empty() {
+        for (at, tree) in trees.iter().enumerate().filter(|(_, tree)| is_meant(tree)) {
+            add(at, &[], totals(&tree.entry));
+        }
+    }
+    for pattern in patterns {
+        for (tree, (found, files, bytes)) in snapshot.matches(opener, pattern, &options.cancel)?.trees {
+            count(files, bytes);
+            let wanted = wanted.entry(tree).or_insert_with(Wanted::nothing);
+            wanted.merge(found);
+        }
+    }
+    let wanted = wanted.into_iter().map(|(at, wanted)| (&trees[at], wanted));
+    let parts: Vec<Part<'_>> = wanted
+        .filter(|(tree, _)| is_meant(tree))
+        .map(|(tree, wanted)| Part::new(opener, tree, wanted.except(&options.except), &options.layout))
+        .collect::<Result<_>>()?;
+    if parts.is_empty()
+        && let Layout::Tree { path, .. } = &options.layout
+    {
+        return Err(RestoreError::NoSuchPath(path.clone()));
+    }
+    options.progress.add_totals(all.0, all.1);
+    Ok((parts, all))
+}

@@ -1,0 +1,320 @@
+//! What each thread does: fetch, open, write.
+
+use super::{
+    content::{big_file::BigFile, direct::Staging, existing::Existing, sparse::data_ranges},
+    dir::Dir,
+    metadata::attributes::Attributes,
+};
+use crate::{
+    ChunkReader, Fetched, Result,
+    bounds::CONTENT_IN_FLIGHT,
+    pool::Pool,
+    read::content::{PartsCache, SegmentReader},
+};
+use holdfast_core::ChunkId;
+use holdfast_repo::{ChunkRef, Content, Entry, EntryKind, Segment};
+use std::{
+    collections::HashMap,
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    sync::Arc,
+};
+
+/// Small files that one worker writes before it waits for the disk to have them; one wait then does for most of them.
+const SYNCED_TOGETHER: usize = 16;
+
+/// A small file that is whole and has yet to get its name.
+struct Written {
+    dir: Arc<Dir>,
+    entry: Entry,
+    file: OwnedFd,
+    temporary: Option<Vec<u8>>,
+}
+
+impl Written {
+    /// `replaces`: something gives way to it.
+    fn commit(self, replaces: bool) -> Result<()> {
+        let Self {
+            dir,
+            entry,
+            file,
+            temporary,
+        } = self;
+        let synced = if replaces {
+            rustix::fs::fsync(&file)
+        } else {
+            Ok(())
+        };
+        synced
+            .map_err(|errno| dir.failed("sync", &entry.name, errno))
+            .and_then(|()| {
+                dir.commit(
+                    file.as_fd(),
+                    temporary.as_deref(),
+                    &entry.name,
+                    &Attributes::from(&entry),
+                )
+            })
+            .map(|()| dir.target.count_file(entry.size()))
+            .inspect_err(|_| dir.remove(temporary.as_deref().unwrap_or(&entry.name)))
+            .or_else(|error| dir.give_up(&entry, error))
+    }
+
+    /// All of them, also after an error.
+    fn commit_all(waiting: &mut Vec<Self>) -> Result<()> {
+        let outcomes: Vec<_> = waiting.drain(..).map(|written| written.commit(true)).collect();
+        outcomes.into_iter().collect()
+    }
+}
+
+/// A piece of work.
+pub(super) enum Task {
+    /// Small files, whole.
+    Files {
+        files: Vec<(Arc<Dir>, Entry)>,
+        bytes: usize,
+    },
+    /// One that may be there already, and is replaced as a whole if it differs.
+    Replace {
+        dir: Arc<Dir>,
+        entry: Entry,
+        segments: Vec<Segment>,
+        bytes: usize,
+    },
+    /// A part of a large one.
+    Region {
+        file: Arc<BigFile>,
+        offset: u64,
+        segments: Vec<Segment>,
+        bytes: usize,
+    },
+}
+
+pub(super) struct Worker {
+    reader: SegmentReader,
+    raw: Vec<u8>,
+    /// What was there before.
+    there: Vec<u8>,
+    staging: Staging,
+}
+
+impl Worker {
+    pub(super) fn new(reader: &ChunkReader, cache: &Arc<PartsCache>) -> Result<Self> {
+        Ok(Self {
+            reader: SegmentReader::new(reader, Arc::clone(cache))?,
+            raw: Vec::new(),
+            there: Vec::new(),
+            staging: Staging::default(),
+        })
+    }
+
+    /// Does one piece. Errors are those that end the restore; others are noted.
+    pub(super) fn work(&mut self, task: Task, pool: &Pool<'_, Task>) -> Result<()> {
+        match task {
+            Task::Files { mut files, bytes } => {
+                files.retain(|(dir, entry)| !dir.target.rewrite || !self.is_there(dir, entry, &whole(entry)));
+                let _held = pool.hold(bytes, CONTENT_IN_FLIGHT);
+                let segments: Vec<Segment> = files.iter().flat_map(|(_, entry)| whole(entry)).collect();
+                let fetched = self.reader.fetch(&segments)?;
+                let mut waiting = Vec::new();
+                let outcome = files.into_iter().try_for_each(|(dir, entry)| {
+                    pool.check()?;
+                    let (file, temporary) = match self.small_file(&dir, &entry, &fetched) {
+                        Ok(made) => made,
+                        Err(error) => return dir.give_up(&entry, error),
+                    };
+                    let written = Written {
+                        dir,
+                        entry,
+                        file,
+                        temporary,
+                    };
+                    if !written.dir.replaces(&written.entry.name) {
+                        return written.commit(false);
+                    }
+                    // Starts the writing, and does not wait for it.
+                    let _ = rustix::fs::fadvise(&written.file, 0, None, rustix::fs::Advice::DontNeed);
+                    let most = SYNCED_TOGETHER.min(written.dir.target.open_dirs_max / SYNCED_TOGETHER);
+                    waiting.push(written);
+                    if waiting.len() < most {
+                        Ok(())
+                    } else {
+                        Written::commit_all(&mut waiting)
+                    }
+                });
+                outcome.and(Written::commit_all(&mut waiting))
+            }
+            Task::Replace {
+                dir,
+                entry,
+                segments,
+                bytes,
+            } => {
+                if self.is_there(&dir, &entry, &segments) {
+                    return Ok(());
+                }
+                let _held = pool.hold(bytes, CONTENT_IN_FLIGHT);
+                match BigFile::beside(&dir, &entry) {
+                    Ok(file) => {
+                        let outcome = self.region(&file, 0, &segments);
+                        outcome.or_else(|error| file.fail(error))
+                    }
+                    Err(error) => dir.give_up(&entry, error),
+                }
+            }
+            Task::Region { file, .. } if file.has_failed() => Ok(()),
+            Task::Region {
+                file,
+                offset,
+                segments,
+                bytes,
+            } => {
+                let _held = pool.hold(bytes, CONTENT_IN_FLIGHT);
+                let outcome = self.region(&file, offset, &segments);
+                outcome.or_else(|error| file.fail(error))
+            }
+        }
+    }
+
+    /// Whether a file is there as it should be; only its attributes may have been put right.
+    fn is_there(&mut self, dir: &Arc<Dir>, entry: &Entry, segments: &[Segment]) -> bool {
+        let Some(existing) = Existing::open(dir.fd(), &entry.name).filter(|file| file.len() == entry.size())
+        else {
+            return false;
+        };
+        let keys = self.reader.opener().keys();
+        let mut offset = 0;
+        for segment in segments {
+            if !existing.holds(offset, segment, keys, &mut self.there) {
+                return false;
+            }
+            offset += segment.len();
+        }
+        offset == entry.size() && existing.adopt(dir, entry)
+    }
+
+    fn region(&mut self, file: &BigFile, offset: u64, segments: &[Segment]) -> Result<()> {
+        // What an earlier region left behind when it failed.
+        self.staging.clear();
+        self.fill_region(file, offset, segments)?;
+        self.staging.flush(file)?;
+        file.end_region()
+    }
+
+    fn fill_region(&mut self, file: &BigFile, mut offset: u64, segments: &[Segment]) -> Result<()> {
+        let mut wanted = Vec::with_capacity(segments.len());
+        for segment in segments {
+            let keys = self.reader.opener().keys();
+            if !file.keep(offset, segment, keys, &mut self.there)? {
+                wanted.push((offset, segment));
+            }
+            offset = offset.saturating_add(segment.len());
+        }
+        let fetched = self.reader.fetch(wanted.iter().map(|(_, segment)| *segment))?;
+        let mut last: Option<&Segment> = None;
+        for (offset, segment) in wanted {
+            if let Segment::Hole(len) = segment {
+                if file.is_rewritten() {
+                    file.clear(offset, *len)?;
+                } else {
+                    file.skip(*len);
+                }
+                continue;
+            }
+            // Runs of the same content, as in images that were filled with zeros, are opened once.
+            if last != Some(segment) {
+                self.reader.read(segment, &fetched, &mut self.raw)?;
+                last = Some(segment);
+            }
+            if file.is_rewritten() {
+                file.overwrite(offset, &self.raw)?;
+            } else {
+                self.staging.write(file, offset, &self.raw)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes a file with its attributes, and returns it with its temporary name.
+    fn small_file(
+        &mut self,
+        dir: &Arc<Dir>,
+        entry: &Entry,
+        fetched: &HashMap<ChunkId, Fetched>,
+    ) -> Result<(OwnedFd, Option<Vec<u8>>)> {
+        let chunks = inline(entry);
+        // Before the file is made: one whose only chunk is damaged leaves no trace.
+        if let [first, ..] = chunks {
+            self.reader
+                .opener()
+                .open_data(first, fetched.get(&first.id), &mut self.raw)?;
+        }
+        let (file, temporary) = dir.create_file(&entry.name)?;
+        let attributes = Attributes::from(entry);
+        attributes.prepare(file.as_fd());
+        let mut fill = || {
+            let mut offset = 0;
+            if entry.is_sparse {
+                rustix::fs::ftruncate(&file, entry.size())
+                    .map_err(|errno| dir.failed("resize", &entry.name, errno))?;
+            }
+            for (n, chunk) in chunks.iter().enumerate() {
+                if n > 0 {
+                    self.reader
+                        .opener()
+                        .open_data(chunk, fetched.get(&chunk.id), &mut self.raw)?;
+                }
+                write_all(file.as_fd(), offset, &self.raw, entry.is_sparse)
+                    .map_err(|errno| dir.failed("write", &entry.name, errno))?;
+                offset += self.raw.len() as u64;
+            }
+            dir.set_attributes(file.as_fd(), &entry.name, &attributes)
+        };
+        fill().inspect_err(|_| dir.remove(temporary.as_deref().unwrap_or(&entry.name)))?;
+        Ok((file, temporary))
+    }
+}
+
+/// The same as segments.
+fn whole(entry: &Entry) -> Vec<Segment> {
+    inline(entry).iter().copied().map(Segment::Whole).collect()
+}
+
+/// The chunks of a file that stand in its entry.
+pub(super) fn inline(entry: &Entry) -> &[ChunkRef] {
+    match &entry.kind {
+        EntryKind::File {
+            content: Content::Inline(chunks),
+            ..
+        } => chunks,
+        _ => &[],
+    }
+}
+
+/// Writes content at its place; into a file that is as long as it will be, only what is not zeros.
+fn write_all(
+    file: BorrowedFd<'_>,
+    offset: u64,
+    content: &[u8],
+    leaves_zeros_out: bool,
+) -> rustix::io::Result<()> {
+    if leaves_zeros_out {
+        return data_ranges(offset, content)
+            .try_for_each(|range| write_at(file, offset + range.start as u64, &content[range]));
+    }
+    write_at(file, offset, content)
+}
+
+fn write_at(file: BorrowedFd<'_>, mut offset: u64, mut bytes: &[u8]) -> rustix::io::Result<()> {
+    while !bytes.is_empty() {
+        match rustix::io::pwrite(file, bytes, offset) {
+            Err(rustix::io::Errno::INTR) => {}
+            Ok(0) => return Err(rustix::io::Errno::NOSPC),
+            outcome => {
+                let len = outcome?;
+                offset += len as u64;
+                bytes = &bytes[len..];
+            }
+        }
+    }
+    Ok(())
+}

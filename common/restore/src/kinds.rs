@@ -1,0 +1,10 @@
+//! The restores that are specific to one source kind.
+
+pub mod command;
+pub mod dump;
+pub mod git;
+pub mod kubernetes;
+pub mod logs;
+pub(crate) mod owned_dir;
+pub mod postgres;
+pub mod redis;

@@ -1,0 +1,152 @@
+//! Reads the manifest, the globals and the archives of a dump snapshot.
+
+use super::Options;
+use crate::{RestoreError, RestoreOptions, Result, files::room_of, restorer::RestoreJob};
+use holdfast_core::ErrorKind;
+use holdfast_dump::{
+    Client, DumpError,
+    database::Archive,
+    manifest::{self, Database, Manifest},
+    roles,
+};
+use std::{
+    fs::{self, File},
+    io::{self, Write},
+    os::{
+        fd::AsFd as _,
+        unix::{ffi::OsStrExt as _, fs::OpenOptionsExt as _},
+    },
+    path::{Path, PathBuf},
+    sync::atomic::Ordering,
+};
+
+pub(super) struct Dump {
+    pub manifest: Manifest,
+}
+
+impl Dump {
+    pub fn read(job: &mut RestoreJob<'_>) -> Result<Self> {
+        let bytes = job
+            .snapshot
+            .read_small(job.opener, manifest::PATH.as_bytes(), manifest::LEN_MAX)?;
+        Ok(Self {
+            manifest: Manifest::parse(&bytes.unwrap_or_default())?,
+        })
+    }
+
+    /// Creates the roles that the server lacks.
+    pub fn create_roles(&self, job: &mut RestoreJob<'_>, client: &Client) -> Result<()> {
+        let missing = roles::missing(client, &self.manifest.roles)?;
+        if !missing.is_empty() {
+            roles::create(client, &missing, &Self::globals(job)?)?;
+        }
+        Ok(())
+    }
+
+    /// The script that defines the roles. It is empty if they were not dumped.
+    pub fn globals(job: &mut RestoreJob<'_>) -> Result<Vec<u8>> {
+        let path = manifest::GLOBALS_PATH.as_bytes();
+        let globals = job.snapshot.read_small(job.opener, path, manifest::LEN_MAX)?;
+        Ok(globals.unwrap_or_default())
+    }
+
+    /// Whether the server has all tablespaces of the source.
+    pub fn has_tablespaces(&self, client: &Client) -> Result<bool> {
+        let existing: Vec<String> = client.query("SELECT json_agg(spcname) FROM pg_tablespace")?;
+        Ok(self
+            .manifest
+            .tablespaces
+            .iter()
+            .all(|name| existing.contains(name)))
+    }
+
+    /// Downloads and verifies an archive for `work`. A parallel restore needs a seekable file.
+    pub fn with_archive<T>(
+        &self,
+        job: &mut RestoreJob<'_>,
+        client: &Client,
+        source: &Database,
+        options: &Options,
+        work: impl FnOnce(&Archive<'_>) -> holdfast_dump::Result<T>,
+    ) -> Result<T> {
+        let path = download(job, &source.path())?;
+        let archive = Archive {
+            client,
+            path: &path,
+            source,
+            jobs: options.jobs(),
+            no_owner: options.no_owner,
+            no_tablespaces: !self.has_tablespaces(client)?,
+            search_path: options.search_path.as_deref(),
+        };
+        let result = work(&archive).map_err(|error| error.context(format!("database {:?}", source.name)))?;
+        fs::remove_file(&path).map_err(failed("remove", &path))?;
+        Ok(result)
+    }
+}
+
+fn download(job: &mut RestoreJob<'_>, source: &str) -> Result<PathBuf> {
+    let len = job
+        .snapshot
+        .lookup_blocking(job.opener, source.as_bytes())?
+        .entry
+        .size();
+    job.options.progress.add_totals(1, len);
+    // The job's directory may be a path below /proc/self, which other programs cannot use.
+    let dir = job.dir.canonicalize().map_err(failed("resolve", &job.dir))?;
+    let mut room = room_of(
+        File::open(&dir).map_err(failed("open", &dir))?.as_fd(),
+        dir.as_os_str().as_bytes(),
+    );
+    room.written = len;
+    if room.is_exact && !room.is_enough() && !job.options.no_space_check {
+        let message = format!(
+            "{room}; free some space, change TMPDIR or scratch in agent.toml, or use --no-space-check"
+        );
+        return Err(DumpError::new(ErrorKind::NoSpace, message).into());
+    }
+    let path = dir.join("archive.dump");
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path);
+    let mut output = Download {
+        file: file.map_err(failed("create", &path))?,
+        options: &job.options,
+    };
+    let written = job
+        .snapshot
+        .write_file(job.opener, source.as_bytes(), &mut output);
+    if job.options.cancel.load(Ordering::Relaxed) {
+        return Err(DumpError::cancelled().into());
+    }
+    written?;
+    job.options.progress.add_files(1);
+    Ok(path)
+}
+
+struct Download<'d> {
+    file: File,
+    options: &'d RestoreOptions,
+}
+
+impl Write for Download<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.options.cancel.load(Ordering::Relaxed) {
+            return Err(io::Error::other(DumpError::cancelled()));
+        }
+        let len = self.file.write(bytes)?;
+        self.options.progress.add_bytes(len as u64);
+        Ok(len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError {
+    let what = path.display().to_string();
+    move |source| RestoreError::Io { doing, what, source }
+}

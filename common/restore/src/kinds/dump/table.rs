@@ -1,0 +1,213 @@
+//! Restores one table, or some of its rows, through a scratch server.
+
+use super::{Dump, DumpRestorer};
+use crate::{
+    RestoreError, Result,
+    kinds::postgres::{Backup, RecoverTo, ScratchServer},
+    restorer::{Report, RestoreJob, Restorer},
+};
+use holdfast_core::{ErrorKind, HasKind as _, count_of};
+use holdfast_dump::{
+    Client, Content, DumpError,
+    table::{self, Table},
+};
+
+/// The name of the dumped database on the scratch server.
+const SCRATCH_DATABASE: &str = "restored";
+const SUPERUSER: &str =
+    "SELECT to_json((SELECT rolname FROM pg_roles WHERE rolsuper AND rolcanlogin ORDER BY oid LIMIT 1))";
+
+/// The [`Restorer`] for one table of a physical backup.
+pub struct PhysicalTableRestorer {
+    /// The table and the target.
+    pub restore: DumpRestorer,
+    /// The backup in the snapshot.
+    pub backup: Backup,
+    /// The recovery target. Defaults to the end of the backup.
+    pub recover_to: Option<RecoverTo>,
+    /// Recover even if replay would end at a damaged WAL record.
+    pub accept_loss: bool,
+}
+
+impl PhysicalTableRestorer {
+    fn run(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
+        let restorer = &self.restore;
+        let name = restorer.options.table.as_deref().ok_or(RestoreError::Invalid(
+            "--into requires --table for a physical backup",
+        ))?;
+        let (database, target) = connect_target(restorer, job, None, self.backup.manifest.version)?;
+        let (scratch, notes) =
+            ScratchServer::recover(job, &self.backup, self.recover_to.clone(), self.accept_loss)?;
+        let source = self.connect_superuser(job, &scratch, &database)?;
+        if Table::require(&source, name)?.is_unlogged {
+            return Err(DumpError::new(
+                ErrorKind::Unsupported,
+                "physical backups contain no rows of unlogged tables; restore the table from a dump of the primary (source kind postgres_dump)",
+            )
+            .into());
+        }
+        let mut report = copy(restorer, job, &source, &target, name)?;
+        report.notes.extend(notes);
+        Ok(report)
+    }
+
+    /// Any role can look up a superuser, but one role's name must be known.
+    fn connect_superuser(
+        &self,
+        job: &RestoreJob<'_>,
+        scratch: &ScratchServer,
+        database: &str,
+    ) -> Result<Client> {
+        let connect = |user: &str, is_superuser| {
+            let mut server = scratch.server(user, is_superuser);
+            server.database = Some(database.into());
+            self.restore.connect(job, &server, self.backup.manifest.version)
+        };
+        // Only a superuser can override restored settings that prevent a login, such as a missing library.
+        let user = &self.restore.target()?.user;
+        let client = connect(user, true)
+            .or_else(|_| connect("postgres", true))
+            .or_else(|_| connect(user, false))
+            .or_else(|_| connect("postgres", false));
+        let client = client.map_err(|error| {
+            DumpError::new(
+                error.kind(),
+                format!("cannot connect to the scratch server: {error}"),
+            )
+        })?;
+        connect(&client.query::<String>(SUPERUSER)?, true)
+    }
+}
+
+impl Restorer for PhysicalTableRestorer {
+    fn plan(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
+        job.options.dry_run = true;
+        self.execute(job)
+    }
+
+    fn execute(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
+        self.run(job).map_err(without_resume_hint)
+    }
+
+    fn test(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
+        self.plan(job)
+    }
+}
+
+/// An interrupted directory restore can be resumed, but a scratch directory is removed.
+fn without_resume_hint(error: RestoreError) -> RestoreError {
+    match error {
+        RestoreError::Interrupted => DumpError::cancelled().into(),
+        error => error,
+    }
+}
+
+pub(super) fn from_dump(
+    restorer: &DumpRestorer,
+    job: &mut RestoreJob<'_>,
+    dump: &Dump,
+    name: &str,
+) -> Result<Report> {
+    let manifest = &dump.manifest;
+    if manifest.content == Content::Data {
+        return Err(DumpError::invalid("--table requires a dump that contains definitions").into());
+    }
+    let mut used = manifest.databases.iter().filter(|database| !database.is_empty);
+    let only = used
+        .next()
+        .filter(|_| used.next().is_none())
+        .map(|database| database.name.as_str());
+    let (database, target) = connect_target(restorer, job, only, manifest.major)?;
+    let database = manifest.database(&database)?;
+    let (_scratch, client) = restorer
+        .start_scratch(job, dump, &[(database, SCRATCH_DATABASE)])
+        .map_err(without_resume_hint)?;
+    // A function that needs a search path must not block an unrelated table. The scratch server has nothing to protect.
+    let mut options = restorer.options.clone();
+    options.search_path.get_or_insert_with(|| "public".into());
+    let notes = dump.with_archive(job, &client, database, &options, |archive| {
+        match restorer.condition {
+            // The condition may refer to other tables.
+            Some(_) => archive.restore(SCRATCH_DATABASE, false).map(|_| Vec::new()),
+            None => archive.extract_table(SCRATCH_DATABASE, name),
+        }
+    })?;
+    let source = client.in_database(SCRATCH_DATABASE);
+    if let Some(omitted) = Table::require(&source, name)?
+        .quoted_names()
+        .find(|name| database.omitted_tables.contains(name))
+    {
+        return Err(DumpError::new(
+            ErrorKind::NotFound,
+            format!("the rows of {omitted} were excluded from the dump; select another snapshot or source"),
+        )
+        .into());
+    }
+    let mut report = copy(restorer, job, &source, &target, name)?;
+    report.notes.extend(notes);
+    Ok(report)
+}
+
+/// Returns the name of the source database and a client for the target database. Each defaults to the other.
+fn connect_target(
+    restorer: &DumpRestorer,
+    job: &RestoreJob<'_>,
+    only: Option<&str>,
+    major: u32,
+) -> Result<(String, Client)> {
+    let mut server = restorer.target()?.clone();
+    let source = restorer
+        .options
+        .database
+        .as_deref()
+        .or(only)
+        .or(server.database.as_deref());
+    let source = source
+        .ok_or(RestoreError::Invalid(
+            "--table requires --database, or a database in --into",
+        ))?
+        .to_owned();
+    server.database.get_or_insert_with(|| source.clone());
+    Ok((source, restorer.connect(job, &server, major)?))
+}
+
+fn copy(
+    restorer: &DumpRestorer,
+    job: &RestoreJob<'_>,
+    source: &Client,
+    target: &Client,
+    name: &str,
+) -> Result<Report> {
+    let request = table::Request {
+        table: name.into(),
+        condition: restorer.condition.clone(),
+        rename: restorer.options.rename.clone(),
+        replace: restorer.options.replace,
+        no_owner: restorer.options.no_owner,
+        triggers: restorer.options.triggers,
+        search_path: restorer.options.search_path.clone(),
+    };
+    let table::Outcome {
+        table,
+        is_created,
+        selected,
+        written,
+        notes,
+    } = table::copy(source, target, &request, job.options.dry_run)?;
+    let table = format!("{table} in database {:?}", target.database);
+    let rows = count_of(selected, "row");
+    let summary = match (job.options.dry_run, is_created) {
+        (true, true) => format!("would create {table} with {rows}"),
+        (true, false) => format!("would merge {rows} into {table}"),
+        (false, true) => format!("created {table} with {}", count_of(written, "row")),
+        (false, false) => format!(
+            "restored {written} of {rows} into {table}; skipped {}",
+            count_of(selected.saturating_sub(written), "existing row")
+        ),
+    };
+    Ok(Report {
+        summary,
+        notes,
+        counts: [("rows_selected", selected), ("rows_written", written)].into(),
+    })
+}

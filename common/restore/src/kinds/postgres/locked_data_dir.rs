@@ -1,0 +1,294 @@
+//! The data directory while a cluster is restored to it: its note, what goes out of the way, and what comes last.
+
+use super::{
+    TablespaceTarget,
+    files::{self, Owner, failed, make_dir, open_dir},
+    marker::{self, Marker, Phase},
+    plan::{Begin, Plan, inspect},
+    wal::directory,
+};
+use crate::{AllowedTargets, RestoreError, Result, error::postgres::PostgresError, target_dir};
+use holdfast_fs::open_below;
+use holdfast_postgres::{CONTROL_FILE_LEN, Recovery, RecoveryMode, SystemId};
+use rustix::{
+    fs::{self, AtFlags, FlockOperation, Mode, OFlags},
+    io::Errno,
+};
+use std::{
+    os::{
+        fd::{AsFd as _, BorrowedFd, OwnedFd},
+        unix::ffi::OsStrExt as _,
+    },
+    path::Path,
+};
+
+/// Where the control file of a cluster goes that is restored over; removed in the end.
+pub(super) const CONTROL_ASIDE: &str = "pg_control.before-restore";
+const CONTROL: &[u8] = b"pg_control";
+
+/// The data directory, held open, with a lock on its note.
+pub(super) struct Site {
+    dir: OwnedFd,
+    note: OwnedFd,
+    system_id: SystemId,
+}
+
+impl Site {
+    /// Makes the directory if it is absent, and leaves the note that a restore has begun.
+    ///
+    /// # Errors
+    /// `Conflict` when another restore works in it, or when it has changed since it was looked at.
+    pub(super) fn begin(
+        plan: &Plan,
+        system_id: SystemId,
+        allowed: Option<&AllowedTargets>,
+    ) -> Result<(Self, Phase)> {
+        let shown = || plan.dir.display().to_string();
+        let dir = make(&plan.dir, allowed)?;
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NONBLOCK;
+        let note = open_below(&dir, marker::NAME.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
+            .map_err(failed("open", marker::NAME.as_bytes()))?;
+        // Any other error: some network file systems have no locks.
+        if fs::flock(&note, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
+            return Err(PostgresError::Busy { dir: shown() }.into());
+        }
+        let site = Self { dir, note, system_id };
+        let phase = match plan.begin {
+            Begin::Fresh => {
+                let empty = files::is_empty_but(site.dir(), marker::NAME.as_bytes());
+                if !empty.map_err(failed("list", plan.dir.as_os_str().as_bytes()))? {
+                    return Err(PostgresError::NotEmpty { dir: shown() }.into());
+                }
+                Phase::Place
+            }
+            Begin::Resume => {
+                let found = files::read(site.dir(), marker::NAME.as_bytes(), marker::LEN_MAX)?;
+                match found.as_deref().and_then(Marker::parse) {
+                    Some((theirs, phase)) if theirs == system_id => phase,
+                    _ => return Err(PostgresError::Foreign { dir: shown() }.into()),
+                }
+            }
+            Begin::Replace => Phase::Aside,
+        };
+        site.note(phase)?;
+        Ok((site, phase))
+    }
+
+    pub(super) fn dir(&self) -> BorrowedFd<'_> {
+        self.dir.as_fd()
+    }
+
+    /// Another handle of the directory.
+    pub(super) fn handle(&self) -> Result<OwnedFd> {
+        self.dir.try_clone().map_err(|source| RestoreError::Io {
+            doing: "open",
+            what: "the data directory".into(),
+            source,
+        })
+    }
+
+    /// Notes how far the restore has come.
+    pub(super) fn note(&self, phase: Phase) -> Result<()> {
+        let bytes = Marker::new(self.system_id, phase).bytes();
+        let written = (|| {
+            let mut at = 0;
+            while at < bytes.len() {
+                at += rustix::io::pwrite(&self.note, &bytes[at..], at as u64)?;
+            }
+            fs::ftruncate(&self.note, bytes.len() as u64)?;
+            fs::fsync(&self.note)?;
+            fs::fsync(&self.dir)
+        })();
+        written.map_err(failed("write", marker::NAME.as_bytes()))
+    }
+
+    /// Takes from a cluster that is restored over what a server starts with.
+    ///
+    /// # Errors
+    /// `Conflict` when it is no longer as it was looked at, which may have been hours ago: nothing has changed then.
+    pub(super) fn disable(&self, plan: &Plan) -> Result<()> {
+        if let Err(error) = self.take_control(plan) {
+            // Without its control file only the note tells whose restore this is: then it stays, and the next one goes on.
+            if fs::statat(&self.dir, "global/pg_control", AtFlags::SYMLINK_NOFOLLOW).is_ok() {
+                // Best effort: beside a whole cluster it means nothing.
+                let _ = files::remove(self.dir(), marker::NAME.as_bytes());
+            }
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    /// Leaves a directory that was empty as it was, when only WAL has been placed.
+    pub(super) fn withdraw(&self) -> Result<()> {
+        let wal = make_dir(self.dir(), directory::NAME.as_bytes())?;
+        directory::clear(wal.as_fd())?;
+        for (above, name) in [(&wal, directory::STATUS), (&self.dir, directory::NAME.as_bytes())] {
+            fs::unlinkat(above, name, AtFlags::REMOVEDIR).map_err(failed("remove", name))?;
+        }
+        files::remove(self.dir(), marker::NAME.as_bytes())
+    }
+
+    /// Renames the control file, without which no server starts, unless one runs or has run since.
+    fn take_control(&self, plan: &Plan) -> Result<()> {
+        let global = match open_dir(&self.dir, b"global") {
+            Ok(global) => global,
+            Err(Errno::NOENT) => return Ok(()),
+            Err(errno) => return Err(failed("enter", b"global")(errno)),
+        };
+        inspect::refuse_running(self.dir(), &plan.dir)?;
+        let control = files::read(global.as_fd(), CONTROL, CONTROL_FILE_LEN)?;
+        if plan.begin == Begin::Replace && control != plan.control {
+            let dir = plan.dir.display().to_string();
+            return Err(PostgresError::Changed { dir }.into());
+        }
+        match fs::renameat(&global, CONTROL, &global, CONTROL_ASIDE) {
+            Ok(()) => {}
+            Err(Errno::NOENT) => return Ok(()),
+            Err(errno) => return Err(failed("rename", b"global/pg_control")(errno)),
+        }
+        // One that read it just before has its file by now, or ends for lack of it.
+        if let Err(running) = inspect::refuse_running(self.dir(), &plan.dir) {
+            fs::renameat(&global, CONTROL_ASIDE, &global, CONTROL)
+                .map_err(failed("rename back", b"global/pg_control"))?;
+            return Err(running);
+        }
+        fs::fsync(&global).map_err(failed("sync", b"global"))
+    }
+
+    /// Makes the links to tablespaces, before there is anything in them: what they lead to is known as ours.
+    pub(super) fn link(&self, tablespaces: &[TablespaceTarget], owner: Owner) -> Result<()> {
+        if tablespaces.is_empty() {
+            return Ok(());
+        }
+        let links = make_dir(self.dir(), b"pg_tblspc")?;
+        for target in tablespaces {
+            let name = target.oid.to_string();
+            let to = target.dir.as_os_str().as_bytes();
+            let is_right = fs::readlinkat(&links, &name, Vec::new()).is_ok_and(|link| link.to_bytes() == to);
+            if !is_right {
+                let failed = |doing| failed(doing, name.as_bytes());
+                match fs::unlinkat(&links, &name, AtFlags::empty()) {
+                    Ok(()) | Err(Errno::NOENT) => {}
+                    Err(errno) => return Err(failed("replace")(errno)),
+                }
+                fs::symlinkat(to, &links, &name).map_err(failed("link"))?;
+            }
+            owner
+                .give_link(links.as_fd(), name.as_bytes())
+                .map_err(failed("set the owner of", name.as_bytes()))?;
+        }
+        fs::fsync(&links).map_err(failed("sync", b"pg_tblspc"))
+    }
+
+    /// Puts into place what makes a cluster of it. The control file comes when everything before is on disk.
+    pub(super) fn complete(
+        self,
+        label: &[u8],
+        map: Option<&[u8]>,
+        control: &[u8],
+        owner: Owner,
+        to: Option<&Recovery>,
+    ) -> Result<()> {
+        for mode in [RecoveryMode::Primary, RecoveryMode::Standby] {
+            let name = mode.signal_file().as_bytes();
+            match to {
+                Some(to) if to.mode == mode => files::write(self.dir(), name, b"", owner)?,
+                _ => files::remove(self.dir(), name)?,
+            }
+        }
+        files::write(self.dir(), b"backup_label", label, owner)?;
+        match map {
+            Some(map) => files::write(self.dir(), b"tablespace_map", map, owner)?,
+            None => files::remove(self.dir(), b"tablespace_map")?,
+        }
+        owner
+            .give(self.dir(), owner.dir_mode())
+            .map_err(failed("set the owner of", b"the data directory"))?;
+        fs::syncfs(&self.dir).map_err(failed("sync", b"the data directory"))?;
+        let global = open_dir(&self.dir, b"global").map_err(failed("enter", b"global"))?;
+        files::write(global.as_fd(), b"pg_control", control, owner)?;
+        files::remove(global.as_fd(), CONTROL_ASIDE.as_bytes())?;
+        files::remove(self.dir(), marker::NAME.as_bytes())
+    }
+}
+
+/// Opens a directory that somebody named, and makes it first if it is absent. Whom the cluster belongs to must be able to pass what lies
+/// above it.
+pub(super) fn make(path: &Path, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
+    target_dir::make(path, target_dir::PASSAGE, allowed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{os::unix::fs::PermissionsExt as _, path::PathBuf};
+
+    const WAS: &[u8] = b"as it was looked at";
+
+    fn cluster(at: &Path) -> Plan {
+        for dir in ["global", "pg_wal"] {
+            std::fs::create_dir_all(at.join(dir)).unwrap();
+        }
+        std::fs::write(at.join("global/pg_control"), WAS).unwrap();
+        Plan {
+            dir: at.to_path_buf(),
+            begin: Begin::Replace,
+            tablespaces: Vec::new(),
+            control: Some(WAS.to_vec()),
+        }
+    }
+
+    fn set_aside(plan: &Plan) -> Result<()> {
+        let (site, _) = Site::begin(plan, SystemId(7), None)?;
+        site.disable(plan)
+    }
+
+    #[test]
+    fn a_cluster_whose_server_runs_or_ran_since_it_was_looked_at_stays_as_it_is() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().join("pg");
+        let plan = cluster(&dir);
+        let assert_untouched = |control: &[u8]| {
+            assert_eq!(std::fs::read(dir.join("global/pg_control")).unwrap(), control);
+            let mut names: Vec<PathBuf> = dir
+                .read_dir()
+                .unwrap()
+                .map(|entry| entry.unwrap().path())
+                .collect();
+            names.retain(|name| !name.ends_with("postmaster.pid"));
+            assert_eq!(names.len(), 2, "{names:?}");
+        };
+        let pid = dir.join("postmaster.pid");
+        std::fs::write(&pid, format!("{}\n", std::process::id())).unwrap();
+        let running = set_aside(&plan).unwrap_err();
+        assert!(
+            running.to_string().contains("a server is running there"),
+            "{running}"
+        );
+        assert_untouched(WAS);
+
+        std::fs::remove_file(pid).unwrap();
+        std::fs::write(dir.join("global/pg_control"), "after a checkpoint").unwrap();
+        let changed = set_aside(&plan).unwrap_err();
+        assert!(changed.to_string().contains("has changed"), "{changed}");
+        assert_untouched(b"after a checkpoint");
+
+        // Without that file the note is all by which the next restore knows whose this is.
+        std::fs::remove_file(dir.join("global/pg_control")).unwrap();
+        assert!(set_aside(&plan).is_err() && dir.join(marker::NAME).exists());
+
+        let _ = cluster(&dir);
+        set_aside(&plan).unwrap();
+        assert!(!dir.join("global/pg_control").exists());
+    }
+
+    #[test]
+    fn directories_above_the_clusters_own_can_be_passed() {
+        let temporary = tempfile::tempdir().unwrap();
+        let path = temporary.path().join("new/pg/main");
+        make(&path, None).unwrap();
+        let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        assert_eq!(mode(&path), 0o700);
+        assert_eq!(mode(&temporary.path().join("new")) & 0o111, 0o111);
+    }
+}

@@ -1,0 +1,56 @@
+//! Whether all that a restore writes to, and the server's replay after it, may be written to on this host.
+
+use crate::{
+    AllowedTargets, RestoreError, Result, error::postgres::PostgresError, kinds::postgres::TablespaceTarget,
+};
+use holdfast_postgres::TablespaceMap;
+use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, path::Path};
+
+/// Refuses what is not allowed before anything is written.
+///
+/// `map` is the `tablespace_map` that the server gets: it makes its links by it, and may find more in it than the backup has.
+pub(super) fn check(
+    allowed: &AllowedTargets,
+    dir: &Path,
+    tablespaces: &[TablespaceTarget],
+    map: Option<&[u8]>,
+) -> Result<()> {
+    place(allowed, "the data directory", dir)?;
+    for target in tablespaces {
+        place(allowed, &format!("tablespace {}", target.name), &target.dir)?;
+    }
+    let map = TablespaceMap::parse(map.unwrap_or_default()).map_err(|source| PostgresError::File {
+        what: "the backup's tablespace_map".into(),
+        source,
+    })?;
+    for known in map.tablespaces() {
+        let dir = Path::new(OsStr::from_bytes(&known.path));
+        place(allowed, &format!("tablespace {}", known.oid), dir)?;
+    }
+    Ok(())
+}
+
+/// Refuses one place.
+pub(super) fn place(allowed: &AllowedTargets, what: &str, dir: &Path) -> Result<()> {
+    match allowed.find(dir).map_err(failed(dir))? {
+        Some(_) => Ok(()),
+        None => Err(refused(what, dir)),
+    }
+}
+
+fn refused(what: &str, dir: &Path) -> RestoreError {
+    PostgresError::NotAllowed {
+        what: what.to_owned(),
+        place: dir.display().to_string(),
+    }
+    .into()
+}
+
+fn failed(dir: &Path) -> impl FnOnce(std::io::Error) -> RestoreError {
+    let what = dir.display().to_string();
+    move |source| RestoreError::Io {
+        doing: "resolve",
+        what,
+        source,
+    }
+}

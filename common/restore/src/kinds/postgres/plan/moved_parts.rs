@@ -1,0 +1,92 @@
+//! Parts of a cluster that its owner had moved elsewhere and linked to: a backup has the link alone, through which a server that
+//! starts from it would write into the files of the one it came from.
+
+use crate::{
+    BlobOpener, RestoreError, Result, Snapshot,
+    error::postgres::PostgresError,
+    kinds::postgres::{Backup, DATA, backup::tree_of},
+    read::{
+        walk::{self, Visitor},
+        wanted::Wanted,
+    },
+    shown,
+};
+use holdfast_core::ChunkId;
+use holdfast_postgres::{ControlFile, Layout, Place};
+use holdfast_repo::{Entry, EntryKind};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+/// Refuses a backup that has such a link; on a thread that may wait.
+pub(super) fn refuse(
+    opener: &mut BlobOpener,
+    snapshot: &Snapshot,
+    backup: &Backup,
+    cancel: &AtomicBool,
+) -> Result<()> {
+    let control = ControlFile::decode(&backup.control).map_err(|source| PostgresError::File {
+        what: "the backup's pg_control".into(),
+        source,
+    })?;
+    let outside = backup.manifest.tablespaces.iter().filter(|t| t.is_outside());
+    let mut places = vec![(DATA.to_owned(), Place::DataDirectory)];
+    places.extend(outside.map(|tablespace| (tree_of(tablespace.oid), Place::Tablespace)));
+    for tree in &snapshot.root().sealed.trees {
+        let place = places.iter().find(|(path, _)| path.as_bytes() == tree.path);
+        let (Some((_, place)), EntryKind::Dir { node, .. }) = (place, &tree.entry.kind) else {
+            continue;
+        };
+        let mut looking = Looking {
+            layout: Layout::new(control.version),
+            place: *place,
+            cancel,
+        };
+        walk::walk(opener, Vec::new(), *node, Wanted::All, &mut looking)?;
+    }
+    Ok(())
+}
+
+struct Looking<'l> {
+    layout: Layout,
+    place: Place,
+    cancel: &'l AtomicBool,
+}
+
+impl Visitor for Looking<'_> {
+    /// Relative to the tree, with `/` between names.
+    type Dir = Vec<u8>;
+
+    fn enter(&mut self, above: &Vec<u8>, entry: &Entry, _: bool) -> Result<Option<Vec<u8>>> {
+        Ok(Some(below(above, &entry.name)))
+    }
+
+    fn entry(&mut self, _opener: &mut BlobOpener, dir: &Vec<u8>, entry: Entry) -> Result<()> {
+        let EntryKind::Symlink { target } = &entry.kind else {
+            return Ok(());
+        };
+        let path = below(dir, &entry.name);
+        if !self.layout.is_moved_part(self.place, &path) {
+            return Ok(());
+        }
+        let (path, target) = (shown(&path), shown(target));
+        Err(PostgresError::MovedPart { path, target }.into())
+    }
+
+    /// What is behind it is missed, and told, when the files are placed.
+    fn damaged(&mut self, _dir: &Vec<u8>, _node: ChunkId, _error: RestoreError) -> Result<()> {
+        Ok(())
+    }
+
+    fn check(&self) -> Result<()> {
+        if self.cancel.load(Relaxed) {
+            return Err(RestoreError::Interrupted);
+        }
+        Ok(())
+    }
+}
+
+fn below(dir: &[u8], name: &[u8]) -> Vec<u8> {
+    match dir {
+        b"" => name.to_vec(),
+        dir => [dir, name].join(&b'/'),
+    }
+}

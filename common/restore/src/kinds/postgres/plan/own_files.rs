@@ -1,0 +1,162 @@
+//! Logs, settings, keys and whatever else people keep in a data directory: WAL does not bring these back, so a restore in place
+//! moves them aside where they differ from the snapshot's.
+
+use crate::{
+    BlobOpener, Result, Snapshot,
+    files::is_mount,
+    join_path,
+    kinds::postgres::{
+        DATA, Note,
+        files::{self, Owner, failed, make_dir, open_dir},
+        wal::directory,
+    },
+    shown,
+};
+use holdfast_repo::{Entry, EntryKind};
+use rustix::fs::{self, AtFlags, RenameFlags};
+use std::{
+    os::{
+        fd::{AsFd as _, BorrowedFd},
+        unix::fs::MetadataExt as _,
+    },
+    path::Path,
+};
+
+/// How names of the directories begin in which they are kept.
+const ASIDE: &str = "files.before-restore-";
+/// Below this depth directories are moved whole.
+const DEPTH_MAX: usize = 8;
+/// Most files that the note names.
+const NAMED_MAX: usize = 10;
+/// What the server itself keeps at the top; see the documentation, "Database File Layout".
+const SERVERS: &str = "PG_VERSION backup_label backup_label.old backup_manifest base current_logfiles global pg_commit_ts \
+    pg_dynshmem pg_logical pg_multixact pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc \
+    pg_twophase pg_wal pg_xact postmaster.opts postmaster.pid recovery.signal standby.signal tablespace_map tablespace_map.old";
+
+fn is_servers(name: &[u8]) -> bool {
+    name.starts_with(b".holdfast-") || SERVERS.split(' ').any(|known| known.as_bytes() == name)
+}
+
+/// Names at the top of a data directory that a restore leaves alone: what restores put aside, and people's files that are mounted.
+pub(super) fn kept_names(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
+    let all = files::list(dir).map_err(failed("list", b"the data directory"))?;
+    let is_kept = |name: &Vec<u8>| {
+        [ASIDE, directory::ASIDE]
+            .iter()
+            .any(|prefix| name.starts_with(prefix.as_bytes()))
+            || name == files::LOST_AND_FOUND
+            || (!is_servers(name) && is_mount(dir, name))
+    };
+    Ok(all.into_iter().map(|(name, _)| name).filter(is_kept).collect())
+}
+
+/// Moves them aside, and says where.
+pub(super) fn set_aside(
+    opener: &mut BlobOpener,
+    snapshot: &Snapshot,
+    (data, path): (BorrowedFd<'_>, &Path),
+    owner: Owner,
+) -> Result<Option<Note>> {
+    let kept = kept_names(data)?;
+    let numbers = kept.iter().filter_map(|name| {
+        std::str::from_utf8(name)
+            .ok()?
+            .strip_prefix(ASIDE)?
+            .parse::<u32>()
+            .ok()
+    });
+    let name = format!("{ASIDE}{}", numbers.max().unwrap_or(0).saturating_add(1));
+    let mut mover = Mover {
+        opener,
+        snapshot,
+        owner,
+        kept,
+    };
+    let mut moved = mover.dir(data, DATA.as_bytes(), (data, name.as_bytes()), 0)?;
+    if moved.len() > NAMED_MAX {
+        let more = moved.split_off(NAMED_MAX).len();
+        moved.push(format!("and {more} more"));
+    }
+    Ok((!moved.is_empty()).then(|| Note {
+        text: format!(
+            "logs, settings and other files that differ from the backup are kept in {}: {}",
+            path.join(name).display(),
+            moved.join(", ")
+        ),
+        next: "copy any newer settings and keys that you need, then remove that directory".into(),
+    }))
+}
+
+struct Mover<'m> {
+    opener: &'m mut BlobOpener,
+    snapshot: &'m Snapshot,
+    owner: Owner,
+    kept: Vec<Vec<u8>>,
+}
+
+impl Mover<'_> {
+    /// Moves what differs from the snapshot's `tree` into a new directory. Gives the names of which something was moved.
+    fn dir(
+        &mut self,
+        from: BorrowedFd<'_>,
+        tree: &[u8],
+        (above, aside): (BorrowedFd<'_>, &[u8]),
+        depth: usize,
+    ) -> Result<Vec<String>> {
+        let saved = self.snapshot.list_blocking(self.opener, tree)?;
+        let mut names = files::list(from).map_err(failed("list", tree))?;
+        names.retain(|(name, _)| {
+            !is_mount(from, name) && (depth > 0 || !(is_servers(name) || self.kept.contains(name)))
+        });
+        names.sort();
+        let to = make_dir(above, aside)?;
+        let mut moved = Vec::new();
+        for (name, _) in names {
+            let at = saved.binary_search_by(|found| found.entry.name.cmp(&name));
+            let entry = at.ok().map(|at| &saved[at].entry);
+            let is_dir =
+                depth < DEPTH_MAX && entry.is_some_and(|entry| matches!(entry.kind, EntryKind::Dir { .. }));
+            if is_dir && let Ok(below) = open_dir(from, &name) {
+                if self
+                    .dir(
+                        below.as_fd(),
+                        &join_path(tree, &name),
+                        (to.as_fd(), &name),
+                        depth + 1,
+                    )?
+                    .is_empty()
+                {
+                    continue;
+                }
+            } else if entry.is_some_and(|entry| is_unchanged(from, entry)) {
+                continue;
+            } else {
+                fs::renameat_with(from, &name[..], &to, &name[..], RenameFlags::NOREPLACE)
+                    .map_err(failed("move aside", &name))?;
+            }
+            moved.push(shown(&name));
+        }
+        let done = if moved.is_empty() {
+            fs::unlinkat(above, aside, AtFlags::REMOVEDIR)
+        } else {
+            let given = self.owner.give(to.as_fd(), self.owner.dir_mode());
+            given.and_then(|()| [to.as_fd(), above, from].into_iter().try_for_each(fs::fsync))
+        };
+        done.map_err(failed("finish", aside))?;
+        Ok(moved)
+    }
+}
+
+fn is_unchanged(dir: BorrowedFd<'_>, entry: &Entry) -> bool {
+    match &entry.kind {
+        EntryKind::File { size, .. } => {
+            let about = holdfast_fs::open_file(dir, &entry.name).and_then(|file| file.metadata());
+            let saved = (*size, entry.mtime.secs, i64::from(entry.mtime.nanos));
+            about.is_ok_and(|about| (about.len(), about.mtime(), about.mtime_nsec()) == saved)
+        }
+        EntryKind::Symlink { target } => {
+            fs::readlinkat(dir, &entry.name[..], Vec::new()).is_ok_and(|link| link.to_bytes() == &target[..])
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,87 @@
+//! Whom a restored cluster belongs to: on another machine the account of the same name, whatever its number is there.
+
+use crate::{
+    Owners, Renumbered, RestoreError, Result, Snapshot,
+    error::postgres::PostgresError,
+    kinds::postgres::{DATA, files::Owner},
+    shown,
+};
+use holdfast_core::Accounts;
+use holdfast_repo::Entry;
+
+/// The owner that the cluster gets, and what that means for its files. Only numbers count where they are asked for.
+///
+/// # Errors
+/// `Conflict` where its number is somebody else's, and nobody has its name.
+pub(super) fn of(snapshot: &Snapshot, owners: Owners) -> Result<(Owner, Renumbered)> {
+    let sealed = &snapshot.root().sealed;
+    let tree = sealed.trees.iter().find(|tree| tree.path == DATA.as_bytes());
+    let tree = tree.ok_or_else(|| PostgresError::bad("it has no data directory"))?;
+    let Entry { mode, uid, gid, .. } = tree.entry;
+    let here = if owners != Owners::ByNumber && rustix::process::geteuid().is_root() {
+        let users = accounts(Accounts::USERS)?;
+        let groups = accounts(Accounts::GROUPS)?;
+        let name = sealed.users.get(&uid).map(Vec::as_slice);
+        let group = sealed.groups.get(&gid).map(Vec::as_slice);
+        (here(uid, name, &users)?, here(gid, group, &groups)?)
+    } else {
+        (uid, gid)
+    };
+    let owner = Owner {
+        uid: here.0,
+        gid: here.1,
+        group_reads: mode & 0o777 == 0o750,
+    };
+    let renumbered = Renumbered {
+        uid: (uid, owner.uid),
+        gid: (gid, owner.gid),
+    };
+    Ok((owner, renumbered))
+}
+
+/// The number of the account that has a name. Where none has, the old number, unless that is somebody's: of accounts that are kept
+/// elsewhere nothing is known here.
+fn here(id: u32, name: Option<&[u8]>, accounts: &Accounts) -> Result<u32, PostgresError> {
+    let Some(name) = name else {
+        return Ok(id);
+    };
+    match (accounts.number(name), accounts.name(id)) {
+        (Some(here), _) => Ok(here),
+        (None, Some(other)) => Err(PostgresError::NoAccount {
+            name: shown(name),
+            id,
+            other: shown(other),
+        }),
+        (None, None) => Ok(id),
+    }
+}
+
+fn accounts(path: &str) -> Result<Accounts> {
+    Accounts::read(path).map_err(|source| RestoreError::Io {
+        doing: "read",
+        what: path.to_owned(),
+        source,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::{ErrorKind, HasKind as _};
+
+    #[test]
+    fn the_account_of_that_name_counts_and_nobody_elses() {
+        let accounts = Accounts::parse(
+            b"root:x:0:0:root:/root:/bin/sh\nbad\nredis:x:106:110::/:\npostgres:x:114:120::/:\n",
+        );
+        let found = |id, name: Option<&str>| here(id, name.map(str::as_bytes), &accounts);
+        assert_eq!(found(106, Some("postgres")).unwrap(), 114);
+        assert_eq!(found(114, Some("postgres")).unwrap(), 114);
+        // Of no name, and of a number that nobody has here.
+        assert_eq!(found(106, None).unwrap(), 106);
+        assert_eq!(found(999, Some("pgsql")).unwrap(), 999);
+        let refused = found(106, Some("pgsql")).unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::Conflict);
+        assert!(refused.to_string().contains("redis"), "{refused}");
+    }
+}

@@ -1,0 +1,135 @@
+//! Configuration that a copy of the data directory lacks, as Debian keeps it below `/etc/postgresql`.
+//!
+//! Agents put it beside the backup's label: `postgresql.conf`, `pg_hba.conf` and `pg_ident.conf`, each with its includes written
+//! out; TLS files that lie beside them, as `SETTING.pem`; and `configuration.json`, which says where they were.
+
+use super::{BACKUP, RunAs, plan::owner_view::OwnerView};
+use crate::{BlobOpener, Result, Snapshot, error::postgres::PostgresError};
+use holdfast_core::limits::PG_SETTINGS_MAX;
+use holdfast_postgres::{ConfigFiles as _, ConfigSyntax, FlatConfig, SettingsFile};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+const INDEX: &str = "configuration.json";
+/// Most unreadable files that are named, and most characters of each.
+const UNREAD_NAMED: usize = 10;
+const UNREAD_LEN_MAX: usize = 500;
+pub(super) const MAIN: &str = "postgresql.conf";
+/// Settings that name a file, and the name under which it is saved. Those without a syntax are for TLS.
+pub(super) const FILES: [(&str, &str, Option<ConfigSyntax>); 8] = [
+    ("config_file", MAIN, Some(ConfigSyntax::Settings)),
+    ("hba_file", "pg_hba.conf", Some(ConfigSyntax::Access)),
+    ("ident_file", "pg_ident.conf", Some(ConfigSyntax::Access)),
+    ("ssl_cert_file", "ssl_cert_file.pem", None),
+    ("ssl_key_file", "ssl_key_file.pem", None),
+    ("ssl_ca_file", "ssl_ca_file.pem", None),
+    ("ssl_crl_file", "ssl_crl_file.pem", None),
+    ("ssl_dh_params_file", "ssl_dh_params_file.pem", None),
+];
+/// Settings by which a copy would write to its origin's places.
+pub(super) const LOCATIONS: [&str; 3] = ["data_directory", "external_pid_file", "stats_temp_directory"];
+
+/// Where a server has its configuration.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ConfigPaths {
+    /// Its data directory.
+    pub data_directory: PathBuf,
+    /// The values of [`ConfigPaths::settings`].
+    pub files: BTreeMap<String, PathBuf>,
+}
+
+impl ConfigPaths {
+    /// The settings that a server is asked for.
+    pub fn settings() -> impl Iterator<Item = &'static str> {
+        FILES.into_iter().map(|(setting, ..)| setting)
+    }
+}
+
+/// A server's configuration files. Not `Debug`: they may hold passwords and keys.
+#[derive(Serialize, Deserialize)]
+pub struct SavedConfig {
+    pub(super) paths: ConfigPaths,
+    /// Files that could not be read, each with the reason.
+    pub unread: Vec<String>,
+    #[serde(skip)]
+    pub(super) contents: BTreeMap<&'static str, Vec<u8>>,
+}
+
+impl SavedConfig {
+    /// Reads those files that are regular and that the cluster's owner may read; none where the data directory has all that a copy
+    /// needs. On a thread that may wait.
+    #[must_use]
+    pub fn collect(paths: ConfigPaths, owner: RunAs) -> Option<Self> {
+        let (view, data) = (OwnerView::of(owner), &paths.data_directory);
+        let config_dir = paths.files.get("config_file")?.parent()?;
+        let (mut contents, mut unread, mut is_needed) = (BTreeMap::new(), Vec::new(), false);
+        for (setting, name, syntax) in FILES {
+            let Some(path) = paths.files.get(setting).filter(|path| path.is_absolute()) else {
+                continue;
+            };
+            if let Some(syntax) = syntax {
+                let flat = FlatConfig::read(path, syntax, &view);
+                is_needed |= *path != data.join(name)
+                    || flat.has_absolute_path
+                    || flat.files.iter().any(|file| !is_below(file, data));
+                unread.extend(flat.unread);
+                if !flat.files.is_empty() {
+                    contents.insert(name, flat.text);
+                }
+            } else if is_below(path, config_dir) {
+                // Keys that lie elsewhere are the host's, and other services use them too.
+                is_needed = true;
+                match view.read(path) {
+                    Ok(bytes) => drop(contents.insert(name, bytes)),
+                    Err(error) => unread.push(format!("{}: {error}", path.display())),
+                }
+            }
+        }
+        if let Some(Ok(main)) = contents.get(MAIN).map(|text| SettingsFile::parse(text)) {
+            let mut names = LOCATIONS.into_iter().chain(["hba_file", "ident_file"]);
+            is_needed |= names.any(|name| main.get(name).is_some());
+        }
+        let unread = unread
+            .iter()
+            .take(UNREAD_NAMED)
+            .map(|text| text.chars().take(UNREAD_LEN_MAX).collect())
+            .collect();
+        is_needed.then_some(Self {
+            paths,
+            unread,
+            contents,
+        })
+    }
+
+    /// The files for the snapshot, by name.
+    ///
+    /// # Errors
+    /// For a path that is not UTF-8.
+    pub fn into_files(mut self) -> serde_json::Result<BTreeMap<&'static str, Vec<u8>>> {
+        self.contents.insert(INDEX, serde_json::to_vec_pretty(&self)?);
+        Ok(self.contents)
+    }
+
+    /// What a snapshot has of it.
+    pub(super) fn read(opener: &mut BlobOpener, snapshot: &Snapshot) -> Result<Option<Self>> {
+        let mut file =
+            |name: &str| snapshot.read_small(opener, format!("{BACKUP}/{name}").as_bytes(), PG_SETTINGS_MAX);
+        let Some(index) = file(INDEX)? else {
+            return Ok(None);
+        };
+        let mut this: Self = serde_json::from_slice(&index)
+            .map_err(|error| PostgresError::bad(format!("its {INDEX}: {error}")))?;
+        for (_, name, _) in FILES {
+            this.contents.extend(file(name)?.map(|bytes| (name, bytes)));
+        }
+        Ok(Some(this))
+    }
+}
+
+/// With links followed.
+fn is_below(path: &Path, dir: &Path) -> bool {
+    matches!((path.canonicalize(), dir.canonicalize()), (Ok(path), Ok(dir)) if path.starts_with(&dir))
+}

@@ -1,0 +1,296 @@
+//! A temporary PostgreSQL server in a restore's directory, either empty or recovered from a physical backup.
+//!
+//! It uses the isolated settings of a test restore: no address, no archiving, no replication, and where
+//! possible no network. It never contacts an agent, so its timeline exists only in that directory.
+
+use super::{preload, scratch_settings};
+use crate::{
+    RestoreError, Result,
+    error::postgres::PostgresError,
+    kinds::postgres::{
+        Backup, DataDir, Network, RecoverTo, Request, RunAs, Start, Until, apply, data_dir::failed, programs,
+        start,
+    },
+    restorer::RestoreJob,
+    scratch_processes,
+};
+use holdfast_core::{ErrorKind, limits::PG_SETTINGS_MAX};
+use holdfast_dump::{DumpError, Server, manifest::Database};
+use holdfast_postgres::{PgError, SegmentSize, StandbyLimits};
+use std::{
+    ffi::OsString,
+    fs::{self, Permissions},
+    os::unix::fs::{PermissionsExt as _, chown},
+    path::{Path, PathBuf},
+    sync::atomic::Ordering,
+};
+
+/// The superuser of an empty server. Its name must differ from the roles of a dump.
+pub(crate) const SUPERUSER: &str = "holdfast-scratch";
+/// Runs an empty server for root. A dump can execute code, so `postgres`, which owns real clusters, is avoided.
+const NOBODY: RunAs = RunAs {
+    uid: 65534,
+    gid: 65534,
+};
+const INITDB_SEGMENT_LEN: u64 = 16 << 20;
+const DATA_DIR: &str = "data";
+const SOCKET_DIR: &str = "s";
+const AUTO_SETTINGS: &str = "postgresql.auto.conf";
+
+/// The server is stopped when this is dropped. The caller removes the directory.
+pub(crate) struct ScratchServer {
+    dir: PathBuf,
+    is_detached: bool,
+}
+
+impl Drop for ScratchServer {
+    fn drop(&mut self) {
+        if !self.is_detached
+            && let Err(error) = scratch_processes::stop(&self.dir)
+        {
+            tracing::error!(%error, dir = %self.dir.display(), "cannot stop the scratch server");
+        }
+    }
+}
+
+impl ScratchServer {
+    /// Starts an empty server that can load these databases under these names. It runs with `network` where the
+    /// host permits that.
+    pub fn init(
+        job: &RestoreJob<'_>,
+        major: u32,
+        databases: &[(&Database, &str)],
+        network: Network,
+    ) -> Result<Self> {
+        let this = Self::prepare(job)?;
+        let bin = find_programs(major)?;
+        let data = this.make_private_dir(DATA_DIR, NOBODY)?;
+        let mut command = NOBODY.command(&bin.join("initdb"), Network::Shared);
+        command.args([
+            "--no-sync",
+            "--auth=trust",
+            "--encoding=UTF8",
+            "--locale=C",
+            "--username",
+            SUPERUSER,
+        ]);
+        let output = command
+            .arg(&data)
+            .current_dir(&data)
+            .output()
+            .map_err(failed("run initdb in", &data))?;
+        if !output.status.success() {
+            let message = format!(
+                "initdb failed in {}, which must be accessible to other users: {}",
+                this.dir.display(),
+                String::from_utf8_lossy(&output.stderr).trim()
+            );
+            return Err(DumpError::new(ErrorKind::Io, message).into());
+        }
+        let segment = SegmentSize::new(INITDB_SEGMENT_LEN).map_err(invalid_settings)?;
+        let extensions = preload::for_dump(&bin, databases).map_err(invalid_settings)?;
+        this.start(job, major, segment, None, &extensions, network)?;
+        Ok(this)
+    }
+
+    /// Restores a physical backup and recovers it. Also returns warnings about the recovery.
+    pub fn recover(
+        job: &mut RestoreJob<'_>,
+        backup: &Backup,
+        recover_to: Option<RecoverTo>,
+        accept_loss: bool,
+    ) -> Result<(Self, Vec<String>)> {
+        let refuse = |message: &str| Err(DumpError::new(ErrorKind::Conflict, message).into());
+        let manifest = &backup.manifest;
+        if manifest.lacks_files(job.snapshot.root().clear.partial) {
+            return refuse(
+                "the snapshot lacks files of the cluster, so rows could be missing; select another snapshot",
+            );
+        }
+        let this = Self::prepare(job)?;
+        find_programs(manifest.version)?;
+        let tablespaces = manifest
+            .tablespaces
+            .iter()
+            .filter(|tablespace| tablespace.is_outside());
+        let request = Request {
+            dir: this.dir.join(DATA_DIR),
+            tablespaces: tablespaces
+                .map(|tablespace| {
+                    let mut mapping = OsString::from(format!("{}=", tablespace.oid));
+                    mapping.push(this.dir.join(format!("tablespace-{}", tablespace.oid)));
+                    mapping
+                })
+                .collect(),
+            in_place: false,
+            recover_to,
+            guards_tablespaces: false,
+            accept_loss,
+            checks_space: !job.options.no_space_check,
+            allowed: None,
+        };
+        let options = crate::RestoreOptions {
+            dry_run: false,
+            ..job.options.clone()
+        };
+        let restored = apply::run(job.opener, &job.snapshot, backup, &request, &options)?;
+        if !restored.complete {
+            let message = "files of the backup could not be restored; run `holdfastctl verify --read-data`, or select another snapshot";
+            return Err(DumpError::new(ErrorKind::Corrupt, message).into());
+        }
+        // Replay would create them at their original locations, which the production server may be using.
+        if !restored.made_elsewhere.is_empty() {
+            return refuse(
+                "a tablespace was created between the backup and the target; select an earlier time or a later backup",
+            );
+        }
+        let extensions = preload::for_backup(job.opener, &job.snapshot, manifest.version)?;
+        this.start(
+            job,
+            manifest.version,
+            manifest.wal_segment_size,
+            backup.standby_limits(),
+            &extensions,
+            Network::None,
+        )?;
+        let mut notes = Vec::new();
+        if let Some(way) = restored.way {
+            notes.extend(
+                way.missing
+                    .map(|missing| format!("the archive lacks WAL: {missing}")),
+            );
+            notes.extend(
+                way.notes
+                    .into_iter()
+                    .map(|note| format!("{}; {}", note.text, note.next)),
+            );
+        }
+        if manifest.damaged_count > 0 {
+            notes.push(format!(
+                "{} pages of the cluster had wrong checksums when it was backed up",
+                manifest.damaged_count
+            ));
+        }
+        Ok((this, notes))
+    }
+
+    /// How to connect as `user`. A superuser's sessions ignore the restored settings of roles and databases.
+    pub fn server(&self, user: &str, is_superuser: bool) -> Server {
+        let options = if is_superuser {
+            scratch_settings::SESSION
+        } else {
+            ""
+        };
+        Server::scratch(&self.dir.join(SOCKET_DIR), scratch_settings::PORT, user, options)
+    }
+
+    /// Leaves the server running.
+    pub fn detach(mut self) {
+        self.is_detached = true;
+    }
+
+    fn prepare(job: &RestoreJob<'_>) -> Result<Self> {
+        let dir = job.dir.canonicalize().map_err(failed("resolve", &job.dir))?;
+        if !scratch_settings::fits_socket(&dir.join(SOCKET_DIR)) {
+            let message = format!(
+                "{} is too long for a socket; set TMPDIR, or scratch in agent.toml, to a shorter path",
+                dir.display()
+            );
+            return Err(DumpError::invalid(message).into());
+        }
+        set_mode(&dir, 0o711)?;
+        Ok(Self {
+            dir,
+            is_detached: false,
+        })
+    }
+
+    fn make_private_dir(&self, name: &str, owner: RunAs) -> Result<PathBuf> {
+        let path = self.dir.join(name);
+        fs::create_dir(&path).map_err(failed("create", &path))?;
+        set_mode(&path, 0o700)?;
+        if rustix::process::geteuid().is_root() {
+            chown(&path, Some(owner.uid), Some(owner.gid)).map_err(failed("change the owner of", &path))?;
+        }
+        Ok(path)
+    }
+
+    fn start(
+        &self,
+        job: &RestoreJob<'_>,
+        major: u32,
+        segment: SegmentSize,
+        limits: Option<StandbyLimits>,
+        more_settings: &str,
+        network: Network,
+    ) -> Result<()> {
+        let dir = self.dir.join(DATA_DIR);
+        let data = DataDir::open(&dir)?;
+        let socket = self.make_private_dir(SOCKET_DIR, data.owner())?;
+        let (config, access) = (self.dir.join("postgresql.conf"), self.dir.join("pg_hba.conf"));
+        let settings = scratch_settings::settings(major, segment, limits, &socket, &access)
+            .map_err(invalid_settings)?
+            + more_settings;
+        for (path, text) in [(&config, settings.as_str()), (&access, scratch_settings::ACCESS)] {
+            fs::write(path, text).map_err(failed("write", path))?;
+            set_mode(path, 0o644)?;
+        }
+        let restored = data.read(AUTO_SETTINGS, PG_SETTINGS_MAX + 1)?.unwrap_or_default();
+        data.write(
+            AUTO_SETTINGS,
+            &scratch_settings::recovery_only(&restored).map_err(invalid_settings)?,
+        )?;
+        let config = scratch_settings::shell_word(&config.display().to_string());
+        let request = Start {
+            dir,
+            major,
+            options: Some(format!("-c config_file={config} -c archive_mode=off")),
+            until: Until::Ready,
+            network: data
+                .owner()
+                .try_without_network()
+                .map_or(Network::Shared, |()| network),
+            for_others: true,
+        };
+        match start(&request, |_| !job.options.cancel.load(Ordering::Relaxed)) {
+            Ok(_) => Ok(()),
+            // The log is about to be removed.
+            Err(RestoreError::Postgres(PostgresError::NotRecovered { said, .. })) => {
+                let reason = said
+                    .lines()
+                    .find(|line| line.contains("FATAL:") || line.contains("PANIC:"));
+                let message = format!(
+                    "the scratch server did not start: {}",
+                    reason.or(said.lines().next_back()).unwrap_or_default()
+                );
+                Err(DumpError::new(ErrorKind::Io, message).into())
+            }
+            Err(RestoreError::Postgres(PostgresError::Replaceable { above, .. })) => {
+                let message = format!(
+                    "the scratch server was not started, because other users can write to {above}; make root its only \
+                     writer, or change TMPDIR or scratch in agent.toml"
+                );
+                Err(DumpError::new(ErrorKind::Denied, message).into())
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn find_programs(major: u32) -> Result<PathBuf> {
+    programs(major, NOBODY).ok_or_else(|| {
+        let message = format!("this operation starts a scratch server; install the server programs of PostgreSQL {major} on this host, or add their directory to PATH (bin_dir selects only client programs)");
+        DumpError::new(ErrorKind::Unsupported, message).into()
+    })
+}
+
+fn invalid_settings(source: PgError) -> PostgresError {
+    PostgresError::File {
+        what: "the scratch server's settings".into(),
+        source,
+    }
+}
+
+fn set_mode(path: &Path, mode: u32) -> Result<()> {
+    fs::set_permissions(path, Permissions::from_mode(mode)).map_err(failed("change the mode of", path))
+}

@@ -1,0 +1,138 @@
+//! What a server said since it was started, wherever it logs.
+
+use crate::{
+    Result,
+    kinds::postgres::{DataDir, data_dir::failed, plan::owner_view::OwnerView},
+};
+use std::{
+    fs::Metadata,
+    io::{Read as _, Seek as _, SeekFrom},
+    path::Path,
+    time::SystemTime,
+};
+
+/// Where the server's output goes, in the data directory.
+pub(super) const LOG: &str = "holdfast-start.log";
+/// Names the files that the logging collector writes to.
+const CURRENT: &str = "current_logfiles";
+const CURRENT_MAX: usize = 4096;
+/// Most of a log's end that is quoted.
+pub(super) const TAIL: u64 = 2000;
+/// In the first line that a server hands to its collector.
+const FIRST_WORDS: &str = "starting PostgreSQL";
+/// Logged when replay pauses at its target.
+const PAUSED: &str = "pausing at the end of recovery";
+/// Most bytes of the log that one search reads.
+const SEARCH_MAX: u64 = 1 << 20;
+
+/// The logs before the start: a backup may have brought those of earlier starts.
+#[derive(Default)]
+pub(super) struct StartLog {
+    len: u64,
+    /// Where the search for `PAUSED` resumes.
+    searched: u64,
+    collector_began: Option<SystemTime>,
+}
+
+impl StartLog {
+    pub(super) fn before_start(dir: &DataDir) -> Self {
+        Self {
+            len: about(dir, LOG).map_or(0, |about| about.len()),
+            searched: 0,
+            collector_began: collector_began(dir),
+        }
+    }
+
+    /// Whether the server has logged since its start that it paused at its target.
+    pub(super) fn has_paused(&mut self, dir: &DataDir) -> Result<bool> {
+        let Some(mut file) = dir.file(LOG)? else {
+            return Ok(false);
+        };
+        let from = self.searched.max(self.len);
+        let mut bytes = Vec::new();
+        file.seek(SeekFrom::Start(from))
+            .and_then(|_| file.take(SEARCH_MAX).read_to_end(&mut bytes))
+            .map_err(failed("read", Path::new(&dir.shown(LOG))))?;
+        let has_paused = String::from_utf8_lossy(&bytes).contains(PAUSED);
+        if !has_paused {
+            // The message may straddle two reads.
+            self.searched = from + bytes.len().saturating_sub(PAUSED.len()) as u64;
+        }
+        Ok(has_paused)
+    }
+
+    /// The end of what was printed since.
+    pub(super) fn printed(&self, dir: &DataDir) -> Result<String> {
+        let new = about(dir, LOG)
+            .map_or(0, |about| about.len())
+            .saturating_sub(self.len);
+        let bytes = dir.read_end(LOG, new.min(TAIL))?.unwrap_or_default();
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// The collector's file and the end of it, if one was started since. `path` is that of the data directory.
+    pub(super) fn collected(&self, dir: &DataDir, path: &Path) -> Option<(std::path::PathBuf, String)> {
+        if collector_began(dir) == self.collector_began {
+            return None;
+        }
+        let current = String::from_utf8(dir.read(CURRENT, CURRENT_MAX).ok()??).ok()?;
+        let log = path.join(current.lines().next()?.split_once(' ')?.1);
+        let mut file = OwnerView::of(dir.owner()).open(&log).ok()?;
+        let len = file.metadata().ok()?.len();
+        file.seek(SeekFrom::Start(len.saturating_sub(TAIL))).ok()?;
+        let mut bytes = Vec::new();
+        file.take(len.min(TAIL)).read_to_end(&mut bytes).ok()?;
+        let text = String::from_utf8_lossy(&bytes);
+        let first = text
+            .rfind(FIRST_WORDS)
+            .and_then(|at| text[..at].rfind('\n'))
+            .unwrap_or(0);
+        Some((log, text[first..].to_owned()))
+    }
+}
+
+fn about(dir: &DataDir, name: &str) -> Option<Metadata> {
+    dir.file(name).ok()??.metadata().ok()
+}
+
+fn collector_began(dir: &DataDir) -> Option<SystemTime> {
+    about(dir, CURRENT)?.modified().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lines_of_this_start_are_quoted() {
+        let temporary = tempfile::tempdir().unwrap();
+        let path = temporary.path();
+        let write = |name: &str, text: &str| std::fs::write(path.join(name), text).unwrap();
+        let dir = &DataDir::open(path).unwrap();
+        write(LOG, "FATAL: old\n");
+        let log = StartLog::before_start(dir);
+        write(LOG, "FATAL: old\nnew\n");
+        assert_eq!(log.printed(dir).unwrap(), "new\n");
+        write(CURRENT, "stderr Mon.log\n");
+        write("Mon.log", "FATAL: old\nLOG: starting PostgreSQL 15\nFATAL: new\n");
+        assert_eq!(
+            log.collected(dir, path).unwrap().1.trim(),
+            "LOG: starting PostgreSQL 15\nFATAL: new"
+        );
+        assert_eq!(StartLog::before_start(dir).collected(dir, path), None);
+    }
+
+    #[test]
+    fn only_a_pause_of_this_start_counts() {
+        let temporary = tempfile::tempdir().unwrap();
+        let write =
+            |text: &str| std::fs::write(temporary.path().join(LOG), format!("{PAUSED}\n{text}")).unwrap();
+        let dir = &DataDir::open(temporary.path()).unwrap();
+        write("");
+        let mut log = StartLog::before_start(dir);
+        write("ready to accept read-only connections\npausing at");
+        assert!(!log.has_paused(dir).unwrap());
+        write(&format!("ready to accept read-only connections\n{PAUSED}\n"));
+        assert!(log.has_paused(dir).unwrap());
+    }
+}

@@ -1,0 +1,205 @@
+//! Gives a restored data directory the configuration with which its server starts and recovers.
+
+use super::{
+    Begin, Note, Plan, SavedConfig,
+    files::{self, Owner},
+    plan::owner_view::OwnerView,
+    saved_config::{FILES, LOCATIONS, MAIN},
+};
+use crate::{Result, error::postgres::PostgresError};
+use holdfast_core::limits::PG_SETTINGS_MAX;
+use holdfast_postgres::{
+    ConfigSyntax, FlatConfig, PgError, Recovery, SettingsFile, StandbyLimits, adjust_settings,
+};
+use rustix::fs::{self, AtFlags};
+use std::{os::fd::BorrowedFd, path::Path};
+
+/// The settings that count more than those of other files; `ALTER SYSTEM` writes them.
+const AUTO: &[u8] = b"postgresql.auto.conf";
+
+/// A data directory whose files are in place.
+pub(super) struct Settings<'s> {
+    pub(super) dir: BorrowedFd<'s>,
+    pub(super) plan: &'s Plan,
+    pub(super) owner: Owner,
+    pub(super) notes: &'s mut Vec<Note>,
+}
+
+impl Settings<'_> {
+    /// Installs saved configuration, detaches a copy from its origin, and says what it recovers to.
+    pub(super) fn write(
+        mut self,
+        saved: Option<&SavedConfig>,
+        to: Option<&Recovery>,
+        limits: Option<StandbyLimits>,
+    ) -> Result<()> {
+        let found = files::read(self.dir, AUTO, PG_SETTINGS_MAX)?;
+        if found.is_none() && fs::statat(self.dir, AUTO, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
+            return Err(
+                PostgresError::bad("its postgresql.auto.conf is not a regular file or is too large").into(),
+            );
+        }
+        let mut auto = SettingsFile::parse(&found.unwrap_or_default()).map_err(bad)?;
+        match saved {
+            Some(saved) if self.is_at_home(saved) => self.use_hosts_files(saved)?,
+            Some(saved) => self.install(saved, &mut auto)?,
+            None => {}
+        }
+        let main = self.main()?;
+        let adjustments = adjust_settings(&mut auto, &main, to, limits).map_err(bad)?;
+        for limit in adjustments.raised {
+            self.note(
+                format!(
+                    "{} is raised from {} to {} in postgresql.auto.conf to match the original server",
+                    limit.setting, limit.found, limit.needed
+                ),
+                format!(
+                    "to undo it after the recovery: ALTER SYSTEM RESET {}",
+                    limit.setting
+                ),
+            );
+        }
+        if adjustments.is_asynchronous {
+            self.note(
+                "synchronous_standby_names is cleared in postgresql.auto.conf: without a standby, commits would \
+                 block",
+                "set it again with ALTER SYSTEM once this server has standbys",
+            );
+        }
+        files::write(self.dir, AUTO, auto.render(), self.owner)
+    }
+
+    /// `postgresql.conf` as the server will read it.
+    fn main(&mut self) -> Result<SettingsFile> {
+        let view = OwnerView::of(self.owner.run_as());
+        let flat = FlatConfig::read(&self.plan.dir.join(MAIN), ConfigSyntax::Settings, &view);
+        // The owner may not reach the directory by this path, as in the volume of a container.
+        let text = if flat.files.is_empty() {
+            files::read(self.dir, MAIN.as_bytes(), PG_SETTINGS_MAX)?
+        } else {
+            Some(flat.text)
+        };
+        if text.is_none() {
+            self.note(
+                "the snapshot has no postgresql.conf: the original server kept it outside the data directory",
+                "start the server through its service, or with the server option -c config_file=FILE",
+            );
+        }
+        Ok(SettingsFile::parse(&text.unwrap_or_default()).map_err(bad)?)
+    }
+
+    /// Whether the cluster returns to its own place, where its configuration still is. Beside an empty directory other files than
+    /// those that were saved may be the defaults of a new installation.
+    fn is_at_home(&self, saved: &SavedConfig) -> bool {
+        is_same(&self.plan.dir, &saved.paths.data_directory)
+            && SavedConfig::collect(saved.paths.clone(), self.owner.run_as()).is_some_and(|now| {
+                now.contents.contains_key(MAIN)
+                    && now.unread.iter().all(|file| saved.unread.contains(file))
+                    && (self.plan.begin != Begin::Fresh || now.contents == saved.contents)
+            })
+    }
+
+    /// Lets `pg_ctl -D` find the configuration that the host's service starts the server with.
+    fn use_hosts_files(&mut self, saved: &SavedConfig) -> Result<()> {
+        let paths = &saved.paths;
+        let Some(main) = paths
+            .files
+            .get("config_file")
+            .filter(|main| !is_same(main, &self.plan.dir.join(MAIN)))
+        else {
+            return Ok(());
+        };
+        let mut file = SettingsFile::default();
+        for setting in ["hba_file", "ident_file"] {
+            if let Some(path) = paths.files.get(setting) {
+                file.set(setting, &path.to_string_lossy()).map_err(bad)?;
+            }
+        }
+        // A file that is read already by way of the other one must not include that in turn.
+        let flat = FlatConfig::read(main, ConfigSyntax::Settings, &OwnerView::of(self.owner.run_as()));
+        if flat
+            .files
+            .iter()
+            .any(|read| is_same(read, &self.plan.dir.join(MAIN)))
+        {
+            return Ok(());
+        }
+        file.set("include", &main.to_string_lossy()).map_err(bad)?;
+        self.note(
+            format!("the server uses the current {}", main.display()),
+            "to see the configuration at the time of the backup, run: holdfastctl ls SOURCE@SNAPSHOT \
+             /postgresql/backup",
+        );
+        self.replace(MAIN, file.render())
+    }
+
+    /// Makes the data directory self-contained.
+    fn install(&mut self, saved: &SavedConfig, auto: &mut SettingsFile) -> Result<()> {
+        for file in &saved.unread {
+            self.note(
+                format!("the backup is missing the configuration file {file}"),
+                "provide it before the server starts",
+            );
+        }
+        let Some(main) = saved.contents.get(MAIN) else {
+            return Ok(());
+        };
+        let mut main = SettingsFile::parse(main).map_err(bad)?;
+        let mut removed = LOCATIONS.to_vec();
+        let mut moved = Vec::new();
+        for (setting, name, syntax) in FILES {
+            if let Some(bytes) = saved.contents.get(name).filter(|_| name != MAIN) {
+                self.replace(name, bytes)?;
+                removed.push(setting);
+                moved.extend(syntax.is_none().then_some((setting, name)));
+            }
+        }
+        main.remove(|name| removed.contains(&name));
+        auto.remove(|name| removed.contains(&name));
+        for (setting, name) in moved {
+            main.set(setting, name).map_err(bad)?;
+        }
+        self.note(
+            format!("the original server's configuration is now in {}: postgresql.conf, pg_hba.conf and \
+                 pg_ident.conf, with all included files", self.plan.dir.display()),
+            "a service that reads /etc/postgresql does not use these files: copy the settings there before it starts this server",
+        );
+        self.replace(MAIN, main.render())
+    }
+
+    /// Writes a file; a different one of that name stays as `NAME.original`.
+    fn replace(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        if files::read(self.dir, name.as_bytes(), PG_SETTINGS_MAX)?.is_some_and(|there| there != bytes) {
+            files::rename_new(self.dir, name.as_bytes(), format!("{name}.original").as_bytes())?;
+        }
+        // Servers refuse a key of theirs that the group may read.
+        let group_reads = self.owner.group_reads && !name.starts_with("ssl_key");
+        files::write(
+            self.dir,
+            name.as_bytes(),
+            bytes,
+            Owner {
+                group_reads,
+                ..self.owner
+            },
+        )
+    }
+
+    fn note(&mut self, text: impl Into<String>, next: impl Into<String>) {
+        self.notes.push(Note {
+            text: text.into(),
+            next: next.into(),
+        });
+    }
+}
+
+fn is_same(one: &Path, other: &Path) -> bool {
+    matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
+}
+
+fn bad(source: PgError) -> PostgresError {
+    PostgresError::File {
+        what: "its settings".into(),
+        source,
+    }
+}

@@ -1,0 +1,178 @@
+//! `pg_wal` of a cluster that is restored over: its content is kept, and a disk of its own stays its place.
+//!
+//! A plain directory is renamed. Behind a link or a mount point the files get second names in a subdirectory, and lose their first
+//! ones only when that is durable: at every moment one directory has all of them.
+
+use crate::{
+    AllowedTargets, Result,
+    files::is_mount,
+    kinds::postgres::files::{self, Owner, failed, make_dir, open_dir},
+};
+use holdfast_fs::{open_file, place_of};
+use holdfast_postgres::{SegmentSize, SystemId, WAL_HEADER_LEN, WalFile, WalHeader};
+use rustix::{
+    fs::{self, AtFlags, Mode, OFlags},
+    io::Errno,
+};
+use std::{
+    collections::BTreeMap,
+    os::{
+        fd::{AsFd as _, BorrowedFd, OwnedFd},
+        unix::fs::FileExt as _,
+    },
+};
+
+pub(super) const NAME: &str = "pg_wal";
+/// How names of directories begin in which old WAL is kept.
+pub(super) const ASIDE: &str = "pg_wal.before-restore-";
+pub(super) const STATUS: &[u8] = b"archive_status";
+/// What servers keep in `pg_wal` beside the WAL.
+const SUBDIRS: [&[u8]; 2] = [STATUS, b"summaries"];
+
+/// Opens a directory, through links.
+pub(super) fn follow(data: BorrowedFd<'_>, name: &str) -> rustix::io::Result<OwnedFd> {
+    fs::openat(
+        data,
+        name,
+        OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )
+}
+
+pub(super) fn is_link(data: BorrowedFd<'_>) -> bool {
+    fs::readlinkat(data, NAME, Vec::new()).is_ok()
+}
+
+/// `pg_wal`, if it is a mount point or a link that stays. The cluster's owner can let a link lead anywhere, so it stays only if it
+/// leads to a directory of that owner, outside the data directory, to which restores may write.
+pub(super) fn separate(
+    data: BorrowedFd<'_>,
+    owner: Owner,
+    allowed: Option<&AllowedTargets>,
+) -> Option<OwnedFd> {
+    if is_mount(data, NAME.as_bytes()) {
+        return open_dir(data, NAME.as_bytes()).ok();
+    }
+    let wal = follow(data, NAME).ok()?;
+    let place = place_of(&wal).ok()?;
+    let stays = !place.starts_with(place_of(data).ok()?)
+        && fs::fstat(&wal).ok()?.st_uid == owner.run_as().uid
+        && allowed.is_none_or(|allowed| allowed.hold(&place));
+    stays.then_some(wal)
+}
+
+/// The directories in which earlier restores kept WAL, by number, relative to the data directory.
+pub(super) fn kept(data: BorrowedFd<'_>) -> Result<BTreeMap<u32, String>> {
+    let mut found = BTreeMap::new();
+    for above in [".", NAME] {
+        let Ok(dir) = follow(data, above) else { continue };
+        for (name, _) in files::list(dir.as_fd()).map_err(failed("list", above.as_bytes()))? {
+            let name = String::from_utf8_lossy(&name);
+            if let Some(number) = name.strip_prefix(ASIDE).and_then(|number| number.parse().ok()) {
+                found.insert(number, format!("{above}/{name}"));
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Keeps the WAL; gives where, relative to the data directory, or none if there is none.
+pub(super) fn set_aside(
+    data: BorrowedFd<'_>,
+    separate: Option<&OwnedFd>,
+    owner: Owner,
+) -> Result<Option<String>> {
+    let last = kept(data)?.into_keys().next_back().unwrap_or(0);
+    let name = format!("{ASIDE}{}", last.saturating_add(1));
+    let Some(wal) = separate else {
+        if fs::statat(data, NAME, AtFlags::SYMLINK_NOFOLLOW).is_err() {
+            return Ok(None);
+        }
+        if !files::rename_new(data, NAME.as_bytes(), name.as_bytes())? {
+            return Err(failed("move aside", NAME.as_bytes())(Errno::EXIST));
+        }
+        return Ok(Some(name));
+    };
+    if servers_files(wal.as_fd())?.is_empty() {
+        return Ok(None);
+    }
+    let aside = link_all(wal.as_fd(), wal.as_fd(), name.as_bytes(), owner)?;
+    for subdir in SUBDIRS {
+        if let Ok(from) = open_dir(wal, subdir) {
+            link_all(from.as_fd(), aside.as_fd(), subdir, owner)?;
+        }
+    }
+    Ok(Some(format!("{NAME}/{name}")))
+}
+
+fn link_all(from: BorrowedFd<'_>, above: BorrowedFd<'_>, name: &[u8], owner: Owner) -> Result<OwnedFd> {
+    let to = make_dir(above, name)?;
+    for file in servers_files(from)? {
+        fs::linkat(from, &file[..], &to, &file[..], AtFlags::empty()).map_err(failed("keep aside", &file))?;
+    }
+    let synced = owner
+        .give(to.as_fd(), owner.dir_mode())
+        .and_then(|()| fs::fsync(&to))
+        .and_then(|()| fs::fsync(above));
+    synced.map_err(failed("sync", name))?;
+    Ok(to)
+}
+
+/// Removes what a server or an interrupted restore wrote there.
+pub(super) fn clear(wal: BorrowedFd<'_>) -> Result<()> {
+    let subdirs: Vec<OwnedFd> = SUBDIRS
+        .iter()
+        .filter_map(|name| open_dir(wal, name).ok())
+        .collect();
+    for dir in subdirs.iter().map(OwnedFd::as_fd).chain([wal]) {
+        for name in servers_files(dir)? {
+            fs::unlinkat(dir, &name[..], AtFlags::empty()).map_err(failed("remove", &name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives the WAL to whom the cluster belongs, whoever's it was where the agent gathered it, and syncs its file system.
+pub(super) fn hand_over(wal: BorrowedFd<'_>, owner: Owner, is_separate: bool) -> Result<()> {
+    let status = make_dir(wal, STATUS)?;
+    for dir in [status.as_fd(), wal] {
+        for name in servers_files(dir)? {
+            holdfast_fs::open_below(dir, &name, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())
+                .and_then(|file| owner.give(file.as_fd(), owner.file_mode()))
+                .map_err(failed("set the owner of", &name))?;
+        }
+        owner
+            .give(dir, owner.dir_mode())
+            .map_err(failed("set the owner of", NAME.as_bytes()))?;
+    }
+    if is_separate {
+        fs::syncfs(wal).map_err(failed("sync", NAME.as_bytes()))?;
+    }
+    Ok(())
+}
+
+/// Segments, histories, their status files and summaries, whose names all begin with a timeline; also under temporary names.
+fn servers_files(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
+    let is_ours = |name: &[u8]| {
+        name.starts_with(b".holdfast-")
+            || name
+                .get(..8)
+                .is_some_and(|timeline| timeline.iter().all(u8::is_ascii_hexdigit))
+    };
+    let all = files::list(dir).map_err(failed("list", NAME.as_bytes()))?;
+    Ok(all
+        .into_iter()
+        .filter_map(|(name, is_file)| (is_file && is_ours(&name)).then_some(name))
+        .collect())
+}
+
+/// The cluster whose segments lie there; none if there are none.
+pub(super) fn system_id(data: BorrowedFd<'_>) -> Result<Option<SystemId>> {
+    let wal = follow(data, NAME).map_err(failed("open", NAME.as_bytes()))?;
+    Ok(servers_files(wal.as_fd())?.iter().find_map(|name| {
+        WalFile::parse(std::str::from_utf8(name).ok()?, SegmentSize::MIN).ok()?;
+        let mut head = [0; WAL_HEADER_LEN];
+        open_file(&wal, name).ok()?.read_exact_at(&mut head, 0).ok()?;
+        Some(WalHeader::decode(&head).ok()?.system_id)
+    }))
+}

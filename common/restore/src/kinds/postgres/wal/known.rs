@@ -1,0 +1,151 @@
+//! The segments and histories that the archive and a backup have together.
+
+use crate::{BlobOpener, Result, error::postgres::PostgresError, read::journal::Journal};
+use holdfast_core::limits::PG_HISTORY_MAX;
+use holdfast_postgres::{
+    ArchivedSegments, Lsn, Segment, SegmentSize, TargetTimeline, TimelineHistory, TimelineId, WalFile,
+    WalPlan, partial_end,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What there is of WAL, without that of a cluster that is replaced.
+pub(super) struct Known {
+    /// Whole segments.
+    pub(super) segments: ArchivedSegments,
+    /// Beginnings of segments, and how far they surely go.
+    pub(super) partials: BTreeMap<Segment, Lsn>,
+    /// How timelines came to be.
+    pub(super) histories: BTreeMap<TimelineId, TimelineHistory>,
+    /// The one of `partials` that the backup holds itself.
+    own_part: Option<Segment>,
+    /// The `partials` that come from a stream.
+    streamed: BTreeSet<Segment>,
+}
+
+impl Known {
+    /// What is archived, and the backup's own segments.
+    pub(super) fn of(
+        opener: &mut BlobOpener,
+        journal: &Journal,
+        size: SegmentSize,
+        own: &[Segment],
+    ) -> Result<Self> {
+        let mut segments = ArchivedSegments::new(size);
+        let (mut histories, mut partials) = (BTreeMap::new(), BTreeSet::new());
+        for segment in own {
+            segments.insert(*segment).map_err(PostgresError::Way)?;
+        }
+        for name in journal.files().keys() {
+            match WalFile::parse(name, size) {
+                Ok(WalFile::Segment(segment)) => {
+                    segments.insert(segment).map_err(PostgresError::Way)?;
+                }
+                Ok(WalFile::Partial(segment)) => drop(partials.insert(segment)),
+                Ok(WalFile::History(timeline)) => {
+                    let bytes = journal.read(opener, name, PG_HISTORY_MAX)?;
+                    let history = TimelineHistory::parse(timeline, &bytes).map_err(PostgresError::Way)?;
+                    histories.insert(timeline, history);
+                }
+                // Notes of backups are for people.
+                Ok(WalFile::Backup { .. }) | Err(_) => {}
+            }
+        }
+        let (mut ends, mut streamed) = (BTreeMap::new(), BTreeSet::new());
+        for segment in partials {
+            let file = journal.streamed_file(&WalFile::Partial(segment).to_string());
+            let stored = file
+                .is_none_or(|file| file.is_also_stored)
+                .then(|| partial_end(segment, &histories));
+            // A new timeline's stream repeats its parent's bytes. Until it has passed the fork, the parent's segment has more.
+            let history = histories.get(&segment.timeline());
+            let fork = history.and_then(|history| Some(history.branches().last()?.left_at));
+            let end = file
+                .map(|file| file.streamed.end)
+                .filter(|end| Some(*end) >= fork);
+            streamed.extend(end.map(|_| segment));
+            ends.extend(stored.max(end).map(|end| (segment, end)));
+        }
+        Ok(Self {
+            partials: ends,
+            streamed,
+            segments,
+            histories,
+            own_part: None,
+        })
+    }
+
+    /// What leads a server to the live timeline from the backup's: `latest` only where no history has a higher number.
+    pub(super) fn aim_at(
+        &mut self,
+        live: TimelineId,
+        own: TimelineId,
+    ) -> Result<TargetTimeline, PostgresError> {
+        if live > own && !self.histories.contains_key(&live) {
+            return Err(PostgresError::NoHistory { timeline: live });
+        }
+        // Nothing before the backup is needed.
+        self.histories.entry(own).or_insert(TimelineHistory::root(own));
+        Ok(if self.histories.keys().any(|other| *other > live) {
+            TargetTimeline::Is(live)
+        } else {
+            TargetTimeline::Latest
+        })
+    }
+
+    /// Whether the archived history that a recovery follows knows another timeline by the number of the backup's.
+    pub(super) fn conflicts_with(&self, own: &TimelineHistory, aim: TargetTimeline) -> bool {
+        let followed = match aim {
+            TargetTimeline::Current => self.histories.get(&own.timeline()),
+            TargetTimeline::Is(timeline) => self.histories.get(&timeline),
+            TargetTimeline::Latest => self.histories.values().next_back(),
+        };
+        followed.is_some_and(|followed| own.conflicts_with(followed))
+    }
+
+    /// Adds the segment in which a standby's backup ends, unless what is archived of it goes further.
+    pub(super) fn add_own_part(&mut self, segment: Segment, stop: Lsn) {
+        if self.partials.get(&segment).is_none_or(|end| *end < stop) {
+            self.partials.insert(segment, stop);
+            self.own_part = Some(segment);
+            self.streamed.remove(&segment);
+        }
+    }
+
+    /// Where an unfinished segment ends, if it comes from a stream.
+    pub(super) fn streamed_to(&self, segment: Segment) -> Option<Lsn> {
+        let end = self.partials.get(&segment).copied();
+        end.filter(|_| self.streamed.contains(&segment) && !self.has(segment))
+    }
+
+    /// Whether a whole segment is there.
+    pub(super) fn has(&self, segment: Segment) -> bool {
+        self.segments.contains(segment.timeline(), segment.number())
+    }
+
+    /// Whether the first bytes of a segment are there where not all of it is; none: all.
+    pub(super) fn has_part(&self, segment: Segment, len: Option<u32>) -> bool {
+        let to = len.and_then(|len| segment.start().checked_add(u64::from(len)));
+        to.is_some_and(|to| self.partials.get(&segment).is_some_and(|end| *end >= to))
+    }
+
+    /// Names of the archived files on the way, and of the histories of all timelines.
+    pub(super) fn files(&self, on_way: &BTreeSet<Segment>, plan: &WalPlan, journal: &Journal) -> Vec<String> {
+        // All histories, also those off the way: a server that is promoted takes the next number that it finds free, and must
+        // not take one whose WAL is archived already.
+        let histories = self.histories.keys().map(|timeline| WalFile::History(*timeline));
+        let part = plan.part.map(|part| part.segment);
+        let segments = on_way.iter().map(|segment| {
+            // The record at a target position may end in the next segment.
+            let is_next = part.is_none()
+                && plan.reaches.is_some_and(|last| last.number() < segment.number())
+                && self.streamed_to(*segment).is_some();
+            if is_next || (!self.has(*segment) && part == Some(*segment) && self.own_part != part) {
+                WalFile::Partial(*segment)
+            } else {
+                WalFile::Segment(*segment)
+            }
+        });
+        let names = histories.chain(segments).map(|file| file.to_string());
+        names.filter(|name| journal.files().contains_key(name)).collect()
+    }
+}

@@ -1,0 +1,587 @@
+//! The WAL of a cluster that is restored over: what it alone has, and what of that surely goes on where the archive ends.
+//!
+//! A server that died may have committed transactions that are archived nowhere: in segments that waited to be archived, and in
+//! the one that was written to. A recovery to the latest state takes them from there. The directory itself is only read; it goes
+//! aside as it is. So did those of earlier restores over the same cluster, which may have what this one has lost since.
+
+mod sort;
+mod streamed;
+
+pub(super) use sort::Sorted;
+
+use super::{directory, known::Known, source::WalSource};
+use crate::{
+    AllowedTargets, BlobOpener, RestoreError, Result,
+    error::postgres::PostgresError,
+    kinds::postgres::{
+        Backup,
+        files::{self, failed, open_dir},
+        marker::{Marker, Phase},
+        plan::{Begin, Plan},
+    },
+    read::journal::Journal,
+    target_dir,
+};
+use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
+use holdfast_fs::open_below;
+use holdfast_postgres::{
+    Cluster, ControlFile, Segment, SegmentSize, Switch, TimelineHistory, TimelineId, WAL_HEADER_LEN, WalFile,
+    WalHeader, WalSurvey,
+};
+use rustix::fs::{self, Mode, OFlags};
+use sort::{Link, sort};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::{self, Read as _, Write},
+    os::{
+        fd::{AsFd as _, BorrowedFd, OwnedFd},
+        unix::fs::FileExt as _,
+    },
+    time::UNIX_EPOCH,
+};
+
+/// Bytes that are read at a time.
+const PIECE: usize = 256 * 1024;
+/// Directories that are looked into, each held open: whoever restores more often over one cluster has taken a backup since.
+const DIRS_MAX: usize = 16;
+
+/// All that a restore puts aside, or has put aside.
+pub(super) struct OldWal {
+    /// The one that this restore puts aside, and then those of earlier ones, the newest first.
+    dirs: Vec<WalDir>,
+    /// Segments that go on where the archive ends, and in which directory each is.
+    follows: BTreeMap<Segment, usize>,
+}
+
+/// A directory of WAL, held open: it is renamed later.
+struct WalDir {
+    dir: OwnedFd,
+    /// Segments that are what their names say, and whether the server meant to archive them still.
+    segments: BTreeMap<Segment, bool>,
+    histories: BTreeMap<TimelineId, TimelineHistory>,
+}
+
+impl OldWal {
+    /// Looks at the WAL that a restore will put aside, or has put aside already.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub(super) fn look(
+        plan: &Plan,
+        backup: &Backup,
+        allowed: Option<&AllowedTargets>,
+    ) -> Result<Option<Self>> {
+        let control = ControlFile::decode(&backup.control).map_err(|source| PostgresError::File {
+            what: "the backup's pg_control".into(),
+            source,
+        })?;
+        let cluster = Cluster {
+            system_id: control.system_id,
+            version: control.version,
+        };
+        let size = backup.manifest.wal_segment_size;
+        let dirs = old_dirs(plan, allowed)?.into_iter();
+        let dirs: Vec<WalDir> = dirs
+            .map(|dir| WalDir::look(dir, size, &cluster))
+            .collect::<Result<_>>()?;
+        Ok((!dirs.is_empty()).then_some(Self {
+            dirs,
+            follows: BTreeMap::new(),
+        }))
+    }
+
+    /// Sorts what is not archived of the cluster that is replaced; what goes on from the archive is found in all directories.
+    ///
+    /// # Errors
+    /// Those of reading the archive and the files.
+    pub(super) fn sort(
+        &mut self,
+        opener: &mut BlobOpener,
+        journal: &Journal,
+        known: &Known,
+    ) -> Result<Sorted> {
+        let histories = known.histories.values();
+        let switches: Vec<Switch> = histories.flat_map(TimelineHistory::switches).collect();
+        let mut replaced = Sorted::default();
+        let diverged = self.drop_outdated(opener, journal, known)?;
+        // What one directory has may go on from what another one has.
+        loop {
+            let before = self.follows.len();
+            for (at, dir) in self.dirs.iter().enumerate() {
+                let follows = &self.follows;
+                let (ours, others) = dir.split(known);
+                let mut sorted = sort(
+                    &ours,
+                    &switches,
+                    |segment| known.has(segment) || follows.contains_key(&segment),
+                    |link| known.has_part(link.before, link.len),
+                    |link| self.is_same(opener, journal, dir, link),
+                )?;
+                let found = sorted.follow.iter();
+                let found = found.map(|segment| Ok((*segment, self.fullest(*segment, at)?)));
+                self.follows.extend(found.collect::<Result<Vec<_>>>()?);
+                if at == 0 {
+                    sorted.diverged.extend(others);
+                    sorted.follow.append(&mut replaced.follow);
+                    replaced = sorted;
+                }
+            }
+            if self.follows.len() == before {
+                replaced.diverged.extend(self.refused(opener, journal));
+                replaced.overwritten = diverged;
+                return Ok(replaced);
+            }
+        }
+    }
+
+    /// The segment that the replaced server has to archive next, if the archive has another content under its name; and those behind
+    /// it. Damage in the archive is for the recovery to report, if it needs that segment.
+    fn refused(&self, opener: &mut BlobOpener, journal: &Journal) -> Vec<Segment> {
+        let Some(dir) = self.dirs.first() else {
+            return Vec::new();
+        };
+        let waiting = dir
+            .segments
+            .keys()
+            .copied()
+            .skip_while(|segment| !self.is_ready(*segment));
+        let refused = waiting.clone().next().filter(|next| {
+            !self.is_followed(*next)
+                && matches!(
+                    self.is_same(opener, journal, dir, Link::itself(*next)),
+                    Ok(Some(false))
+                )
+        });
+        waiting
+            .filter(|segment| refused.map(Segment::timeline) == Some(segment.timeline()))
+            .collect()
+    }
+
+    /// The directory in which a segment goes on furthest, from that one on. A recovery that left a timeline in it has a copy with nothing
+    /// but zeros behind that.
+    fn fullest(&self, segment: Segment, at: usize) -> Result<usize> {
+        let mut fullest = at;
+        for (other, dir) in self.dirs.iter().enumerate().skip(at + 1) {
+            if dir.segments.contains_key(&segment) {
+                let (short, long) = (self.dirs[fullest].open(segment)?, dir.open(segment)?);
+                if goes_on(&short, &long).map_err(reading(&segment.to_string()))? {
+                    fullest = other;
+                }
+            }
+        }
+        Ok(fullest)
+    }
+
+    /// Compares what a directory has with what is archived, or was found before; none where that cannot be read.
+    fn is_same(
+        &self,
+        opener: &mut BlobOpener,
+        journal: &Journal,
+        dir: &WalDir,
+        link: Link,
+    ) -> Result<Option<bool>> {
+        if link.is_by_record {
+            let mut survey = WalSurvey::replayed_from(link.here.start());
+            survey.begin(link.before);
+            WalSource {
+                journal,
+                old_wal: Some(self),
+            }
+            .write(opener, link.before, &mut survey)?;
+            survey.begin(link.here);
+            io::copy(&mut dir.open(link.here)?, &mut survey).map_err(reading(&link.here.to_string()))?;
+            return Ok(Some(survey.is_chained()));
+        }
+        let mut comparing = Comparing {
+            file: dir.open(link.here)?,
+            left: link.len.map_or(u64::MAX, u64::from),
+            is_same: true,
+        };
+        let name = link.before.to_string();
+        let partial = WalFile::Partial(link.before).to_string();
+        let found = self.follows.get(&link.before);
+        if let Some(other) = found.and_then(|at| self.dirs.get(*at)) {
+            let copied = io::copy(&mut other.open(link.before)?, &mut comparing);
+            copied.map_err(reading(&name))?;
+        } else if journal.files().contains_key(&name) {
+            journal.write(opener, &name, &mut comparing)?;
+        } else if link.len.is_some() && journal.files().contains_key(&partial) {
+            journal.write(opener, &partial, &mut comparing)?;
+        } else {
+            return Ok(None);
+        }
+        Ok(Some(comparing.is_same))
+    }
+
+    /// Reads the replaced cluster's WAL from where it was put aside.
+    pub(super) fn moved_to(&mut self, aside: OwnedFd) {
+        if let Some(first) = self.dirs.first_mut() {
+            first.dir = aside;
+        }
+    }
+
+    /// Segments that go on where the archive ends.
+    pub(super) fn follows(&self) -> impl Iterator<Item = Segment> {
+        self.follows.keys().copied()
+    }
+
+    /// Whether that one does.
+    pub(super) fn is_followed(&self, segment: Segment) -> bool {
+        self.follows.contains_key(&segment)
+    }
+
+    /// Whether the server that is replaced meant to archive that one still.
+    pub(super) fn is_ready(&self, segment: Segment) -> bool {
+        self.dirs
+            .first()
+            .is_some_and(|dir| dir.segments.get(&segment) == Some(&true))
+    }
+
+    /// How a timeline came to be, as the newest directory has it.
+    pub(super) fn history(&self, timeline: TimelineId) -> Option<&TimelineHistory> {
+        self.dirs.iter().find_map(|dir| dir.histories.get(&timeline))
+    }
+
+    /// The timelines of which any directory has a history.
+    pub(super) fn timelines(&self) -> BTreeSet<TimelineId> {
+        self.dirs
+            .iter()
+            .flat_map(|dir| dir.histories.keys().copied())
+            .collect()
+    }
+
+    /// When the last of these segments was written to.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub(super) fn written_at(&self, segments: &BTreeSet<Segment>) -> Result<Option<UnixMillis>> {
+        let mut newest = None;
+        for (segment, at) in &self.follows {
+            if segments.contains(segment)
+                && let Some(dir) = self.dirs.get(*at)
+            {
+                let file = dir.open(*segment)?;
+                let written = file.metadata().and_then(|about| about.modified());
+                let written = written.map_err(reading(&segment.to_string()))?;
+                let since = written.duration_since(UNIX_EPOCH).unwrap_or_default();
+                newest = newest.max(UnixMillis::try_from(since.as_millis()).ok());
+            }
+        }
+        Ok(newest)
+    }
+
+    /// The content of a segment that goes on where the archive ends.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub(super) fn read(&self, segment: Segment) -> Result<impl io::Read> {
+        let dir = self.follows.get(&segment).and_then(|at| self.dirs.get(*at));
+        let file = dir.map(|dir| dir.open(segment)).transpose()?;
+        file.ok_or_else(|| RestoreError::NoSuchPath(segment.to_string().into_bytes()))
+    }
+
+    /// Copies a segment; under its name only when it is whole. Gives its bytes.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub(super) fn copy(&self, segment: Segment, to: BorrowedFd<'_>) -> Result<u64> {
+        let dir = self.follows.get(&segment).and_then(|at| self.dirs.get(*at));
+        dir.map_or(Ok(0), |dir| dir.copy(&segment.to_string(), to))
+    }
+
+    /// Copies the history of a timeline. Gives its bytes.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub(super) fn copy_history(&self, timeline: TimelineId, to: BorrowedFd<'_>) -> Result<u64> {
+        let dir = self.dirs.iter().find(|dir| dir.histories.contains_key(&timeline));
+        dir.map_or(Ok(0), |dir| dir.copy(&WalFile::History(timeline).to_string(), to))
+    }
+}
+
+impl WalDir {
+    fn look(dir: OwnedFd, size: SegmentSize, cluster: &Cluster) -> Result<Self> {
+        let ready = ready(&dir);
+        let (mut named, mut histories) = (Vec::new(), BTreeMap::new());
+        for (name, is_file) in files::list(dir.as_fd()).map_err(failed("list", b"pg_wal"))? {
+            let text = std::str::from_utf8(&name).ok().filter(|_| is_file);
+            match text.and_then(|name| WalFile::parse(name, size).ok()) {
+                Some(WalFile::Segment(segment)) => named.push(segment),
+                Some(WalFile::History(timeline)) => {
+                    let bytes = files::read(dir.as_fd(), &name, PG_HISTORY_MAX)?;
+                    let history = bytes.and_then(|bytes| TimelineHistory::parse(timeline, &bytes).ok());
+                    histories.extend(history.map(|history| (timeline, history)));
+                }
+                _ => {}
+            }
+        }
+        let mut segments = BTreeMap::new();
+        for segment in named {
+            if is_that(&dir, segment, cluster, histories.get(&segment.timeline()))? {
+                segments.insert(segment, ready.contains(&segment.to_string()));
+            }
+        }
+        Ok(Self {
+            dir,
+            segments,
+            histories,
+        })
+    }
+
+    /// Its segments, and apart those of a timeline that only has the number of an archived one.
+    fn split(&self, known: &Known) -> (BTreeMap<Segment, bool>, BTreeSet<Segment>) {
+        let is_other = |segment: &Segment| {
+            let timeline = segment.timeline();
+            let both = self.histories.get(&timeline).zip(known.histories.get(&timeline));
+            both.is_some_and(|(here, there)| !here.switches().eq(there.switches()))
+        };
+        let all = self.segments.iter().map(|(segment, ready)| (*segment, *ready));
+        let (others, ours): (BTreeMap<_, _>, _) = all.partition(|(segment, _)| is_other(segment));
+        let others = others.into_keys().filter(|segment| !known.has(*segment));
+        (ours, others.collect())
+    }
+
+    fn open(&self, segment: Segment) -> Result<File> {
+        open(&self.dir, &segment.to_string())
+    }
+
+    fn copy(&self, name: &str, to: BorrowedFd<'_>) -> Result<u64> {
+        let temporary = format!(".holdfast-{name}");
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
+        let out = open_below(to, temporary.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
+            .map_err(failed("create", name.as_bytes()))?;
+        let copied = io::copy(&mut open(&self.dir, name)?, &mut File::from(out));
+        let len = copied.map_err(|source| RestoreError::Io {
+            doing: "copy",
+            what: name.to_owned(),
+            source,
+        })?;
+        fs::renameat(to, &temporary, to, name).map_err(failed("rename", name.as_bytes()))?;
+        Ok(len)
+    }
+}
+
+/// Where that WAL is now.
+fn old_dirs(plan: &Plan, allowed: Option<&AllowedTargets>) -> Result<Vec<OwnedFd>> {
+    if plan.begin == Begin::Fresh {
+        return Ok(Vec::new());
+    }
+    let Some(dir) = target_dir::look(&plan.dir, allowed)? else {
+        return Ok(Vec::new());
+    };
+    let is_in_place = plan.begin == Begin::Replace || Marker::phase_in(dir.as_fd())? == Some(Phase::Aside);
+    let names = files::list(dir.as_fd()).map_err(failed("list", b"the data directory"))?;
+    let has_wal = names.iter().any(|(name, _)| name == b"pg_wal");
+    // Where this restore has put one aside already, that is the newest.
+    let in_place = (is_in_place && has_wal).then(|| "pg_wal".to_owned());
+    let aside = directory::kept(dir.as_fd())?.into_values().rev();
+    // A link to another file system is usual here, and followed: only files that are segments of this cluster are read.
+    let open = |name: String| directory::follow(dir.as_fd(), &name).map_err(failed("open", name.as_bytes()));
+    in_place
+        .into_iter()
+        .chain(aside)
+        .take(DIRS_MAX)
+        .map(open)
+        .collect()
+}
+
+/// Names that the server wanted to be archived.
+fn ready(wal: &OwnedFd) -> BTreeSet<String> {
+    let Ok(status) = open_dir(wal, b"archive_status") else {
+        return BTreeSet::new();
+    };
+    let names = files::list(status.as_fd()).unwrap_or_default();
+    let name = |(name, _): (Vec<u8>, bool)| {
+        let text = String::from_utf8(name).ok()?;
+        text.strip_suffix(".ready").map(str::to_owned)
+    };
+    names.into_iter().filter_map(name).collect()
+}
+
+fn open(wal: &OwnedFd, name: &str) -> Result<File> {
+    open_below(
+        wal,
+        name.as_bytes(),
+        OFlags::RDONLY | OFlags::NONBLOCK,
+        Mode::empty(),
+    )
+    .map(File::from)
+    .map_err(failed("open", name.as_bytes()))
+}
+
+fn reading(name: &str) -> impl Fn(io::Error) -> RestoreError {
+    move |source| RestoreError::Io {
+        doing: "read",
+        what: name.to_owned(),
+        source,
+    }
+}
+
+/// Whether a file is the segment that its name says; one that was renamed for later use is not. After a promotion that may be one
+/// of the old timeline with the very same position.
+fn is_that(
+    wal: &OwnedFd,
+    segment: Segment,
+    cluster: &Cluster,
+    history: Option<&TimelineHistory>,
+) -> Result<bool> {
+    let name = segment.to_string();
+    let file = open(wal, &name)?;
+    let about = file.metadata().map_err(reading(&name))?;
+    let mut head = [0; WAL_HEADER_LEN];
+    if !about.is_file() || file.read_exact_at(&mut head, 0).is_err() {
+        return Ok(false);
+    }
+    let checked = WalHeader::decode(&head).and_then(|header| {
+        header.check(segment, about.len(), cluster)?;
+        history.map_or(Ok(()), |history| header.check_history(segment, history))
+    });
+    Ok(checked.is_ok())
+}
+
+/// Whether one file is the beginning of the other, with zeros for the rest.
+fn goes_on(short: &File, long: &File) -> io::Result<bool> {
+    let (mut here, mut there) = (Vec::with_capacity(PIECE), Vec::with_capacity(PIECE));
+    let mut differs = false;
+    loop {
+        for (file, piece) in [(short, &mut here), (long, &mut there)] {
+            piece.clear();
+            file.take(PIECE as u64).read_to_end(piece)?;
+        }
+        if here.is_empty() || here.len() != there.len() {
+            return Ok(differs && here.len() == there.len());
+        }
+        let same = if differs {
+            0
+        } else {
+            here.iter()
+                .zip(&there)
+                .take_while(|(here, there)| here == there)
+                .count()
+        };
+        differs |= same < here.len();
+        if here[same..].iter().any(|byte| *byte != 0) {
+            return Ok(false);
+        }
+    }
+}
+
+/// Compares what is written to it with a file.
+struct Comparing {
+    file: File,
+    /// Bytes that are to be compared still.
+    left: u64,
+    is_same: bool,
+}
+
+impl Write for Comparing {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let taken = &bytes[..bytes.len().min(PIECE)];
+        let compared = &taken[..taken.len().min(usize::try_from(self.left).unwrap_or(usize::MAX))];
+        if self.is_same && !compared.is_empty() {
+            let mut there = Vec::with_capacity(compared.len());
+            (&self.file).take(compared.len() as u64).read_to_end(&mut there)?;
+            self.is_same = there == compared;
+            self.left -= compared.len() as u64;
+        }
+        Ok(taken.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Runs of segments in words, such as `A to B, C`.
+pub(super) fn named(segments: &BTreeSet<Segment>) -> Vec<String> {
+    let mut runs: Vec<(Segment, Segment)> = Vec::new();
+    for segment in segments {
+        match runs.last_mut() {
+            Some((_, last)) if last.next() == Some(*segment) => *last = *segment,
+            _ => runs.push((*segment, *segment)),
+        }
+    }
+    let text = |(first, last): (Segment, Segment)| {
+        if first == last {
+            first.to_string()
+        } else {
+            format!("{first} to {last}")
+        }
+    };
+    runs.into_iter().map(text).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{Seek as _, SeekFrom};
+
+    fn segment(number: u64) -> Segment {
+        Segment::new(TimelineId::FIRST, number, SegmentSize::MIN).unwrap()
+    }
+
+    /// The head of segment 3, of a server of version 15 with segments of 4 MiB.
+    const HEAD: &[u8] =
+        include_bytes!("../../../../../postgres/tests/golden/wal-15-000000010000000000000003.bin");
+
+    #[test]
+    fn a_segment_of_the_old_timeline_under_a_new_name_is_not_that() {
+        let header = WalHeader::decode(HEAD).unwrap();
+        let size = SegmentSize::new(u64::from(header.segment_len)).unwrap();
+        let cluster = Cluster {
+            system_id: header.system_id,
+            version: header.version,
+        };
+        let temporary = tempfile::tempdir().unwrap();
+        for name in ["000000010000000000000003", "000000020000000000000003"] {
+            let path = temporary.path().join(name);
+            std::fs::write(&path, HEAD).unwrap();
+            let file = File::options().write(true).open(path).unwrap();
+            file.set_len(u64::from(header.segment_len)).unwrap();
+        }
+        // Timeline 2 began in that segment, or before it.
+        for (left_at, found) in [("0/C00100", 2), ("0/800100", 1)] {
+            let history = format!("1\t{left_at}\tno recovery target specified\n");
+            std::fs::write(temporary.path().join("00000002.history"), history).unwrap();
+            let dir = target_dir::look(temporary.path(), None).unwrap().unwrap();
+            let looked = WalDir::look(dir, size, &cluster).unwrap();
+            assert_eq!(looked.segments.len(), found, "{left_at}");
+        }
+    }
+
+    #[test]
+    fn a_copy_that_ends_in_zeros_is_known_by_the_other() {
+        let goes_on = |short: &[u8], long: &[u8]| {
+            let file = |bytes: &[u8]| {
+                let mut file = tempfile::tempfile().unwrap();
+                file.write_all(bytes).unwrap();
+                file.seek(SeekFrom::Start(0)).unwrap();
+                file
+            };
+            super::goes_on(&file(short), &file(long)).unwrap()
+        };
+        let long = vec![7; 3 * PIECE];
+        for cut in [0, 1, PIECE - 1, PIECE, 2 * PIECE + 5] {
+            let mut short = long.clone();
+            short[cut..].fill(0);
+            assert!(goes_on(&short, &long) && !goes_on(&long, &short), "{cut}");
+            short[3 * PIECE - 1] = 1;
+            assert!(!goes_on(&short, &long), "{cut}");
+        }
+        assert!(!goes_on(&long, &long) && !goes_on(&[], &[]) && !goes_on(&[1], &[1, 2]));
+    }
+
+    #[test]
+    fn runs_are_named_by_their_ends() {
+        let set = [1, 2, 3, 9].map(segment).into();
+        assert_eq!(
+            named(&set),
+            [
+                "000000010000000000000001 to 000000010000000000000003",
+                "000000010000000000000009"
+            ]
+        );
+        assert!(named(&BTreeSet::new()).is_empty());
+    }
+}

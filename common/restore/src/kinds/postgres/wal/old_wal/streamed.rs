@@ -1,0 +1,93 @@
+//! Compares the replaced cluster's segments with streamed ones, so that a shorter local copy never hides acknowledged WAL.
+
+use super::{OldWal, PIECE, reading};
+use crate::{BlobOpener, Result, kinds::postgres::wal::known::Known, read::journal::Journal};
+use holdfast_postgres::{Segment, WalFile, WalSurvey};
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io::{self, Write},
+    os::unix::fs::FileExt as _,
+};
+
+impl OldWal {
+    /// Disregards each local segment that lacks some of its streamed bytes. Returns those of the replaced cluster that have other
+    /// commits in their place.
+    pub(super) fn drop_outdated(
+        &mut self,
+        opener: &mut BlobOpener,
+        journal: &Journal,
+        known: &Known,
+    ) -> Result<BTreeSet<Segment>> {
+        let mut diverged = BTreeSet::new();
+        for (index, dir) in self.dirs.iter_mut().enumerate() {
+            let local = dir
+                .segments
+                .keys()
+                .copied()
+                .filter(|segment| !known.has(*segment));
+            let streamed: Vec<_> = local
+                .filter_map(|segment| journal.streamed_file(&WalFile::Partial(segment).to_string()))
+                .map(|file| file.streamed)
+                .collect();
+            for streamed in streamed {
+                let (segment, len) = (streamed.segment, streamed.filled());
+                let mut prefix = CommonPrefix {
+                    file: dir.open(segment)?,
+                    len: 0,
+                    left: len,
+                };
+                journal.write(opener, &WalFile::Partial(segment).to_string(), &mut prefix)?;
+                if prefix.len == len {
+                    continue;
+                }
+                dir.segments.remove(&segment);
+                let mut survey = WalSurvey::default();
+                survey.begin(segment);
+                io::copy(&mut prefix.file, &mut survey).map_err(reading(&segment.to_string()))?;
+                if index == 0 && survey.last_chained_commit() >= segment.start().checked_add(prefix.len) {
+                    diverged.insert(segment);
+                }
+            }
+        }
+        Ok(diverged)
+    }
+}
+
+/// Counts how many of the bytes that are written to it equal the beginning of a file.
+struct CommonPrefix {
+    file: File,
+    len: u64,
+    /// Bytes that remain to be compared; 0 after a difference.
+    left: u64,
+}
+
+impl Write for CommonPrefix {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.left == 0 {
+            return Ok(bytes.len());
+        }
+        let count = bytes
+            .len()
+            .min(PIECE)
+            .min(usize::try_from(self.left).unwrap_or(usize::MAX));
+        let mut local = vec![0; count];
+        self.file.read_exact_at(&mut local, self.len)?;
+        let equal = local
+            .iter()
+            .zip(bytes)
+            .take_while(|(one, other)| one == other)
+            .count();
+        self.len += equal as u64;
+        self.left = if equal == count {
+            self.left - count as u64
+        } else {
+            0
+        };
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,117 @@
+//! Puts the WAL of a recovery into `pg_wal`.
+
+use crate::{
+    BlobOpener, RestoreError, Result,
+    kinds::postgres::{Way, files::failed},
+    read::journal::Journal,
+};
+use holdfast_fs::{open_below, open_file};
+use holdfast_postgres::{LastPart, SegmentSize, Switch};
+use rustix::{
+    fs::{self, Mode, OFlags},
+    io::Errno,
+};
+use std::{
+    fs::File,
+    io::{self, Read as _, Seek as _, SeekFrom},
+    os::fd::BorrowedFd,
+};
+
+/// Puts the way's files into `pg_wal`, each under its name only when it is whole. Those that are there stay.
+pub(super) fn place(
+    opener: &mut BlobOpener,
+    journal: &Journal,
+    way: &Way,
+    wal: BorrowedFd<'_>,
+    mut placed: impl FnMut(u64) -> Result<()>,
+) -> Result<()> {
+    for name in &way.files {
+        let Some(expected) = journal.files().get(name) else {
+            continue;
+        };
+        let temporary = format!(".holdfast-{name}");
+        // Servers look for no `.partial`.
+        let to = name.strip_suffix(".partial").unwrap_or(name);
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
+        let file = open_below(wal, temporary.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
+            .map_err(failed("create", name.as_bytes()))?;
+        let mut file = File::from(file);
+        let len = journal.write(opener, name, &mut file)?;
+        if len != expected.len {
+            return Err(RestoreError::Protocol(
+                "the length of a file differs from that in the catalog",
+            ));
+        }
+        fs::renameat(wal, &temporary, wal, to).map_err(failed("rename", name.as_bytes()))?;
+        if journal.streamed_file(name).is_some() && to != name.as_str() {
+            // Otherwise the server would archive the padded file as a finished segment.
+            let done = format!("archive_status/{to}.done");
+            open_below(wal, done.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
+                .map_err(failed("create", done.as_bytes()))?;
+        }
+        placed(len)?;
+    }
+    Ok(())
+}
+
+/// Writes zeros from where on the last segment does not belong to the way, as a promotion does in its copy of it: servers replay
+/// whatever they can read there.
+pub(super) fn cut(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> {
+    let LastPart {
+        segment,
+        until: Some(until),
+    } = part
+    else {
+        return Ok(());
+    };
+    let name = segment.to_string();
+    let flags = OFlags::WRONLY | OFlags::NONBLOCK;
+    let file =
+        open_below(wal, name.as_bytes(), flags, Mode::empty()).map_err(failed("open", name.as_bytes()))?;
+    let mut file = File::from(file);
+    let from = u64::from(segment.size().offset_at(until));
+    let zeros = io::repeat(0).take(u64::from(segment.size().bytes()) - from);
+    file.seek(SeekFrom::Start(from))
+        .and_then(|_| io::copy(&mut { zeros }, &mut file))
+        .map_err(|source| RestoreError::Io {
+            doing: "write",
+            what: name,
+            source,
+        })?;
+    Ok(())
+}
+
+/// Gives a timeline that was left in the middle of a segment its last segment, from the copy that the next timeline begins with.
+///
+/// Replay does not need it, but the WAL summarizer (`summarize_wal`) does: without it that fails for ever, and no WAL is removed.
+/// The file is marked as archived, since it is no whole segment.
+pub(super) fn complete_timeline(switch: Switch, size: SegmentSize, wal: BorrowedFd<'_>) -> Result<()> {
+    let [segment, next] = [switch.left, switch.begun].map(|timeline| size.segment_at(timeline, switch.at));
+    let (Ok(mut from), 1..) = (
+        open_file(wal, next.to_string().as_bytes()),
+        size.offset_at(switch.at),
+    ) else {
+        return Ok(());
+    };
+    let name = segment.to_string();
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+    let create = |name: &str| open_below(wal, name.as_bytes(), flags, Mode::RUSR | Mode::WUSR);
+    let mut to = match create(&name) {
+        Err(Errno::EXIST) => return Ok(()),
+        file => File::from(file.map_err(failed("create", name.as_bytes()))?),
+    };
+    let done = format!("archive_status/{name}.done");
+    create(&done).map_err(failed("create", done.as_bytes()))?;
+    io::copy(&mut from, &mut to).map_err(|source| RestoreError::Io {
+        doing: "write",
+        what: name,
+        source,
+    })?;
+    cut(
+        LastPart {
+            segment,
+            until: Some(switch.at),
+        },
+        wal,
+    )
+}

@@ -1,0 +1,74 @@
+//! Reads a segment wherever it is: in the archive, whole or partial, or only in the cluster that is replaced.
+
+use super::old_wal::OldWal;
+use crate::{BlobOpener, RestoreError, Result, read::journal::Journal};
+use holdfast_core::UnixMillis;
+use holdfast_postgres::{Segment, WalFile};
+use std::io::{self, Write};
+
+/// All WAL that a recovery can use, but for the backup's own.
+#[derive(Clone, Copy)]
+pub(super) struct WalSource<'w> {
+    pub(super) journal: &'w Journal,
+    pub(super) old_wal: Option<&'w OldWal>,
+}
+
+impl WalSource<'_> {
+    fn local(&self, segment: Segment) -> Option<&OldWal> {
+        self.old_wal.filter(|old| old.is_followed(segment))
+    }
+
+    fn archived(&self, segment: Segment) -> Option<String> {
+        let names = [WalFile::Segment(segment), WalFile::Partial(segment)].map(|file| file.to_string());
+        names
+            .into_iter()
+            .find(|name| self.journal.files().contains_key(name))
+    }
+
+    /// Whether the segment is there, perhaps as `.partial`.
+    pub(super) fn has(&self, segment: Segment) -> bool {
+        self.local(segment).is_some() || self.archived(segment).is_some()
+    }
+
+    /// When it was archived; of a local one, when it was written to last.
+    pub(super) fn closed_at(&self, segment: Segment) -> Option<UnixMillis> {
+        match self.local(segment) {
+            Some(old) => old.written_at(&[segment].into()).ok()?,
+            None => Some(self.journal.files().get(&self.archived(segment)?)?.kept_at),
+        }
+    }
+
+    /// When it was written to last: after a backlog, long before it was archived.
+    pub(super) fn written_at(&self, segment: Segment) -> Result<Option<UnixMillis>> {
+        let written_at = match (self.local(segment), self.archived(segment)) {
+            (None, Some(name)) => self.journal.written_at(&name)?,
+            _ => self.closed_at(segment),
+        };
+        // Heartbeats show that nothing was written after it.
+        let is_unfinished = self
+            .journal
+            .streamed_file(&WalFile::Partial(segment).to_string())
+            .is_some();
+        let idle_until = self.journal.added_wal().complete_at(segment);
+        Ok(written_at.max(idle_until.filter(|_| !is_unfinished || self.local(segment).is_some())))
+    }
+
+    /// Writes its content; nothing if it is not there.
+    pub(super) fn write(
+        &self,
+        opener: &mut BlobOpener,
+        segment: Segment,
+        out: &mut impl Write,
+    ) -> Result<()> {
+        if let Some(old) = self.local(segment) {
+            io::copy(&mut old.read(segment)?, out).map_err(|source| RestoreError::Io {
+                doing: "read",
+                what: segment.to_string(),
+                source,
+            })?;
+        } else if let Some(name) = self.archived(segment) {
+            self.journal.write(opener, &name, out)?;
+        }
+        Ok(())
+    }
+}

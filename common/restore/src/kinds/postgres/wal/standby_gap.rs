@@ -1,0 +1,139 @@
+//! Compares a standby with the archive of its source, to find what its promotion would lose.
+
+use super::source::WalSource;
+use crate::{BlobOpener, Result, kinds::postgres::DataDir, read::journal::Journal};
+use holdfast_core::UnixMillis;
+use holdfast_postgres::{Lsn, Segment, SegmentSize, TimelineId, WalFile, WalSurvey};
+use std::{collections::BTreeSet, path::PathBuf};
+
+/// The most segments of a timeline that are searched for a commit. An earlier one is assumed to contain one.
+const SEARCHED_MAX: usize = 32;
+
+/// How much WAL a standby has.
+#[derive(Debug, Clone)]
+pub struct StandbyPosition {
+    /// Its data directory.
+    pub dir: PathBuf,
+    /// The size of its WAL segments.
+    pub segment_size: SegmentSize,
+    /// The end of the WAL that it has received.
+    pub received: Lsn,
+    /// The time up to which it has replayed all commits, by the primary's clock.
+    pub replayed_until: UnixMillis,
+}
+
+/// What the archive has that a standby lacks.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct StandbyGap {
+    /// The time of the last archived commit that the standby has not received.
+    pub missing_until: Option<UnixMillis>,
+    /// The timeline that a promotion would begin, if another server has already archived it.
+    pub taken_timeline: Option<TimelineId>,
+    /// By how many milliseconds the primary's clock was ahead when it last archived.
+    pub clock_lead: u64,
+}
+
+/// Reads only the segments that the standby may lack.
+///
+/// # Errors
+/// If the standby's `pg_wal` or the archive cannot be read.
+pub async fn standby_gap(journal: Journal, standby: StandbyPosition) -> Result<StandbyGap> {
+    let journal = journal.with_streamed_segments(standby.segment_size);
+    let reader = journal.reader().clone();
+    reader
+        .blocking(move |opener| compare(opener, &journal, &standby))
+        .await
+}
+
+fn compare(opener: &mut BlobOpener, journal: &Journal, standby: &StandbyPosition) -> Result<StandbyGap> {
+    let names = DataDir::open(&standby.dir)?.wal()?.names("")?;
+    let local = Files::of(names.iter(), standby.segment_size);
+    let archived = Files::of(journal.files().keys(), standby.segment_size);
+    // The control file names a new timeline only after the next restartpoint.
+    let own = local.timelines().pop_last().unwrap_or(TimelineId::FIRST);
+    // PostgreSQL takes the first number for which it finds no history file.
+    let next = (own.get()..u32::MAX)
+        .filter_map(|number| TimelineId::new(number + 1))
+        .find(|timeline| !local.histories.contains(timeline));
+    let wal = WalSource {
+        journal,
+        old_wal: None,
+    };
+    let mut missing_until = last_commit(opener, wal, &archived, own, standby.received)?;
+    for later in archived.timelines().into_iter().filter(|other| *other > own) {
+        let last = last_commit(opener, wal, &archived, later, Lsn::ZERO)?;
+        missing_until = missing_until.max(last.filter(|at| *at > standby.replayed_until));
+    }
+    let stored = journal
+        .files()
+        .iter()
+        .filter(|(name, _)| journal.streamed_file(name).is_none());
+    let newest = stored.max_by_key(|(_, file)| file.kept_at);
+    Ok(StandbyGap {
+        missing_until,
+        taken_timeline: next.filter(|timeline| archived.histories.contains(timeline)),
+        // An unreadable page must not hide the other results.
+        clock_lead: newest
+            .and_then(|(name, _)| journal.clock_lead(name).ok())
+            .unwrap_or_default(),
+    })
+}
+
+/// The time of a timeline's last archived commit that begins at or after `from`.
+fn last_commit(
+    opener: &mut BlobOpener,
+    wal: WalSource<'_>,
+    archived: &Files,
+    timeline: TimelineId,
+    from: Lsn,
+) -> Result<Option<UnixMillis>> {
+    let segments = archived.segments.iter().rev().copied();
+    let mut segments =
+        segments.filter(|segment| segment.timeline() == timeline && segment.end() > Some(from));
+    for segment in segments.by_ref().take(SEARCHED_MAX) {
+        let mut survey = WalSurvey::replayed_from(from);
+        // A record may end in the next segment.
+        for part in [segment].into_iter().chain(segment.next()) {
+            survey.begin(part);
+            match wal.write(opener, part, &mut survey) {
+                // The standby lacks this whole segment, which may contain commits.
+                Err(_) if part.start() >= from => return Ok(wal.closed_at(part)),
+                result => result?,
+            }
+        }
+        if let Some((_, last)) = survey.commits() {
+            return Ok(Some(last.at));
+        }
+    }
+    Ok(segments.next().and_then(|segment| wal.closed_at(segment)))
+}
+
+/// The segments and history files in an archive or in `pg_wal`.
+#[derive(Default)]
+struct Files {
+    segments: BTreeSet<Segment>,
+    histories: BTreeSet<TimelineId>,
+}
+
+impl Files {
+    fn of<'n>(names: impl Iterator<Item = &'n String>, size: SegmentSize) -> Self {
+        let mut files = Self::default();
+        for name in names {
+            match WalFile::parse(name, size) {
+                Ok(WalFile::Segment(segment) | WalFile::Partial(segment)) => {
+                    files.segments.insert(segment);
+                }
+                Ok(WalFile::History(timeline)) => {
+                    files.histories.insert(timeline);
+                }
+                Ok(WalFile::Backup { .. }) | Err(_) => {}
+            }
+        }
+        files
+    }
+
+    /// The timelines that have segments.
+    fn timelines(&self) -> BTreeSet<TimelineId> {
+        self.segments.iter().map(|segment| segment.timeline()).collect()
+    }
+}

@@ -1,0 +1,92 @@
+//! Fits streamed WAL into the plan of a recovery: how far it leads, and what is missing before its end.
+
+use super::known::Known;
+use crate::{
+    Result, TailState,
+    error::postgres::PostgresError,
+    kinds::postgres::{Note, RecoverTo},
+    read::journal::Journal,
+};
+use holdfast_core::UnixMillis;
+use holdfast_postgres::{LastPart, Lsn, RecoveryMode, RecoveryTarget, Run, Segment, SegmentSize, WalPlan};
+
+impl RecoverTo {
+    /// The same recovery, with the streamed segments among the journal's files.
+    pub(super) fn with_streamed_segments(&self, size: SegmentSize) -> Self {
+        Self {
+            recovery: self.recovery.clone(),
+            journal: self.journal.with_streamed_segments(size),
+        }
+    }
+}
+
+/// Adjusts a plan that leads to the end of the WAL. The streamed beginning of the first missing segment can still be replayed, and
+/// WAL is missing if the stream continued beyond the plan's end.
+pub(super) fn adjust(plan: &mut WalPlan, known: &Known, journal: &Journal, target: &RecoveryTarget) {
+    if matches!(target, RecoveryTarget::Immediate | RecoveryTarget::Lsn(_)) {
+        return;
+    }
+    let size = known.segments.size();
+    if let Some(gap) = plan.missing.first() {
+        let first = Segment::new(gap.timeline, gap.first, size);
+        if let Some(segment) =
+            first.filter(|first| plan.part.is_none() && known.streamed_to(*first).is_some())
+        {
+            plan.reaches = Some(segment);
+            plan.part = Some(LastPart { segment, until: None });
+        }
+        return;
+    }
+    if let (Some(reached), Some((streamed, _))) = (end(plan, known), journal.added_wal().end(plan.timeline))
+        && let Some(last) = streamed.checked_sub(1).filter(|last| *last >= reached)
+    {
+        plan.missing.push(Run {
+            timeline: plan.timeline,
+            first: size.number_at(reached),
+            last: size.number_at(last),
+        });
+    }
+}
+
+/// The last byte of a way that ends in streamed data. The record there may be incomplete, which is not damage.
+pub(super) fn last_byte(part: Option<LastPart>, known: &Known) -> Option<Lsn> {
+    known.streamed_to(part?.segment)?.checked_sub(1)
+}
+
+/// The time up to which a recovery to the latest state has every commit, if it reaches the end of a stream.
+pub(super) fn complete_at(plan: &WalPlan, known: &Known, to: &RecoverTo) -> Option<UnixMillis> {
+    let (streamed, at) = to.journal.added_wal().end(plan.timeline)?;
+    let is_reached = to.recovery.target == RecoveryTarget::Latest && end(plan, known) == Some(streamed);
+    is_reached.then_some(at)
+}
+
+/// A warning if the newest streamed WAL may be missing.
+pub(super) fn tail_note(to: &RecoverTo) -> Option<Note> {
+    let is_affected = to.recovery.target != RecoveryTarget::Immediate;
+    Some(Note {
+        text: to.journal.streams().tail_warning().filter(|_| is_affected)?,
+        next: "if commits are missing, recover from another controller's store: holdfastctl recover --from STORE".into(),
+    })
+}
+
+/// Refuses to present an older state as the latest one because a tail is damaged. A standby gets the rest from its primary.
+pub(super) fn refuse_damaged_tail(to: &RecoverTo) -> Result<(), PostgresError> {
+    match &to.journal.tail().state {
+        TailState::Damaged(reason)
+            if to.recovery.target == RecoveryTarget::Latest && to.recovery.mode != RecoveryMode::Standby =>
+        {
+            Err(PostgresError::DamagedTail(reason.clone()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Where the WAL on the way is known to end.
+fn end(plan: &WalPlan, known: &Known) -> Option<Lsn> {
+    match plan.part {
+        Some(LastPart { segment, until: None }) if !known.has(segment) => {
+            known.partials.get(&segment).copied()
+        }
+        _ => plan.end(),
+    }
+}

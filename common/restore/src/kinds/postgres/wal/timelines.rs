@@ -1,0 +1,252 @@
+//! Gathers what the archive says of each timeline, for [`live_timeline`] to choose the one that a recovery follows.
+
+use super::{known::Known, source::WalSource};
+use crate::{
+    BlobOpener, RestoreError, Result,
+    error::postgres::PostgresError,
+    kinds::postgres::{Backup, Note, RecoverTo},
+};
+use holdfast_core::{ErrorKind, HasKind as _, UnixMillis};
+use holdfast_postgres::{
+    Commit, KnownTimeline, Lsn, RecoveryTarget, RivalTimelines, Segment, TargetTimeline, TimelineActivity,
+    TimelineHistory, TimelineId, WalFile, WalSurvey, replay::live_timeline,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Segments at the end of a timeline that are searched for its last commit. The one before them is taken to have one.
+const SEARCHED_MAX: usize = 32;
+
+/// The history of the timeline that a recovery follows, if the backup is the newest before its target; none where that is the
+/// backup's own timeline, or its history is not archived.
+///
+/// # Errors
+/// `Conflict` when two timelines ran side by side; those of reading the archive.
+pub async fn followed(to: &RecoverTo, backup: &Backup) -> Result<Option<TimelineHistory>> {
+    let to = to.with_streamed_segments(backup.manifest.wal_segment_size);
+    let (reader, backup) = (to.journal.reader().clone(), backup.clone());
+    let find = move |opener: &mut BlobOpener| {
+        let mut known = Known::of(opener, &to.journal, backup.manifest.wal_segment_size, &[])?;
+        let wal = WalSource {
+            journal: &to.journal,
+            old_wal: None,
+        };
+        let timeline = match to.recovery.timeline {
+            TargetTimeline::Current => return Ok(None),
+            TargetTimeline::Is(timeline) => timeline,
+            TargetTimeline::Latest => choose(opener, wal, &known, &backup, &to.recovery.target)?.0,
+        };
+        let first = (timeline == TimelineId::FIRST).then(|| TimelineHistory::root(timeline));
+        Ok(known.histories.remove(&timeline).or(first))
+    };
+    reader.blocking(find).await
+}
+
+/// The timeline that was alive at the target, and notes on those that ran beside it.
+pub(super) fn choose(
+    opener: &mut BlobOpener,
+    wal: WalSource<'_>,
+    known: &Known,
+    backup: &Backup,
+    target: &RecoveryTarget,
+) -> Result<(TimelineId, Vec<Note>)> {
+    let manifest = &backup.manifest;
+    let traces = traces(wal, backup);
+    let timelines: Vec<KnownTimeline> = traces
+        .iter()
+        .map(|(id, trace)| KnownTimeline {
+            history: known
+                .histories
+                .get(id)
+                .cloned()
+                .unwrap_or(TimelineHistory::root(*id)),
+            last_archived_at: trace.last_at,
+            backup_at: (*id == manifest.timeline).then_some(manifest.started_at_ms),
+        })
+        .collect();
+    let mut probe = Probe {
+        opener,
+        wal,
+        known,
+        traces: &traces,
+        last_commits: BTreeMap::new(),
+        failure: None,
+    };
+    let outcome = match live_timeline(&timelines, target, &mut probe) {
+        Ok(None) => Ok((manifest.timeline, Vec::new())),
+        Ok(Some(live)) => {
+            let id = live.history.timeline();
+            let notes = live.passed_over.iter().map(|other| Note {
+                text: format!(
+                    "this recovery follows timeline {id}, so it omits the commits that only timeline {other} has{}",
+                    probe.last_commit(*other).map_or_else(String::new, |last| format!("; the last one is from {}", time(last.at)))
+                ),
+                next: format!("to recover that timeline instead, use --timeline {other}"),
+            });
+            Ok((id, notes.collect()))
+        }
+        Err(RivalTimelines { older, younger }) => {
+            let fork = probe.fork(younger);
+            Err(PostgresError::SideBySide {
+                since: time(probe.began_at(younger)),
+                older: probe.describe(older, fork),
+                younger: probe.describe(younger, fork),
+            }
+            .into())
+        }
+    };
+    probe.failure.map_or(outcome, Err)
+}
+
+/// What there is of one timeline, and when the first and the last of it came.
+struct Trace {
+    segments: BTreeSet<Segment>,
+    first_at: UnixMillis,
+    last_at: UnixMillis,
+}
+
+fn traces(wal: WalSource<'_>, backup: &Backup) -> BTreeMap<TimelineId, Trace> {
+    let manifest = &backup.manifest;
+    let mut traces = BTreeMap::new();
+    let mut add = |timeline, segment: Option<Segment>, at: UnixMillis| {
+        let trace = traces.entry(timeline).or_insert(Trace {
+            segments: BTreeSet::new(),
+            first_at: at,
+            last_at: at,
+        });
+        trace.segments.extend(segment);
+        (trace.first_at, trace.last_at) = (trace.first_at.min(at), trace.last_at.max(at));
+    };
+    add(manifest.timeline, None, manifest.started_at_ms);
+    for (name, file) in wal.journal.files() {
+        match WalFile::parse(name, manifest.wal_segment_size) {
+            Ok(WalFile::Segment(segment) | WalFile::Partial(segment)) => {
+                add(segment.timeline(), Some(segment), file.kept_at)
+            }
+            Ok(WalFile::History(timeline)) => add(timeline, None, file.kept_at),
+            Ok(WalFile::Backup { .. }) | Err(_) => {}
+        }
+    }
+    for segment in wal.old_wal.iter().flat_map(|old| old.follows()) {
+        add(
+            segment.timeline(),
+            Some(segment),
+            wal.closed_at(segment).unwrap_or(UnixMillis::MAX),
+        );
+    }
+    traces
+}
+
+/// Reads the times of commits from the WAL.
+struct Probe<'p> {
+    opener: &'p mut BlobOpener,
+    wal: WalSource<'p>,
+    known: &'p Known,
+    traces: &'p BTreeMap<TimelineId, Trace>,
+    last_commits: BTreeMap<TimelineId, Option<Commit>>,
+    /// Once set, answers are worthless.
+    failure: Option<RestoreError>,
+}
+
+impl Probe<'_> {
+    /// Where a timeline left its parent.
+    fn fork(&self, timeline: TimelineId) -> Lsn {
+        let branch = self
+            .known
+            .histories
+            .get(&timeline)
+            .and_then(|history| history.branches().last());
+        branch.map_or(Lsn::ZERO, |branch| branch.left_at)
+    }
+
+    /// The first and last commit of a segment's own timeline, in it and in `next`.
+    fn commits(&mut self, segment: Segment, next: Option<Segment>) -> Option<(Commit, Commit)> {
+        let mut survey = WalSurvey::replayed_from(self.fork(segment.timeline()));
+        for segment in [segment].into_iter().chain(next) {
+            survey.begin(segment);
+            if let Err(error) = self.wal.write(self.opener, segment, &mut survey) {
+                // Damage in a segment that the recovery may not need must not stop it.
+                if !matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) {
+                    self.failure = Some(error);
+                }
+                return self.assumed(segment).map(|commit| (commit, commit));
+            }
+        }
+        survey.commits()
+    }
+
+    /// The latest commit that a segment can have.
+    fn assumed(&self, segment: Segment) -> Option<Commit> {
+        Some(Commit {
+            lsn: segment.end()?.checked_sub(1)?,
+            at: self.wal.closed_at(segment)?,
+        })
+    }
+
+    /// A timeline in words, with its WAL behind a position.
+    fn describe(&mut self, timeline: TimelineId, from: Lsn) -> String {
+        let segments = self
+            .traces
+            .get(&timeline)
+            .into_iter()
+            .flat_map(|trace| &trace.segments);
+        let behind = segments.filter(|segment| segment.end() > Some(from));
+        let mib: u64 = behind
+            .map(|segment| u64::from(segment.size().bytes() >> 20))
+            .sum();
+        match self.last_commit(timeline) {
+            Some(last) => format!(
+                "timeline {timeline} ({mib} MiB of WAL, last commit at {})",
+                time(last.at)
+            ),
+            None => format!("timeline {timeline} (no commit archived)"),
+        }
+    }
+}
+
+impl TimelineActivity for Probe<'_> {
+    fn began_at(&mut self, timeline: TimelineId) -> UnixMillis {
+        let Some(trace) = self.traces.get(&timeline) else {
+            return 0;
+        };
+        // A restored server archives only from when somebody turns that on.
+        let commits = trace
+            .segments
+            .first()
+            .and_then(|first| self.commits(*first, None));
+        // Its history was written at the promotion, perhaps long before the first commit.
+        let promoted = self
+            .wal
+            .journal
+            .written_at(&WalFile::History(timeline).to_string());
+        let promoted = promoted.ok().flatten().filter(|at| *at > 0);
+        commits
+            .map(|(first, _)| first.at)
+            .into_iter()
+            .chain(promoted)
+            .fold(trace.first_at, UnixMillis::min)
+    }
+
+    fn last_commit(&mut self, timeline: TimelineId) -> Option<Commit> {
+        if let Some(known) = self.last_commits.get(&timeline) {
+            return *known;
+        }
+        let mut segments = self.traces.get(&timeline)?.segments.iter().rev();
+        // With the next segment, in which a record may end.
+        let found = segments
+            .by_ref()
+            .take(SEARCHED_MAX)
+            .find_map(|segment| self.commits(*segment, segment.next()));
+        let last = found
+            .map(|(_, last)| last)
+            .or_else(|| self.assumed(*segments.next()?));
+        self.last_commits.insert(timeline, last);
+        last
+    }
+}
+
+fn time(at: UnixMillis) -> String {
+    let time = i64::try_from(at)
+        .ok()
+        .and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
+    time.map_or_else(|| "an unknown time".into(), |time| time.to_string())
+}

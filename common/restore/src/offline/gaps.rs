@@ -1,0 +1,186 @@
+//! What a store lacks, as when copying it ended early.
+//!
+//! The copy of the catalog names the roots and packs that should be there. Trees are walked only where a listing does not settle
+//! it: in vaults that lack such a pack, and from roots that are newer than that copy.
+
+use super::{Recovery, Refused};
+use crate::{BlobSource as _, Result, StoreSource, bounds::NODES_PER_FETCH, read::source::Candidate};
+use holdfast_core::{IdSet, SnapshotId, SourceRef, UnixMillis};
+use holdfast_net::catalog_copy::pack_mark;
+use holdfast_repo::{BlobHeader, Root};
+use holdfast_store::{Area, ObjectKind, ObjectName};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    sync::Arc,
+};
+
+/// What should be in a store and is not.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Gaps {
+    /// It holds backups, and no copy of the catalog that says which there should be.
+    pub lacks_catalog: bool,
+    /// Snapshots of which there is no root, each with the time when it was finished.
+    pub missing: Vec<(SourceRef, SnapshotId, UnixMillis)>,
+    /// Snapshots that lack some of their content.
+    pub incomplete: BTreeSet<SnapshotId>,
+    /// How many pages of archived WAL are missing or lack content.
+    pub pages: BTreeMap<SourceRef, u64>,
+    /// Packs that the service refuses. Snapshots and pages that need them count as incomplete.
+    pub unreadable: Vec<Refused>,
+}
+
+impl Recovery {
+    /// When the newest copy of the catalog was written, if that is known.
+    #[must_use]
+    pub fn catalog_time(&self) -> Option<UnixMillis> {
+        self.inventory
+            .as_ref()
+            .map(|inventory| inventory.written_at)
+            .filter(|at| *at > 0)
+    }
+
+    /// The cluster's generation in the newest copy of the catalog.
+    #[must_use]
+    pub fn catalog_generation(&self) -> Option<u64> {
+        Some(self.inventory.as_ref()?.meta.as_ref()?.generation)
+    }
+
+    /// The roots that are missing. Reads nothing.
+    #[must_use]
+    pub fn missing_roots(&self) -> Gaps {
+        let mut gaps = Gaps::default();
+        let Some(inventory) = &self.inventory else {
+            gaps.lacks_catalog = !self.hashes.is_empty();
+            return gaps;
+        };
+        let listed: HashSet<SnapshotId> = self
+            .refused
+            .iter()
+            .filter_map(|refused| refused.object.rsplit('/').next()?.parse().ok())
+            .chain(self.unread.keys().map(|(_, id)| *id))
+            .collect();
+        let is_absent = |id: &SnapshotId| !self.hashes.contains_key(id) && !listed.contains(id);
+        for record in inventory
+            .snapshots
+            .iter()
+            .filter(|record| record.deleted_at == 0 && is_absent(&record.id))
+        {
+            // Copies of version 1 were not written again after a deletion.
+            let is_newer =
+                |root: &Root| root.clear.source == record.source && root.clear.sequence > record.sequence;
+            if inventory.written_at > 0 || !self.roots.values().any(is_newer) {
+                gaps.missing
+                    .push((record.source.clone(), record.id, record.finished_at));
+            }
+        }
+        for (source, pages) in &inventory.pages {
+            if let count @ 1.. = pages.iter().filter(|id| is_absent(id)).count() {
+                gaps.pages.insert(source.clone(), count as u64);
+            }
+        }
+        gaps
+    }
+
+    /// Everything that is missing. Content is looked for, not read.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn gaps(&self) -> Result<Gaps> {
+        let mut gaps = self.missing_roots();
+        let (mut packs, mut archived, mut unreadable) = (HashMap::new(), HashSet::new(), BTreeMap::new());
+        for listed in self.list(Area::Packs).await? {
+            if let Some(ObjectKind::Pack(id)) = listed.name.kind() {
+                packs.insert(
+                    pack_mark(&id, listed.len),
+                    Candidate {
+                        id,
+                        len: listed.len,
+                        vault: None,
+                    },
+                );
+                archived.extend(listed.is_archived.then_some(id));
+            }
+        }
+        gaps.lacks_catalog = self.inventory.is_none() && !(packs.is_empty() && self.hashes.is_empty());
+        let (mut listed, mut of_vaults, mut whole) = (HashSet::new(), HashMap::new(), HashSet::new());
+        if let Some(inventory) = &self.inventory {
+            listed.extend(inventory.snapshots.iter().map(|record| record.id));
+            listed.extend(inventory.pages.iter().flat_map(|(_, pages)| pages).copied());
+            for content in &inventory.contents {
+                let there: Vec<_> = content
+                    .packs
+                    .iter()
+                    .filter_map(|mark| packs.remove(mark))
+                    .map(|pack| Candidate {
+                        vault: Some(content.vault),
+                        ..pack
+                    })
+                    .collect();
+                // An archived pack may have been restored temporarily, which only reading it shows.
+                let is_online = there.iter().all(|pack| !archived.contains(&pack.id));
+                whole.extend((is_online && there.len() == content.packs.len()).then_some(content.vault));
+                of_vaults.insert(content.vault, there);
+            }
+        }
+        for vault in self.vaults.keys() {
+            let is_in_doubt = |root: &&Root| {
+                root.clear.vault == *vault
+                    && !(whole.contains(vault) && listed.contains(&root.clear.snapshot))
+            };
+            let roots: Vec<&Root> = self
+                .roots
+                .values()
+                .chain(self.pages.values())
+                .filter(is_in_doubt)
+                .collect();
+            if roots.is_empty() {
+                continue;
+            }
+            let mut candidates = of_vaults.remove(vault).unwrap_or_default();
+            candidates.extend(packs.values().copied());
+            let source = StoreSource::lazy(Arc::clone(&self.store), *vault, candidates);
+            let mut complete = IdSet::default();
+            for root in roots {
+                if is_complete(&source, root, &mut complete).await? {
+                    continue;
+                }
+                if root.clear.is_journal {
+                    *gaps.pages.entry(root.clear.source.clone()).or_default() += 1;
+                } else {
+                    gaps.incomplete.insert(root.clear.snapshot);
+                }
+            }
+            unreadable.extend(source.unreadable());
+        }
+        let refused = |(id, reason)| Refused::by_service(&ObjectName::pack(&id), reason);
+        gaps.unreadable = unreadable.into_iter().map(refused).collect();
+        Ok(gaps)
+    }
+}
+
+/// Whether all that a root reaches is stored. Then its nodes are added to `complete`, below which nothing is looked at again.
+async fn is_complete(source: &StoreSource, root: &Root, complete: &mut IdSet<14>) -> Result<bool> {
+    let (mut seen, mut nodes) = (HashSet::new(), Vec::new());
+    let mut links = root.clear.links.0.clone();
+    while !(links.is_empty() && nodes.is_empty()) {
+        for link in links.drain(..) {
+            if !source.has(&link.id).await? {
+                return Ok(false);
+            }
+            if link.is_node && !complete.has(&link.id) && seen.insert(link.id) {
+                nodes.push(link.id);
+            }
+        }
+        let batch = nodes.split_off(nodes.len().saturating_sub(NODES_PER_FETCH));
+        for fetched in source.fetch(&batch).await? {
+            let Some(header) = fetched.and_then(|(blob, _)| BlobHeader::decode(&blob).ok()) else {
+                return Ok(false);
+            };
+            links.extend(header.links.0);
+        }
+    }
+    for id in &seen {
+        complete.insert(id);
+    }
+    Ok(true)
+}

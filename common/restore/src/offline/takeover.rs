@@ -1,0 +1,103 @@
+//! What a new controller needs to know of a store's backups, and cannot read without keys.
+
+use super::{RecoveredVault, Recovery};
+use crate::{ChunkReader, Result, StoreSource, journal_content, kinds::postgres::DATA, read::file_segments};
+use holdfast_core::{ChunkId, Name, VaultId};
+use holdfast_proto::v1;
+use holdfast_repo::{Content, EntryKind, Segment, VaultKeys};
+use std::{collections::BTreeSet, sync::Arc};
+
+impl Recovery {
+    /// The vaults that the kit opened.
+    pub fn vaults(&self) -> impl Iterator<Item = &RecoveredVault> {
+        self.vaults.values()
+    }
+
+    /// Agents whose sources have backups in a vault.
+    #[must_use]
+    pub fn agents(&self, vault: VaultId) -> BTreeSet<&Name> {
+        let roots = self.roots.values().chain(self.pages.values());
+        roots
+            .filter(|root| root.clear.vault == vault)
+            .map(|root| &root.clear.source.agent)
+            .collect()
+    }
+
+    /// The genuine roots of a vault.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn found_roots(&self, keys: &Arc<VaultKeys>) -> Result<Vec<v1::FoundRoot>> {
+        let (mut all, mut reader) = (Vec::new(), None);
+        let roots = self.roots.values().chain(self.pages.values());
+        for root in roots.filter(|root| root.clear.vault == keys.vault()) {
+            let (clear, trees) = (&root.clear, &root.sealed.trees);
+            let mut found = v1::FoundRoot {
+                vault: clear.vault.as_bytes().to_vec().into(),
+                id: clear.snapshot.as_bytes().to_vec().into(),
+                hash: self
+                    .hashes
+                    .get(&clear.snapshot)
+                    .map(|hash| hash.to_vec().into())
+                    .unwrap_or_default(),
+                is_postgres: clear.is_journal || trees.iter().any(|tree| tree.path == DATA.as_bytes()),
+                kind: root.sealed.source_kind().map(Name::to_string).unwrap_or_default(),
+                ..v1::FoundRoot::default()
+            };
+            for tree in trees {
+                let path = String::from_utf8_lossy(&tree.path);
+                match &tree.entry.kind {
+                    EntryKind::File { size, content, .. } if clear.is_journal => {
+                        let ids = match self.chunks(keys, content, *size, &mut reader).await {
+                            // The controller finds such a page incomplete, and says so.
+                            Err(error) if error.is_local() => Vec::new(),
+                            ids => ids?,
+                        };
+                        found.files.push(v1::FoundFile {
+                            name: path.trim_start_matches('/').into(),
+                            len: *size,
+                            written_at: tree.entry.mtime.unix_millis(),
+                            content: journal_content(keys, *size, &ids).to_vec().into(),
+                        });
+                    }
+                    // An older controller would back these paths up as files of the host.
+                    _ if !found.kind.is_empty() => {}
+                    _ => found.paths.push(path.into_owned()),
+                }
+            }
+            all.push(found);
+        }
+        Ok(all)
+    }
+
+    /// The chunks of a file. Only one with very many needs `reader`, which is made then.
+    async fn chunks(
+        &self,
+        keys: &Arc<VaultKeys>,
+        content: &Content,
+        size: u64,
+        reader: &mut Option<ChunkReader>,
+    ) -> Result<Vec<ChunkId>> {
+        if let Content::Inline(chunks) = content {
+            return Ok(chunks.iter().map(|chunk| chunk.id).collect());
+        }
+        let reader = match reader {
+            Some(reader) => reader,
+            None => {
+                let source = StoreSource::open(Arc::clone(&self.store), keys.vault()).await?;
+                reader.insert(ChunkReader::new(Arc::new(source), Arc::clone(keys)))
+            }
+        };
+        let content = content.clone();
+        reader
+            .blocking(move |opener| {
+                let mut ids = Vec::new();
+                file_segments::visit(opener, &content, size, &mut |_, segment: Segment| {
+                    ids.extend(segment.hash());
+                    Ok(())
+                })?;
+                Ok(ids)
+            })
+            .await
+    }
+}

@@ -1,0 +1,204 @@
+//! Iterates over the records of one stream, removing overlaps and reporting gaps.
+
+use super::{StreamReader, TailState};
+use crate::{BlobOpener, Result, error::stream::StreamError};
+use holdfast_core::{StreamGap, StreamId, StreamPosition, UnixMillis};
+use holdfast_repo::stream::Batch;
+
+/// The records of one stream in order, one range entry or a few frames at a time.
+#[derive(Clone)]
+pub struct StreamRecords {
+    reader: StreamReader,
+    stream: StreamId,
+    /// The next part to look at.
+    index: usize,
+    /// The next byte to return.
+    offset: u64,
+    /// The time of the last record that was returned or skipped.
+    time: Option<UnixMillis>,
+    from_time: UnixMillis,
+    until_time: UnixMillis,
+    until_offset: u64,
+    /// Returned by the first call.
+    pending: Option<StreamError>,
+    is_finished: bool,
+}
+
+impl StreamRecords {
+    pub(super) fn from_position(reader: StreamReader, from: StreamPosition) -> Self {
+        let own = || reader.spans.iter().filter(|span| span.stream == from.stream);
+        let is_inside =
+            own().any(|span| span.start <= from.offset) && own().any(|span| span.end >= from.offset);
+        let expired = reader.expired().filter(|expired| from < expired.before);
+        let pending = match expired {
+            _ if is_inside => None,
+            Some(expired) => Some(StreamError::Expired(expired.until)),
+            None => Some(StreamError::NotStored(from)),
+        };
+        Self {
+            index: reader
+                .parts
+                .partition_point(|part| part.range.stream < from.stream),
+            reader,
+            stream: from.stream,
+            offset: from.offset,
+            time: None,
+            from_time: 0,
+            until_time: UnixMillis::MAX,
+            until_offset: u64::MAX,
+            pending,
+            is_finished: !is_inside,
+        }
+    }
+
+    pub(super) fn from_time(reader: StreamReader, stream: StreamId, from_time: UnixMillis) -> Self {
+        let first = reader.spans.iter().find(|span| span.stream == stream);
+        let offset = first.map_or(0, |span| span.start);
+        let expired = reader.expired();
+        let expired = expired.filter(|expired| stream <= expired.before.stream && from_time <= expired.until);
+        let mut this = Self::from_position(reader, StreamPosition { stream, offset });
+        this.from_time = from_time;
+        if let Some(expired) = expired {
+            this.pending = Some(StreamError::Expired(expired.until));
+        }
+        this
+    }
+
+    /// Stops at this offset, if necessary within a record.
+    #[must_use]
+    pub fn until_offset(mut self, end: u64) -> Self {
+        self.until_offset = end;
+        self
+    }
+
+    /// Stops after the last record with this time or an earlier one.
+    #[must_use]
+    pub fn until_time(mut self, time: UnixMillis) -> Self {
+        self.until_time = time;
+        self
+    }
+
+    /// The next records, including heartbeats. `None` means that a limit or the end of the stream was reached.
+    ///
+    /// # Errors
+    /// After [`StreamError::Gap`] or [`StreamError::Expired`], the next call continues with the data that exists. An error in
+    /// reading an entry or a frame is repeated until [`Self::skip_unreadable`] is called.
+    pub async fn next(&mut self) -> Result<Option<Batch>> {
+        let (mut this, chunks) = (self.clone(), self.reader.journal.reader().clone());
+        let step = move |opener: &mut BlobOpener| {
+            let outcome = this.next_blocking(opener);
+            Ok((this, outcome))
+        };
+        let (advanced, outcome) = chunks.blocking(step).await?;
+        *self = advanced;
+        outcome
+    }
+
+    /// As [`Self::next`], on a thread that may block.
+    ///
+    /// # Errors
+    /// As [`Self::next`].
+    pub fn next_blocking(&mut self, opener: &mut BlobOpener) -> Result<Option<Batch>> {
+        if let Some(error) = self.pending.take() {
+            return Err(error.into());
+        }
+        while !self.is_finished && self.offset < self.until_offset && self.time <= Some(self.until_time) {
+            let next = self.reader.parts.get(self.index).map(|part| part.range);
+            let Some(range) = next.filter(|range| range.stream == self.stream) else {
+                self.is_finished = true;
+                return self.check_end().map(|()| None);
+            };
+            let is_returned = (range.end, Some(range.last_time)) <= (self.offset, self.time);
+            if is_returned || range.last_time < self.from_time {
+                self.offset = self.offset.max(range.end);
+                self.time = self.time.max(Some(range.last_time));
+                self.index += 1;
+            } else if range.start > self.offset {
+                self.cross_gap(opener, range.start)?;
+            } else {
+                let (batch, parts) = self.reader.load(opener, self.index)?;
+                self.index += parts;
+                if let Some(selected) = self.select(&batch)? {
+                    return Ok(Some(selected));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Gives up on the entry or frame that could not be read. The next call reports its offsets as a gap if data follows it.
+    pub fn skip_unreadable(&mut self) {
+        self.index += 1;
+    }
+
+    fn has_reached_time(&self) -> bool {
+        self.time >= Some(self.until_time)
+    }
+
+    /// Moves to `end`, and fails if requested records may lie in between.
+    fn cross_gap(&mut self, opener: &mut BlobOpener, end: u64) -> Result<()> {
+        if self.has_reached_time() {
+            self.is_finished = true;
+            return Ok(());
+        }
+        let gap = StreamGap {
+            stream: self.stream,
+            start: self.offset,
+            end,
+            after: self.time.unwrap_or(0),
+        };
+        self.offset = end;
+        // The gap is irrelevant if the data resumes before the requested time.
+        if gap.after < self.from_time {
+            let resumed = self.reader.load(opener, self.index).ok();
+            let resumed_at = resumed.and_then(|(batch, _)| batch.first_time());
+            if resumed_at.is_some_and(|time| time < self.from_time) {
+                return Ok(());
+            }
+        }
+        Err(StreamError::Gap(gap).into())
+    }
+
+    /// Fails if the stream may continue in a lost part of the tail. Pages are stored in order, so a stream is complete once a
+    /// later one has an entry.
+    fn check_end(&self) -> Result<()> {
+        match self.reader.tail_state() {
+            TailState::Damaged(reason)
+                if !self.has_reached_time()
+                    && self.reader.entries().all(|entry| entry.stream <= self.stream) =>
+            {
+                Err(StreamError::TailDamaged(reason.clone()).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Advances past a batch that starts at or before the current offset, and returns its new records within the limits.
+    fn select(&mut self, batch: &Batch) -> Result<Option<Batch>> {
+        let mut selected: Option<Batch> = None;
+        for record in batch.records() {
+            let end = record.offset + record.bytes.len() as u64;
+            let is_new_heartbeat = record.offset == self.offset && Some(record.time) > self.time;
+            if end <= self.offset && !is_new_heartbeat {
+                continue;
+            }
+            if record.time > self.until_time || self.offset >= self.until_offset {
+                self.is_finished = true;
+                return Ok(selected);
+            }
+            let (start, end) = (self.offset, end.min(self.until_offset));
+            (self.offset, self.time) = (end, self.time.max(Some(record.time)));
+            if record.time >= self.from_time {
+                let bytes = &record.bytes[(start - record.offset) as usize..(end - record.offset) as usize];
+                let out = selected.get_or_insert_with(|| Batch::new(self.stream, start));
+                out.push(record.time, bytes)?;
+            }
+        }
+        if let (Some(out), Some(cursor)) = (&mut selected, batch.cursor())
+            && self.offset == batch.range().end
+        {
+            out.set_cursor(cursor)?;
+        }
+        Ok(selected)
+    }
+}
