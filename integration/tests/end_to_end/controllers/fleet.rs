@@ -1,7 +1,7 @@
 //! A fleet of simulated agents reconnects after a failover.
 
 use super::{admin_tls, client_tls};
-use crate::memory_bound::peak;
+use crate::jobs::memory_bound::peak;
 use holdfast_core::limits::RECONNECT_PAUSE;
 use holdfast_integration::{
     harness::{Cluster, Members, Options},

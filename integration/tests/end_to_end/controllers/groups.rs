@@ -1,6 +1,6 @@
 //! A group's run continues under a new leader.
 
-use crate::groups::{ctl, member, restored_version, runs};
+use crate::jobs::groups::{ctl, member, restored_version, runs};
 use holdfast_integration::{
     harness::{Cluster, Members},
     wait,

@@ -1,7 +1,7 @@
 //! The leader, and then the agent, is killed during every step of a plan. The run continues or stops with a clear state, and no
 //! command runs twice.
 
-use crate::recovery_plans::fixture::{App, SOURCE, add_channel, step};
+use crate::recovery::plans::fixture::{App, SOURCE, add_channel, step};
 use holdfast_integration::{
     harness::{Members, source_document},
     seed::{self, Rng},

@@ -1,6 +1,6 @@
 //! Stream tails through growth, lagging members, damaged files, a deposed leader and a forced failover.
 
-use crate::stream_tail::client::{Client, SOURCE, retried, stored, tail_files};
+use crate::streams::tail::client::{Client, SOURCE, retried, stored, tail_files};
 use holdfast_integration::{
     harness::{Cluster, Members, entries},
     wait,

@@ -1,0 +1,9 @@
+//! Backups and restores of file sources.
+
+mod atomic_replacement;
+mod metadata;
+#[cfg(debug_assertions)]
+mod on_change;
+mod restore_in_place;
+mod round_trip;
+mod target_confinement;

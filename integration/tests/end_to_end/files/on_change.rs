@@ -1,0 +1,140 @@
+//! Backups that start when files change, and text differences between their snapshots.
+
+use crate::sources::redis::{assert_reports, ctl};
+use holdfast_integration::{
+    harness::{Cluster, Options},
+    wait,
+};
+use std::{fs, os::unix::fs::symlink};
+
+const SOURCE: &str = "web1/etc";
+
+#[test]
+fn changes_start_backups_and_diff_hides_secrets() {
+    let mut cluster = Cluster::start_with(Options::with_test_clock());
+    let app = cluster.dir().join("app");
+    let root = app.join("current/etc");
+    fs::create_dir_all(app.join("1/etc")).unwrap();
+    symlink("1", app.join("current")).unwrap();
+    fs::write(
+        root.join("app.conf"),
+        "port = 80\npassword = planted-old\nworkers = 2\n",
+    )
+    .unwrap();
+    cluster.add_agent("web1", &[&app]);
+    let document = format!("kind: Source\nname: {SOURCE}\nfiles: {{roots: [{root:?}], on_change: 1s}}\n");
+    fs::write(cluster.dir().join("bad.yaml"), document.replace("1s}", "soon}")).unwrap();
+    assert_reports(ctl(&cluster, "apply -f bad.yaml"), 2, "on_change");
+    cluster.apply(&format!(
+        "kind: Policy\nname: p\nkeep: {{last: 1}}\n---\n{document}policy: p\n"
+    ));
+    let listed = ctl(&cluster, "get sources -o yaml").ok().text();
+    let line = listed
+        .lines()
+        .rfind(|line| line.contains("on_change: 1s"))
+        .unwrap();
+    let twice = listed.replace(line, &format!("{line}\n{}", line.replace("1s", "2s")));
+    fs::write(cluster.dir().join("twice.yaml"), twice).unwrap();
+    assert_reports(ctl(&cluster, "apply -f twice.yaml"), 2, "duplicate entry");
+    fs::write(cluster.dir().join("listed.yaml"), listed).unwrap();
+    let applied = ctl(&cluster, "apply -f listed.yaml").ok();
+    assert!(
+        applied.stderr.contains("only the `document` field"),
+        "{}",
+        applied.stderr
+    );
+
+    // Waits for the snapshot, then moves the clock past the least interval between backups.
+    let wait_for_snapshot = |cluster: &Cluster, count: usize| {
+        wait::until("a backup that a change started", || {
+            let source = ctl(cluster, "get sources -o json").ok().rows().remove(0);
+            (source["snapshots"] == count && source["running_job"].is_null()).then_some(())
+        });
+        cluster.set_clock_ahead(count as u64 * 61);
+        format!("{SOURCE}@{}", cluster.snapshots(SOURCE)[0])
+    };
+    let first = wait_for_snapshot(&cluster, 1);
+
+    // The request is repeated until a controller accepts it.
+    cluster.kill_controller();
+    let mark = cluster.agent_process("web1").mark();
+    let staged = cluster.dir().join("staged");
+    fs::create_dir(&staged).unwrap();
+    fs::write(staged.join("binary"), b"\0planted").unwrap();
+    fs::write(staged.join("db.password"), "planted-file\n").unwrap();
+    for (name, text) in [
+        ("userlist.txt", "\"app\" \"planted\"\n"),
+        (
+            "cron",
+            "mysqldump -uroot -pplanted shop\ncurl -u admin:planted localhost\n",
+        ),
+        ("common-auth", "auth required pam_x.so secret=planted\n"),
+        (
+            "authorized_keys",
+            "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIab ann@laptop\n",
+        ),
+        ("endings", "a\r\nb"),
+    ] {
+        fs::write(staged.join(name), text).unwrap();
+    }
+    rustix::fs::rename(&staged, root.join("new")).unwrap();
+    fs::write(
+        root.join("app.conf"),
+        "port = 443\x1b\npassword = planted-new\nworkers = 2\n",
+    )
+    .unwrap();
+    let agent = cluster.agent_process("web1");
+    let detected = agent.wait_for_line(mark, wait::PATIENCE, |line| line.contains("files have changed"));
+    assert!(detected.is_some());
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    let second = wait_for_snapshot(&cluster, 2);
+
+    let plan = ctl(&cluster, &format!("retention plan {SOURCE}")).ok().text();
+    assert!(
+        plan.matches("last").count() >= 2 && !plan.contains("manual"),
+        "{plan}"
+    );
+
+    let diff = |options: &str| {
+        ctl(&cluster, &format!("diff {first} {second} {options}"))
+            .expect_code(4)
+            .text()
+    };
+    let text = diff("--text");
+    let hunk = "@@ -1,3 +1,3 @@\n-port = 80\n-password = [hidden]\n+port = 443\\u{1b}\n+password = [hidden]\n workers = 2\n";
+    assert!(
+        text.contains(hunk) && text.contains("not UTF-8 text") && text.contains("+[hidden]"),
+        "{text}"
+    );
+    for shown in [
+        "+auth required pam_x.so secret=[hidden]",
+        "ann@laptop",
+        "+a\\r\n+b\n\\ No newline",
+    ] {
+        assert!(text.contains(shown), "{shown}: {text}");
+    }
+    let json = diff("--text -o json");
+    assert!(json.contains("-port = 80") && !(text + &json + &diff("")).contains("planted"));
+    assert!(diff("--text --show-secrets").contains("-password = planted-old\n"));
+
+    let (path, mut seconds) = (root.join("new/binary"), 2 * 61);
+    let mut write_and_wait = |text: &str| {
+        fs::write(&path, text).unwrap();
+        wait::until(&format!("a backup of {text:?}"), || {
+            if ctl(&cluster, "get sources -o json").ok().rows()[0]["running_job"].is_null() {
+                seconds += 3;
+                cluster.set_clock_ahead(seconds);
+            }
+            (cluster.ctl(["cat", SOURCE, path.to_str().unwrap()]).text() == text).then_some(())
+        });
+    };
+    write_and_wait("in a new directory");
+
+    // A deployment repoints a link above the root. No watched directory changes.
+    fs::create_dir_all(app.join("2/etc/new")).unwrap();
+    symlink("2", app.join("next")).unwrap();
+    rustix::fs::rename(app.join("next"), app.join("current")).unwrap();
+    write_and_wait("in a new release");
+    write_and_wait("edited in the new release");
+}

@@ -1,0 +1,7 @@
+//! The command line, the web console, the API and their reference pages.
+
+mod console;
+mod destructive_changes;
+mod reference;
+mod released_surface;
+mod third_party_clients;

@@ -1,0 +1,88 @@
+//! A command that would reduce protection or harm a live system is refused, or states its effect.
+
+use crate::recovery::plans::fixture::{App, SOURCE};
+use holdfast_integration::harness::Output;
+use std::fs;
+
+fn run(app: &App, command: &str, document: &str) -> Output {
+    fs::write(app.cluster.dir().join("change.yaml"), document).unwrap();
+    app.ctl(&format!("{command} -f change.yaml"))
+}
+
+fn assert_warns(output: &Output, expected: &str) {
+    assert!(output.stderr.contains(expected), "{}", output.stderr);
+}
+
+#[test]
+fn apply_and_delete_state_what_is_no_longer_protected() {
+    let app = App::start();
+    let source = |settings: &str| format!("kind: Source\nname: app/main\n{settings}\n");
+    let created = run(&app, "apply", &source("redis: {}\npolicy: none")).ok();
+    assert!(!created.stderr.contains("warning"), "{}", created.stderr);
+
+    // No document of the file is applied.
+    let synchronous = source("postgres: {streaming: sync}");
+    let policy =
+        |days: u32| format!("kind: Policy\nname: p\nschedule: '0 0 1 1 *'\nkeep: {{daily: {days}}}\n");
+    let refused = run(&app, "apply", &format!("{}---\n{synchronous}", policy(7))).expect_code(11);
+    assert_warns(&refused, "--change-kind");
+    assert!(
+        !app.ctl("get policies -o name")
+            .ok()
+            .text()
+            .lines()
+            .any(|name| name == "p")
+    );
+    assert_warns(
+        &run(&app, "apply --change-kind", &synchronous).ok(),
+        "from redis to postgres",
+    );
+
+    let preview = run(&app, "diff", &source("postgres: {}")).expect_code(4);
+    assert_warns(&preview, "COMMITS ARE BLOCKED");
+    let _ = run(&app, "apply", &policy(7)).ok();
+    assert!(!run(&app, "apply", &policy(8)).ok().stderr.contains("warning"));
+    let shorter = run(&app, "apply -o json", &policy(2)).ok();
+    assert_eq!(
+        shorter.rows()[0]["warnings"][0],
+        "retention may delete snapshots or WAL that are retained now"
+    );
+    let _ = run(&app, "apply", &format!("{synchronous}policy: p\n")).ok();
+    let unscheduled = run(&app, "apply", &format!("{synchronous}policy: none\n")).ok();
+    assert_warns(&unscheduled, "backups are no longer scheduled");
+
+    let deleted = app.ctl("delete agent app").ok();
+    assert_warns(&deleted, "COMMITS ARE BLOCKED");
+    assert_warns(&deleted, "pg_drop_replication_slot");
+}
+
+#[test]
+fn a_second_run_of_a_plan_needs_repeat_and_names_old_files() {
+    let app = App::start();
+    let _ = app.cluster.backup(SOURCE).ok();
+    let restore = app.restore().replacen('{', "{in_place: true, ", 1);
+    app.cluster.apply(&format!(
+        "kind: RecoveryPlan\nname: shop\nsteps:\n- {{name: files, restore: {restore}}}\n"
+    ));
+    assert!(
+        !app.ctl("plan run shop")
+            .ok()
+            .text()
+            .contains("not in the snapshot")
+    );
+    fs::write(app.target().join("new-order"), "placed after the failover").unwrap();
+
+    assert_warns(&app.ctl("plan run shop").expect_code(11), "--repeat");
+    let _ = app.ctl("plan run shop --dry-run").expect_code(4);
+    let _ = app.ctl("plan run shop --dry-run --repeat").ok();
+    let checked = app.ctl("plan check shop").ok().text();
+    assert!(
+        checked.contains("--repeat") && checked.contains("new-order"),
+        "{checked}"
+    );
+    assert_eq!(app.ctl("plan runs -o json").ok().rows().len(), 1);
+
+    let repeated = app.ctl("plan run shop --repeat").ok().text();
+    assert!(repeated.contains("new-order"), "{repeated}");
+    assert!(app.target().join("new-order").exists());
+}

@@ -1,0 +1,234 @@
+//! Groups are backed up in order, and their runs are restored and retained whole.
+
+mod retention;
+
+use crate::stores::takeover::{found_anew, with_kit};
+use holdfast_integration::{
+    harness::{
+        Archiving, Cluster, Output, Server, archiving, entries, git, redis, restored_root, source_document,
+    },
+    wait,
+};
+use serde_json::Value;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+/// Runs `holdfastctl` with arguments that are separated by spaces.
+pub(crate) fn ctl(cluster: &Cluster, line: &str) -> Output {
+    cluster.ctl(line.split(' '))
+}
+
+/// The runs of the group `shop`, newest first.
+pub(crate) fn runs(cluster: &Cluster) -> Vec<Value> {
+    ctl(cluster, "get group-runs shop -o json").ok().rows()
+}
+
+/// Creates a directory with the file `version`, and returns the document of a source that inherits its group's policy.
+pub(crate) fn member(cluster: &Cluster, source: &str, version: &str) -> String {
+    let root = root_of(cluster, source);
+    fs::create_dir_all(&root).unwrap();
+    fs::write(root.join("version"), version).unwrap();
+    source_document(source, &root, &[]) + "policy: none\n---\n"
+}
+
+/// The directory of the source `AGENT/NAME` is `AGENT/NAME`.
+fn root_of(cluster: &Cluster, source: &str) -> PathBuf {
+    cluster.dir().join(source)
+}
+
+/// The file `version` of a member that was restored below `target`.
+pub(crate) fn restored_version(cluster: &Cluster, target: &Path, source: &str) -> String {
+    let root = restored_root(&target.join(source), &root_of(cluster, source));
+    fs::read_to_string(root.join("version")).unwrap()
+}
+
+fn snapshot_of(run: &Value, member: usize) -> &str {
+    run["members"][member]["snapshot"].as_str().unwrap()
+}
+
+fn status(cluster: &Cluster) -> String {
+    ctl(cluster, "status -o json").json().to_string()
+}
+
+#[test]
+fn a_database_redis_uploads_and_git_are_restored_together() {
+    let mut world = Archiving::start("");
+    let dir = world.cluster.dir().to_owned();
+    let cache = redis::Server::start(&dir.join("redis"), "--repl-diskless-sync-delay 0");
+    world.cluster.add_agent_with(
+        "app1",
+        Some("app1"),
+        &format!("[redis.main]\nurl = '{}'", cache.url),
+    );
+    let (cluster, repositories) = (&world.cluster, dir.join("app1/git"));
+    world.server.execute("CREATE TABLE versions (n int)");
+    let write = |version: u32| {
+        world
+            .server
+            .execute(&format!("INSERT INTO versions VALUES ({version})"));
+        cache.run(&format!("SET version {version}"));
+        git::commit(&repositories.join("site"), "version", version.to_string());
+        member(cluster, "app1/uploads", &version.to_string())
+    };
+    let members = [archiving::SOURCE, "app1/main", "app1/uploads", "app1/git"];
+    let documents = format!(
+        "kind: Group\nname: shop\nmembers: {members:?}\npolicy: none\n---\n{}\
+         kind: Source\nname: db1/main\npostgres: {{fast_checkpoint: true}}\npolicy: none\n---\n\
+         kind: Source\nname: app1/main\nredis: {{}}\npolicy: none\n---\n\
+         kind: Source\nname: app1/git\ngit: {{roots: [{repositories:?}]}}\npolicy: none\n",
+        write(1)
+    );
+    cluster.apply(&documents);
+    let back_up = || ctl(cluster, "backup run --group shop --wait -o json");
+    let first = back_up().ok().json();
+    write(2);
+    let second = back_up().ok().json();
+    write(3);
+    world.archive_all();
+
+    // Each member starts after its predecessor has finished.
+    let mut times = Vec::new();
+    for (at, source) in members.into_iter().enumerate() {
+        let line = format!("get snapshots {} -o json", snapshot_of(&second, at));
+        let snapshot = ctl(cluster, &line).ok().rows().remove(0);
+        assert_eq!(snapshot["source"], source);
+        times.extend(["started_at", "finished_at"].map(|field| snapshot[field].as_str().unwrap().to_owned()));
+    }
+    assert!(times.is_sorted(), "{times:?}");
+    assert_eq!(second["recovery_point"], times[0]);
+
+    let assert_restores = |name: &str, options: &str, version: u32| {
+        let target = world.path(name);
+        let line = format!("restore --group shop --to {} -o json{options}", target.display());
+        let output = ctl(cluster, &line).ok();
+        assert_eq!(output.json()["number"], version);
+        assert_eq!(output.json()["members"][2]["report"]["files"], 1);
+        let mut server = Server::at(
+            &target.join(archiving::SOURCE),
+            &world.path(&format!("{name}.socket")),
+        );
+        server.start();
+        wait::until("the end of recovery", || {
+            (server.query("SELECT pg_is_in_recovery()") == "f").then_some(())
+        });
+        assert_eq!(server.number("SELECT max(n) FROM versions"), i64::from(version));
+        let restored = redis::Server::start(&target.join("app1/main"), "");
+        assert_eq!(restored.query::<u32>("GET version"), version);
+        assert_eq!(
+            restored_version(cluster, &target, "app1/uploads"),
+            version.to_string()
+        );
+        let site = target.join("app1/git/site/.git");
+        assert_eq!(
+            git::git(&site, "--git-dir=. show HEAD:version"),
+            version.to_string()
+        );
+        output.stderr
+    };
+    assert_restores(
+        "earlier",
+        &format!(" --at {}", first["finished_at"].as_str().unwrap()),
+        1,
+    );
+    let _ = ctl(
+        cluster,
+        "restore --group shop --to none --at 2020-01-01T00:00:00Z",
+    )
+    .expect_code(10);
+
+    // A failed member leaves no good run, and does not keep the next member from its backup.
+    fs::remove_dir_all(root_of(cluster, "app1/uploads")).unwrap();
+    let failed = back_up().expect_code(3).json();
+    assert_eq!(failed["state"], "failed", "{failed}");
+    assert!(failed["members"][2]["error"].is_string() && failed["members"][3]["snapshot"].is_string());
+    assert!(status(cluster).contains("group shop: run 3 failed: app1/uploads"));
+    let messages = assert_restores("latest", "", 2);
+    assert!(messages.contains("skipping newer run 3"), "{messages}");
+    let _ = ctl(cluster, "restore --group shop --to none --run 3").expect_code(10);
+
+    // The agent has no keys for the database's vault, but restores the other members.
+    let target = dir.join("agent-restores/shop");
+    fs::create_dir_all(dir.join("agent-restores")).unwrap();
+    let line = format!("restore --group shop --agent app1 --to {}", target.display());
+    let refused = ctl(cluster, &line).expect_code(12);
+    assert!(
+        refused.stderr.contains("failed members: db1/main\n"),
+        "{refused:?}"
+    );
+    assert_eq!(restored_version(cluster, &target, "app1/uploads"), "2");
+
+    for run in [&first, &second] {
+        let _ = ctl(cluster, &format!("snapshot delete {}", snapshot_of(run, 1))).ok();
+    }
+    assert_eq!(runs(cluster)[1]["state"], "incomplete");
+    assert!(status(cluster).contains("group shop: it has no good run"));
+    let _ = ctl(cluster, "restore --group shop --to none").expect_code(10);
+    assert!(!dir.join("none").exists());
+    let _ = ctl(cluster, &format!("snapshot undelete {}", snapshot_of(&second, 1))).ok();
+    assert_eq!(runs(cluster)[1]["state"], "good");
+}
+
+#[test]
+fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
+    let mut cluster = Cluster::start();
+    cluster.add_agent_with("web1", Some("web1"), "[hooks.b]\npre = 'sleep 1.1'");
+    let sources = member(&cluster, "web1/a", "1") + &member(&cluster, "web1/b", "1");
+    let group = "kind: Group\nname: shop\nmembers: [web1/a, web1/b]\npolicy: none\n";
+    let apply = |cluster: &Cluster, command: &str, documents: &str| {
+        fs::write(cluster.dir().join("group.yaml"), documents).unwrap();
+        ctl(cluster, &format!("{command} -f group.yaml"))
+    };
+    let _ = apply(&cluster, "apply", group).expect_code(10);
+    let _ = apply(&cluster, "apply", &group.replace("web1/b", "web1/a")).expect_code(2);
+    let _ = apply(&cluster, "apply", &format!("{sources}{group}max_spread: 1s\n")).ok();
+    let _ = apply(&cluster, "apply", &group.replace("shop", "other")).expect_code(11);
+    let _ = ctl(&cluster, "delete source web1/b").expect_code(11);
+    let late = ctl(&cluster, "backup run --group shop --wait").expect_code(3);
+    assert!(late.stderr.contains("max_spread is 1 s"), "{late:?}");
+    assert_eq!(
+        ctl(&cluster, "get groups -o json").ok().rows()[0]["state"],
+        "at-risk"
+    );
+
+    let _ = apply(&cluster, "diff", group).expect_code(4);
+    let _ = apply(&cluster, "apply", group).ok();
+    let _ = apply(&cluster, "diff", group).ok();
+    let _ = ctl(&cluster, "backup run --group shop --wait").ok();
+    let before = runs(&cluster);
+    let _ = ctl(&cluster, "user create bob --role admin --out bob").ok();
+    let _ = ctl(&cluster, "approve --enable").ok();
+    let _ = apply(&cluster, "apply", &format!("{sources}{group}")).ok();
+    let _ = apply(&cluster, "apply", &group.replace(", web1/b", "")).expect_code(14);
+    let _ = ctl(&cluster, "delete group shop").expect_code(14);
+
+    // This also writes a current copy of the catalog.
+    let _ = ctl(&cluster, "doctor");
+    let old_kit = found_anew(&mut cluster);
+    for _ in 0..2 {
+        let _ = with_kit(&cluster, &old_kit, &["takeover"]).ok();
+        assert_eq!(runs(&cluster), before);
+    }
+    let _ = apply(&cluster, "diff", group).ok();
+
+    // Runs outlive their group.
+    let _ = ctl(&cluster, "delete group shop").ok();
+    let _ = ctl(&cluster, "get groups shop").expect_code(10);
+    let _ = ctl(&cluster, "restore --group shop --to restored").ok();
+    assert_eq!(
+        restored_version(&cluster, &cluster.dir().join("restored"), "web1/b"),
+        "1"
+    );
+
+    // Corruption makes a run incomplete.
+    let damaged = snapshot_of(&before[0], 0);
+    let vaults = entries(&cluster.store_dir().join("roots"));
+    let roots = entries(&vaults[0]);
+    let root = roots.iter().find(|root| root.to_string_lossy().contains(damaged));
+    fs::write(root.unwrap(), "corrupt").unwrap();
+    let _ = ctl(&cluster, "verify").expect_code(4);
+    let run = runs(&cluster).remove(0);
+    assert_eq!(run["state"], "incomplete", "{run}");
+    let _ = ctl(&cluster, "restore --group shop --to none").expect_code(10);
+}

@@ -1,0 +1,19 @@
+//! Physical and logical backups of PostgreSQL, and their restores.
+
+mod agent_restore;
+mod backup;
+mod check;
+mod dump;
+mod in_place;
+mod kills;
+mod layouts;
+mod logins;
+mod members;
+mod newest_state;
+mod pitfalls;
+mod point_in_time;
+mod standby;
+mod table;
+mod test_restore;
+mod versions;
+mod wal;

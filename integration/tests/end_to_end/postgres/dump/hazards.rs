@@ -1,0 +1,168 @@
+//! Dumps and restores with triggers that always fire, unusual settings, and objects that cannot be restored.
+
+use super::{SOURCE, apply, restore};
+use crate::sources::redis::assert_reports;
+use holdfast_integration::harness::{Cluster, Server};
+
+const TABLES: &str = "
+    CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.n = -1; RETURN NEW; END';
+    CREATE TABLE stamped (id int PRIMARY KEY, n int, tags text[]); INSERT INTO stamped VALUES (1, 1, ARRAY[NULL]);
+    COMMENT ON INDEX stamped_pkey IS 'key';
+    ALTER TABLE stamped ADD CHECK (n > 1) NOT VALID;
+    CREATE TRIGGER stamp BEFORE INSERT ON stamped FOR EACH ROW EXECUTE FUNCTION stamp();
+    ALTER TABLE stamped ENABLE ALWAYS TRIGGER stamp;
+    CREATE TABLE deferred (id int PRIMARY KEY DEFERRABLE); INSERT INTO deferred VALUES (1), (2);
+    CREATE TABLE ruled (id int PRIMARY KEY); INSERT INTO ruled VALUES (1), (2); CREATE TABLE audit (id int);
+    CREATE RULE log AS ON INSERT TO ruled DO ALSO INSERT INTO audit VALUES (NEW.id);
+    CREATE TABLE bare (); INSERT INTO bare DEFAULT VALUES;
+    CREATE EXTENSION pg_stat_statements; CREATE FOREIGN DATA WRAPPER far; CREATE SERVER far FOREIGN DATA WRAPPER far;
+    CREATE USER MAPPING FOR postgres SERVER far OPTIONS (password 'planted');
+    ALTER DATABASE a SET TimeZone = 'Asia/Tokyo';
+    CREATE MATERIALIZED VIEW zone AS SELECT current_setting('TimeZone');
+    CREATE TABLE divisor AS SELECT 1 AS n; CREATE MATERIALIZED VIEW ratio AS SELECT 1 / n FROM divisor; UPDATE divisor SET n = 0";
+const STAMPED: &str = "SELECT n, tags[1] IS NULL FROM stamped";
+
+#[test]
+fn rows_are_exact_and_a_peripheral_error_keeps_the_load() {
+    let (mut cluster, base) = (Cluster::start(), Server::base());
+    let mut server = Server::init(base.path(), "main");
+    server.start();
+    server.execute(
+        "CREATE ROLE dumper LOGIN BYPASSRLS IN ROLE pg_read_all_data; CREATE ROLE admin LOGIN CREATEDB",
+    );
+    server.execute("CREATE DATABASE a");
+    server.query_in("a", TABLES);
+    server.execute("ALTER ROLE ALL SET array_nulls = off");
+    let mut standby = server.standby(base.path(), "standby");
+    standby.start();
+    let into = server.connection();
+    cluster.add_dump_agent("db1", &format!(
+        "[postgres_dump.main]\nconnection = '{into} user=dumper'\n[postgres_dump.standby]\nconnection = '{}'",
+        standby.connection()
+    ));
+    let (cluster, server) = (&cluster, &server);
+    apply(cluster, "databases: [a]");
+    assert_reports(cluster.backup(SOURCE), 0, "options of 1 user mapping");
+
+    assert_databases(cluster, server);
+    assert_tables(cluster, server);
+
+    apply(cluster, "databases: [a], content: data");
+    let _ = cluster.backup(SOURCE).ok();
+    server.query_in("b", "TRUNCATE stamped, deferred, ruled, bare, divisor");
+    assert_reports(
+        restore(cluster, &into, "--database a --as b --dry-run"),
+        11,
+        "DISABLE TRIGGER",
+    );
+
+    assert_privileges(cluster, server);
+
+    server.execute("CREATE DATABASE closed ALLOW_CONNECTIONS false");
+    let others = server.query_in(
+        "postgres",
+        "SELECT string_agg(datname, ', ') FROM pg_database WHERE datallowconn AND datname <> 'postgres'",
+    );
+    apply(cluster, &format!("exclude_databases: [{others}]"));
+    assert_reports(cluster.ctl(["check", SOURCE]), 4, "snapshots are partial");
+    assert_reports(cluster.backup(SOURCE), 3, "accepts no connections");
+
+    standby.execute("SELECT pg_wal_replay_pause()");
+    apply(cluster, "instance: standby, databases: [postgres]");
+    assert_reports(cluster.ctl(["check", SOURCE]), 4, "paused its replay");
+    assert_reports(cluster.backup(SOURCE), 0, "may lack recent changes");
+}
+
+fn assert_databases(cluster: &Cluster, server: &Server) {
+    let into = server.connection();
+    assert_reports(
+        restore(cluster, &into, "--database a --as b"),
+        0,
+        "skipped `REFRESH MATERIALIZED VIEW public.ratio`",
+    );
+    assert_eq!(server.query_in("b", STAMPED), "1|t");
+    assert_eq!(server.query_in("b", "TABLE zone"), "Asia/Tokyo");
+
+    assert_reports(
+        restore(cluster, &into, "--database a --as b --replace --dry-run"),
+        0,
+        "renamed and replaced",
+    );
+    let unpopulated = restore(cluster, &into, "--database a --as b --replace");
+    assert!(
+        unpopulated.code != 0 && unpopulated.stderr.contains("REFRESH"),
+        "{}",
+        unpopulated.stderr
+    );
+    let retained =
+        || server.query("SELECT datname FROM pg_database WHERE datname LIKE 'holdfast_restoring%'");
+    server.execute(&format!("DROP DATABASE {}", retained()));
+    server.query_in("a", "UPDATE divisor SET n = 1");
+    let _ = cluster.backup(SOURCE).ok();
+    server.query_in("a", "CREATE PUBLICATION everything FOR ALL TABLES");
+    assert_reports(
+        restore(
+            cluster,
+            &format!("{into} dbname=a"),
+            "--table bare --as copy --dry-run",
+        ),
+        0,
+        "REPLICATION STOPS",
+    );
+    server.query_in("a", "DROP PUBLICATION everything");
+
+    let admin = format!("{into} user=admin");
+    assert_reports(
+        restore(cluster, &admin, "--database a --as c --no-owner"),
+        0,
+        "skipped `CREATE EXTENSION",
+    );
+    assert_eq!(server.query_in("c", STAMPED), "1|t");
+
+    // The role may not rename `b`. The finished load is retained and accepts connections.
+    assert_reports(
+        restore(cluster, &admin, "--database a --as b --no-owner --replace"),
+        1,
+        "is retained as",
+    );
+    assert_eq!(server.query_in(&retained(), STAMPED), "1|t");
+}
+
+fn assert_tables(cluster: &Cluster, server: &Server) {
+    let into = format!("{} dbname=a", server.connection());
+    let (sql, restore) = (
+        |sql| server.query_in("a", sql),
+        |options| restore(cluster, &into, options),
+    );
+    sql("DROP TABLE stamped, bare; DELETE FROM deferred WHERE id = 2; DELETE FROM ruled WHERE id = 2");
+    let _ = restore("--table stamped").ok();
+    assert_eq!(sql(STAMPED), "1|t");
+    assert_eq!(sql("SELECT obj_description('stamped_pkey'::regclass)"), "key");
+    assert_eq!(
+        sql("SELECT tgenabled FROM pg_trigger WHERE tgname = 'stamp'"),
+        "A"
+    );
+    assert_reports(restore("--table bare"), 0, "with 1 row");
+    assert_reports(restore("--table deferred"), 0, "restored 1 of 2");
+    assert_reports(restore("--table ruled --triggers disable"), 0, "restored 1 of 2");
+    sql("DELETE FROM ruled WHERE id = 1");
+    assert_reports(restore("--table ruled --triggers fire"), 0, "restored 1 of 2");
+    assert_eq!(sql("TABLE audit"), "1");
+}
+
+/// A role that is not a superuser loads the privileges separately.
+fn assert_privileges(cluster: &Cluster, server: &Server) {
+    server.execute("CREATE DATABASE owned OWNER admin");
+    server.query_in(
+        "owned",
+        "SET ROLE admin; CREATE TABLE t (n int PRIMARY KEY); GRANT INSERT ON t TO dumper",
+    );
+    apply(cluster, "databases: [owned]");
+    let _ = cluster.backup(SOURCE).ok();
+    let admin = format!("{} user=admin", server.connection());
+    let _ = restore(cluster, &admin, "--database owned --as granted").ok();
+    assert_eq!(
+        server.query_in("granted", "SELECT has_table_privilege('dumper', 't', 'INSERT')"),
+        "t"
+    );
+}

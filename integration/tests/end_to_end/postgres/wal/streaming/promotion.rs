@@ -1,0 +1,60 @@
+//! A standby that inherits `synchronous_standby_names` is promoted without force if its agent will confirm the commits.
+
+use super::{NAMES, TABLE, add_member, wait_for, write};
+use crate::postgres::wal::reload::reload;
+use holdfast_integration::{
+    harness::{
+        Archiving, Cluster,
+        archiving::{AGENT, SOURCE},
+        streaming::SLOT,
+    },
+    wait,
+};
+
+#[test]
+fn the_standby_of_a_synchronous_source_is_promoted_without_force() {
+    let mut world = Archiving::start_streaming(Cluster::start(), "async", "wal_keep_size = '64MB'");
+    world.server.execute(TABLE);
+    let mut standby = world.server.standby(world.base.path(), "standby");
+    standby.start();
+    add_member(&mut world, &standby);
+    let section = format!(
+        "[standby.sb]\nsource = {SOURCE:?}\ndata_dir = {:?}\nprimary = {:?}\nconnection = {:?}\n",
+        standby.data(),
+        world.server.connection(),
+        standby.connection()
+    );
+    reload(&world.cluster, "db2", |text| text + &section);
+    let plan = "kind: RecoveryPlan\nname: over\nsteps: [{name: p, promote: {agent: db2, name: sb}}]\n";
+    world.cluster.apply(plan);
+    let is_obstacle = |world: &Archiving| {
+        let checked = world.cluster.ctl(["plan", "check", "over", "-o", "json"]);
+        checked.text().contains("synchronous_standby_names is set")
+    };
+    standby.set(NAMES, SLOT);
+    wait::until("the obstacle", || is_obstacle(&world).then_some(()));
+    world.set_streaming("sync", "db2");
+    wait::until("the synchronous follower", || {
+        (!is_obstacle(&world)).then_some(())
+    });
+    standby.set(NAMES, &format!("FIRST 2 ({SLOT}, other)"));
+    assert!(is_obstacle(&world));
+    standby.set(NAMES, &format!("FIRST 1 ({SLOT}, other)"));
+
+    world.server.stop();
+    wait_for(&standby, "NOT EXISTS (SELECT FROM pg_stat_wal_receiver)");
+    let stale = "receives no WAL from a primary";
+    let (primary, copy) = (world.server.connection(), standby.connection());
+    reload(&world.cluster, AGENT, |text| text.replace(&primary, &copy));
+    let checked = world.cluster.ctl(["check", SOURCE, "-o", "json"]).text();
+    assert!(checked.contains(stale), "{checked}");
+    reload(&world.cluster, AGENT, |text| text.replace(&copy, &primary));
+    let backup = world
+        .cluster
+        .ctl(["backup", "run", SOURCE, "--agent", "db2", "--wait"])
+        .ok();
+    assert!((backup.text() + &backup.stderr).contains(stale));
+
+    let _ = world.cluster.ctl(["plan", "run", "over"]).ok();
+    write(&standby, "a");
+}

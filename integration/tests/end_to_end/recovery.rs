@@ -1,0 +1,8 @@
+//! Recovery plans and drills.
+
+mod check_agreement;
+mod drills;
+mod plan_restores;
+mod plan_steps;
+mod plans;
+mod selection;

@@ -1,0 +1,13 @@
+//! Permissions, keys, certificates and secrets.
+
+mod access;
+mod agent_certificate;
+mod audit_log;
+#[cfg(debug_assertions)]
+mod certificate_renewal;
+mod compromised_controller;
+mod file_modes;
+mod key_rotation;
+mod restored_privileges;
+mod secrets;
+mod unauthenticated_clients;

@@ -1,0 +1,396 @@
+//! After a key rotation, new data needs the new key and all data stays restorable.
+
+use crate::{
+    security::audit_log::control,
+    stores::takeover::{found_anew, with_kit},
+};
+use holdfast_integration::{
+    harness::{
+        Archiving, Cluster, Options, Output,
+        archiving::{AGENT, SOURCE},
+        entries, restored_root,
+    },
+    scenario::{self, Scenario},
+    seed, tree, wait,
+};
+use holdfast_net::sealed;
+use holdfast_proto::v1;
+use holdfast_repo::{Opener, PackDirectory, RepoError, VaultKeys};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::Arc,
+};
+
+const FILES: &str = "web1/files";
+
+fn agent_keys(cluster: &Cluster, agent: &str) -> VaultKeys {
+    let file = cluster.agent(agent).state_dir.join("identity/vault.key");
+    VaultKeys::decode(&fs::read(file).unwrap()).unwrap()
+}
+
+fn state_of(cluster: &Cluster, agent: &str) -> String {
+    let rows = cluster.ctl(["key", "status", "-o", "json"]).rows();
+    let row = rows.iter().find(|row| row["agent"] == agent).unwrap();
+    row["state"].as_str().unwrap().to_owned()
+}
+
+fn wait_for_state(cluster: &Cluster, agent: &str, state: &str) {
+    wait::until(&format!("{agent} to be {state}"), || {
+        (state_of(cluster, agent) == state).then_some(())
+    });
+}
+
+fn key(cluster: &Cluster, command: &str, vault: &str) -> Output {
+    cluster.ctl(["key", command, vault, "--timeout", "2m", "-o", "json"])
+}
+
+/// Runs a command line, and checks its exit code and a part of its output.
+#[track_caller]
+fn expect(cluster: &Cluster, line: &str, code: i32, part: &str) {
+    let output = cluster.ctl(line.split(' ')).expect_code(code);
+    assert!(
+        output.text().contains(part) || output.stderr.contains(part),
+        "{output:#?}"
+    );
+}
+
+/// The files of `packs` or `keys` in a store.
+fn objects(store: &Path, area: &str) -> Vec<PathBuf> {
+    entries(&store.join(area))
+        .iter()
+        .flat_map(|dir| entries(dir))
+        .collect()
+}
+
+fn epochs_in(store: &Path) -> Vec<u32> {
+    let epoch = |path: &PathBuf| sealed::epoch(&fs::read(path).unwrap());
+    objects(store, "keys").iter().map(epoch).collect()
+}
+
+fn create_token(cluster: &Cluster, agent: &str, vault: &str) -> PathBuf {
+    let args = [
+        "token",
+        "create",
+        agent,
+        "--vault",
+        vault,
+        "--out",
+        "shared.token",
+    ];
+    let _ = cluster.ctl(args).ok();
+    cluster.dir().join("shared.token")
+}
+
+/// Every blob in these packs needs a key that `old` lacks.
+fn assert_unreadable(packs: &[PathBuf], old: VaultKeys) {
+    let (mut opener, mut blobs) = (Opener::new(Arc::new(old)).unwrap(), 0);
+    for pack in packs {
+        let bytes = fs::read(pack).unwrap();
+        for entry in PackDirectory::salvage(&bytes).entries {
+            let blob = &bytes[entry.offset as usize..][..entry.len as usize];
+            let error = opener.open(entry.id, blob, &mut Vec::new()).err();
+            assert!(
+                matches!(error, Some(RepoError::UnknownKey { number: 2 })),
+                "{error:?}"
+            );
+            blobs += 1;
+        }
+    }
+    assert!(blobs > 0);
+}
+
+#[test]
+fn files_and_wal_are_restored_across_a_rotation() {
+    let mut world = Archiving::start_spooling("256MiB");
+    let scratch = world.path("scratch");
+    world.reconfigure(|text| format!("scratch = {scratch:?}\n{text}"));
+    let cluster = &mut world.cluster;
+    let (root, copy) = (cluster.dir().join("source"), cluster.dir().join("copy"));
+    for dir in [&root, &copy] {
+        fs::create_dir(dir).unwrap();
+    }
+    let token = create_token(cluster, "web1", AGENT);
+    cluster.rejoin_agent("web1", &token, &[&root]);
+    cluster.start_agent("web1", None);
+    cluster.wait_connected("web1");
+    cluster.apply(&format!(
+        "kind: Store\nname: copy\nsite: standby\nlocation: {copy:?}\n---\nkind: Policy\nname: p\nafter: [standby]\n---\n\
+         kind: Source\nname: {SOURCE}\npolicy: p\npostgres: {{fast_checkpoint: true}}\n---\n{}policy: p\n",
+        holdfast_integration::harness::source_document(FILES, &root, &[])
+    ));
+    let back_up = |cluster: &Cluster, name: &str| {
+        fs::write(root.join(name), name.repeat(1000)).unwrap();
+        let id = cluster
+            .ctl(["backup", "run", FILES, "--wait", "-o", "name"])
+            .ok()
+            .text();
+        (id.trim().to_owned(), tree::read(&root))
+    };
+    let first = back_up(cluster, "before");
+    world.server.execute("CREATE TABLE t (n int)");
+    let _ = world.cluster.backup(SOURCE).ok();
+    let base_backup = world.cluster.snapshots(SOURCE).remove(0);
+    world.server.execute("INSERT INTO t VALUES (1)");
+    world.archive_all();
+    world.wait_drained();
+
+    // One agent switches while it runs, and the other when it returns.
+    let cluster = &mut world.cluster;
+    expect(
+        cluster,
+        "user create dba --role operator --keys --out dba",
+        0,
+        "Created",
+    );
+    let old_keys = agent_keys(cluster, AGENT);
+    let old_packs = objects(&cluster.store_dir(), "packs");
+    cluster.kill_agent("web1");
+    let report = key(cluster, "rotate", AGENT).expect_code(3).json();
+    assert!(report["epoch"] == 2 && report["in_effect"] == false, "{report}");
+    for store in [&cluster.store_dir(), &copy] {
+        assert_eq!(epochs_in(store), [1, 2]);
+    }
+    assert_eq!(
+        [state_of(cluster, AGENT), state_of(cluster, "web1")],
+        ["current", "offline"]
+    );
+    let _ = cluster.ctl(["key", "status", AGENT]).expect_code(4);
+    assert!(cluster.ctl(["status"]).text().contains("key epoch 2"));
+    cluster.start_agent("web1", None);
+    wait_for_state(cluster, "web1", "current");
+    let _ = cluster.ctl(["key", "status"]).ok();
+    assert!(!cluster.ctl(["status"]).text().contains("key epoch"));
+
+    let second = back_up(cluster, "after");
+    world.server.execute("INSERT INTO t VALUES (2)");
+    let at = world.server.query("SELECT to_json(clock_timestamp()) #>> '{}'");
+    world.server.execute("INSERT INTO t VALUES (3)");
+    world.archive_all();
+    world.wait_drained();
+    let mut new_packs = objects(&world.cluster.store_dir(), "packs");
+    new_packs.retain(|pack| !old_packs.contains(pack));
+    assert_unreadable(&new_packs, old_keys);
+
+    let cluster = &world.cluster;
+    // A user with the old key can read the base backup, but not the later WAL.
+    let dry_run = format!("restore {SOURCE} --to rehearsal --dry-run");
+    expect(cluster, &dry_run, 0, "would restore");
+    for (line, code, part) in [
+        (dry_run.as_str(), 10, "encrypted with key epoch 2"),
+        ("doctor", 4, "does not have key epoch 2"),
+        ("key status", 4, "new credentials"),
+        ("verify web1/files", 4, "a key is missing"),
+    ] {
+        expect(cluster, &format!("--config-dir dba {line}"), code, part);
+    }
+
+    let assert_files = |to: &Path| {
+        for name in ["before", "after"] {
+            let restored = fs::read_to_string(restored_root(to, &root).join(name));
+            assert_eq!(restored.unwrap(), name.repeat(1000));
+        }
+    };
+    let to = cluster.dir().join("agent-restores/files");
+    fs::create_dir_all(to.parent().unwrap()).unwrap();
+    let _ = cluster
+        .ctl(["restore", FILES, "--agent", "web1", "--to", to.to_str().unwrap()])
+        .ok();
+    assert_files(&to);
+    let _ = cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]).ok();
+    let from_copy = ["recover", "--from", copy.to_str().unwrap(), "--kit", "kit.txt"];
+    let _ = cluster
+        .ctl([&from_copy[..], &[&second.0, "--to", "recovered"]].concat())
+        .ok();
+    assert_files(&cluster.dir().join("recovered"));
+    let recover = [&from_copy[..], &[&base_backup, "--at", &at]].concat();
+    for (name, command) in [
+        ("restored", &["restore", SOURCE, "--at", &at][..]),
+        ("recovered", &recover),
+    ] {
+        let (server, _) = world.started_copy(name, command);
+        assert_eq!(server.number("SELECT sum(n) FROM t"), 3, "{name}");
+    }
+
+    // A new cluster takes both epochs over with the original kit, and continues from them.
+    let cluster = &mut world.cluster;
+    cluster.kill_agent(AGENT);
+    cluster.kill_agent("web1");
+    let old_kit = found_anew(cluster);
+    let _ = with_kit(cluster, &old_kit, &["takeover"]).ok();
+    assert_eq!(key(cluster, "rotate", AGENT).expect_code(3).json()["epoch"], 3);
+    for (id, expected) in [&first, &second] {
+        cluster.assert_restores(&format!("{FILES}@{id}"), &root, expected);
+    }
+    let _ = with_kit(cluster, &cluster.kit(), &["recover", &second.0, "--to", "again"]).ok();
+    assert_files(&cluster.dir().join("again"));
+}
+
+fn copy_dir(from: &Path, to: &Path) {
+    let _ = fs::remove_dir_all(to);
+    let mut command = Command::new("cp");
+    command.arg("-a").arg(from).arg(to);
+    let _ = Output::of(command).ok();
+}
+
+/// Saves or restores everything except the store, like an image of a host whose store is on another disk.
+fn copy_image(cluster: &mut Cluster, copy: impl Fn(&Path, &Path)) {
+    let agents = [scenario::AGENT, "web2"];
+    let mut dirs = vec![cluster.data_dir(), cluster.config_dir()];
+    for agent in agents {
+        cluster.kill_agent(agent);
+        dirs.push(cluster.agent(agent).state_dir.clone());
+    }
+    cluster.stop_controller();
+    for (number, dir) in dirs.iter().enumerate() {
+        copy(dir, &cluster.dir().join(format!("image-{number}")));
+    }
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    for agent in agents {
+        cluster.start_agent(agent, None);
+        cluster.wait_connected(agent);
+    }
+}
+
+/// No agent and no keyring has the newest epoch, so only the store shows that it exists.
+fn check_rollback_of_everything_but_the_store(scenario: &mut Scenario) {
+    let vault = scenario::AGENT;
+    let roll_back = |cluster: &mut Cluster| copy_image(cluster, |dir, image| copy_dir(image, dir));
+    copy_image(&mut scenario.cluster, copy_dir);
+    let _ = key(&scenario.cluster, "rotate", vault).ok();
+    scenario.change();
+    scenario.backup();
+    roll_back(&mut scenario.cluster);
+    expect(&scenario.cluster, "status --check", 4, "key distribute");
+    expect(&scenario.cluster, "key status", 4, "key distribute");
+    scenario.assert_all_restore();
+    let _ = key(&scenario.cluster, "distribute", vault).ok();
+    scenario.change();
+    scenario.backup();
+
+    // The first administrator does not know the signing key of a second one.
+    let cluster = &mut scenario.cluster;
+    let renew = format!(
+        "admin renew --kit kit.txt --address {} --admin two",
+        cluster.address()
+    );
+    let rotate = format!("key rotate {vault} --timeout 2m");
+    for line in [
+        renew.as_str(),
+        rotate.as_str(),
+        "token create web3 --out web3.token",
+    ] {
+        let _ = cluster.ctl(format!("--config-dir two {line}").split(' ')).ok();
+    }
+    let create_user = format!("user create late --role operator --keys --out late --vault {vault}");
+    for (line, code) in [("doctor", 4), ("key status web3", 4), (create_user.as_str(), 12)] {
+        expect(cluster, line, code, "admin renew --kit");
+    }
+    assert!(!cluster.dir().join("late").exists());
+
+    // Neither does the restored controller, which therefore cannot import the key by itself.
+    roll_back(cluster);
+    expect(cluster, "status --check", 4, "the store has key epoch");
+    let taken = with_kit(cluster, &cluster.kit(), &["takeover"]).ok();
+    assert!(taken.stderr.contains("key distribute"), "{taken:#?}");
+    let _ = key(cluster, "distribute", vault).ok();
+    assert!(!cluster.ctl(["status"]).text().contains("key epoch"));
+    scenario.assert_all_restore();
+}
+
+#[test]
+fn concurrent_lost_and_forged_rotations_lose_nothing() {
+    let (vault, agent) = (scenario::AGENT, scenario::AGENT);
+    let mut scenario = Scenario::start(Options::default(), seed::of_run("key_rotation"), 10);
+    scenario.backup();
+    let cluster = &mut scenario.cluster;
+    let early_token = create_token(cluster, "web2", vault);
+    let saved = [
+        (cluster.data_dir(), "saved-data"),
+        (cluster.store_dir(), "saved-store"),
+    ];
+    let saved = saved.map(|(dir, name)| (dir, cluster.dir().join(name)));
+    cluster.stop_controller();
+    saved.iter().for_each(|(dir, copy)| copy_dir(dir, copy));
+    cluster.start_controller(None);
+    cluster.wait_connected(agent);
+
+    // Of concurrent rotations, each either succeeds or is refused, and no epoch has two keys.
+    let runs = [(); 3].map(|()| cluster.ctl_beside(&["key", "rotate", vault, "--timeout", "2m"]));
+    for output in runs.map(|run| run.join().unwrap()) {
+        assert!([0, 11].contains(&output.code), "{}", output.stderr);
+    }
+    let epoch = key(cluster, "distribute", vault).ok().json()["epoch"]
+        .as_u64()
+        .unwrap() as u32;
+    assert!(epoch > 1);
+    assert_eq!(epochs_in(&cluster.store_dir()), Vec::from_iter(1..=epoch));
+    let keys = agent_keys(cluster, agent);
+    assert_eq!(keys.current_epoch(), epoch);
+
+    // The controller and its store are rolled back. Data under the lost key is refused until the key is back.
+    cluster.stop_controller();
+    saved.iter().for_each(|(dir, copy)| copy_dir(copy, dir));
+    cluster.start_controller(None);
+    cluster.wait_connected(agent);
+    wait_for_state(cluster, agent, "unknown-key");
+    assert!(
+        cluster
+            .ctl(["status", "--check"])
+            .expect_code(4)
+            .text()
+            .contains("missing from vault")
+    );
+    let packs = objects(&cluster.store_dir(), "packs");
+    scenario.change();
+    let cluster = &mut scenario.cluster;
+    let refused = cluster.backup(scenario::SOURCE);
+    assert!(
+        refused.code != 0 && refused.stderr.contains("this cluster does not have"),
+        "{}",
+        refused.stderr
+    );
+    assert_eq!(objects(&cluster.store_dir(), "packs"), packs);
+    assert_eq!(key(cluster, "distribute", vault).ok().json()["epoch"], epoch);
+
+    // A token that predates the rotation carries only the old key.
+    cluster.rejoin_agent("web2", &early_token, &[]);
+    cluster.start_agent("web2", None);
+    cluster.wait_connected("web2");
+    assert_eq!(state_of(cluster, "web2"), "not-sent");
+
+    // Whoever lacks the vault's keys cannot make an agent accept others.
+    let rows = cluster.ctl(["get", "agents", agent, "-o", "json"]).ok().rows();
+    let recipient = rows[0]["sealing_recipient"].as_str().unwrap();
+    let mut forged = VaultKeys::generate(keys.vault()).unwrap();
+    for _ in 0..epoch {
+        forged = forged.rotated().unwrap();
+    }
+    let request = v1::DistributeKeysRequest {
+        vault: keys.vault().as_bytes().to_vec().into(),
+        epoch,
+        grants: vec![v1::AgentGrant {
+            agent: agent.into(),
+            sealing_key: recipient.as_bytes().to_vec().into(),
+            sealed_keys: sealed::age_seal(&forged.encode(), &[recipient.parse().unwrap()])
+                .unwrap()
+                .into(),
+        }],
+        ..Default::default()
+    };
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(async { control(cluster).await.distribute_keys(request).await.unwrap() });
+    wait_for_state(cluster, agent, "unknown-key");
+    assert!(agent_keys(cluster, agent) == keys);
+    assert_eq!(key(cluster, "distribute", vault).ok().json()["in_effect"], true);
+    assert!(agent_keys(cluster, "web2") == keys);
+
+    scenario.change();
+    let id = scenario.backup();
+    scenario.assert_all_restore();
+    let cluster = &scenario.cluster;
+    let _ = with_kit(cluster, &cluster.kit(), &["recover", &id, "--to", "recovered"]).ok();
+    check_rollback_of_everything_but_the_store(&mut scenario);
+}

@@ -1,0 +1,160 @@
+//! Hooks around the backups of a file source.
+
+use super::{AGENT, SECRET, add_agent, apply, assert_no_secret, wait_for_exit, wait_for_pid};
+use crate::sources::redis::{assert_reports, ctl};
+use holdfast_integration::{harness::Cluster, wait};
+use std::fs;
+
+const SOURCE: &str = "db1/site";
+
+#[test]
+fn the_post_hook_always_runs_and_its_failure_is_reported() {
+    let mut cluster = Cluster::start();
+    let dir = cluster.dir().to_owned();
+    add_agent(
+        &mut cluster,
+        &format!(
+            "[hooks.stie]\npre = 'false'\n[hooks.site]\npre = '. DIR/pre'\nenv = {{ TOKEN = '{SECRET}' }}\n\
+             post = 'echo $HOLDFAST_SOURCE $HOLDFAST_RESULT $HOLDFAST_SNAPSHOT >> DIR/calls; . DIR/post'"
+        ),
+    );
+    cluster.apply_source(SOURCE, &dir.join("files/made"));
+    let set_hooks = |pre: &str, post: &str| {
+        for (name, script) in [("pre", pre), ("post", post)] {
+            fs::write(dir.join(name), format!("cd {}; {script}", dir.display())).unwrap();
+        }
+        fs::write(dir.join("calls"), "").unwrap();
+        let _ = fs::remove_file(dir.join("pid"));
+    };
+    let calls = || fs::read_to_string(dir.join("calls")).unwrap();
+    let status = |cluster: &Cluster| ctl(cluster, "status").text();
+
+    wait::until("the misspelled section to be reported", || {
+        let text = ctl(&cluster, "doctor").text();
+        assert!(!text.contains("[hooks.site]"), "{text}");
+        text.contains("[hooks.stie] in agent.toml matches no source")
+            .then_some(())
+    });
+
+    set_hooks("echo $TOKEN; exit 3", "echo $TOKEN >&2; exit 4");
+    let failed = cluster.backup(SOURCE);
+    assert!(
+        failed.stderr.contains("the post-hook exited with status 4"),
+        "{failed:?}"
+    );
+    assert_reports(failed, 1, "the pre-hook exited with status 3");
+    assert_eq!(calls(), "db1/site failed\n");
+
+    // The root does not exist.
+    set_hooks("true", "true");
+    assert_ne!(cluster.backup(SOURCE).code, 0);
+    assert_eq!(calls(), "db1/site failed\n");
+    assert!(cluster.snapshots(SOURCE).is_empty());
+
+    set_hooks(
+        "mkdir files/made; echo dump > files/made/dump",
+        "echo $TOKEN; exit 5",
+    );
+    assert_reports(
+        cluster.backup(SOURCE),
+        4,
+        "created a snapshot, but the post-hook exited with status 5",
+    );
+    assert_eq!(
+        calls(),
+        format!("db1/site succeeded {}\n", cluster.snapshots(SOURCE)[0])
+    );
+    let path = dir.join("files/made/dump");
+    assert_eq!(
+        cluster.ctl(["cat", SOURCE, path.to_str().unwrap()]).ok().text(),
+        "dump\n"
+    );
+    assert!(status(&cluster).contains("post-hook"), "{}", status(&cluster));
+
+    let waits = "sleep 600 & echo $! > pid; wait";
+    set_hooks(waits, "true");
+    let job = cluster.start_backup(SOURCE);
+    let pid = wait_for_pid(&dir.join("pid"));
+    let _ = cluster.ctl(["job", "cancel", &job]).ok();
+    wait_for_exit(pid);
+    wait::until("the post-hook", || {
+        (calls() == "db1/site interrupted\n").then_some(())
+    });
+    assert!(!cluster.agent_process(AGENT).lines().concat().contains(SECRET));
+
+    // After a kill, the next start runs the post-hook before the backup is repeated.
+    let marker = cluster.agent(AGENT).state_dir.join("commands/site.post-pending");
+    wait::until("the post-hook to finish", || (!marker.exists()).then_some(()));
+    set_hooks("echo $$ > pid; while kill -0 $PPID; do sleep 0.1; done", "true");
+    let job = cluster.start_backup(SOURCE);
+    let pid = wait_for_pid(&dir.join("pid"));
+    cluster.kill_agent(AGENT);
+    wait_for_exit(pid);
+    set_hooks("true", "true");
+    cluster.start_agent(AGENT, None);
+    let _ = cluster.ctl(["job", "watch", &job]).ok();
+    assert!(
+        calls().starts_with("db1/site interrupted\ndb1/site succeeded"),
+        "{}",
+        calls()
+    );
+    assert!(!status(&cluster).contains("post-hook"));
+
+    // A post-hook that is killed is repeated at once, and then at the next start.
+    set_hooks("true", "kill -TERM $$");
+    assert_reports(cluster.backup(SOURCE), 4, "killed by signal 15");
+    assert_eq!(calls().lines().count(), 2);
+    cluster.kill_agent(AGENT);
+    set_hooks("true", "true");
+    cluster.start_agent(AGENT, None);
+    wait::until("the post-hook to finish", || (!marker.exists()).then_some(()));
+    assert_eq!(calls(), "db1/site interrupted\n");
+
+    cluster.stop_controller();
+    assert_no_secret(&cluster.controller_dir());
+    assert_no_secret(&cluster.store_dir());
+}
+
+#[test]
+fn the_post_hook_runs_within_a_limit_without_the_controller() {
+    let mut cluster = Cluster::start();
+    let dir = cluster.dir().to_owned();
+    let waits =
+        |name| format!("echo $$ > DIR/{name}.pid; until test -e DIR/go; do sleep 0.1; done; echo data");
+    let post = |name| format!("[hooks.{name}]\npost = 'echo $HOLDFAST_RESULT > DIR/{name}.result'");
+    let sections = [
+        format!(
+            "[command.long]\nbackup = 'sleep 600'\n{}\nbackup_timeout = '1s'",
+            post("long")
+        ),
+        format!(
+            "[command.upload]\nbackup = '{}'\ntimeout = '8s'\n{}",
+            waits("upload"),
+            post("upload")
+        ),
+        format!(
+            "[command.outage]\nbackup = '{}'\n{}\npre = 'true'\ntimeout = '3s'",
+            waits("outage"),
+            post("outage")
+        ),
+    ];
+    add_agent(&mut cluster, &sections.join("\n"));
+    apply(&cluster, &["long", "upload", "outage"]);
+    let result = |name: &str| {
+        wait::until("the post-hook", || {
+            let text = fs::read_to_string(dir.join(format!("{name}.result"))).ok()?;
+            Some(text.strip_suffix('\n')?.to_owned())
+        })
+    };
+    assert_reports(cluster.backup("db1/long"), 1, "raise `backup_timeout`");
+    assert_eq!(result("long"), "failed");
+
+    for name in ["outage", "upload"] {
+        let _ = cluster.start_backup(&format!("db1/{name}"));
+        wait_for_pid(&dir.join(format!("{name}.pid")));
+    }
+    cluster.kill_controller();
+    fs::write(dir.join("go"), "").unwrap();
+    assert_ne!(result("upload"), "succeeded");
+    assert_eq!(result("outage"), "interrupted");
+}

@@ -1,0 +1,208 @@
+//! A Helm release is backed up with the shipped RBAC manifest and restored into an empty cluster.
+
+use super::{
+    SECRET, SOURCE, add_agent, apply_source, assert_no_leak, assert_prints, ctl, restore, set_target,
+};
+use holdfast_integration::{
+    harness::{Cluster, kubernetes::ControlPlane},
+    wait,
+};
+use serde_json::Value;
+use std::{collections::BTreeMap, fs, time::Duration};
+
+const RBAC: &str = include_str!("../../../../../deploy/kubernetes/rbac.yaml");
+
+pub(super) const DEFINITION: &str = "
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: widgets.example.com}
+spec:
+  group: example.com
+  scope: Namespaced
+  names: {plural: widgets, kind: Widget}
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      subresources: {status: {}}
+      schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}
+";
+
+const TEMPLATES: &str = r#"
+apiVersion: v1
+kind: Secret
+metadata: {name: db, namespace: {{ .Release.Namespace }} }
+stringData: {url: {{ .Values.secret }} }
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: db}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: db}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: view}
+subjects: [{kind: ServiceAccount, name: db, namespace: {{ .Release.Namespace }} }]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: db}
+spec: {clusterIP: None, selector: {app: db}, ports: [{port: 5432}]}
+---
+apiVersion: example.com/v1
+kind: Widget
+metadata: {name: main}
+spec: {size: {{ .Values.size }}, enabled: "yes"}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: db
+  namespace: {{ .Release.Namespace }}
+spec:
+  replicas: {{ .Values.size }}
+  serviceName: db
+  selector: {matchLabels: {app: db}}
+  template:
+    metadata: {labels: {app: db}}
+    spec: {serviceAccountName: db, containers: [{name: db, image: db}]}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec: {containers: [{name: web, image: "web:{{ .Values.size }}"}]}
+"#;
+
+fn write_chart(plane: &ControlPlane) {
+    for (name, content) in [
+        ("Chart.yaml", "apiVersion: v2\nname: shop\nversion: 1.0.0\n"),
+        ("values.yaml", &format!("size: 1\nsecret: {}\n", SECRET[0])),
+        ("crds/widgets.yaml", DEFINITION),
+        ("templates/all.yaml", TEMPLATES),
+    ] {
+        let path = plane.path("chart").join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    }
+}
+
+/// The release's objects and their dependents, by kind and name. The Deployment's Pods have random names.
+fn objects(plane: &ControlPlane, namespace: &str) -> BTreeMap<String, Value> {
+    let kinds = "secrets,sa,rolebindings,svc,widgets,sts,deploy,rs,controllerrevisions,pvc,pods";
+    let list = plane.get(&format!("-n {namespace} {kinds}"));
+    let items = list["items"].as_array().unwrap().iter();
+    let named = items.map(|object| {
+        let [kind, name] = [&object["kind"], &object["metadata"]["name"]].map(|text| text.as_str().unwrap());
+        (format!("{kind}/{name}"), object.clone())
+    });
+    named.filter(|(name, _)| !name.starts_with("Pod/web-")).collect()
+}
+
+fn uids(plane: &ControlPlane, namespace: &str) -> BTreeMap<String, Value> {
+    let objects = objects(plane, namespace).into_iter();
+    objects
+        .map(|(name, object)| (name, object["metadata"]["uid"].clone()))
+        .collect()
+}
+
+#[test]
+#[ignore = "needs etcd, kube-apiserver, kube-controller-manager, kubectl and helm"]
+fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
+    let mut cluster = Cluster::start();
+    add_agent(&mut cluster);
+    let (cluster, old) = (&cluster, ControlPlane::start());
+    write_chart(&old);
+    let _ = old.helm("install shop ./chart -n shop --create-namespace").ok();
+    old.wait_for("-n shop get pod db-0");
+    old.apply(RBAC);
+    let secret = "-n holdfast secret holdfast-backup-token";
+    old.wait_for_field(secret, "/data/token", Value::is_string);
+    let token = old
+        .kubectl(&format!(
+            "get {secret} -o go-template={{{{.data.token|base64decode}}}}"
+        ))
+        .ok()
+        .text();
+    old.write_kubeconfig(&cluster.dir().join("prod.kubeconfig"), old.port, Some(&token));
+    for settings in ["{namespaces: [shop]}", "{}"] {
+        apply_source(cluster, settings);
+        assert_prints(
+            ctl(cluster, &format!("check {SOURCE}")),
+            0,
+            &["no problems found"],
+        );
+        assert_prints(cluster.backup(SOURCE), 0, &["contents of persistent volumes"]);
+        assert_prints(
+            ctl(cluster, &format!("ls -r {SOURCE}")),
+            0,
+            &["widgets.example.com.yaml", "secrets/db.yaml"],
+        );
+    }
+    let saved = objects(&old, "shop");
+    drop(old);
+
+    let new = ControlPlane::start();
+    set_target(cluster, &new);
+    write_chart(&new);
+    assert_prints(
+        restore(cluster, "--dry-run"),
+        0,
+        &["would create", "namespaces/shop"],
+    );
+    assert_ne!(new.kubectl("get namespace shop").code, 0);
+    let (snapshot, store) = (cluster.snapshots(SOURCE).remove(0), cluster.store_dir());
+    let recover = format!(
+        "recover {snapshot} --from {} --kit kit.txt --into target.kubeconfig",
+        store.display()
+    );
+    assert_prints(ctl(cluster, &recover), 0, &["created"]);
+    let copy =
+        format!("restore {SOURCE} --agent k8s1 --into target --namespace shop --map-namespace shop=copy");
+    assert_prints(ctl(cluster, &copy), 0, &["created"]);
+    assert_prints(restore(cluster, ""), 0, &["created 0 objects, updated 0"]);
+
+    for namespace in ["shop", "copy"] {
+        new.wait_for(&format!("-n {namespace} get pod db-0"));
+        let restored = objects(&new, namespace);
+        assert_eq!(
+            restored.keys().collect::<Vec<_>>(),
+            saved.keys().collect::<Vec<_>>()
+        );
+        assert_eq!(restored["Secret/db"]["data"]["url"], SECRET[1]);
+        for name in ["Widget/main", "StatefulSet/db", "Deployment/web", "Service/db"] {
+            assert_eq!(restored[name]["spec"], saved[name]["spec"], "{name}");
+        }
+        assert_eq!(restored["RoleBinding/db"]["subjects"][0]["namespace"], namespace);
+    }
+    let state = || ["shop", "copy"].map(|namespace| uids(&new, namespace));
+    let before = state();
+    let changed = wait::poll(Duration::from_secs(60), || {
+        wait::pause_for(Duration::from_secs(5));
+        Some(state()).filter(|now| *now != before)
+    });
+    assert_eq!(changed, None, "the objects were {before:?}");
+
+    let replicas = |namespace: &str| new.get(&format!("-n {namespace} sts db"))["spec"]["replicas"].clone();
+    let _ = new.helm("upgrade shop ./chart -n copy --set size=3").ok();
+    assert_eq!([replicas("shop"), replicas("copy")], [1, 3]);
+    let _ = new.helm("rollback shop 1 -n copy").ok();
+    let _ = new.helm("upgrade shop ./chart -n shop --set size=2").ok();
+    assert_eq!([replicas("shop"), replicas("copy")], [2, 1]);
+    assert_prints(
+        restore(cluster, "--namespace shop --resource secrets --existing replace"),
+        0,
+        &["helm rollback"],
+    );
+    let record = new.get("-n shop secret sh.helm.release.v1.shop.v1");
+    assert_eq!(record["metadata"]["labels"]["status"], "superseded");
+    let _ = new.helm("uninstall shop -n copy").ok();
+    assert_eq!(replicas("shop"), 2);
+    assert_no_leak(cluster);
+}

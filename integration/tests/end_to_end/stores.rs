@@ -1,0 +1,9 @@
+//! Secondary stores, damage, garbage collection, and restores from a store alone.
+
+mod damaged_packs;
+mod flipped_bits;
+mod garbage_collection;
+mod offline_restore;
+#[cfg(debug_assertions)]
+mod replicas;
+mod takeover;

@@ -1,0 +1,400 @@
+//! Copies in further stores: each restores alone, heals the others, and loses nothing because another store did.
+
+mod accounts;
+mod after;
+mod buckets;
+mod clones;
+mod cost;
+mod deletion;
+mod gateways;
+mod healing;
+mod locks;
+mod priorities;
+mod rebuild;
+
+use crate::{
+    sources::commands::random_bytes,
+    stores::takeover::{found_anew, with_kit},
+};
+use holdfast_integration::{
+    harness::{Cluster, Options, Output, free_port, restored_root, source_document},
+    scenario::{SOURCE, Scenario},
+    seed, tree, wait,
+};
+use serde_json::Value;
+use std::{
+    fs,
+    os::unix::fs::{FileExt as _, symlink},
+    path::{Path, PathBuf},
+};
+
+const DAY: u64 = 24 * 3600;
+
+fn scenario(name: &str) -> Scenario {
+    let env = vec![("HOLDFAST_TEST_CLOCK".into(), "clock".into())];
+    Scenario::start(
+        Options {
+            env,
+            ..Options::default()
+        },
+        seed::of_run(name),
+        30,
+    )
+}
+
+fn store_document(name: &str, location: &Path) -> String {
+    format!(
+        "kind: Store\nname: {name}\nsite: standby\nlocation: {}\n",
+        location.display()
+    )
+}
+
+fn add_store(cluster: &Cluster) -> PathBuf {
+    let path = cluster.dir().join("copy");
+    fs::create_dir(&path).unwrap();
+    cluster.apply(&store_document("copy", &path));
+    path
+}
+
+fn set_policy(scenario: &Scenario, lines: &str) {
+    let source = source_document(SOURCE, scenario.root(), &[]);
+    scenario.cluster.apply(&format!(
+        "kind: Policy\nname: ours\n{lines}\n---\n{source}policy: ours\n"
+    ));
+}
+
+/// One snapshot, which the store `copy` has too.
+fn copied(name: &str) -> (Scenario, PathBuf, String) {
+    let mut scenario = scenario(name);
+    let copy = add_store(&scenario.cluster);
+    set_policy(&scenario, "sites: [standby]");
+    let id = scenario.backup();
+    wait_for(&scenario.cluster, "copy", "ok");
+    (scenario, copy, id)
+}
+
+fn row(cluster: &Cluster, store: &str) -> Value {
+    cluster
+        .ctl(["get", "stores", store, "-o", "json"])
+        .ok()
+        .rows()
+        .remove(0)
+}
+
+fn wait_for(cluster: &Cluster, store: &str, state: &str) -> Value {
+    let found = wait::poll(wait::PATIENCE, || {
+        Some(row(cluster, store)).filter(|row| row["state"] == state)
+    });
+    found.unwrap_or_else(|| panic!("not {state}: {}", row(cluster, store)))
+}
+
+fn status(cluster: &Cluster) -> String {
+    cluster.ctl(["status"]).ok().text()
+}
+
+fn try_apply(cluster: &Cluster, document: &str) -> Output {
+    fs::write(cluster.dir().join("try.yaml"), document).unwrap();
+    cluster.ctl(["apply", "-f", "try.yaml"])
+}
+
+fn rename(from: &Path, to: &Path) {
+    rustix::fs::rename(from, to).unwrap();
+}
+
+fn set_clock(cluster: &Cluster, ahead: u64) {
+    fs::write(cluster.dir().join("clock.new"), ahead.to_string()).unwrap();
+    rename(&cluster.dir().join("clock.new"), &cluster.dir().join("clock"));
+    cluster.wait_connected("web1");
+}
+
+fn restart(cluster: &mut Cluster) {
+    cluster.kill_controller();
+    cluster.start_controller(None);
+    cluster.wait_ready();
+}
+
+/// Packs and roots of a store, relative to it.
+fn objects(store: &Path) -> Vec<PathBuf> {
+    let entries = |dir: PathBuf| {
+        fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
+    let files = ["packs", "roots"]
+        .into_iter()
+        .flat_map(|area| entries(store.join(area)))
+        .flat_map(entries);
+    let mut found: Vec<_> = files
+        .map(|path| path.strip_prefix(store).unwrap().to_owned())
+        .collect();
+    found.sort();
+    found
+}
+
+/// Changes a byte at so many hundredths of a file.
+fn flip(path: &Path, hundredths: u64) {
+    let file = fs::File::options().read(true).write(true).open(path).unwrap();
+    let (at, mut byte) = (file.metadata().unwrap().len() * hundredths / 100, [0]);
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[!byte[0]], at).unwrap();
+}
+
+/// `from` is the location, and further arguments that reach it.
+fn recover(cluster: &Cluster, from: &[&str], args: &[&str]) -> Output {
+    cluster.ctl([&["recover", "--kit", "kit.txt", "--from"], from, args].concat())
+}
+
+fn assert_recovers(scenario: &Scenario, from: &[&str], id: &str) {
+    let to = tempfile::tempdir_in(scenario.cluster.dir()).unwrap();
+    let _ = recover(
+        &scenario.cluster,
+        from,
+        &[id, "--to", to.path().to_str().unwrap()],
+    )
+    .ok();
+    tree::assert_same(
+        id,
+        scenario.expected(id),
+        &tree::read(&restored_root(to.path(), scenario.root())),
+    );
+}
+
+#[test]
+fn a_copy_restores_alone_and_its_lag_is_never_understated() {
+    let (mut scenario, copy, first) = copied("lag");
+    let (drawer, primary) = (copy.with_file_name("drawer"), scenario.cluster.store_dir());
+    rename(&copy, &drawer);
+    fs::create_dir(&copy).unwrap();
+    scenario.change();
+    let second = scenario.backup();
+    let lacking = objects(&primary)
+        .into_iter()
+        .filter(|name| !drawer.join(name).exists());
+    let bytes: u64 = lacking
+        .map(|name| primary.join(name).metadata().unwrap().len())
+        .sum();
+    let cluster = &mut scenario.cluster;
+    assert_eq!(wait_for(cluster, "copy", "away")["missing_bytes"], bytes);
+
+    set_clock(cluster, 2 * DAY);
+    let (port, config) = (free_port(), cluster.controller_config());
+    let listen = format!("[telemetry]\nmetrics_listen = \"127.0.0.1:{port}\"\n");
+    fs::write(
+        &config,
+        fs::read_to_string(&config)
+            .unwrap()
+            .replace("[telemetry]\n", &listen),
+    )
+    .unwrap();
+    restart(cluster);
+    let away = wait_for(cluster, "copy", "away");
+    assert!(
+        away["missing_bytes"].as_u64() >= Some(bytes) && away["lag_seconds"].as_u64() >= Some(2 * DAY),
+        "{away}"
+    );
+    assert!(
+        cluster
+            .ctl(["status", "--check"])
+            .expect_code(4)
+            .text()
+            .contains("policy's `max_lag` is 24 h")
+    );
+    let gauge = format!(
+        "holdfast_copy_missing_bytes{{site=\"standby\",store=\"copy\"}} {}",
+        away["missing_bytes"]
+    );
+    wait::until("the gauge", || {
+        crate::monitoring::metrics::get(port, "/metrics").filter(|body| body.contains(&gauge))
+    });
+
+    // Nothing was written to the empty mount point.
+    fs::remove_dir(&copy).unwrap();
+    rename(&drawer, &copy);
+    // A host whose policy names no site stays out, and is not missed there.
+    let other = cluster.dir().join("other");
+    fs::create_dir(&other).unwrap();
+    cluster.add_agent("web2", &[&other]);
+    cluster.apply_source("web2/data", &other);
+    let _ = cluster.backup("web2/data").ok();
+    restart(cluster);
+    wait_for(cluster, "copy", "ok");
+    cluster.kill_controller();
+    fs::remove_dir_all(primary).unwrap();
+    assert!(
+        !recover(cluster, &["copy"], &["--list"])
+            .ok()
+            .text()
+            .contains("web2")
+    );
+    assert_recovers(&scenario, &["copy"], &first);
+    assert_recovers(&scenario, &["copy"], &second);
+}
+
+#[test]
+fn wrong_places_are_refused_and_capacity_holds() {
+    let (mut scenario, copy, _) = copied("refused");
+    let (cluster, other) = (&scenario.cluster, self::scenario("other"));
+    for (document, why) in [
+        (store_document("b", &cluster.store_dir()), "is the primary store"),
+        (store_document("b", &copy), "already contains store copy"),
+        (store_document("b", &copy.join("tmp")), "inside another store"),
+        (store_document("b", &other.cluster.store_dir()), "another cluster"),
+        (store_document("b", scenario.root()), "needs an empty directory"),
+        (store_document("b", &cluster.dir().join("none")), "mount the disk"),
+        (store_document("copy", scenario.root()), "delete store copy"),
+        (
+            "kind: Policy\nname: p\nsites: [moon]\n".into(),
+            "primary, standby",
+        ),
+    ] {
+        let refused = try_apply(cluster, &document);
+        assert!(refused.code != 0 && refused.stderr.contains(why), "{refused:?}");
+    }
+    cluster.apply(&(store_document("copy", &copy) + "capacity: 1KiB\n"));
+    let before = objects(&copy);
+    scenario.change();
+    scenario.backup();
+    let cluster = &scenario.cluster;
+    wait_for(cluster, "copy", "failing");
+    let _ = cluster.ctl(["delete", "store", "copy"]).ok();
+    assert!(status(cluster).contains("it has no store"));
+    assert_eq!(objects(&copy), before);
+    cluster.apply(&store_document("again", &copy));
+    wait_for(cluster, "again", "ok");
+}
+
+#[test]
+fn disks_take_turns_and_meet_the_rule() {
+    let mut scenario = scenario("turns");
+    let mount = scenario.cluster.dir().join("usb");
+    let not_met = |cluster: &Cluster| {
+        cluster.ctl(["status", "-o", "json"]).ok().json()["rule_3_2_1_1_0"]["not_met"].to_string()
+    };
+    // A directory beside the primary store is no further copy.
+    add_store(&scenario.cluster);
+    set_policy(&scenario, "sites: [standby]");
+    scenario.backup();
+    wait_for(&scenario.cluster, "copy", "ok");
+    assert!(not_met(&scenario.cluster).contains("3 copies"));
+    assert!(status(&scenario.cluster).contains("copies (2 of 3)"));
+    let mut disks = Vec::new();
+    for (name, lacks) in [
+        ("odd", r#"["0 errors","1 offline","1 offsite"]"#),
+        ("even", r#"["0 errors"]"#),
+    ] {
+        let disk = tempfile::tempdir_in("/dev/shm").unwrap();
+        symlink(disk.path(), &mount).unwrap();
+        scenario
+            .cluster
+            .apply(&(store_document(name, &mount) + "removable: true\noffsite: true\n"));
+        scenario.change();
+        let id = scenario.backup();
+        wait_for(&scenario.cluster, name, "ok");
+        assert_eq!(not_met(&scenario.cluster), lacks);
+        fs::remove_file(&mount).unwrap();
+        wait_for(&scenario.cluster, name, "away");
+        assert_recovers(&scenario, &[disk.path().to_str().unwrap()], &id);
+        disks.push(disk);
+    }
+    let _ = scenario.cluster.ctl(["status", "--check"]).ok();
+    assert!(
+        scenario
+            .cluster
+            .ctl(["verify"])
+            .ok()
+            .text()
+            .contains("offline, not checked")
+    );
+    symlink(disks[0].path(), &mount).unwrap();
+    wait_for(&scenario.cluster, "odd", "ok");
+    assert_eq!(objects(disks[0].path()), objects(disks[1].path()));
+}
+
+#[test]
+fn a_disk_that_is_forgotten_rotten_or_unreadable_is_not_called_ok() {
+    let (mut scenario, copy, id) = copied("carried");
+    let (drawer, marker) = (copy.with_file_name("drawer"), copy.join("holdfast-store.toml"));
+    scenario
+        .cluster
+        .apply(&(store_document("copy", &copy) + "removable: true\nmax_lag: 15d\n"));
+    set_policy(&scenario, "sites: [standby]\nmax_lag: 100d");
+    rename(&copy, &drawer);
+    scenario.backup();
+    let cluster = &scenario.cluster;
+    set_clock(cluster, 40 * DAY);
+    wait::until("the warning", || {
+        status(cluster).contains("its `max_lag` is 15 days").then_some(())
+    });
+
+    objects(&drawer)
+        .iter()
+        .for_each(|name| flip(&drawer.join(name), 50));
+    rename(&drawer, &copy);
+    wait_for(cluster, "copy", "ok");
+    rename(&copy, &drawer);
+    assert_recovers(&scenario, &["drawer"], &id);
+
+    rename(&drawer, &copy);
+    let text = fs::read_to_string(&marker).unwrap();
+    fs::write(&marker, "").unwrap();
+    wait::until("the marker's text", || {
+        status(cluster)
+            .contains(text.lines().last().unwrap())
+            .then_some(())
+    });
+    let _ = cluster.ctl(["status", "--check"]).expect_code(4);
+}
+
+#[test]
+fn a_source_is_pending_until_its_new_roots_are_backed_up() {
+    let mut scenario = scenario("new roots");
+    let cluster = &scenario.cluster;
+    let [old, new] = ["old", "new"].map(|name| scenario.root().join(name));
+    for root in [&old, &new] {
+        fs::create_dir(root).unwrap();
+        fs::write(root.join("file"), random_bytes(1, 1 << 20)).unwrap();
+    }
+    let apply = |root: &Path, exclude: &[&str], keep: u32| {
+        let source = source_document(SOURCE, root, exclude);
+        cluster.apply(&format!(
+            "kind: Policy\nname: ours\nschedule: 0 0 29 2 *\nkeep: {{last: {keep}}}\n---\n{source}policy: ours\n"
+        ));
+    };
+    let verdict = || cluster.ctl(["status", "-o", "json"]).ok().json()["protection"][0].clone();
+    apply(&old, &[], 5);
+    let _ = cluster.backup(SOURCE).ok();
+    apply(&old, &["*.tmp"], 6);
+    assert_eq!(verdict()["state"], "protected");
+    apply(&old, &[], 6);
+    assert_eq!(verdict()["state"], "pending");
+    let _ = cluster.backup(SOURCE).ok();
+    assert_eq!(verdict()["state"], "protected");
+    apply(&new, &[], 6);
+    let pending = verdict();
+    assert_eq!(pending["state"], "pending");
+    assert!(pending["reason"].as_str().unwrap().contains("new roots"));
+    let _ = cluster.backup(SOURCE).ok();
+    assert_eq!(verdict()["state"], "protected");
+    let _ = cluster
+        .ctl(["snapshot", "delete", &cluster.snapshots(SOURCE)[0]])
+        .ok();
+    assert_eq!(verdict(), pending);
+
+    // A takeover forgets neither that nor a corrupt pack. `doctor` waits for the catalog copy.
+    let store = cluster.store_dir();
+    let paths = objects(&store).into_iter().map(|name| store.join(name));
+    let pack = paths.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    flip(&pack, 50);
+    let _ = cluster.ctl(["verify", "--read-data"]).expect_code(4);
+    let _ = cluster.ctl(["doctor"]).expect_code(4);
+    let cluster = &mut scenario.cluster;
+    let old_kit = found_anew(cluster);
+    let _ = with_kit(cluster, &old_kit, &["takeover"]).ok();
+    let verdict = || cluster.ctl(["status", "-o", "json"]).ok().json()["protection"][0].clone();
+    assert_eq!(verdict()["state"], "at-risk");
+    flip(&pack, 50);
+    let _ = cluster.ctl(["verify", "--read-data"]).ok();
+    assert_eq!(verdict()["reason"], pending["reason"]);
+}

@@ -1,0 +1,5 @@
+//! The behaviour that all continuously followed sources share.
+
+mod followers;
+mod retention;
+mod tail;

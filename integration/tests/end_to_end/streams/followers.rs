@@ -1,0 +1,220 @@
+//! What all followers share: bounded memory, few objects, sealing, and cleaning up.
+
+use crate::{
+    jobs::memory_bound::{agent_limit, peak},
+    monitoring::metrics::get,
+};
+use holdfast_core::{Clock as _, SystemClock};
+use holdfast_integration::{
+    harness::{
+        Archiving, Cluster, Process,
+        archiving::{AGENT, SOURCE},
+        entries, free_port,
+        redis::Server,
+    },
+    seed::{self, Rng},
+    wait,
+};
+use std::{
+    fmt::Write as _,
+    fs::{self, File},
+    io::Write as _,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+const MIB: usize = 1 << 20;
+/// Bytes written to Redis, and to the log, during the outage: twice what a writer buffers.
+const VOLUME: usize = 24 * MIB;
+/// The default size and age at which a page is stored.
+const PAGE_BYTES: usize = 8 * MIB;
+const PAGE_SECONDS: usize = 120;
+
+fn count_files(path: &Path) -> usize {
+    if path.is_dir() {
+        entries(path).iter().map(|entry| count_files(entry)).sum()
+    } else {
+        usize::from(path.exists())
+    }
+}
+
+fn objects(cluster: &Cluster) -> usize {
+    let areas = ["roots", "packs"].map(|area| cluster.store_dir().join(area));
+    areas.iter().map(|area| count_files(area)).sum()
+}
+
+fn metric(port: u16, name: &str, source: &str) -> Option<usize> {
+    let prefix = format!("holdfast_agent_stream_{name}{{source=\"{source}\"}} ");
+    let body = get(port, "/metrics")?;
+    body.lines()
+        .find_map(|line| line.strip_prefix(&prefix))?
+        .parse()
+        .ok()
+}
+
+/// Waits until Redis can be recovered to a time after the call.
+fn wait_for_redis(cluster: &Cluster) {
+    let (present, to) = (SystemClock.wall(), cluster.dir().join("unused"));
+    wait::until("Redis to be recoverable to the present", || {
+        let output = cluster.ctl([
+            "restore",
+            "db1/cache",
+            "--dry-run",
+            "-o",
+            "json",
+            "--to",
+            to.to_str().unwrap(),
+        ]);
+        (output.code == 0 && output.json()["counts"]["recovered_until_ms"].as_u64() > Some(present))
+            .then_some(())
+    });
+}
+
+#[test]
+fn three_streams_outlast_an_outage_in_bounded_memory_and_store_few_objects() {
+    let mut rng = Rng::new(seed::of_run("three_streams"));
+    let mut world = Archiving::start("");
+    let redis = Server::start(&world.cluster.dir().join("redis"), "--repl-backlog-size 64mb");
+    let (dir, port) = (world.cluster.dir().join("log"), free_port());
+    fs::create_dir(&dir).unwrap();
+    let path = dir.join("app.log");
+    let mut log = File::create(&path).unwrap();
+    world.reconfigure(|text| {
+        let telemetry = format!("[telemetry]\nmetrics_listen = \"127.0.0.1:{port}\"\n");
+        let text = text.replace("[telemetry]\n", &telemetry);
+        let text = text.replace("allow = [", &format!("allow = [{dir:?}, "));
+        format!("{text}\n[redis.cache]\nurl = '{}'\n", redis.url)
+    });
+    world.set_streaming("async", "");
+    world.cluster.apply_redis("db1/cache", "continuous: true");
+    world.cluster.apply(&format!(
+        "kind: Source\nname: db1/logs\nlogs: {{files: [{path:?}]}}\n"
+    ));
+    redis.run("SET first 1");
+    wait::until("all followers to stream", || {
+        let is_up = |source: &&str| metric(port, "up", source) == Some(1);
+        ["main", "cache", "logs"].iter().all(is_up).then_some(())
+    });
+    world.server.execute("CREATE TABLE t (words text)");
+    world.wait_streamed();
+    wait_for_redis(&world.cluster);
+    let failures = || ["cache", "logs"].map(|source| metric(port, "failures_total", source).unwrap());
+    let (before, failures_before, began) = (objects(&world.cluster), failures(), Instant::now());
+
+    let mut lines = String::new();
+    for round in 0..12 {
+        world.server.execute("INSERT INTO t VALUES ('small')");
+        redis.run("INCR small");
+        writeln!(lines, "small {round}").unwrap();
+        writeln!(log, "small {round}").unwrap();
+        wait::pause_for(Duration::from_millis(250));
+    }
+    let small = objects(&world.cluster) - before;
+
+    // Without a controller, each writer fills its buffer and then waits.
+    world.cluster.kill_controller();
+    let written = lines.len();
+    while lines.len() < written + VOLUME {
+        (0..8).for_each(|_| write!(lines, "{:016x}", rng.bits()).unwrap());
+        lines.push('\n');
+    }
+    log.write_all(&lines.as_bytes()[written..]).unwrap();
+    let (mut connection, mut value) = (redis.connect(), vec![0; MIB / 16]);
+    for _ in 0..VOLUME / value.len() {
+        rng.fill(&mut value);
+        ::redis::cmd("SET")
+            .arg("large")
+            .arg(&value[..])
+            .query::<()>(&mut connection)
+            .unwrap();
+    }
+    world.server.execute(
+        "INSERT INTO t SELECT (SELECT string_agg(md5(i || '.' || j), '') FROM generate_series(1, 40) j) \
+         FROM generate_series(1, 25000) i",
+    );
+    wait::until("the writers to fill their buffers", || {
+        let is_full = |source: &&str| metric(port, "lag_bytes", source) >= Some(10 * MIB);
+        ["cache", "logs"].iter().all(is_full).then_some(())
+    });
+    world.cluster.start_controller(None);
+    world.cluster.wait_ready();
+    world.wait_streamed();
+    wait_for_redis(&world.cluster);
+    wait::until("every line to be stored once", || {
+        (world.cluster.ctl(["logs", "db1/logs"]).text() == lines).then_some(())
+    });
+    assert_eq!(failures(), failures_before, "the outage restarted a follower");
+
+    let agent = world.cluster.agent_process(AGENT);
+    let (memory, limit) = (peak(agent), agent_limit(agent));
+    let stored = objects(&world.cluster) - before;
+    let segments = world.kept().iter().filter(|name| name.len() == 24).count();
+    let by_time = 3 * (1 + usize::try_from(began.elapsed().as_secs()).unwrap() / PAGE_SECONDS);
+    let by_volume = segments + 2 * (VOLUME / PAGE_BYTES + 1);
+    println!(
+        "agent peak {} MiB, limit {} MiB; {small} objects for small writes, {stored} in all with {segments} segments",
+        memory >> 20,
+        limit >> 20
+    );
+    assert!(memory <= limit);
+    // A page is one root and one pack.
+    assert!(small <= 2 * (by_time + 1) && stored <= 2 * (by_time + by_volume));
+
+    // After a clean stop, the pages alone contain everything.
+    lines.push_str("last\n");
+    writeln!(log, "last").unwrap();
+    wait::until("the last line to be stored", || {
+        (world.cluster.ctl(["logs", "db1/logs"]).text() == lines).then_some(())
+    });
+    assert!(agent.terminate().success());
+    let is_sealed = !agent
+        .lines()
+        .iter()
+        .any(|line| line.contains("cannot finish writing the stream"));
+    world.cluster.stop_controller();
+    let (store, kit) = (world.cluster.store_dir(), world.cluster.kit());
+    // A starved machine can exceed the time that a stopping agent allows for a page.
+    if is_sealed {
+        fs::remove_dir_all(store.join("tails")).unwrap();
+    }
+    let from_store = ["--from", store.to_str().unwrap(), "--kit", kit.to_str().unwrap()];
+    let read = world
+        .cluster
+        .ctl(["logs", "db1/logs"].into_iter().chain(from_store));
+    println!("sealed at the stop: {is_sealed}");
+    assert!(read.text() == lines, "{}", read.stderr);
+}
+
+#[test]
+fn a_restarted_agent_seals_an_abandoned_tail_and_drops_an_unneeded_slot() {
+    let mut world = Archiving::start_streaming(Cluster::start(), "async", "");
+    world.server.execute("CREATE TABLE t AS SELECT 1 AS i");
+    world.wait_streamed();
+    world.cluster.kill_agent(AGENT);
+    world.server.stop();
+    let roots = world.cluster.store_dir().join("roots");
+    let before = count_files(&roots);
+
+    let mut command = world.cluster.command(&world.cluster.binaries().agent());
+    command
+        .args(["run", "--config"])
+        .arg(&world.cluster.agent(AGENT).config);
+    command.env("HOLDFAST_TEST_PAGE_INTERVAL_MS", "300");
+    let agent = Process::start(AGENT, command, None);
+    wait::until("the tail to be sealed without the server", || {
+        (count_files(&roots) > before).then_some(())
+    });
+    agent.kill();
+
+    world.server.start();
+    let slots = |world: &Archiving| world.server.number("SELECT count(*) FROM pg_replication_slots");
+    assert_eq!(slots(&world), 1);
+    world.cluster.apply(&format!(
+        "kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true}}\n"
+    ));
+    world.cluster.start_agent(AGENT, None);
+    let dir = world.cluster.agent(AGENT).state_dir.join("followers/main");
+    wait::until("the slot and the follower's files to be removed", || {
+        (slots(&world) == 0 && !dir.exists()).then_some(())
+    });
+}
