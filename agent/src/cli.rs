@@ -8,7 +8,7 @@ use crate::{
     install_unit::{STATE_DIR, Units},
     jobs,
     join::{Join, join, remove_token},
-    restore::service::{self, RestoreService},
+    restore::service::RestoreService,
     sources::postgres::wal,
 };
 use clap::{Parser, Subcommand};

@@ -1,10 +1,10 @@
 //! `agent.toml`: where state is, and what this host allows, whatever a controller asks.
 
 pub mod actions;
-pub(crate) mod commands;
-mod git;
-mod journald;
-mod postgres;
+pub mod commands;
+pub mod git;
+pub mod journald;
+pub mod postgres;
 
 use crate::{
     config::{
@@ -14,7 +14,7 @@ use crate::{
     },
     engine::Levels,
     error::{AgentError, Result},
-    sources::JournaldConfig,
+    sources::logs::JournaldConfig,
 };
 use holdfast_core::{Name, limits::SEGMENT_CHUNKS_MAX};
 use holdfast_net::{address::with_port, settings, telemetry::TelemetryConfig};

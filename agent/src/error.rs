@@ -1,10 +1,6 @@
 //! What can go wrong in an agent.
 
-use crate::error::AgentError;
-use holdfast_core::{
-    ErrorKind,
-    HasKind::{self, self as _},
-};
+use holdfast_core::{ErrorKind, HasKind};
 use holdfast_net::{Fault, NetError};
 use holdfast_postgres::PgError;
 use holdfast_repo::RepoError;
@@ -41,7 +37,7 @@ pub enum AgentError {
     Net(#[from] NetError),
     /// A command or hook from `agent.toml`.
     #[error(transparent)]
-    Command(#[from] holdfast_restore::error::command::CommandError),
+    Command(#[from] holdfast_restore::command::CommandError),
     /// The engine.
     #[error(transparent)]
     Repo(#[from] RepoError),

@@ -8,7 +8,7 @@ use crate::{
     actions,
     config::Config,
     error::{AgentError, Result},
-    job_context::{JobContext, PROGRESS_EVERY, Phase, failed},
+    job_context::{JobContext, PROGRESS_EVERY, failed},
     jobs::backup::Work,
     limits::JobLimits,
     on_change::Watches,

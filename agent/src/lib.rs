@@ -21,7 +21,7 @@ pub mod engine;
 mod error;
 pub mod follow;
 pub mod install_unit;
-mod job_context;
+pub mod job_context;
 pub mod jobs;
 pub mod join;
 pub mod journal;

@@ -4,7 +4,7 @@ mod excludes;
 pub mod git;
 mod left_out;
 mod mounts;
-mod postgres;
+pub mod postgres;
 mod rules;
 
 pub use excludes::Excludes;

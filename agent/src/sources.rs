@@ -15,25 +15,15 @@ mod redis;
 mod writer;
 
 pub use interface::{Capture, Follower, SourceKind};
-pub use logs::JournaldConfig;
 pub use writer::SnapshotWriter;
 
 use crate::{
-    config::commands::{CommandConfig, HooksConfig, Interval, check_environment},
     error::{AgentError, Result},
     job_context::JobContext,
-    restore::{
-        job::{self, Opened},
-        replay::{recovery_point, replay_options, replaying_restorer},
-    },
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name};
-use holdfast_policy::RecoveryPoint;
+use holdfast_core::{HasKind as _, Name};
 use holdfast_proto::v1::{CheckFinding, FilesSpec, PostgresSpec, SourceSpec};
-use holdfast_restore::{
-    Snapshot,
-    restorer::{Report, Restorer},
-};
+use holdfast_restore::{Snapshot, restorer::Restorer};
 use postgres::kind;
 use serde::de::DeserializeOwned;
 

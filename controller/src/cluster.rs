@@ -8,7 +8,7 @@
 mod failover;
 mod leadership;
 mod member;
-mod membership;
+pub mod membership;
 mod mirror;
 mod network;
 mod start;

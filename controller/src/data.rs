@@ -19,7 +19,6 @@ mod streams;
 pub(crate) mod tails;
 mod wire;
 
-pub(crate) use crate::storage::objects::{page_object, root_object};
 pub(crate) use streams::Streams;
 
 use crate::{
@@ -31,6 +30,7 @@ use crate::{
     raft::Catalog,
     storage::{
         ingest::{Announced, Ingest},
+        objects::root_object,
         replicas::{Pending, Sites},
         root_damage,
     },

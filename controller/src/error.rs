@@ -1,10 +1,6 @@
 //! What can go wrong in a controller.
 
-use crate::error::Error;
-use holdfast_core::{
-    ErrorKind,
-    HasKind::{self, self as _},
-};
+use holdfast_core::{ErrorKind, HasKind};
 use holdfast_net::NetError;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};

@@ -15,7 +15,6 @@ use crate::{
     policies::Policies,
     raft::Catalog,
     recovery::drills::standings,
-    scheduling::forecast,
 };
 use holdfast_core::{UnixMillis, limits};
 use holdfast_net::metrics::Metrics;

@@ -6,29 +6,16 @@ mod group_forecast;
 mod members;
 
 use crate::{
-    catalog::{
-        Queries,
-        model::{PolicyRecord, Source},
-    },
+    catalog::{Queries, model::Source},
     error::{Error, Result},
     fleet::Fleet,
-    policies::{BUILT_IN, Compiled, Policies, default_zone, local_zone},
-    retention::{
-        Fate, RetentionPlan,
-        groups::{GroupRetention, group_retention},
-        lost, retention,
-        streams::expired_ranges,
-        wal::{WalPlan, wal},
-        why_nothing_goes,
-    },
 };
 pub use forecast::{Outlook, outlook};
 pub(crate) use forecast::{newest_restorable, waits_for_window};
 pub use group_forecast::{GroupOutlook, group_obstacle, group_outlook, next_group_run};
+use holdfast_core::Name;
 pub(crate) use members::{better_agent, connected_agent, serving_agent};
 
-use holdfast_core::{Name, SourceRef, UnixMillis};
-use holdfast_policy::{Policy, Priority, STANDARD, Schedule, Timetable};
 use std::collections::BTreeMap;
 
 /// Why a run that is due does not begin.

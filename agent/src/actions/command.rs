@@ -14,8 +14,8 @@ use crate::{
 };
 use holdfast_net::durable;
 use holdfast_restore::{
+    command::CommandError,
     command::{Invocation, Isolation, Process},
-    error::command::CommandError,
     scratch_processes::Mark,
 };
 use std::{

@@ -11,7 +11,7 @@ use crate::{
 use holdfast_core::ErrorKind;
 use holdfast_net::Fault;
 use holdfast_proto::v1::CheckFinding;
-use holdfast_restore::postgres::{self, StandbyGap, StandbyPosition};
+use holdfast_restore::postgres::{StandbyGap, StandbyPosition};
 use postgres::wal;
 use std::time::Duration;
 

@@ -17,7 +17,7 @@ use holdfast_proto::v1::{
     RunStats, StreamPosition,
 };
 use holdfast_repo::{Links, RepoError, Root, RootClear, RootSealed};
-use holdfast_restore::error::command::CommandError;
+use holdfast_restore::command::CommandError;
 use std::{
     collections::HashSet,
     sync::{Arc, atomic::Ordering},

@@ -11,7 +11,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use holdfast_core::{ChunkId, ErrorKind, HasKind as _, PackId, SnapshotId, SourceRef, count_of};
-use holdfast_net::{Fault, client::Connection};
+use holdfast_net::client::Connection;
 use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec, RunStats};
 use holdfast_restore::{
     AllowedTargets, BlobSource, Fetched, GrpcSource, Layout, OwnerInDoubt, Owners, Progress, RestoreError,

@@ -9,7 +9,6 @@ mod protocol;
 use crate::{
     error::{AgentError, Result},
     job_context::{JobContext, failed},
-    jobs::restore_process::serve,
     state::Membership,
 };
 use holdfast_core::ErrorKind;

@@ -27,7 +27,6 @@ use crate::{
         job::{self, recovery_target},
         replay,
     },
-    sources,
 };
 use drill::directory;
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef};

@@ -7,7 +7,6 @@ mod stages;
 
 pub(crate) use stages::{ALTERNATES_FILE, StagedRead, Step, read_small};
 
-use crate::config::git::RemoteConfig;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -18,8 +18,8 @@ use async_trait::async_trait;
 use holdfast_core::{ErrorKind, Name, SourceRef};
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::{
+    command::CommandError,
     command::{CommandRestorer, Invocation, Process, Settings},
-    error::command::CommandError,
 };
 use output::Output;
 use std::{

@@ -18,8 +18,8 @@ use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
 use holdfast_net::durable;
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::{
+    command::CommandError,
     command::{Invocation, Process},
-    error::command::CommandError,
 };
 use std::{
     path::PathBuf,

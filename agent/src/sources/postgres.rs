@@ -16,14 +16,6 @@ mod session;
 mod stream;
 pub mod wal;
 
-use crate::{
-    config::postgres::{ClusterConfig, archiving_section, cluster_of, not_a_member, section_of},
-    selection::postgres::{
-        ClusterRules, RelationPages,
-        pages::{Checked, DamagedPage, PageWatch},
-    },
-};
-
 pub(crate) use backup::standby::NOT_RECEIVING;
 pub use backup::{
     Held, Looked, Order, Part, Passes, Taken, look,

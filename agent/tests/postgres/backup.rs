@@ -10,7 +10,7 @@ use holdfast_agent::{
     engine::{self, Caches, Outcome, Stats},
     remote::Remote,
     selection::Selection,
-    sources::postgres::{Order, Part, Passes, Taken, backup},
+    sources::postgres::{Order, Part, Passes, Taken},
 };
 use holdfast_repo::RootTree;
 use std::{

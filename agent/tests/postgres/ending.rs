@@ -8,7 +8,7 @@ use holdfast_agent::{
     AgentError, Result,
     engine::Outcome,
     selection::Selection,
-    sources::postgres::{Part, Passes, backup},
+    sources::postgres::{Part, Passes},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use std::time::{Duration, Instant};

@@ -9,7 +9,7 @@ use holdfast_agent::{
     AgentError, Result,
     engine::Outcome,
     selection::Selection,
-    sources::postgres::{Part, Passes, backup, look},
+    sources::postgres::{Part, Passes, look},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use std::{fs, path::Path, sync::atomic::Ordering, time::Duration};

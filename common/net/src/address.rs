@@ -1,9 +1,6 @@
 //! Controller addresses in the form `HOST` or `HOST:PORT`.
 
-use crate::{
-    client::DEFAULT_PORT,
-    error::{NetError, Result},
-};
+use crate::error::{NetError, Result};
 use tokio::io::AsyncWriteExt as _;
 
 /// Adds the default port to an address without one.
@@ -29,3 +26,6 @@ pub fn with_port(address: &str) -> Result<String> {
     port.parse::<u16>().map_err(|_| bad())?;
     Ok(address.to_owned())
 }
+
+/// The port of controllers unless an address names another.
+pub const DEFAULT_PORT: u16 = 7443;

@@ -46,8 +46,6 @@ use tonic::{
 /// It connects again by itself when the peer was away.
 pub type Connection = InterceptedService<Channel, TraceInterceptor>;
 
-/// The port of controllers unless an address names another.
-pub const DEFAULT_PORT: u16 = 7443;
 /// A cluster member pings a client from which it has received nothing for this long.
 pub const MEMBER_PING_INTERVAL: Duration = Duration::from_secs(2);
 /// A name in the certificate of every cluster member. It tells a client to expect those pings.

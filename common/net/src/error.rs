@@ -1,6 +1,7 @@
 //! What can go wrong between the wire and the domain.
 
-use crate::host::access;
+mod permission_hint;
+
 use holdfast_core::{ErrorKind, HasKind};
 use std::{io, path::Path};
 
@@ -68,7 +69,7 @@ impl NetError {
     pub(crate) fn file(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| {
             let keeper = match source.kind() {
-                io::ErrorKind::PermissionDenied => access::keeper(path),
+                io::ErrorKind::PermissionDenied => permission_hint::keeper(path),
                 _ => None,
             };
             let error = Self::io(format!("{verb} {}", path.display()))(source);

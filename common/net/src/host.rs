@@ -1,6 +1,5 @@
 //! What a service needs from its host: configuration files, durable writes, permissions, signals and systemd.
 
-mod access;
 pub mod durable;
 pub mod notify;
 pub mod preflight;

@@ -12,7 +12,7 @@
     )
 )]
 
-mod address;
+pub mod address;
 pub mod client;
 mod credentials;
 mod error;

@@ -2,7 +2,7 @@
 
 mod url;
 
-use crate::{Severity, error::SendError, http::is_this_machine, secret::Secret, webhook};
+use crate::{Severity, error::SendError, http::is_this_machine, secret::Secret};
 use lettre::message::Mailbox;
 use reqwest::Url;
 use serde::{Deserialize, Deserializer};

@@ -5,7 +5,6 @@ use crate::{
     error::{Retry, SendError},
     http::Request,
     message::Message,
-    webhook,
     wording::{Letter, Room},
 };
 use reqwest::Url;

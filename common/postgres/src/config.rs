@@ -2,6 +2,5 @@
 
 mod includes;
 mod restored_settings;
-mod settings;
 mod standby_limits;
 mod standby_names;

@@ -8,8 +8,8 @@ use crate::{
     error::{PgError, malformed},
     fields::Fields,
     lsn::{Lsn, SystemId, TimelineId},
+    segment::SegmentSize,
     version::PgVersion,
-    wal::segment::SegmentSize,
 };
 use std::fmt;
 

@@ -29,6 +29,8 @@ mod generation;
 mod lsn;
 mod parse;
 mod replay;
+mod segment;
+mod settings_file;
 mod streaming;
 mod version;
 mod wal;
@@ -41,7 +43,6 @@ pub use archive::{
 pub use config::{
     includes::{ConfigFiles, ConfigSyntax, FlatConfig},
     restored_settings::{Adjustments, RESTORED_SETTING, adjust_settings},
-    settings::{SettingsFile, quote_setting},
     standby_limits::LimitTooLow,
     standby_names::StandbyNames,
 };
@@ -51,7 +52,7 @@ pub use control_file::{
 pub use data_dir::{
     backup_label::{BackupLabel, BackupMethod, IncrementalFrom},
     layout::{EntryKind, LOST_AND_FOUND, Layout, Place, Treatment},
-    page::{BadPage, PAGE_LEN, PageCheck, PageFault, page_checksum, page_lsn},
+    page::{BadPage, PageCheck, PageFault, page_checksum, page_lsn},
     relation_file::{Fork, RelationFile},
     tablespace_map::{MappedTablespace, TablespaceMap},
     unlogged::UnloggedRelations,
@@ -70,19 +71,20 @@ pub use replay::{
     },
     target::TargetScan,
 };
+pub use segment::{Segment, SegmentSize, Segments};
+pub use settings_file::{SettingsFile, quote_setting};
 pub use streaming::{
     replication::{Authentication, ServerIdentity, ServerMessage, standby_status},
     start::{StreamStart, streamed_leg},
     streamed::{StreamedSegment, StreamedWal, segment_size_of, segments_of_range},
 };
-pub use version::PgVersion;
+pub use version::{PAGE_LEN, PgVersion};
 pub use wal::{
     check::WalBreak,
     file_name::WalFile,
     header::{Cluster, WAL_HEADER_LEN, WalHeader},
     history::{Branch, Leg, Switch, TimelineHistory},
     minimal_wal::MinimalWalScan,
-    segment::{Segment, SegmentSize, Segments},
     survey::{Commit, MadeTablespace, WalSurvey},
     unfinished::is_unfinished,
 };

@@ -1,9 +1,5 @@
 //! Positions in the WAL, timelines and cluster identities: each its own type, so that none stands in for another.
 
-use crate::{
-    error::{PgError, not_one},
-    parse::{decimal_u32, decimal_u64, hex_u32},
-};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use std::{fmt, num::NonZeroU32, str::FromStr};
 

@@ -183,6 +183,9 @@ impl fmt::Display for PgVersion {
     }
 }
 
+/// Bytes of a page. Servers can be built with others, which are refused.
+pub const PAGE_LEN: usize = 8192;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,6 +7,5 @@ mod history;
 mod minimal_wal;
 mod pages;
 mod records;
-mod segment;
 mod survey;
 mod unfinished;

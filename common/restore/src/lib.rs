@@ -27,6 +27,7 @@ mod path;
 pub mod pattern;
 pub mod plan;
 mod pool;
+mod problem;
 mod progress;
 mod read;
 mod report;
@@ -48,6 +49,7 @@ pub use files::{
 pub use kinds::{command, dump, git, kubernetes, logs, postgres, redis};
 pub use offline::{Cause, Gaps, RecoveredSnapshot, RecoveredVault, Recovery, Refused};
 pub use path::{join_path, names, shown};
+pub use problem::Problem;
 pub use progress::Progress;
 pub use read::{
     chunks::{BlobOpener, ChunkReader},
@@ -58,7 +60,7 @@ pub use read::{
     tree::{Change, Difference, DirPage, Snapshot, TreeEntry, compare, open_root},
     verify::{Verifier, VerifyReport},
 };
-pub use report::{OwnerInDoubt, Problem, Problems, RestoreReport};
+pub use report::{OwnerInDoubt, Problems, RestoreReport};
 
 /// Result with [`RestoreError`].
 pub type Result<T, E = RestoreError> = std::result::Result<T, E>;

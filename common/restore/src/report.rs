@@ -1,6 +1,6 @@
 //! What a restore did, and what it could not do.
 
-use crate::{RestoreError, path::shown, plan::Plan};
+use crate::{RestoreError, path::shown, plan::Plan, problem::Problem};
 use holdfast_core::{ErrorKind, HasKind, limits::LISTED_PROBLEMS_MAX};
 use holdfast_proto::v1;
 use parking_lot::Mutex;
@@ -8,19 +8,6 @@ use std::{
     fmt,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
-
-/// One path that could not be brought back, or not wholly.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
-    /// Path in the snapshot; bytes, not UTF-8.
-    pub path: Vec<u8>,
-    /// The kind of what went wrong.
-    pub kind: ErrorKind,
-    /// What went wrong.
-    pub reason: String,
-    /// What helps in this case, if that is known.
-    pub hint: Option<String>,
-}
 
 impl From<Problem> for v1::Problem {
     fn from(problem: Problem) -> Self {

@@ -189,3 +189,11 @@ impl HasKind for StoreError {
         }
     }
 }
+
+impl std::str::FromStr for ObjectName {
+    type Err = StoreError;
+
+    fn from_str(text: &str) -> Result<Self, StoreError> {
+        Self::parse(text).ok_or_else(|| StoreError::BadName(text.chars().take(200).collect()))
+    }
+}

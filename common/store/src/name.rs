@@ -1,6 +1,5 @@
 //! Names of objects: only those of the layout can be made, so a name can never leave the store.
 
-use crate::StoreError;
 use holdfast_core::{PackId, SnapshotId, VaultId};
 use std::{fmt, io::Write as _, str::FromStr};
 
@@ -135,14 +134,12 @@ impl From<ObjectKind> for ObjectName {
     }
 }
 
-impl FromStr for ObjectName {
-    type Err = StoreError;
-
-    fn from_str(text: &str) -> Result<Self, StoreError> {
+impl ObjectName {
+    /// Returns `None` unless the text is the canonical name of an object.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         // Only the one canonical spelling passes: it is made again from the parsed parts and compared.
         let made = Self(text.to_owned()).kind().map(Self::from);
         made.filter(|name| name.0 == text)
-            .ok_or_else(|| StoreError::BadName(text.chars().take(200).collect()))
     }
 }
 

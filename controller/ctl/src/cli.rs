@@ -44,7 +44,7 @@ pub(crate) use stores::{ProtectArgs, StoreCommand};
 pub(crate) use watch::{ConsoleArgs, NotifyCommand, StatusArgs};
 
 use crate::{
-    commands::{GcArgs, RenewArgs},
+    cli::{access::RenewArgs, stores::GcArgs},
     error::Result,
     output::Format,
 };

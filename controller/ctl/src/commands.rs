@@ -18,20 +18,15 @@ mod setup;
 pub(crate) mod status;
 mod stores;
 
-pub(crate) use crate::cli::{access::RenewArgs, stores::GcArgs};
-
 use crate::{
-    address::Address,
-    cli::{
-        AdminCommand, BackupCommand, Cli, Command, DiffArgs, DrillCommand, JobCommand, JournalCommand,
-        NotifyCommand, PlanCommand, RetentionCommand, SnapshotCommand, TokenCommand,
-    },
     cluster::Cluster,
     context::{self, Context},
-    dispatch::{connect, dispatch, locate},
-    error::{Result, lift_display},
-    selector::Selector,
+    error::Result,
 };
 use holdfast_client::data;
-use holdfast_core::SourceRef;
 use std::path::PathBuf;
+
+async fn connect(config_dir: Option<PathBuf>) -> Result<Cluster> {
+    let context = Context::load(context::directory(config_dir)?)?;
+    Cluster::connect(context, crate::report::notices()).await
+}

@@ -13,12 +13,12 @@ use crate::{
         backup::{self, check, group, job, journal, retention, snapshot},
         browse::{self, compare, find},
         cluster::{address, members, site},
-        doctor, get, init, logs, manual, notify, plan, recover,
+        connect, doctor, get, init, logs, manual, notify, plan, recover,
         restore::{self, group},
         setup, status,
         stores::{self, gc, takeover, verify},
     },
-    context::{self, Context},
+    context,
     error::{Result, lift_display},
     selector::Selector,
 };
@@ -247,9 +247,4 @@ async fn locate(config_dir: Option<PathBuf>, text: &str) -> Result<(Cluster, Add
     let cluster = connect(config_dir).await?;
     let address = selector.resolve(&cluster).await?;
     Ok((cluster, address))
-}
-
-async fn connect(config_dir: Option<PathBuf>) -> Result<Cluster> {
-    let context = Context::load(context::directory(config_dir)?)?;
-    Cluster::connect(context, crate::report::notices()).await
 }

@@ -11,8 +11,8 @@ use super::{
 };
 use crate::error::Refusal;
 use holdfast_core::{
-    ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
-    UnixMillis, VaultId,
+    HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId, UnixMillis,
+    VaultId,
 };
 use holdfast_postgres::Generation;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Commit: the root is what its session may hand in, everything below it is stored, then it becomes visible.
 
 use super::{
-    Data, access, comparison, root_object,
+    Data, access, comparison,
     roots::{denied, is_final, is_outdated, missing_to_wire},
     wire,
 };
@@ -11,7 +11,7 @@ use crate::{
         model::{RunStats, Session, SessionState, Snapshot},
     },
     error::{Error, Result},
-    storage::{closure, replicas::Pending},
+    storage::{closure, objects::root_object, replicas::Pending},
     wire::{run_stats, stream_position},
 };
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! Journals: pages of files, appended once everything that they list is stored; and what is kept under a name.
 
 use super::{
-    Data, access, millis, page_object,
+    Data, access, millis,
     roots::{denied, is_final, is_outdated, missing_to_wire},
     segment_order::{Submitter, Turn},
     tails, wire,
@@ -13,8 +13,8 @@ use crate::{
         query::ranges::RangeQueries as _,
     },
     error::{Error, Result},
-    storage::{closure, replicas::Pending, root_damage},
-    wire::{journal::journal_to_wire, wire_expired, wire_postgres},
+    storage::{closure, objects::page_object, replicas::Pending, root_damage},
+    wire::{wire_expired, wire_postgres},
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, VaultId, limits};

@@ -1,9 +1,10 @@
 //! Reads from one named secondary store. They neither fall back to another store nor mark the primary store as damaged.
 
-use super::{Data, access::Reader, page_object, root_object, wire};
+use super::{Data, access::Reader, wire};
 use crate::{
     catalog::Queries as _,
     error::{Error, Result},
+    storage::objects::{page_object, root_object},
 };
 use holdfast_core::{ErrorKind, Name, SnapshotId};
 use holdfast_proto::v1 as pb;

@@ -4,19 +4,15 @@ use super::Data;
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries, Reply,
-        model::{JournalPage, PendingRoot, Session, Snapshot},
+        model::{PendingRoot, Session},
     },
     error::{Error, Result},
-    storage::{
-        closure,
-        links::LinkReader,
-        objects::{page_object, read_root, root_object},
-    },
+    storage::{closure, links::LinkReader},
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, HasKind, SnapshotId, VaultId, limits};
 use holdfast_net::trace::current_traceparent;
-use holdfast_repo::{Root, RootClear};
+use holdfast_repo::RootClear;
 use holdfast_store::{Finished, ObjectName, Store};
 use std::sync::Arc;
 

@@ -6,7 +6,6 @@ use crate::{
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     policies::Policies,
-    retention::groups,
 };
 use holdfast_core::{ErrorKind, Name, UnixMillis, count_of};
 use std::{collections::HashMap, time::Duration};

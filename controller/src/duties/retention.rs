@@ -5,10 +5,7 @@ use crate::{
     duty::{Duty, Leading, Next},
     error::{Error, Result},
     policies::{Compiled, Policies},
-    retention::{
-        self,
-        wal::{self, WalPlan},
-    },
+    retention::wal::WalPlan,
 };
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, UnixMillis, count_of, limits};
 use std::{collections::HashMap, time::Duration};

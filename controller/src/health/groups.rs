@@ -5,7 +5,6 @@ use crate::{
     catalog::{CatalogView, query::groups::GroupQueries as _},
     error::Result,
     policies::Policies,
-    scheduling::group_forecast,
 };
 use holdfast_core::UnixMillis;
 

@@ -1,9 +1,6 @@
 //! The types that openraft is used with.
 
-use crate::catalog::{
-    Proposal, Reply,
-    store::{LogId, Membership},
-};
+use crate::catalog::{Proposal, Reply};
 use std::path::PathBuf;
 
 openraft::declare_raft_types!(

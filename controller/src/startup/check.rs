@@ -5,7 +5,7 @@ use crate::{
     error::{Error, Result, lift},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_net::{NetError, address::with_port, metrics, preflight, seed::ControllerIdentity, telemetry};
+use holdfast_net::{address::with_port, metrics, preflight, seed::ControllerIdentity, telemetry};
 
 /// Looks at everything that a start needs besides the state itself.
 ///

@@ -3,9 +3,7 @@
 use crate::{
     blocking::blocking,
     catalog::{
-        CatalogView, Page,
-        Queries::{self as _, self},
-        keys,
+        CatalogView, Page, Queries, keys,
         model::{JournalPage, Pack, Snapshot, Watermark},
     },
     error::{Error, Result},

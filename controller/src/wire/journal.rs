@@ -1,9 +1,6 @@
 //! Converts the state of a journal to its wire message.
 
-use crate::{
-    catalog::{Queries, model::Journal, query::ranges::RangeQueries as _},
-    data::tails,
-};
+use crate::catalog::{Queries, model::Journal, query::ranges::RangeQueries as _};
 use holdfast_proto::v1 as pb;
 use tracing::Instrument as _;
 

@@ -209,7 +209,7 @@ fn bounded(mut report: ClusterReport) -> ClusterReport {
 mod tests {
     use super::*;
     use holdfast_proto::v1::{ClusterRecovery, DamagedBlock};
-    use holdfast_restore::error::postgres::PostgresError;
+    use holdfast_restore::postgres::PostgresError;
 
     #[test]
     fn long_lists_say_what_was_left_out() {

@@ -4,7 +4,7 @@
 //! looked at and nothing found, 2 when something was found, and something else when it could not do its work. Source: its
 //! documentation, and what version 15 prints of damaged relations.
 
-use super::{collations::Elsewhere, findings::Findings, settings};
+use super::{collations::Elsewhere, findings::Findings};
 use crate::error::{AgentError, Result};
 use holdfast_restore::postgres::{Network, RunAs};
 use std::{

@@ -10,8 +10,7 @@ use holdfast_core::count_of;
 use holdfast_fs::open_below;
 use holdfast_proto::v1::{JobResult, TestReport};
 use holdfast_restore::{
-    AllowedTargets, Owners, Problems, Progress, RestoreOptions, Snapshot, files::read_back, join_path,
-    restore, shown,
+    AllowedTargets, Owners, Problems, Progress, RestoreOptions, Snapshot, join_path, restore, shown,
 };
 use rustix::fs::{self, AtFlags, FileType, IFlags, Mode, OFlags};
 use std::{

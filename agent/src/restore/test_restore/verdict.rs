@@ -1,14 +1,11 @@
 //! What a test restore comes to, and which failures say something of the snapshot.
 
 use super::findings::Findings;
-use crate::{
-    error::{self, AgentError},
-    restore::job,
-};
+use crate::error::{self, AgentError};
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_net::Fault;
 use holdfast_proto::v1::{JobResult, TestReport};
-use holdfast_restore::{RestoreError, error::postgres::PostgresError};
+use holdfast_restore::{RestoreError, postgres::PostgresError};
 
 /// Most of a failed test's error that is kept, in characters: how it begins, and how it ends, which is where a server's log says why.
 const ERROR_HEAD: usize = 200;

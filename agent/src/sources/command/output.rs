@@ -2,7 +2,7 @@
 
 use crate::config::commands::{CommandConfig, LAST_LINE_MAX};
 use holdfast_core::{ErrorKind, Size, format_size};
-use holdfast_restore::{command::Process, error::command::CommandError};
+use holdfast_restore::{command::CommandError, command::Process};
 use std::io::{self, Read};
 
 pub(super) struct Output<'c> {

@@ -5,7 +5,6 @@
 use super::{POLL_INTERVAL, Transport};
 use crate::{ClusterConfig, KubeError, Result};
 use holdfast_core::ErrorKind;
-use http_body::Body as _;
 use kube::{
     Config,
     client::Body,

@@ -4,10 +4,8 @@ use crate::{
     archive::gaps::{ArchivedSegments, Run},
     error::PgError,
     lsn::TimelineId,
-    wal::{
-        file_name::WalFile,
-        segment::{Segment, SegmentSize},
-    },
+    segment::{Segment, SegmentSize},
+    wal::file_name::WalFile,
 };
 use std::collections::BTreeMap;
 

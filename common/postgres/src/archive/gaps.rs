@@ -3,10 +3,8 @@
 use crate::{
     error::PgError,
     lsn::{Lsn, TimelineId},
-    wal::{
-        history::{Leg, TimelineHistory},
-        segment::{Segment, SegmentSize},
-    },
+    segment::{Segment, SegmentSize},
+    wal::history::{Leg, TimelineHistory},
 };
 use holdfast_core::limits::PG_ARCHIVE_RANGES_MAX;
 use std::collections::BTreeMap;

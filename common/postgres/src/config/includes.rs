@@ -2,7 +2,7 @@
 //!
 //! Sources: the documentation, "Managing Configuration File Contents" and "The pg_hba.conf File".
 
-use crate::config::settings::{split_name, value};
+use crate::settings_file::{split_name, value};
 use holdfast_core::limits::PG_SETTINGS_MAX;
 use std::{
     ffi::{OsStr, OsString},

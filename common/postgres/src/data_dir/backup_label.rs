@@ -9,7 +9,7 @@ use crate::{
     error::{PgError, bounded, malformed},
     lsn::{Lsn, TimelineId},
     parse::decimal_u32,
-    wal::segment::{Segment, SegmentSize},
+    segment::{Segment, SegmentSize},
 };
 use holdfast_core::limits::PG_BACKUP_LABEL_MAX;
 use std::str::FromStr;

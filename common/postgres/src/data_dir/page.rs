@@ -9,10 +9,9 @@
 use crate::{
     ControlFile, Lsn,
     error::{PgError, malformed},
+    version::PAGE_LEN,
 };
 
-/// Bytes of a page. Servers can be built with others, which are refused.
-pub const PAGE_LEN: usize = 8192;
 /// Bytes of its header.
 const HEADER_LEN: u16 = 24;
 /// Size of the page plus version 4 of its layout, which servers write since 8.3.

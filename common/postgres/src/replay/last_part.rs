@@ -8,10 +8,8 @@
 use crate::{
     archive::gaps::{Archive, Coverage, Need, Run},
     lsn::{Lsn, TimelineId},
-    wal::{
-        history::{Leg, TimelineHistory},
-        segment::Segment,
-    },
+    segment::Segment,
+    wal::history::{Leg, TimelineHistory},
 };
 use std::collections::BTreeMap;
 
@@ -90,7 +88,7 @@ mod tests {
     use super::*;
     use crate::{
         archive::gaps::{ArchivedSegments, needed_segments},
-        wal::segment::SegmentSize,
+        segment::SegmentSize,
     };
 
     const SIZE: SegmentSize = SegmentSize::MIN;

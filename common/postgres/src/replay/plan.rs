@@ -12,7 +12,8 @@ use crate::{
         last_part::{LastPart, end_in_part},
         recovery::{RecoveryTarget, TargetTimeline},
     },
-    wal::{history::TimelineHistory, segment::Segment},
+    segment::Segment,
+    wal::history::TimelineHistory,
 };
 use std::collections::BTreeMap;
 
@@ -149,7 +150,7 @@ fn latest(backup: BackupRange, archive: Archive<'_>) -> Result<TimelineHistory, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wal::segment::SegmentSize;
+    use crate::segment::SegmentSize;
 
     const SIZE: SegmentSize = SegmentSize::MIN;
     const MIB: u64 = 1 << 20;

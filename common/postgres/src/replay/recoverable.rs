@@ -4,11 +4,9 @@
 
 use crate::{
     lsn::{Lsn, TimelineId},
+    segment::{Segment, SegmentSize},
     streaming::streamed::{StreamedWal, segment_size_of},
-    wal::{
-        history::TimelineHistory,
-        segment::{Segment, SegmentSize},
-    },
+    wal::history::TimelineHistory,
 };
 use holdfast_core::UnixMillis;
 use std::{collections::BTreeMap, fmt};

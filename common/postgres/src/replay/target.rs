@@ -7,10 +7,10 @@
 use crate::{
     lsn::Lsn,
     replay::recovery::RecoveryTarget,
+    segment::Segment,
     wal::{
         pages::Pages,
         records::{Record, RecordKind, Records, TRANSACTIONS},
-        segment::Segment,
     },
 };
 use jiff::Timestamp;
@@ -219,12 +219,10 @@ mod tests {
     use super::*;
     use crate::{
         lsn::TimelineId,
-        wal::{
-            records::{
-                EPOCH_2000,
-                made::{PAGE, START, pages, record},
-            },
-            segment::SegmentSize,
+        segment::SegmentSize,
+        wal::records::{
+            EPOCH_2000,
+            made::{PAGE, START, pages, record},
         },
     };
     use proptest::prelude::*;

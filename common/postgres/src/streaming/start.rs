@@ -2,10 +2,8 @@
 
 use crate::{
     lsn::{Lsn, TimelineId},
-    wal::{
-        history::{Leg, TimelineHistory},
-        segment::SegmentSize,
-    },
+    segment::SegmentSize,
+    wal::history::{Leg, TimelineHistory},
 };
 
 /// How a server's WAL relates to the end of the journal.

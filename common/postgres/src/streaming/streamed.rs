@@ -2,7 +2,7 @@
 
 use crate::{
     lsn::{Lsn, TimelineId},
-    wal::segment::{Segment, SegmentSize},
+    segment::{Segment, SegmentSize},
 };
 use holdfast_core::{StreamId, StreamPosition, StreamRange, UnixMillis, coalesce_ranges};
 

@@ -6,10 +6,8 @@
 
 use crate::{
     lsn::Lsn,
-    wal::{
-        records::{Record, RecordKind, begins_with_record, may_end_transaction, previous, timeline_of},
-        segment::Segment,
-    },
+    segment::Segment,
+    wal::records::{Record, RecordKind, begins_with_record, may_end_transaction, previous, timeline_of},
 };
 
 /// The record that ends a segment early.

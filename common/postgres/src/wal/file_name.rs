@@ -3,7 +3,7 @@
 use crate::{
     error::{PgError, not_one},
     lsn::TimelineId,
-    wal::segment::{NAME_LEN, Segment, SegmentSize, hex_8},
+    segment::{NAME_LEN, Segment, SegmentSize, hex_8},
 };
 use std::fmt;
 

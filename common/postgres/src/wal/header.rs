@@ -8,8 +8,9 @@ use crate::{
     error::{PgError, malformed},
     fields::Fields,
     lsn::{Lsn, SystemId, TimelineId},
+    segment::Segment,
     version::PgVersion,
-    wal::{history::TimelineHistory, segment::Segment},
+    wal::history::TimelineHistory,
 };
 use std::fmt;
 
@@ -153,7 +154,7 @@ impl WalHeader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wal::segment::SegmentSize;
+    use crate::segment::SegmentSize;
     use proptest::prelude::*;
 
     /// The head of a segment that a server of each version archived; its name and size.

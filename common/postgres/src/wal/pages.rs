@@ -1,8 +1,8 @@
 //! Cuts the bytes of a segment, which arrive in pieces of any length, into pages.
 
-use crate::wal::{
-    header::{WAL_HEADER_LEN, WalHeader},
+use crate::{
     segment::Segment,
+    wal::header::{WAL_HEADER_LEN, WalHeader},
 };
 
 /// Longest page that a server can be built with.

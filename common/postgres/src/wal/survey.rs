@@ -7,11 +7,11 @@
 use crate::{
     control_file::StandbyLimits,
     lsn::Lsn,
+    segment::Segment,
     wal::{
         check::{WalBreak, WalCheck},
         pages::Pages,
         records::{Record, RecordKind, Records, TRANSACTIONS, u32_at},
-        segment::Segment,
     },
 };
 use holdfast_core::UnixMillis;

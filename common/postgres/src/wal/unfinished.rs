@@ -1,11 +1,9 @@
 //! Recognises a segment that its primary had not finished: it is neither full nor ended by a switch record.
 
 use crate::{
-    data_dir::page::PAGE_LEN,
-    wal::{
-        records::{RecordKind, Records, timeline_of},
-        segment::Segment,
-    },
+    segment::Segment,
+    version::PAGE_LEN,
+    wal::records::{RecordKind, Records, timeline_of},
 };
 
 /// The record that ends a segment early.
@@ -56,10 +54,8 @@ mod tests {
     use super::*;
     use crate::{
         lsn::{Lsn, TimelineId},
-        wal::{
-            records::made::{START, pages, record},
-            segment::SegmentSize,
-        },
+        segment::SegmentSize,
+        wal::records::made::{START, pages, record},
     };
 
     fn judge(records: &[Vec<u8>]) -> bool {

@@ -5,11 +5,10 @@ use crate::{
     codec::{Reader, put_bytes, put_signed, put_varint},
     entry::{MODE_MAX, NANOS_MAX, Timestamp, attributes::Xattrs},
     error::RepoError,
-    root::RootSealed,
 };
 use holdfast_core::{
     Name,
-    limits::{ATTRIBUTES_LEN_MAX, DIR_DEPTH_MAX, ROOT_OWNERS_LEN_MAX},
+    limits::{ATTRIBUTES_LEN_MAX, DIR_DEPTH_MAX},
 };
 use std::collections::BTreeMap;
 
@@ -157,6 +156,7 @@ fn read_owners(reader: &mut Reader<'_>, max: usize) -> Result<Owners, RepoError>
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::root::RootSealed;
     use crate::{
         Attributes, Links,
         entry::{Entry, EntryKind},

@@ -1,9 +1,9 @@
 //! Why a PostgreSQL backup is not restored, or what was restored does not run.
 
 mod failure_log;
+mod program_dirs;
 mod space_shortfall;
 
-use crate::kinds::postgres::plan::space;
 use failure_log::last_words;
 use holdfast_core::{ErrorKind, HasKind};
 use holdfast_postgres::{Lsn, PgError, SystemId, TimelineId, WalBreak};
@@ -249,7 +249,7 @@ pub enum PostgresError {
     /// There are no programs of the server's version on this machine.
     #[error(
         "PostgreSQL {major} is not installed on this host, so the restored server was not started (searched for \
-         postgres and pg_ctl in {} and on PATH)", crate::kinds::postgres::server::packaged(*major).join(", ")
+         postgres and pg_ctl in {} and on PATH)", crate::error::postgres::program_dirs::packaged(*major).join(", ")
     )]
     NoPrograms {
         /// The major version.

@@ -25,6 +25,8 @@ mod settings;
 mod summary;
 mod wal;
 
+pub use crate::error::postgres::PostgresError;
+pub(crate) use crate::error::postgres::program_dirs::packaged;
 pub use apply::{Note, PostgresReport};
 pub use backup::Backup;
 pub use data_dir::DataDir;
@@ -34,16 +36,13 @@ pub use plan::{
     prerequisites::{MissingFile, address_in_use, missing_files},
 };
 pub use saved_config::{ConfigPaths, SavedConfig};
+pub(crate) use server::scratch::{SUPERUSER as SCRATCH_SUPERUSER, ScratchServer};
 pub use server::{
     ServerState, Start, Started, Until,
     preload::preloaded_extensions,
     programs,
     run_as::{Network, RunAs},
     start,
-};
-pub(crate) use server::{
-    packaged,
-    scratch::{SUPERUSER as SCRATCH_SUPERUSER, ScratchServer},
 };
 pub use wal::{
     recovery::{NO_ARCHIVE, RecoverTo, SegmentSet, Way, way},
@@ -56,11 +55,7 @@ pub use holdfast_postgres::{
     TimelineContents, TimelineHistory, TimelineId, contents,
 };
 
-use crate::{
-    AllowedTargets, RestoreOptions, Result, Snapshot,
-    error::postgres::{PostgresError, space_shortfall::Lack},
-    read::verify::CancelOnDrop,
-};
+use crate::{AllowedTargets, RestoreOptions, Result, Snapshot, read::verify::CancelOnDrop};
 use std::{ffi::OsString, path::PathBuf, sync::Arc};
 
 /// Path of the tree of the data directory.

@@ -1,7 +1,6 @@
 //! Stores that hold copies.
 
 use super::OutputArgs;
-use crate::{cli::OutputArgs, output};
 use clap::{Args, Subcommand};
 use holdfast_core::Name;
 

@@ -14,8 +14,8 @@ use crate::{
     error::{Error, Result},
     health::Protection,
     policies::Policies,
-    retention::groups::{self, GroupRetention},
-    scheduling::{group_forecast, group_obstacle},
+    retention::groups::GroupRetention,
+    scheduling::group_obstacle,
     scope::visible_page,
     wire::{invalid, wire_ref},
 };

@@ -14,8 +14,6 @@ use crate::{
     duties::why_waits,
     error::{Error, Result},
     policies::{Policies, default_zone},
-    retention,
-    scheduling::forecast,
     scope::visible_page,
     wire::{invalid, wire_ref},
 };

@@ -12,7 +12,6 @@ use crate::{
 use holdfast_core::{ErrorKind, RANGE_ENTRY_PREFIX, StreamRange, UnixMillis, limits};
 use holdfast_postgres::{
     ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, StreamedWal,
-    replay::recoverable,
 };
 
 /// The most backups that are tried as the base of a recovery.

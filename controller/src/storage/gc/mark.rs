@@ -10,10 +10,12 @@ use crate::{
         CatalogView, Queries,
         model::{JournalPage, Snapshot, Vault},
     },
-    data::{page_object, root_object},
     error::{Error, Result},
     index::Location,
-    storage::links::{LinkReader, NODES_AT_ONCE},
+    storage::{
+        links::{LinkReader, NODES_AT_ONCE},
+        objects::{page_object, root_object},
+    },
 };
 use holdfast_core::{ChunkId, ErrorKind, HasKind, IdSet, PackId, SnapshotId, UnixMillis, VaultId, limits};
 use holdfast_repo::{Link, RootClear};

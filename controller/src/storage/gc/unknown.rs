@@ -8,8 +8,8 @@
 use super::{Gc, GcOptions};
 use crate::{
     catalog::{CatalogView, Queries, model::SessionState},
-    data::page_object,
     error::Result,
+    storage::objects::page_object,
 };
 use holdfast_core::{ChunkId, ErrorKind, HasKind, SnapshotId, SourceRef, VaultId, limits};
 use holdfast_repo::RootClear;

@@ -3,9 +3,11 @@
 use super::{AFFECTED_MAX, Verify, packs::DamagedPack};
 use crate::{
     catalog::{CatalogView, Queries, model::SnapshotState},
-    data::root_object,
     error::Result,
-    storage::links::{LinkReader, NODES_AT_ONCE},
+    storage::{
+        links::{LinkReader, NODES_AT_ONCE},
+        objects::root_object,
+    },
 };
 use holdfast_core::{ChunkId, IdSet, PackId, SnapshotId, VaultId, limits};
 use holdfast_repo::{Link, RootClear};

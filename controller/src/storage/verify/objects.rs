@@ -6,9 +6,12 @@ use crate::{
         CatalogView, Queries,
         model::{JournalPage, Snapshot, SnapshotState},
     },
-    data::{page_object, root_object},
     error::{Error, Result},
-    storage::{gc::TAKEOVER, root_damage},
+    storage::{
+        gc::TAKEOVER,
+        objects::{page_object, root_object},
+        root_damage,
+    },
 };
 use holdfast_core::{ErrorKind, HasKind, VaultId, limits};
 use holdfast_net::{

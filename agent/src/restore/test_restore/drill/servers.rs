@@ -14,7 +14,6 @@ use crate::{
             files::{PRIVATE, TARGET},
             queries::Server,
             scratch::Scratch,
-            settings,
             trial::SOCKET,
         },
     },

@@ -12,7 +12,10 @@ pub mod scratch_settings;
 mod start_log;
 
 use super::{DataDir, wal::replay_end};
-use crate::{RestoreError, Result, error::postgres::PostgresError};
+use crate::{
+    RestoreError, Result,
+    error::postgres::{PostgresError, program_dirs::packaged},
+};
 use holdfast_core::limits::PG_HISTORY_MAX;
 use holdfast_postgres::{Branch, CONTROL_FILE_LEN, ControlFile, DbState, Lsn, TimelineHistory, TimelineId};
 use process::is_running;
@@ -175,17 +178,6 @@ pub fn programs(major: u32, owner: RunAs) -> Option<PathBuf> {
     places
         .filter(|dir| dir.is_absolute())
         .find(|dir| is_of(dir, major, owner))
-}
-
-/// Where Debian, Red Hat, SUSE, Alpine and a build from source put the programs.
-pub(crate) fn packaged(major: u32) -> [String; 5] {
-    [
-        format!("/usr/lib/postgresql/{major}/bin"),
-        format!("/usr/pgsql-{major}/bin"),
-        format!("/usr/lib/postgresql{major}/bin"),
-        format!("/usr/libexec/postgresql{major}"),
-        "/usr/local/pgsql/bin".into(),
-    ]
 }
 
 fn is_of(dir: &Path, major: u32, owner: RunAs) -> bool {

@@ -6,7 +6,7 @@ mod live;
 use crate::{
     cli::{AuditArgs, AuditCommand},
     cluster::{Cluster, pages},
-    dispatch::connect,
+    commands::connect,
     error::{Result, fault, invalid, io},
     output::{self, Format, count_of},
     rows::AuditRow,

@@ -1,6 +1,5 @@
 //! `journal reset` and `journal give-up`.
 
-use super;
 use crate::{
     cluster::{Cluster, request_id, retry, wire_source},
     error::Result,

@@ -29,7 +29,7 @@ pub(super) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) ->
         ClusterCommand::SetAddress(args) => {
             super::member_addresses::set(&crate::context::directory(config_dir)?, args).await?
         }
-        _ => crate::dispatch::connect(config_dir).await?,
+        _ => crate::commands::connect(config_dir).await?,
     };
     let format = match command {
         ClusterCommand::SetAddress(args) => args.output.output,

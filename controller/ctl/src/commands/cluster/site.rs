@@ -4,7 +4,7 @@ use super::{failback, forced};
 use crate::{
     cli::SiteCommand,
     cluster::{Cluster, retry},
-    dispatch::connect,
+    commands::connect,
     error::{Result, fault},
     output::{self, Format},
     rows::SiteRow,

@@ -1,6 +1,5 @@
 //! `restore --group`: restores the snapshots of one run, each into `TARGET/AGENT/SOURCE`.
 
-use super;
 use crate::{
     address::{Address, At, parse_at},
     cli::RestoreArgs,

@@ -8,7 +8,7 @@ use holdfast_core::{ErrorKind, message};
 use holdfast_proto::v1;
 use holdfast_restore::{
     RestoreError,
-    error::postgres::PostgresError,
+    postgres::PostgresError,
     postgres::{self, Note, Start},
     shown,
 };

@@ -1,6 +1,5 @@
 //! Tails of journals: which agents may hold WAL in their spools that the journal does not hold yet.
 
-use super;
 use crate::catalog::{
     apply::{Context, Outcome, jobs::clusters, refuse, sessions},
     command::Reply,

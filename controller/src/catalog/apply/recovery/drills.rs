@@ -1,6 +1,5 @@
 //! Starting, cleaning up and closing drills.
 
-use super;
 use crate::catalog::{
     apply::{Context, Outcome, jobs, refuse},
     command::Reply,

@@ -10,8 +10,7 @@ use crate::{
         protection::{Copies, Evidence},
     },
     policies::Policies,
-    retention,
-    scheduling::{forecast, waits_for_window},
+    scheduling::waits_for_window,
 };
 
 const HOUR: u64 = 3_600_000;

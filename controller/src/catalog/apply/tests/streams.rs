@@ -8,7 +8,6 @@ use crate::{
     },
     policies::Policies,
     retention::streams::expired_ranges,
-    scheduling::forecast,
 };
 use holdfast_core::{StreamId, StreamPosition, StreamRange};
 

@@ -11,7 +11,6 @@ use crate::{
         space_shortfall::{Lack, told},
     },
     kinds::postgres::files::failed,
-    shown,
 };
 use rustix::{
     fs::{self, AtFlags, FileType, Mode, OFlags},

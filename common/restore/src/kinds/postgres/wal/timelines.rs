@@ -9,7 +9,7 @@ use crate::{
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis};
 use holdfast_postgres::{
     Commit, KnownTimeline, Lsn, RecoveryTarget, RivalTimelines, Segment, TargetTimeline, TimelineActivity,
-    TimelineHistory, TimelineId, WalFile, WalSurvey, replay::live_timeline,
+    TimelineHistory, TimelineId, WalFile, WalSurvey,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,0 +1,14 @@
+//! The directories in which distributions install the programs of PostgreSQL.
+
+use std::{io::Read as _, os::unix::process::CommandExt as _};
+
+/// Where Debian, Red Hat, SUSE, Alpine and a build from source put the programs.
+pub(crate) fn packaged(major: u32) -> [String; 5] {
+    [
+        format!("/usr/lib/postgresql/{major}/bin"),
+        format!("/usr/pgsql-{major}/bin"),
+        format!("/usr/lib/postgresql{major}/bin"),
+        format!("/usr/libexec/postgresql{major}"),
+        "/usr/local/pgsql/bin".into(),
+    ]
+}
